@@ -4,7 +4,7 @@
 #   build.sh [node] [operator] [pause] [shell]    default: all four
 #
 #   node, operator   Annulus: localhost/annulus-node:dev, localhost/annulus-operator:dev
-#   pause, shell     for the local cluster: localhost/pause:1, localhost/shell:1 (BusyBox)
+#   pause, shell     for the local Kubernetes cluster of the tests: localhost/pause:1, localhost/shell:1 (BusyBox)
 #
 # The archives are written to ~/.cache/annulus/images/NAME.tar (XDG_CACHE_HOME is honoured). An archive is not rewritten if its
 # contents are unchanged. The Annulus images contain the binary, without debug information, and its shared libraries.
@@ -14,17 +14,19 @@
 #   ANNULUS_IMAGES     a different directory for the archives
 #   CARGO_TARGET_DIR   default ~/.cache/annulus/target
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+script_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+# Defines $checkout (the repository root), $cache, $images, and the functions say and die.
 # shellcheck source=../tests/cluster/parts/settings.sh
-source "$folder/../tests/cluster/parts/settings.sh"
+source "$script_dir/../tests/cluster/parts/settings.sh"
 images=${ANNULUS_IMAGES:-$images}
 
 main() {
   local name
   (($#)) || set -- node operator pause shell
   for name; do
-    [[ -f $folder/$name/Containerfile ]] || die "knows no image $name"
+    [[ -f $script_dir/$name/Containerfile ]] || die "unknown image: $name"
   done
+  # Install missing tools. Each argument is COMMAND_OR_FILE=DEBIAN_PACKAGE.
   "$checkout/tests/packages.sh" buildah=buildah gcc=gcc strip=binutils /usr/include/stdio.h=libc6-dev busybox=busybox-static
   mkdir -p "$images"
   # Not a local variable, because the trap that removes the directory runs after main returns.
@@ -33,9 +35,9 @@ main() {
   compile "$@"
   for name; do
     mkdir -p "$work/$name"
-    cp "$folder/$name/Containerfile" "$work/$name/"
-    "contents_of_$name" "$work/$name"
-    archive "$name"
+    cp "$script_dir/$name/Containerfile" "$work/$name/"
+    "add_files_of_$name" "$work/$name"
+    write_archive "$name"
   done
 }
 
@@ -46,11 +48,12 @@ tag_of() {
   esac
 }
 
-contents_of_node() { program annulus-node "$1"; }
-contents_of_operator() { program annulus-operator "$1"; }
-contents_of_pause() { gcc -Os -static -Wall -Werror -o "$1/pause" "$folder/pause/pause.c"; }
+# add_files_of_NAME DIRECTORY: puts the files of an image into its build context.
+add_files_of_node() { install_annulus_binary annulus-node "$1"; }
+add_files_of_operator() { install_annulus_binary annulus-operator "$1"; }
+add_files_of_pause() { gcc -Os -static -Wall -Werror -o "$1/pause" "$script_dir/pause/pause.c"; }
 
-contents_of_shell() {
+add_files_of_shell() {
   local applet
   install -d -m 1777 "$1/rootfs/tmp"
   install_program "$(command -v busybox)" "$1/rootfs/bin"
@@ -72,14 +75,15 @@ compile() {
   (cd "$checkout" && CARGO_TARGET_DIR=$target_dir cargo build --workspace --locked --quiet --profile "$profile" "${programs[@]}")
 }
 
-program() {
+# install_annulus_binary BINARY DIRECTORY: copies a compiled binary into the build context DIRECTORY.
+install_annulus_binary() {
   local output=$profile
   [[ $profile != dev ]] || output=debug
   install_program "$target_dir/$output/$1" "$2/rootfs/usr/local/bin"
 }
 
 # install_program FILE DIRECTORY: copies a binary without debug information, but with symbols for backtraces. DIRECTORY is inside
-# a root file system, which also gets the binary's shared libraries. (glibc 2.34 and later load no others implicitly.)
+# a root file system, which also gets the shared libraries that ldd lists. With glibc 2.34 and later, no other libraries are needed.
 install_program() {
   local library
   mkdir -p "$2"
@@ -90,7 +94,7 @@ install_program() {
 }
 
 # Prints one hash of all inputs of an image.
-key_of() {
+input_hash() {
   {
     tag_of "$1"
     cd "$work/$1"
@@ -99,28 +103,30 @@ key_of() {
   } | sha256sum | cut -d' ' -f1
 }
 
-current() { [[ -f $images/$1.tar && $(cat "$images/$1.key" 2>/dev/null) == "$2" ]]; }
+# is_up_to_date NAME HASH: whether the archive was built from inputs with this hash, which is recorded in NAME.key.
+is_up_to_date() { [[ -f $images/$1.tar && $(cat "$images/$1.key" 2>/dev/null) == "$2" ]]; }
 
-# Only writing takes the lock, so an unchanged image never waits for another build.
-archive() {
-  local tag key
+# write_archive NAME: builds an image and writes its archive, unless it is up to date. That check comes before the lock is taken, so
+# an unchanged image never waits for another build.
+write_archive() {
+  local tag hash
   tag=$(tag_of "$1")
-  key=$(key_of "$1")
-  current "$1" "$key" && return
+  hash=$(input_hash "$1")
+  is_up_to_date "$1" "$hash" && return
   exec 8>"$images/.lock"
   flock 8
   rm -f "$images/$1.key"
-  bare_buildah build --isolation chroot --layers=false --timestamp 0 --quiet --tag "$tag" "$work/$1" >/dev/null
-  bare_buildah push --quiet "$tag" "docker-archive:$work/$1.tar:$tag"
+  isolated_buildah build --isolation chroot --layers=false --timestamp 0 --quiet --tag "$tag" "$work/$1" >/dev/null
+  isolated_buildah push --quiet "$tag" "docker-archive:$work/$1.tar:$tag"
   mv "$work/$1.tar" "$images/$1.tar.new"
   mv "$images/$1.tar.new" "$images/$1.tar"
-  echo "$key" >"$images/$1.key"
+  echo "$hash" >"$images/$1.key"
   exec 8>&-
   say "built $tag: $images/$1.tar, $(du -h --apparent-size "$images/$1.tar" | cut -f1)"
 }
 
-# Runs buildah with its own storage and policy, so that it does not affect the host's.
-bare_buildah() {
+# Runs buildah with its own storage and policy, so that the host's container storage is not affected.
+isolated_buildah() {
   local verb=$1
   shift
   echo '{"default": [{"type": "insecureAcceptAnything"}]}' >"$work/policy.json"

@@ -13,7 +13,7 @@
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 export ANNULUS_PROFILE=${ANNULUS_PROFILE:-fast}
-# Do not compile with Clippy, as the tests do, because it skips some optimisations.
+# The test targets of the Makefile set this wrapper, which compiles with Clippy. Do not use it here: it skips some optimisations.
 [[ $ANNULUS_PROFILE == dev ]] || unset RUSTC_WORKSPACE_WRAPPER
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 
@@ -23,8 +23,9 @@ die() {
 }
 
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
-for place in 'Chart.yaml:version: ' 'Chart.yaml:appVersion: ' 'values.yaml:  tag: "'; do
-  grep -q "^${place#*:}$version" "charts/annulus/${place%%:*}" || die "charts/annulus/${place%%:*} does not match version $version"
+# The chart must have the same version. Each item is FILE:PREFIX, where PREFIX is the text before the version on its line.
+for item in 'Chart.yaml:version: ' 'Chart.yaml:appVersion: ' 'values.yaml:  tag: "'; do
+  grep -q "^${item#*:}$version" "charts/annulus/${item%%:*}" || die "charts/annulus/${item%%:*} does not match version $version"
 done
 case $(uname -m) in
   x86_64) arch=amd64 ;;
@@ -32,9 +33,9 @@ case $(uname -m) in
   *) die "there are no releases for $(uname -m)" ;;
 esac
 name=annulus-$version-linux-$arch
-folder=${1:-dist/$version}
-mkdir -p "$folder"
-folder=$(cd "$folder" && pwd)
+release_dir=${1:-dist/$version}
+mkdir -p "$release_dir"
+release_dir=$(cd "$release_dir" && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 registry=$(sed -n '/^image:/,/^$/s|^  repository: \(.*\)/annulus-operator$|\1|p' charts/annulus/values.yaml)
@@ -42,25 +43,25 @@ registry=$(sed -n '/^image:/,/^$/s|^  repository: \(.*\)/annulus-operator$|\1|p'
 cargo build --workspace --locked --profile "$ANNULUS_PROFILE" --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 ANNULUS_REGISTRY=$registry ANNULUS_VERSION=$version ANNULUS_IMAGES=$work/images images/build.sh node operator
 for image in node operator; do
-  mv "$work/images/$image.tar" "$folder/annulus-$image-$version-$arch.tar"
+  mv "$work/images/$image.tar" "$release_dir/annulus-$image-$version-$arch.tar"
 done
 
-# Make the archive reproducible: independent of the user and the time.
+# archive FILE TAR_ARGUMENTS...: creates a gzipped tar file that is reproducible, regardless of the user and the time.
 archive() {
   tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 --mode=u=rwX,go=rX --dereference "${@:2}" | gzip -n >"$1"
 }
-archive "$folder/annulus-$version.tgz" --exclude-from=charts/annulus/.helmignore -C charts annulus
+archive "$release_dir/annulus-$version.tgz" --exclude-from=charts/annulus/.helmignore -C charts annulus
 
-output=$ANNULUS_PROFILE
-[[ $output != dev ]] || output=debug
+profile_dir=$ANNULUS_PROFILE
+[[ $profile_dir != dev ]] || profile_dir=debug
 mkdir "$work/$name"
-for program in annulus-node annulus-operator kubectl-annulus; do
-  strip --strip-debug -o "$work/$name/$program" "$CARGO_TARGET_DIR/$output/$program"
+for binary in annulus-node annulus-operator kubectl-annulus; do
+  strip --strip-debug -o "$work/$name/$binary" "$CARGO_TARGET_DIR/$profile_dir/$binary"
 done
 cp -r LICENSE examples "$work/$name"
-archive "$folder/$name.tar.gz" -C "$work" "$name"
+archive "$release_dir/$name.tar.gz" -C "$work" "$name"
 
-images/components.py "$version" "$work/$name"/{annulus-node,annulus-operator,kubectl-annulus} >"$folder/$name.cdx.json"
-cd "$folder"
+images/components.py "$version" "$work/$name"/{annulus-node,annulus-operator,kubectl-annulus} >"$release_dir/$name.cdx.json"
+cd "$release_dir"
 sha256sum "annulus-node-$version-$arch.tar" "annulus-operator-$version-$arch.tar" "annulus-$version.tgz" "$name.tar.gz" "$name.cdx.json" >"$name.sha256"
-echo "version $version for $arch is in $folder"
+echo "version $version for $arch is in $release_dir"

@@ -1,24 +1,27 @@
 #!/usr/bin/env bash
 # Starts a Kubernetes cluster (see cluster/target.sh), builds the images, and installs the operator with Helm.
-# Prints the shell variables for accessing the cluster, as target.sh does. All other output goes to standard error.
-# NODES=K creates K hosts in K zones, unless the cluster is an existing context.
+# Prints the shell variables for accessing the cluster, for use with eval. One of them is IN, the prefix for commands that access the
+# cluster. All other output goes to standard error.
+# NODES=K creates K Kubernetes nodes, each in its own zone. It is ignored if CONTEXT selects an existing cluster.
 set -euo pipefail
-folder=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
-checkout=$(cd "$folder/.." && pwd)
+tests_directory=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
+checkout=$(cd "$tests_directory/.." && pwd)
+# Defines `say`, which prints a progress line, and `images`, the directory of the built images.
 # shellcheck source=cluster/parts/settings.sh
-source "$folder/cluster/parts/settings.sh"
+source "$tests_directory/cluster/parts/settings.sh"
 namespace=${OPERATOR_NAMESPACE:-annulus-system}
 
 "$checkout/images/build.sh" node operator >&2
-target=$("$folder/cluster/target.sh" --up --nodes "${NODES:-1}")
-eval "$target"
+cluster_variables=$("$tests_directory/cluster/target.sh" --up --nodes "${NODES:-1}")
+eval "$cluster_variables"
 "$checkout/images/load.sh" >&2
 
 say "installing the operator with Helm"
-# The image tag does not change with the binary. The annotation does, so that a running operator is replaced.
+# The image tag is always `dev`. To replace a running operator when its image changes, the pod is annotated with operator.key, a hash
+# of the image's contents.
 $IN helm upgrade --install annulus "$checkout/charts/annulus" --namespace "$namespace" --create-namespace \
   --set image.repository=localhost/annulus-operator --set image.tag=dev --set image.pullPolicy=IfNotPresent \
   --set nodeImage.repository=localhost/annulus-node --set nodeImage.tag=dev \
   --set-string "podAnnotations.built=$(<"$images/operator.key")" \
   --wait --timeout 600s >&2
-printf '%s\n' "$target"
+printf '%s\n' "$cluster_variables"

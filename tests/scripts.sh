@@ -1,18 +1,21 @@
 #!/usr/bin/env bash
-# Runs shellcheck and ruff on scripts, and gofmt, go vet and the unit tests on tests/checker. Installs missing tools, except for Go.
+# Lints the shell and Python scripts. Also checks the Go code in tests/checker with gofmt, go vet and go test.
+# Installs missing tools, except for Go.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
-ruff=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/ruff-0.17.8
-code=0
+ruff_version=0.17.8
+ruff_venv=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/ruff-$ruff_version
+exit_code=0
 
+# Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
 tests/packages.sh shellcheck=shellcheck python3=python3-venv
-git ls-files -z '*.sh' | xargs -0 shellcheck --severity=warning || code=1
+git ls-files -z '*.sh' | xargs -0 shellcheck --severity=warning || exit_code=1
 
-if [[ ! -x $ruff/bin/ruff ]]; then
-  python3 -m venv "$ruff"
-  "$ruff/bin/pip" install --quiet --disable-pip-version-check "ruff==${ruff##*-}"
+if [[ ! -x $ruff_venv/bin/ruff ]]; then
+  python3 -m venv "$ruff_venv"
+  "$ruff_venv/bin/pip" install --quiet --disable-pip-version-check "ruff==$ruff_version"
 fi
-git ls-files -z '*.py' | xargs -0 "$ruff/bin/ruff" check --quiet || code=1
+git ls-files -z '*.py' | xargs -0 "$ruff_venv/bin/ruff" check --quiet || exit_code=1
 
 command -v go >/dev/null || {
   echo 'tests/checker needs Go 1.25 or newer (https://go.dev/dl)' >&2
@@ -20,8 +23,8 @@ command -v go >/dev/null || {
 }
 unformatted=$(gofmt -d tests/checker) && [[ -z $unformatted ]] || {
   echo "$unformatted"
-  code=1
+  exit_code=1
 }
-go vet -C tests/checker . || code=1
-go test -C tests/checker . || code=1
-exit "$code"
+go vet -C tests/checker . || exit_code=1
+go test -C tests/checker . || exit_code=1
+exit "$exit_code"

@@ -19,7 +19,7 @@ use annulus_redis::Acl;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Maximum size of a ring document. It is enough for Q = 16384 and n = 5, with all partitions moving.
+/// Maximum size of a ring document. It is enough for 16,384 partitions with five replicas each, even if all are moving.
 pub const RING_BYTES_MAX: usize = 8 << 20;
 
 /// Serves the control API.
@@ -62,19 +62,19 @@ impl Control for ControlService {
         Ok(Response::new(InstallRingResponse { epoch }))
     }
 
-    /// Open to the operator and to guests (backup and migration tools), which have the node role. No role check is needed,
-    /// because members exchange rings anyway.
+    /// Called by the operator, and by backup and migration tools, whose certificates have the node role. No role check is needed,
+    /// because nodes exchange rings anyway.
     async fn get_ring(&self, _: Request<GetRingRequest>) -> Result<Response<GetRingResponse>, Status> {
         let ring = self.ring.load().map(|installed| installed.document.clone());
         Ok(Response::new(GetRingResponse { ring }))
     }
 
-    /// Open to the operator and to nodes, which need it to report key counts to their clients.
+    /// Called by the operator, and by other nodes, which need the key counts for their clients. There is no role check.
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
         let unreachable = self.peers.unreachable().await;
         let status = build_status(self, &unreachable);
-        // Once the operator sees this epoch, it may drop the preference lists of earlier epochs. Wait until the read leases that
-        // this node granted under those lists have expired.
+        // Delay the reply until the read leases that this node granted under earlier rings have expired. Once the operator sees
+        // the new epoch in the status, it may drop the preference lists of those rings.
         if !fault_injection::is_enabled("epoch-reported-before-leases-expire") {
             self.ring.wait_until_installed_for(READ_LEASE_TERM).await;
         }
@@ -82,7 +82,7 @@ impl Control for ControlService {
     }
 }
 
-/// Rejects a request whose caller is known to have a different role.
+/// Rejects a request unless the caller's certificate has this role. A caller on an unencrypted connection may act in any role.
 pub(crate) fn check_role<T>(request: &Request<T>, role: Role) -> Result<(), Status> {
     let caller = request.extensions().get::<Caller>();
     if caller.is_some_and(|caller| caller.has_role(role)) {
@@ -96,9 +96,11 @@ pub(crate) fn check_role<T>(request: &Request<T>, role: Role) -> Result<(), Stat
 fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStatus {
     let overview = service.statistics.overview();
     let installed = service.ring.load();
+    // Partitions that have this node (`me`) in their preference list or, while they move, in their pending list.
     let listed = installed
         .as_ref()
         .map_or(0, |installed| installed.me.map_or(0, |me| installed.view.ring().listed_partitions(me)));
+    // Partitions that no longer list this node, but whose data it must still hand over.
     let leftover = installed
         .as_ref()
         .map_or(0, |installed| crate::sync::handover_backlog(installed, &service.ring, &service.replica));
@@ -106,12 +108,14 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
     let usage = service.replica.engine().usage();
     NodeStatus {
         cluster: uuid_bytes(service.ring.cluster()),
+        // The incarnation is the ID of the node's data directory.
         incarnation: uuid_bytes(service.ring.incarnation()),
         epoch: installed.as_ref().map_or(0, |installed| installed.view.epoch()),
         listed_partitions: saturating_u32(listed),
         hints: overview.hints,
         hint_bytes: overview.hint_bytes,
         hint_oldest_ms: service.replica.hints.oldest_ms().unwrap_or(0),
+        // The partitions that this node has finished copying, each with the ring epoch in which its replicas last changed.
         synced: copy_progress
             .synced
             .iter()
@@ -138,6 +142,7 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         users_error: service.acl.error().unwrap_or_default(),
         operator_users_hash: users.file,
         rejected_users: users.refused.into_iter().collect(),
+        // Only a node that cannot serve, for example because its data is corrupt, sets this field.
         standby: None,
         hint_targets: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
     }
@@ -149,7 +154,8 @@ fn serving_bytes(installed: &InstalledRing, replica: &Replica) -> u64 {
         let placement = installed.view.placement(partition);
         installed.me.is_some_and(|me| placement.is_some_and(|placement| placement.preference.contains(&me)))
     };
-    replica.counters().sum(installed.view.count(), serves).bytes
+    let partition_count = installed.view.count();
+    replica.counters().sum(partition_count, serves).bytes
 }
 
 fn saturating_u32(count: usize) -> u32 {

@@ -1,6 +1,6 @@
 //! Aligns the periodic tasks of a node, so that they run at the same instants.
 //!
-//! An idle node then wakes up once for all of them, and its peers receive its messages on several streams together.
+//! An idle node then wakes up once for all its tasks. The messages that the tasks send also reach a peer at the same time.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -14,15 +14,16 @@ pub struct Ticker {
     started: Instant,
 }
 
-/// The ticks of one task: at a short interval while the task needs that, and otherwise at a long one.
+/// The ticks of one task. They come every `short_period` while the task asks for frequent ticks, and otherwise every `long_period`.
 #[derive(Debug)]
 pub struct Ticks {
     ticker: Ticker,
     short_period: Duration,
     long_period: Duration,
-    /// Set for the next multiple of `short_period` if `is_set_short` is true, and otherwise of `long_period`.
+    /// Fires at the next multiple of the period that was in use when it was last reset.
     timer: Pin<Box<Sleep>>,
-    is_set_short: bool,
+    /// Whether that period is `short_period`.
+    timer_is_short: bool,
 }
 
 impl Ticker {
@@ -32,12 +33,12 @@ impl Ticker {
         Self { started: Instant::now() }
     }
 
-    /// Returns ticks at the future multiples of either period, counted from the ticker's start. `long_period` must be a multiple
-    /// of `short_period`.
+    /// Returns the ticks for one task. They fall on multiples of the period in use, counted from the ticker's start. `long_period`
+    /// must be a multiple of `short_period`.
     #[must_use]
     pub fn ticks(&self, short_period: Duration, long_period: Duration) -> Ticks {
         let timer = Box::pin(sleep_until(self.next_tick(long_period, Instant::now())));
-        Ticks { ticker: *self, short_period, long_period, timer, is_set_short: false }
+        Ticks { ticker: *self, short_period, long_period, timer, timer_is_short: false }
     }
 
     fn next_tick(&self, period: Duration, now: Instant) -> Instant {
@@ -63,15 +64,16 @@ impl Ticks {
     pub async fn next(&mut self, needs_short_period: impl Fn() -> bool) {
         poll_fn(|cx| {
             loop {
-                let is_short = needs_short_period();
-                if is_short && !self.is_set_short {
-                    self.reset_timer(is_short);
+                let wants_short = needs_short_period();
+                if wants_short && !self.timer_is_short {
+                    self.reset_timer(wants_short);
                 }
                 ready!(self.timer.as_mut().poll(cx));
-                // If the timer was set for the short interval, it may have fired between two ticks of the long one.
+                // The timer may still have been set for the short period. If the task now wants the long period, that firing counts
+                // only if it falls on a multiple of the long period.
                 let is_due =
-                    is_short || self.ticker.time_since_tick(self.long_period, self.timer.deadline()).is_zero();
-                self.reset_timer(is_short);
+                    wants_short || self.ticker.time_since_tick(self.long_period, self.timer.deadline()).is_zero();
+                self.reset_timer(wants_short);
                 if is_due {
                     return Poll::Ready(());
                 }
@@ -80,10 +82,10 @@ impl Ticks {
         .await;
     }
 
-    fn reset_timer(&mut self, is_short: bool) {
-        let period = if is_short { self.short_period } else { self.long_period };
+    fn reset_timer(&mut self, wants_short: bool) {
+        let period = if wants_short { self.short_period } else { self.long_period };
         self.timer.as_mut().reset(self.ticker.next_tick(period, Instant::now()));
-        self.is_set_short = is_short;
+        self.timer_is_short = wants_short;
     }
 }
 
@@ -113,15 +115,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn ticks_are_frequent_only_while_the_task_needs_them() {
         let ticker = Ticker::new();
-        let (mut ticks, is_short) = (ticker.ticks(SHORT, LONG), Cell::new(false));
-        assert!(timeout(LONG * 3 / 4, ticks.next(|| is_short.get())).await.is_err());
-        is_short.set(true);
-        ticks.next(|| is_short.get()).await;
+        let (mut ticks, wants_short) = (ticker.ticks(SHORT, LONG), Cell::new(false));
+        assert!(timeout(LONG * 3 / 4, ticks.next(|| wants_short.get())).await.is_err());
+        wants_short.set(true);
+        ticks.next(|| wants_short.get()).await;
         assert_eq!(Instant::now(), ticker.started + LONG * 3 / 4 + SHORT);
-        is_short.set(false);
-        ticks.next(|| is_short.get()).await;
+        wants_short.set(false);
+        ticks.next(|| wants_short.get()).await;
         assert_eq!(Instant::now(), ticker.started + LONG);
-        ticks.next(|| is_short.get()).await;
+        ticks.next(|| wants_short.get()).await;
         assert_eq!(Instant::now(), ticker.started + LONG * 2);
     }
 }

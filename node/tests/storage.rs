@@ -1,4 +1,7 @@
 //! The storage of a node on a real disk: crashes, full disks, two processes on one directory.
+//!
+//! The crash tests kill a child process, in which `WRITERS` tasks, the *writers*, each commit writes with consecutive sequence
+//! numbers. The child also prints an *actor ID*: a number for version vectors that a node must never issue twice.
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation, reason = "tests may panic")]
 
 use annulus_node::config::Limits;
@@ -17,18 +20,23 @@ use std::time::{Duration, Instant};
 const WRITERS: u64 = 8;
 const KEYS_PER_WRITER: u64 = 300;
 const DIRECTORY_VARIABLE: &str = "ANNULUS_TEST_STORAGE_DIRECTORY";
+/// The environment variable that gives the child process the first sequence number of each writer.
 const FIRST_NUMBERS_VARIABLE: &str = "ANNULUS_TEST_STORAGE_FIRST";
 
-/// Small tables, so that a second of writing flushes and compacts many times over.
+/// Returns options with a small memtable, so that one second of writing causes many flushes and compactions.
 fn options() -> FjallOptions {
     FjallOptions { write_buffer_bytes: 2 << 20, journal_bytes_max: 64 << 20, ..FjallOptions::default() }
 }
+
+/// An `on_committed` callback for a `Committer` that does nothing.
+fn ignore_commits(_: &[Change], _: &Result<(), StorageError>) {}
 
 fn key(writer: u64, number: u64) -> Bytes {
     let token = (number % KEYS_PER_WRITER).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     Bytes::from([token.to_be_bytes(), writer.to_be_bytes()].concat())
 }
 
+/// Returns the value for a sequence number, or `None` if that write is a deletion.
 fn value(number: u64) -> Option<Bytes> {
     let mut value = number.to_be_bytes().to_vec();
     value.resize(100 + usize::try_from(number % 1900).unwrap(), number as u8);
@@ -53,9 +61,11 @@ fn writer_process() {
     let first: Vec<u64> = first.split(',').map(|number| number.parse().unwrap()).collect();
     let directory = DataDirectory::open(Path::new(&directory)).unwrap();
     let engine: Arc<dyn Engine> = Arc::new(FjallEngine::open(&directory.data(), &options()).unwrap());
-    let actor_ids = ActorIds::open(engine.clone(), std::process::id() % 3).unwrap();
-    println!("birth {}", actor_ids.next());
-    let committer = Committer::start(engine, &Limits::default(), |_, _| {}).unwrap();
+    // With only three possible seeds, restarts often use the same seed. The actor IDs must differ even then.
+    let seed = std::process::id() % 3;
+    let actor_ids = ActorIds::open(engine.clone(), seed).unwrap();
+    println!("actor-id {}", actor_ids.next());
+    let committer = Committer::start(engine, &Limits::default(), ignore_commits).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let write = |writer: u64, first: u64| {
@@ -87,12 +97,12 @@ impl Drop for ChildGuard {
     }
 }
 
-fn start_writer(directory: &Path, first: &[u64]) -> (ChildGuard, impl Iterator<Item = String>) {
-    let first: Vec<String> = first.iter().map(u64::to_string).collect();
+fn start_writer_process(directory: &Path, first_numbers: &[u64]) -> (ChildGuard, impl Iterator<Item = String>) {
+    let first_numbers: Vec<String> = first_numbers.iter().map(u64::to_string).collect();
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "storage::writer_process", "--ignored", "--nocapture"])
         .env(DIRECTORY_VARIABLE, directory)
-        .env(FIRST_NUMBERS_VARIABLE, first.join(","))
+        .env(FIRST_NUMBERS_VARIABLE, first_numbers.join(","))
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -106,31 +116,32 @@ struct WriterOutput {
     /// The last acknowledged sequence number of each writer.
     acked: Vec<u64>,
     actor_ids: Vec<u64>,
-    acks: u64,
+    /// The total number of acknowledged writes.
+    ack_count: u64,
 }
 
-/// Runs the writer for `run`, kills it with SIGKILL, and records its output. Returns the number of acknowledged writes.
-fn kill_after(directory: &Path, run: Duration, output: &mut WriterOutput) -> u64 {
-    let first: Vec<u64> = output.acked.iter().map(|acked| acked + 1).collect();
-    let (running, lines) = start_writer(directory, &first);
+/// Runs the writer process for `run_time`, kills it with SIGKILL, and records its output. Returns the number of acknowledged writes.
+fn kill_after(directory: &Path, run_time: Duration, output: &mut WriterOutput) -> u64 {
+    let first_numbers: Vec<u64> = output.acked.iter().map(|acked| acked + 1).collect();
+    let (child, lines) = start_writer_process(directory, &first_numbers);
     let killer = std::thread::spawn(move || {
-        std::thread::sleep(run);
-        drop(running);
+        std::thread::sleep(run_time);
+        drop(child);
     });
-    let before = output.acks;
+    let ack_count_before = output.ack_count;
     for line in lines {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["ack", writer, number] => {
                 let acked = &mut output.acked[writer.parse::<usize>().unwrap()];
                 *acked = number.parse().unwrap();
-                output.acks += 1;
+                output.ack_count += 1;
             }
-            [.., "birth", birth] => output.actor_ids.push(birth.parse().unwrap()),
+            [.., "actor-id", id] => output.actor_ids.push(id.parse().unwrap()),
             _ => {}
         }
     }
     killer.join().unwrap();
-    output.acks - before
+    output.ack_count - ack_count_before
 }
 
 /// Checks that all acknowledged writes are stored.
@@ -145,7 +156,11 @@ fn verify(directory: &Path, acked: &[u64]) {
         // The write after the last acknowledged one may have been submitted, and may have been stored.
         let uncertain = key(writer, acked + 1);
         let stored = engine.get(Keyspace::Data, &uncertain).unwrap();
-        assert_eq!(stored, engine.get(Keyspace::Hints, &uncertain).unwrap(), "half of a submit was stored");
+        assert_eq!(
+            stored,
+            engine.get(Keyspace::Hints, &uncertain).unwrap(),
+            "only one of two atomic changes was stored"
+        );
         if stored == value(acked + 1) {
             expected.remove(&uncertain);
         }
@@ -170,14 +185,14 @@ fn acknowledged_writes_survive_kills() {
     let mut output = WriterOutput { acked: vec![0; usize::try_from(WRITERS).unwrap()], ..WriterOutput::default() };
     for cycle in 0..cycles {
         // Some kills happen while the engine is still opening, or has just started to write.
-        let run = Duration::from_millis(match cycle % 4 {
+        let run_time = Duration::from_millis(match cycle % 4 {
             0 => 1500,
             1 => 20 + cycle * 37 % 200,
             2 => 400,
             _ => 900,
         });
-        let acks = kill_after(directory.path(), run, &mut output);
-        println!("cycle {cycle}: {acks} acknowledged in {run:?}");
+        let acks = kill_after(directory.path(), run_time, &mut output);
+        println!("cycle {cycle}: {acks} acknowledged in {run_time:?}");
         verify(directory.path(), &output.acked);
     }
     assert!(
@@ -190,24 +205,24 @@ fn acknowledged_writes_survive_kills() {
 }
 
 #[test]
-fn a_directory_whose_first_start_was_killed_opens() {
-    for run in (0..60).step_by(5).map(Duration::from_millis) {
+fn directory_opens_after_a_kill_during_the_first_start() {
+    for run_time in (0..60).step_by(5).map(Duration::from_millis) {
         let directory = tempfile::tempdir().unwrap();
         let mut output =
             WriterOutput { acked: vec![0; usize::try_from(WRITERS).unwrap()], ..WriterOutput::default() };
-        kill_after(directory.path(), run, &mut output);
+        kill_after(directory.path(), run_time, &mut output);
         verify(directory.path(), &output.acked);
     }
 }
 
 #[test]
-fn two_processes_cannot_have_one_directory() {
+fn two_processes_cannot_open_the_same_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let (running, mut lines) = start_writer(directory.path(), &[1; 8]);
+    let (child, mut lines) = start_writer_process(directory.path(), &[1; 8]);
     assert!(lines.any(|line| line.starts_with("ack")), "the writer exited");
     let refused = DataDirectory::open(directory.path()).unwrap_err();
     assert!(matches!(refused, DirectoryError::InUse(_)), "{refused}");
-    drop(running);
+    drop(child);
     DataDirectory::open(directory.path()).unwrap();
 }
 
@@ -243,10 +258,11 @@ fn scans_return_a_range_in_order_page_by_page() {
             assert_eq!(scan_all(first, last, items_max, bytes_max), expected, "{first}..={last} by {items_max}");
         }
     }
+    let (items_max, bytes_max) = (10, 10);
     let inverted = ScanRange { until: Some(Bytes::from_static(b"a")), ..ScanRange::prefix(b"b") };
-    assert!(engine.scan(Keyspace::Data, &inverted, 10, 10).unwrap().items.is_empty());
+    assert!(engine.scan(Keyspace::Data, &inverted, items_max, bytes_max).unwrap().items.is_empty());
     let exhausted = ScanRange { after: Some(key(9, "")), ..ScanRange::tokens(0, 2) };
-    assert!(engine.scan(Keyspace::Data, &exhausted, 10, 10).unwrap().items.is_empty());
+    assert!(engine.scan(Keyspace::Data, &exhausted, items_max, bytes_max).unwrap().items.is_empty());
     assert_eq!(ScanRange::prefix(&[1, 255, 255]).until.unwrap().as_ref(), [2]);
     assert_eq!(ScanRange::prefix(&[255, 255]).until, None);
 }
@@ -319,7 +335,7 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
     let open = || {
         let engine = Arc::new(FjallEngine::open(&data, &options()).unwrap());
         let limits = Limits { disk_reserve_bytes: 32 << 20, ..Limits::default() };
-        (engine.clone(), Committer::start(engine, &limits, |_, _| {}).unwrap())
+        (engine.clone(), Committer::start(engine, &limits, ignore_commits).unwrap())
     };
     let (engine, committer) = open();
     let mut stored = 0;
@@ -332,7 +348,7 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
     };
     println!("{stored} values of 10,000 bytes stored, then: {refused}");
     assert!(matches!(refused, StorageError::DiskFull { .. }), "{refused}");
-    // Background work continues in the reserved space.
+    // Flushes and compactions continue in the `disk_reserve_bytes` that client writes cannot use, so the engine does not fail.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!committer.is_broken());
     let has_all_values = |engine: &FjallEngine| {
@@ -347,8 +363,9 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
     while file.write_all(&[1; 4096]).is_ok() {}
     for _ in 0..3 {
         let (engine, committer) = open();
-        // Starting a node writes to the disk.
-        ActorIds::open(engine.clone(), 7).unwrap();
+        // A starting node reserves actor IDs, which is a write. It must succeed on a full disk.
+        let seed = 7;
+        ActorIds::open(engine.clone(), seed).unwrap();
         assert!(has_all_values(&engine));
         let refused = write_noise(&committer, 0).await;
         assert!(matches!(refused, Err(StorageError::DiskFull { .. })), "{refused:?}");
@@ -358,8 +375,8 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
     drop(file);
     std::fs::remove_file(&rest).unwrap();
     std::fs::remove_file(&ballast).unwrap();
-    // Without free space, the engine was opened read-only. It reports itself as broken when space is available, so that it is
-    // reopened.
+    // Without free space, the engine was opened read-only. Once space is available, `is_broken` becomes true, which means that the
+    // engine must be reopened.
     while !committer.is_broken() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

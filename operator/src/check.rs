@@ -11,30 +11,31 @@ pub enum CheckError {
     /// The CRD is not installed.
     #[error("the API server does not serve {0}; apply the CRDs that `annulus-operator crd` prints")]
     NotServed(String),
-    /// The account lacks permission to list clusters.
+    /// The service account lacks permission to list clusters.
     #[error("not authorized to list KeyValueClusters; grant the service account the chart's ClusterRole: {0}")]
     Forbidden(String),
-    /// The API server did not respond.
-    #[error("the API server did not respond: {0}")]
+    /// The request failed for another reason, for example because the API server did not respond.
+    #[error("the request to the API server failed: {0}")]
     Api(#[from] kube::Error),
 }
 
-/// Counts the clusters in `namespaces`, or in all namespaces if it is empty.
+/// Checks that the CRD is installed and that the operator may list `KeyValueCluster`s, by listing them. Returns their number.
+/// An empty `namespaces` means all namespaces.
 ///
 /// # Errors
 /// Fails with a [`CheckError`] that names the missing prerequisite.
 pub async fn check(client: Client, namespaces: &BTreeSet<String>) -> Result<usize, CheckError> {
     if namespaces.is_empty() {
-        return count(Api::all(client)).await;
+        return count_clusters(Api::all(client)).await;
     }
     let mut clusters = 0;
     for namespace in namespaces {
-        clusters += count(Api::namespaced(client.clone(), namespace)).await?;
+        clusters += count_clusters(Api::namespaced(client.clone(), namespace)).await?;
     }
     Ok(clusters)
 }
 
-async fn count(api: Api<KeyValueCluster>) -> Result<usize, CheckError> {
+async fn count_clusters(api: Api<KeyValueCluster>) -> Result<usize, CheckError> {
     match api.list(&ListParams::default()).await {
         Ok(list) => Ok(list.items.len()),
         Err(kube::Error::Api(status)) if status.code == 404 => {

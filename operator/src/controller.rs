@@ -1,5 +1,5 @@
-//! The controller, which watches clusters and triggers their reconciliation. `reconcile` runs the steps, `report` publishes the
-//! outcome, and `cache` holds the state that is kept in memory between reconciliations.
+//! The controller, which watches clusters and triggers their reconciliation. The module `reconcile` observes a cluster
+//! and applies changes, `report` publishes the outcome, and `cache` keeps state in memory between reconciliations.
 
 mod cache;
 mod jobs;
@@ -31,9 +31,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Default requeue interval while an operation is in progress. The constants that end in `_INTERVALS` are multiples of it.
+/// Default requeue interval while an operation is in progress.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(1);
-/// Requeue delay after a failed reconciliation, in requeue intervals.
+/// Requeue delay after a failed reconciliation, as a multiple of `Operator::requeue_interval`.
 const ERROR_BACKOFF_INTERVALS: u32 = 3;
 
 /// A reconciliation failed. The next one starts again from the observed state.
@@ -62,11 +62,12 @@ pub struct Operator {
     pub metrics: Arc<Metrics>,
     /// Interval at which an idle cluster is reconciled and its objects are reapplied.
     pub resync_interval: Duration,
-    /// Requeue interval while an operation is in progress. It is also the minimum time between two ring epochs.
+    /// Requeue interval while an operation is in progress. It is also the minimum time between two versions of a ring.
     pub requeue_interval: Duration,
     /// The namespaces to watch, or all if empty.
     pub namespaces: BTreeSet<String>,
     recorder: Recorder,
+    /// The state of each cluster, by its UID.
     cache: Mutex<BTreeMap<String, ClusterCache>>,
 }
 
@@ -88,15 +89,15 @@ impl Operator {
         }
     }
 
-    /// Reconciles all clusters and their users until `stop` completes. Reconciliations in progress are allowed to finish.
+    /// Reconciles all `KeyValueCluster`s and `KeyValueUser`s until `stop` completes. Reconciliations in progress may finish.
     pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()> + Send + Sync + 'static) {
         let stop = stop.shared();
         let clusters = self.scopes().into_iter().map(|scope| self.run_controller(scope, stop.clone()));
         tokio::join!(join_all(clusters), users::run(&self, stop.clone()));
     }
 
-    /// Returns one scope per watch: each configured namespace, or `None` for all. A watch covers either one namespace or all, and
-    /// an operator that is restricted to some namespaces lacks permission to watch all.
+    /// Returns the scope of each watch: a namespace, or `None` for all namespaces. An operator that is restricted to some namespaces
+    /// lacks permission for a cluster-wide watch, so it needs one watch for each namespace.
     fn scopes(&self) -> Vec<Option<&str>> {
         match self.namespaces.is_empty() {
             true => vec![None],
@@ -112,13 +113,14 @@ impl Operator {
     ) {
         let clusters = self.api::<KeyValueCluster>(namespace);
         let (reader, writer) = reflector::store();
-        // Ignore status updates. Reconcile only when the spec changes, or the annotations, which carry users' requests.
+        // Ignore status updates. Reconcile only when the spec or the annotations change. Annotations carry requests to the operator.
         let changes = watcher(clusters, watcher::Config::default())
             .default_backoff()
             .reflect(writer)
             .applied_objects()
             .predicate_filter(spec_and_annotations, PredicateConfig::default());
         let cluster_objects = watcher::Config::default().labels(build::CLUSTER_LABEL);
+        // Guests are the pods of backups and restores. They connect to a cluster's nodes without being members of its ring.
         let guests = watcher::Config::default().labels(build::GUEST_OF_LABEL);
         let config = controller::Config::default().debounce(self.requeue_interval / 10).concurrency(16);
         let results = Controller::for_stream(changes, reader)
@@ -127,7 +129,7 @@ impl Operator {
             .owns(self.api::<Service>(namespace), cluster_objects.clone())
             .owns(self.api::<ConfigMap>(namespace), cluster_objects.clone())
             .owns(self.api::<PodDisruptionBudget>(namespace), cluster_objects.clone())
-            // Watch PVCs, so that the deletion of one that is in use is reported before anyone restarts its pod.
+            // Watch PVCs, so that the status reports the deletion of a PVC that is in use before anyone restarts its pod.
             .watches(self.api::<PersistentVolumeClaim>(namespace), cluster_objects.clone(), |claim| {
                 cluster_of(&claim, build::CLUSTER_LABEL)
             })
@@ -184,15 +186,18 @@ fn reporter() -> Reporter {
     Reporter { controller: FIELD_MANAGER.to_owned(), instance: std::env::var("POD_NAME").ok() }
 }
 
+/// Returns a hash that changes whenever the cluster's spec or annotations change.
 fn spec_and_annotations(cluster: &KeyValueCluster) -> Option<u64> {
     predicates::generation::<KeyValueCluster>.combine(predicates::annotations).hash_property(cluster)
 }
 
+/// Returns the cluster that the object's `label` names.
 fn cluster_of(object: &impl ResourceExt, label: &str) -> Option<ObjectRef<KeyValueCluster>> {
     let name = object.labels().get(label)?;
     Some(ObjectRef::new(name).within(&object.namespace()?))
 }
 
+/// Returns the labels of a cluster's metrics.
 fn labels(cluster: &KeyValueCluster) -> ClusterLabels {
     ClusterLabels { namespace: cluster.namespace().unwrap_or_default(), name: cluster.name_any() }
 }

@@ -1,9 +1,11 @@
-//! Creates a cluster's keys, stores them in Secrets, and renews them before they expire.
+//! Creates a cluster's CA and certificates, stores them in Secrets, and renews the certificates before they expire.
 //!
-//! The CA's keys are in a Secret that no pod mounts. The nodes' credentials are in a second Secret, which they reload while
-//! running. If the CA's Secret is deleted, a new CA is created and rolled out in three steps: nodes trust both CAs, then get
-//! certificates from the new one, and then drop the old one. Each step waits until all nodes report that they have applied the
-//! previous one. The progress is stored in the nodes' Secret, so another operator can resume it.
+//! The *authority Secret*, which no pod mounts, holds the CA and the *ring key*, with which the operator signs the ring. The
+//! *peers Secret* holds the nodes' [`Bundle`]: their certificate and private key, the trusted CAs, and the trusted ring keys.
+//!
+//! If the authority Secret is deleted, a new CA is created and rolled out in three steps: nodes trust both CAs, then get
+//! certificates from the new CA, and then drop the old CA. Each step waits until all nodes report that they have reloaded the peers
+//! Secret. The progress is stored in that Secret, so a restarted operator can resume the rotation.
 
 use crate::api_server::NamespacedResource;
 use crate::apply::{ApplyError, create_or_replace};
@@ -44,7 +46,7 @@ pub fn in_use(observed: &Observed) -> Option<String> {
 }
 
 /// Ensures that the cluster has its keys, and that its nodes have valid certificates. This also runs while the cluster is paused,
-/// because it would stop serving when the certificates expire.
+/// because the cluster would stop serving when the certificates expire.
 ///
 /// `in_use` is the fingerprint of the credentials that all nodes use, if known. `cached` is this function's previous result. If
 /// all Secrets are deleted, the old CA from `cached` stays trusted, so that nodes remain connected during the rotation.
@@ -59,7 +61,7 @@ pub async fn ensure(
 ) -> Result<Credentials, ApplyError> {
     let (name, now) = (cluster.name_any(), UnixTime::now());
     let uid = cluster.uid().unwrap_or_default();
-    let objects = ObjectStore { client, cluster };
+    let objects = ClusterObjects { client, cluster };
 
     let secret_name = build::authority_secret_name(&name);
     let (authority, signer) = match objects.find::<Secret>(&secret_name).await? {
@@ -75,12 +77,13 @@ pub async fn ensure(
 
     let secret_name = build::peers_secret_name(&name);
     let found = objects.find::<Secret>(&secret_name).await?;
+    // If the peers Secret was deleted along with the CA, continue from the cached bundle, which the nodes still use.
     let from_cache = || {
         let bundle = &cached?.node_bundle;
         let is_from_other_ca = !is_issued_by(&uid, &authority, bundle, now);
         is_from_other_ca.then(|| NodeCredentials { bundle: bundle.clone(), trusted_since: Timestamp::default() })
     };
-    let current = found.as_ref().and_then(parse_node_secret).or_else(from_cache);
+    let current = found.as_ref().and_then(parse_peers_secret).or_else(from_cache);
     let subject = Subject {
         role: Role::Node,
         dns_names: build::dns_names(cluster),
@@ -93,9 +96,10 @@ pub async fn ensure(
         current.as_ref().is_some_and(|current| in_use == Some(&current.bundle.fingerprint()));
     let next = next_credentials(&uid, &authority, &signer, &subject, current.as_ref(), is_applied_everywhere, now);
     let next = next.map_err(invalid_keys(&secret_name))?;
+    // The peers Secret also holds the public keys with which nodes verify `ServiceAccount` tokens.
     let keys = token_keys::current(client, cluster, found.as_ref()).await;
-    let keys_differ = found.as_ref().and_then(token_keys::from_secret) != keys.as_ref();
-    if found.is_none() || current.as_ref() != Some(&next) || keys_differ {
+    let token_keys_differ = found.as_ref().and_then(token_keys::from_secret) != keys.as_ref();
+    if found.is_none() || current.as_ref() != Some(&next) || token_keys_differ {
         // Preserve the users file, which the `users` module maintains.
         let users = found.as_ref().and_then(|found| found.data.as_ref()?.get(build::USERS_KEY).cloned());
         let secret = build::peers_secret(cluster, &next.bundle, next.trusted_since, keys, users);
@@ -104,28 +108,30 @@ pub async fn ensure(
     }
 
     let desired = build::ca_config_map(cluster, &next.bundle);
+    // Copy the CA certificate into the namespaces of applications.
     ca_copies::publish(client, cluster, &desired).await;
     let found = objects.find::<ConfigMap>(&desired.name_any()).await?;
     if found.as_ref().is_none_or(|found| found.data != desired.data) {
         objects.write(found.as_ref(), desired).await?;
     }
     let credentials = Credentials::new(&uid, &authority, signer, &next.bundle, now);
+    // With this annotation, the operator accepts a ring from a node even if no known ring key has signed it.
     let trusts_node_rings = cluster.annotations().get(TRUST_RINGS_ANNOTATION).is_some_and(|value| value == "true");
     Ok(Credentials { trusts_node_rings, ..credentials.map_err(invalid_keys(&secret_name))? })
 }
 
-/// Ensures that backup and restore pods have their own valid credentials. Does nothing until the cluster has its keys, because no
-/// node can run before then.
+/// Ensures that *guests* have their own valid credentials. Guests are backup and restore pods: they connect to the nodes as peers,
+/// but are not members of the ring. Does nothing until the authority and peers Secrets exist, because no node can run before then.
 ///
 /// # Errors
 /// Fails with an [`ApplyError`]. The previous credentials then remain in effect.
 pub async fn ensure_guest_credentials(client: &Client, cluster: &KeyValueCluster) -> Result<(), ApplyError> {
     let (name, uid) = (cluster.name_any(), cluster.uid().unwrap_or_default());
-    let objects = ObjectStore { client, cluster };
+    let objects = ClusterObjects { client, cluster };
     let authority_name = build::authority_secret_name(&name);
     let authority = objects.find::<Secret>(&authority_name).await?;
     let nodes = objects.find::<Secret>(&build::peers_secret_name(&name)).await?;
-    let Some((authority, nodes)) = authority.zip(nodes.as_ref().and_then(parse_node_secret)) else {
+    let Some((authority, nodes)) = authority.zip(nodes.as_ref().and_then(parse_peers_secret)) else {
         return Ok(());
     };
     let (authority, _) = load_authority(&uid, &authority).map_err(invalid_keys(&authority_name))?;
@@ -141,33 +147,35 @@ pub async fn ensure_guest_credentials(client: &Client, cluster: &KeyValueCluster
     Ok(())
 }
 
-/// Returns the credentials for backup and restore pods (guests): the nodes' bundle, with a separate certificate and key.
+/// Returns the credentials for guests: the nodes' bundle, with a separate certificate and key.
 fn guest_bundle(
-    cluster: &str,
+    cluster_uid: &str,
     authority: &Authority,
     node_bundle: &Bundle,
     current: Option<&Bundle>,
     now: UnixTime,
 ) -> Result<Bundle, PkiError> {
-    let is_by_authority = |bundle: &Bundle| is_issued_by(cluster, authority, bundle, now);
-    let kept = current.map(|current| Bundle {
+    let is_from_current_ca = |bundle: &Bundle| is_issued_by(cluster_uid, authority, bundle, now);
+    let reused = current.map(|current| Bundle {
         certificate: current.certificate.clone(),
         key: current.key.clone(),
         ..node_bundle.clone()
     });
-    let later = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + RENEW_BEFORE);
-    let is_fresh = |bundle: &Bundle| Identity::new(cluster, bundle, now).is_ok_and(|own| own.check(later).is_ok());
-    // Keep a certificate from the old CA while the nodes still have one, because some nodes may not trust the new CA yet.
-    let is_trusted = |bundle: &Bundle| is_by_authority(bundle) || !is_by_authority(node_bundle);
-    if let Some(kept) = kept.filter(|kept| is_fresh(kept) && is_trusted(kept)) {
-        return Ok(kept);
+    let renewal_horizon = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + RENEW_BEFORE);
+    let is_fresh = |bundle: &Bundle| {
+        Identity::new(cluster_uid, bundle, now).is_ok_and(|identity| identity.check(renewal_horizon).is_ok())
+    };
+    // While the nodes' certificate is from the old CA, guests may keep theirs too, because some nodes may not trust the new CA yet.
+    let is_trusted = |bundle: &Bundle| is_from_current_ca(bundle) || !is_from_current_ca(node_bundle);
+    if let Some(reused) = reused.filter(|reused| is_fresh(reused) && is_trusted(reused)) {
+        return Ok(reused);
     }
     let subject = Subject { role: Role::Node, dns_names: Vec::new(), addresses: Vec::new() };
     let issued = authority.issue(&subject, now, VALIDITY)?;
     Ok(Bundle { certificate: issued.certificate, key: issued.key, ..node_bundle.clone() })
 }
 
-/// The contents of the nodes' Secret.
+/// The contents of the peers Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct NodeCredentials {
     bundle: Bundle,
@@ -178,7 +186,7 @@ struct NodeCredentials {
 /// Returns the credentials that nodes should have now. They equal `current` unless a renewal or rotation step is due.
 /// `is_applied_everywhere` is whether all nodes use `current`.
 fn next_credentials(
-    cluster: &str,
+    cluster_uid: &str,
     authority: &Authority,
     signer: &RingSigner,
     subject: &Subject,
@@ -186,33 +194,35 @@ fn next_credentials(
     is_applied_everywhere: bool,
     now: UnixTime,
 ) -> Result<NodeCredentials, PkiError> {
-    let since = Timestamp::from_second(i64::try_from(now.as_secs()).unwrap_or(i64::MAX)).unwrap_or_default();
+    let now_timestamp =
+        Timestamp::from_second(i64::try_from(now.as_secs()).unwrap_or(i64::MAX)).unwrap_or_default();
     let issue_new = || {
         let bundle = Bundle::issue(authority, signer, subject, now, VALIDITY)?;
-        Ok(NodeCredentials { bundle, trusted_since: since })
+        Ok(NodeCredentials { bundle, trusted_since: now_timestamp })
     };
     let Some(current) = current else { return issue_new() };
-    let Ok(identity) = Identity::new(cluster, &current.bundle, now) else { return issue_new() };
+    let Ok(identity) = Identity::new(cluster_uid, &current.bundle, now) else { return issue_new() };
     let Bundle { authorities, ring_keys, .. } = &current.bundle;
-    let own_key = signer.public_key();
-    if !authorities.contains(authority.certificate()) || !ring_keys.lines().any(|key| key == own_key) {
-        // Trust both CAs first. Nodes reload the Secret at different times, and must still authenticate each other in between.
+    let current_ring_key = signer.public_key();
+    if !authorities.contains(authority.certificate()) || !ring_keys.lines().any(|key| key == current_ring_key) {
+        // Step 1: trust both CAs. Nodes reload the Secret at different times, and must still authenticate each other in between.
         let bundle = Bundle {
             authorities: format!("{}{authorities}", authority.certificate()),
-            ring_keys: format!("{own_key}\n{ring_keys}"),
+            ring_keys: format!("{current_ring_key}\n{ring_keys}"),
             ..current.bundle.clone()
         };
-        return Ok(NodeCredentials { bundle, trusted_since: since });
+        return Ok(NodeCredentials { bundle, trusted_since: now_timestamp });
     }
     let is_valid_for = |time: Duration| {
         identity.check(UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + time)).is_ok()
     };
     let with_current_ca_only =
         Bundle { authorities: authority.certificate().to_owned(), ..current.bundle.clone() };
-    if Identity::new(cluster, &with_current_ca_only, now).is_err() {
-        let trusted_for = since.as_second() - current.trusted_since.as_second();
-        let is_distributed =
-            is_applied_everywhere && u64::try_from(trusted_for).unwrap_or(0) >= CA_DISTRIBUTION_DELAY.as_secs();
+    if Identity::new(cluster_uid, &with_current_ca_only, now).is_err() {
+        // Step 2: the certificate is from the old CA. Replace it once nodes and applications trust the new CA.
+        let trusted_seconds = now_timestamp.as_second() - current.trusted_since.as_second();
+        let is_distributed = is_applied_everywhere
+            && u64::try_from(trusted_seconds).unwrap_or(0) >= CA_DISTRIBUTION_DELAY.as_secs();
         if !is_distributed && is_valid_for(FORCE_ROTATION_BEFORE) {
             return Ok(current.clone());
         }
@@ -223,7 +233,7 @@ fn next_credentials(
     if !is_valid_for(RENEW_BEFORE) || identity.dns_names() != subject.dns_names {
         return issue_new();
     }
-    // Keep old ring keys until the next renewal, because nodes still forward rings that were signed with them.
+    // Step 3: drop the old CA. Old ring keys stay until the next renewal, because nodes still forward rings signed with them.
     let drops_old_ca = is_applied_everywhere && with_current_ca_only != current.bundle;
     Ok(NodeCredentials {
         bundle: if drops_old_ca { with_current_ca_only } else { current.bundle.clone() },
@@ -231,14 +241,14 @@ fn next_credentials(
     })
 }
 
-fn load_authority(cluster: &str, secret: &Secret) -> Result<(Authority, RingSigner), PkiError> {
+fn load_authority(cluster_uid: &str, secret: &Secret) -> Result<(Authority, RingSigner), PkiError> {
     let data = secret.data.clone().unwrap_or_default();
     let [certificate, key, ring_key] = CA_SECRET_KEYS.map(|key| text(&data, key).unwrap_or_default());
-    Ok((Authority::load(cluster, &certificate, &key)?, RingSigner::load(&ring_key)?))
+    Ok((Authority::load(cluster_uid, &certificate, &key)?, RingSigner::load(&ring_key)?))
 }
 
-/// Parses the nodes' Secret. Returns `None` if it is incomplete.
-fn parse_node_secret(secret: &Secret) -> Option<NodeCredentials> {
+/// Parses the peers Secret. Returns `None` if it is incomplete.
+fn parse_peers_secret(secret: &Secret) -> Option<NodeCredentials> {
     let bundle = parse_bundle(secret)?;
     let trusted_since = secret.annotations().get(TRUSTED_SINCE_ANNOTATION).and_then(|since| since.parse().ok());
     Some(NodeCredentials { bundle, trusted_since: trusted_since.unwrap_or_default() })
@@ -258,15 +268,15 @@ fn invalid_keys(secret: &str) -> impl Fn(PkiError) -> ApplyError {
     move |source| ApplyError::Credentials { secret: secret.clone(), source }
 }
 
-/// Reads a cluster's objects, and writes them with compare-and-swap.
-struct ObjectStore<'a> {
+/// Reads a cluster's Kubernetes objects, and writes them with compare-and-swap.
+struct ClusterObjects<'a> {
     client: &'a Client,
     cluster: &'a KeyValueCluster,
 }
 
-impl ObjectStore<'_> {
-    /// Re-signs the stored ring if it was signed with an older key. Nodes and the operator drop that key at the next certificate
-    /// renewal, and the ring may not change before then.
+impl ClusterObjects<'_> {
+    /// Re-signs the stored ring if it was signed with an old ring key. Otherwise, a ring that stays unchanged until the next
+    /// certificate renewal would become unverifiable, because the renewal drops the old key.
     async fn re_sign_ring(&self, signer: &RingSigner, current: &NodeCredentials) -> Result<(), ApplyError> {
         let keys = &current.bundle.ring_keys;
         if keys.trim() == signer.public_key() {
@@ -289,6 +299,8 @@ impl ObjectStore<'_> {
         self.write(Some(&found), signed).await
     }
 
+    /// Reads an object that this cluster owns. Returns `None` if it is missing, or is a *leftover*: an object of a deleted cluster
+    /// of the same name. Fails if the object exists but belongs to neither cluster.
     async fn find<T: NamespacedResource>(&self, name: &str) -> Result<Option<T>, ApplyError> {
         match self.read::<T>(name).await? {
             // Never reuse the keys of an earlier cluster.
@@ -305,8 +317,7 @@ impl ObjectStore<'_> {
         self.api::<T>().get_opt(name).await.map_err(|source| ApplyError::Read { target: target(), source })
     }
 
-    /// Returns the object with this name that an earlier cluster left behind. Fails while that cluster's pods could still read
-    /// it.
+    /// Returns the leftover with this name, if there is one. Fails while the deleted cluster's pods could still read it.
     async fn leftover<T: NamespacedResource>(&self, name: &str) -> Result<Option<T>, ApplyError> {
         let leftover = self.read::<T>(name).await?;
         let Some(leftover) = leftover.filter(|leftover| ownership::is_leftover(self.cluster, leftover.meta()))
@@ -320,14 +331,15 @@ impl ObjectStore<'_> {
         let uid = self.cluster.uid();
         let is_predecessor_pod =
             |pod: &Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| Some(other) != uid.as_ref());
-        let is_used = workload.is_some_and(|found| ownership::is_leftover(self.cluster, found.meta()));
-        if is_used || pods.items.iter().any(is_predecessor_pod) {
+        let is_workload_left = workload.is_some_and(|found| ownership::is_leftover(self.cluster, found.meta()));
+        if is_workload_left || pods.items.iter().any(is_predecessor_pod) {
             return Err(ApplyError::PredecessorRunning);
         }
         Ok(Some(leftover))
     }
 
-    /// Writes an object. It replaces `found`, or an object that an earlier cluster left behind, and is otherwise created.
+    /// Writes an object. If `found` is given, replaces that version. Otherwise replaces a leftover if there is one, or creates the
+    /// object.
     async fn write<T: NamespacedResource + Serialize>(
         &self,
         found: Option<&T>,
@@ -353,7 +365,11 @@ mod tests {
 
     use super::*;
 
-    const CLUSTER: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
+    const CLUSTER_UID: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
+
+    /// Values for `is_applied_everywhere`.
+    const ALL_APPLIED: bool = true;
+    const NOT_ALL_APPLIED: bool = false;
 
     fn at(seconds: u64) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000 + seconds))
@@ -377,15 +393,21 @@ mod tests {
 
     impl Operator {
         fn new() -> Self {
-            let (authority, signer) = (Authority::create(CLUSTER, at(0)).unwrap(), RingSigner::create().unwrap());
+            let (authority, signer) =
+                (Authority::create(CLUSTER_UID, at(0)).unwrap(), RingSigner::create().unwrap());
             Self { authority, signer, node_credentials: None }
+        }
+
+        /// Replaces the CA and the ring key, as after the deletion of the authority Secret.
+        fn with_new_ca(self) -> Self {
+            Self { node_credentials: self.node_credentials, ..Self::new() }
         }
 
         /// Reconciles once, and returns the nodes' credentials.
         fn reconcile(&mut self, is_applied_everywhere: bool, now: UnixTime) -> Bundle {
             let Self { authority, signer, node_credentials } = self;
             let next = next_credentials(
-                CLUSTER,
+                CLUSTER_UID,
                 authority,
                 signer,
                 &subject(),
@@ -404,32 +426,40 @@ mod tests {
             authorities: verifier.authorities.clone(),
             ..presenter.clone()
         };
-        let accepts = |verifier, presenter| Identity::new(CLUSTER, &as_seen_by(verifier, presenter), now).is_ok();
+        let accepts =
+            |verifier, presenter| Identity::new(CLUSTER_UID, &as_seen_by(verifier, presenter), now).is_ok();
         accepts(first, second) && accepts(second, first)
     }
 
     #[test]
     fn certificates_are_renewed_ten_days_before_they_expire() {
         let mut operator = Operator::new();
-        let first = operator.reconcile(true, days(0));
-        assert_eq!(operator.reconcile(true, days(19)), first);
-        let second = operator.reconcile(true, days(21));
+        let first = operator.reconcile(ALL_APPLIED, days(0));
+        assert_eq!(operator.reconcile(ALL_APPLIED, days(19)), first);
+        let second = operator.reconcile(ALL_APPLIED, days(21));
         assert_ne!(second.certificate, first.certificate);
         assert!(can_authenticate(&first, &second, days(21)));
         assert_eq!(second.authorities, first.authorities);
-        let third = operator.reconcile(false, days(90));
+        let third = operator.reconcile(NOT_ALL_APPLIED, days(90));
         assert!(can_authenticate(&third, &third, days(90)), "expired certificates are reissued");
     }
 
     #[test]
     fn changed_dns_names_reissue_the_certificate() {
         let mut operator = Operator::new();
-        let first = operator.reconcile(true, days(0));
+        let first = operator.reconcile(ALL_APPLIED, days(0));
         let subject = Subject { dns_names: vec!["other".to_owned()], ..subject() };
         let Operator { authority, signer, node_credentials } = &operator;
-        let next =
-            next_credentials(CLUSTER, authority, signer, &subject, node_credentials.as_ref(), true, days(1))
-                .unwrap();
+        let next = next_credentials(
+            CLUSTER_UID,
+            authority,
+            signer,
+            &subject,
+            node_credentials.as_ref(),
+            ALL_APPLIED,
+            days(1),
+        )
+        .unwrap();
         assert_ne!(next.bundle.certificate, first.certificate);
     }
 
@@ -438,29 +468,29 @@ mod tests {
     #[test]
     fn ca_rotation_proceeds_in_compatible_steps() {
         let mut operator = Operator::new();
-        let mut history = vec![operator.reconcile(true, days(0))];
-        let Operator { node_credentials, .. } = operator;
-        let mut operator = Operator { node_credentials, ..Operator::new() };
-        let now = days(1).as_secs() - at(0).as_secs();
+        let mut history = vec![operator.reconcile(ALL_APPLIED, days(0))];
+        let mut operator = operator.with_new_ca();
+        let rotation_start = days(1).as_secs() - at(0).as_secs();
+        // Seconds since the CA was replaced, `is_applied_everywhere`, and the expected number of distinct bundles so far.
         let schedule = [
-            (0, true, 2),
-            (1, false, 2),
-            (119, true, 2),
-            (3000, false, 2),
-            (3001, true, 3),
-            (3100, false, 3),
-            (3101, true, 4),
+            (0, ALL_APPLIED, 2),
+            (1, NOT_ALL_APPLIED, 2),
+            (119, ALL_APPLIED, 2),
+            (3000, NOT_ALL_APPLIED, 2),
+            (3001, ALL_APPLIED, 3),
+            (3100, NOT_ALL_APPLIED, 3),
+            (3101, ALL_APPLIED, 4),
         ];
-        for (seconds, is_applied_everywhere, steps) in schedule {
-            let bundle = operator.reconcile(is_applied_everywhere, at(now + seconds));
+        for (seconds, is_applied_everywhere, bundles) in schedule {
+            let bundle = operator.reconcile(is_applied_everywhere, at(rotation_start + seconds));
             if history.last() != Some(&bundle) {
                 assert!(
-                    can_authenticate(history.last().unwrap(), &bundle, at(now + seconds)),
+                    can_authenticate(history.last().unwrap(), &bundle, at(rotation_start + seconds)),
                     "after {seconds} s"
                 );
                 history.push(bundle);
             }
-            assert_eq!(history.len(), steps, "after {seconds} s");
+            assert_eq!(history.len(), bundles, "after {seconds} s");
         }
         let [old, both, new, last] = history.as_slice() else { panic!("{} steps", history.len()) };
         assert_eq!(both.certificate, old.certificate);
@@ -470,8 +500,8 @@ mod tests {
             (&new.certificate, operator.authority.certificate())
         );
         assert_eq!(last.ring_keys.lines().count(), 2, "the old ring key is still accepted");
-        assert_eq!(operator.reconcile(true, days(2)), *last);
-        assert_eq!(operator.reconcile(true, days(22)).ring_keys.lines().count(), 1);
+        assert_eq!(operator.reconcile(ALL_APPLIED, days(2)), *last);
+        assert_eq!(operator.reconcile(ALL_APPLIED, days(22)).ring_keys.lines().count(), 1);
     }
 
     /// All nodes must accept guests at every step of a CA rotation, and a guest's certificate must outlast the longest restore.
@@ -480,9 +510,9 @@ mod tests {
         let mut operator = Operator::new();
         let guest = |operator: &Operator, before: Option<&Bundle>, now| {
             let node_credentials = &operator.node_credentials.as_ref().unwrap().bundle;
-            guest_bundle(CLUSTER, &operator.authority, node_credentials, before, now).unwrap()
+            guest_bundle(CLUSTER_UID, &operator.authority, node_credentials, before, now).unwrap()
         };
-        let mut nodes = operator.reconcile(true, days(0));
+        let mut nodes = operator.reconcile(ALL_APPLIED, days(0));
         let mut guest_credentials = guest(&operator, None, days(0));
         assert_ne!((&guest_credentials.certificate, &guest_credentials.key), (&nodes.certificate, &nodes.key));
         assert_eq!(guest(&operator, Some(&guest_credentials), days(19)), guest_credentials);
@@ -490,11 +520,10 @@ mod tests {
             guest(&operator, Some(&guest_credentials), days(21)).certificate,
             guest_credentials.certificate
         );
-        let Operator { node_credentials, .. } = operator;
-        let mut operator = Operator { node_credentials, ..Operator::new() };
+        let mut operator = operator.with_new_ca();
         for minutes in [0, 3, 60, 120] {
             let now = at(minutes * 60);
-            let next = operator.reconcile(true, now);
+            let next = operator.reconcile(ALL_APPLIED, now);
             let next_guest_credentials = guest(&operator, Some(&guest_credentials), now);
             for nodes in [&nodes, &next] {
                 assert!(can_authenticate(nodes, &next_guest_credentials, now), "after {minutes} minutes");
@@ -507,12 +536,11 @@ mod tests {
     #[test]
     fn ca_rotation_stops_waiting_for_a_down_node_before_certificates_expire() {
         let mut operator = Operator::new();
-        let old = operator.reconcile(true, days(0));
-        let Operator { node_credentials, .. } = operator;
-        let mut operator = Operator { node_credentials, ..Operator::new() };
+        let old = operator.reconcile(ALL_APPLIED, days(0));
+        let mut operator = operator.with_new_ca();
         for day in 1..27 {
-            assert_eq!(operator.reconcile(false, days(day)).certificate, old.certificate, "day {day}");
+            assert_eq!(operator.reconcile(NOT_ALL_APPLIED, days(day)).certificate, old.certificate, "day {day}");
         }
-        assert_ne!(operator.reconcile(false, days(28)).certificate, old.certificate);
+        assert_ne!(operator.reconcile(NOT_ALL_APPLIED, days(28)).certificate, old.certificate);
     }
 }

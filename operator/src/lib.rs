@@ -1,16 +1,17 @@
-//! The Annulus operator. It reconciles a `KeyValueCluster` into a `StatefulSet` of nodes, and sends them the ring.
+//! The Annulus operator. It reconciles a `KeyValueCluster` into a `StatefulSet` of nodes, and sends the nodes the *ring*: the
+//! document that lists the members and assigns partitions to them.
 //!
 //! Each reconciliation has six steps:
 //!
-//! 1. [`observe`] the objects, the pods, and the status of each node.
+//! 1. [`observe`] the cluster's Kubernetes objects, its pods, and the status of each node.
 //! 2. [`validate`] the spec.
 //! 3. [`build`] the desired objects.
-//! 4. Plan at most one action, with [`annulus_planner`].
+//! 4. Plan at most one action, with the planner, [`annulus_planner`].
 //! 5. [`apply`] the action.
 //! 6. Update the [`status`].
 //!
 //! The planner, `build`, `validate` and `status` perform no I/O. All durable state is in Kubernetes objects, so the operator can
-//! crash at any point and its replacement continues. A separate loop reconciles [`users`].
+//! crash at any point and its replacement continues. A separate controller, [`users`], reconciles `KeyValueUser`s.
 #![forbid(unsafe_code)]
 
 pub mod api_server;

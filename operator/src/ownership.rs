@@ -1,5 +1,6 @@
-//! Determines who owns an object. The operator writes and deletes only objects that its cluster controls. If an unrelated object
-//! has a name that the cluster needs, it is left unchanged, and the status reports its owner.
+//! Determines who owns a Kubernetes object. The operator writes and deletes only objects that belong to the `KeyValueCluster` that it
+//! is reconciling. If an unrelated object has a name that the cluster needs, the operator leaves the object unchanged, and reports
+//! the object's owner in the cluster's status.
 
 use crate::build::{CLUSTER_LABEL, CLUSTER_UID_LABEL, selector};
 use crate::crd::{KeyValueCluster, VolumePolicy};
@@ -51,62 +52,68 @@ fn format_claims(claims: &[ForeignObject]) -> String {
     claims.join("; ")
 }
 
-/// Returns whether a cluster or user is the controller of an object. It compares UIDs, so a recreated owner with the same name
-/// does not match.
+/// Returns whether `owner`, a `KeyValueCluster` or `KeyValueUser`, is the controller of an object. UIDs are compared, so a recreated
+/// owner with the same name does not match.
 #[must_use]
 pub fn controls(owner: &impl ResourceExt, object: &ObjectMeta) -> bool {
     let uid = owner.uid();
     uid.is_some() && controller(object).map(|owner| &owner.uid) == uid.as_ref()
 }
 
-/// Returns whether the cluster may use a PVC that has one of its names. It may if the PVC was created for this cluster or an
-/// earlier one with the same name, or if nothing identifies its creator, as after a manual restore. Labels decide this, because
-/// PVCs may outlive their `StatefulSet` and have no owner reference.
+/// Returns whether the cluster may use an existing PVC that has a name that the cluster needs. That is allowed in two cases:
+///
+/// * The PVC was created for this cluster, or for an earlier cluster with the same name.
+/// * Nothing identifies the PVC's creator, as after a manual restore.
+///
+/// Labels identify the creator, because a PVC may outlive its `StatefulSet` and have no owner reference.
 #[must_use]
 pub fn may_adopt(cluster: &KeyValueCluster, claim: &ObjectMeta) -> bool {
     let uid = cluster.uid();
     if uid.is_some() && label(claim, CLUSTER_UID_LABEL) == uid.as_ref() {
         return true;
     }
-    // Such labels identify another application, because a StatefulSet's PVCs always have the labels that select its pods.
+    // A StatefulSet copies its selector labels to its PVCs. An unprefixed or `app.kubernetes.io/` label is taken to be such a label.
     let identifies_other_app = |key: &String| !key.contains('/') || key.starts_with("app.kubernetes.io/");
-    let is_owned = claim.owner_references.iter().flatten().any(|owner| Some(&owner.uid) != uid.as_ref());
-    !is_owned
+    let has_other_owner = claim.owner_references.iter().flatten().any(|owner| Some(&owner.uid) != uid.as_ref());
+    !has_other_owner
         && match label(claim, CLUSTER_LABEL) {
             Some(name) => *name == cluster.name_any(),
             None => !claim.labels.iter().flatten().any(|(key, _)| identifies_other_app(key)),
         }
 }
 
-/// Returns a patch for a PVC's owner references, or `None` if they are correct. The cluster must be an owner only if the PVC
-/// should be deleted with it. The patch also removes the `StatefulSet` as an owner, which earlier releases set, so that deleting
-/// only the `StatefulSet` keeps the data.
+/// Returns a patch for a PVC's owner references, or `None` if they are correct. The cluster is an owner only if the PVC should be
+/// deleted with it.
 ///
-/// `workload` is the cluster's `StatefulSet`, and `is_own` is whether the PVC holds this cluster's data.
+/// Earlier releases made the `StatefulSet` an owner. The patch removes that reference, so that the data survives if only the
+/// `StatefulSet` is deleted.
 #[must_use]
 pub fn claim_owner_patch(
     cluster: &KeyValueCluster,
-    workload: Option<&StatefulSet>,
+    stateful_set: Option<&StatefulSet>,
     claim: &ObjectMeta,
-    is_own: bool,
+    holds_cluster_data: bool,
 ) -> Option<Value> {
-    let deletes = cluster.spec.storage.on_delete == VolumePolicy::Delete;
-    let owner = cluster.owner_ref(&())?;
+    let deletes_volumes = cluster.spec.storage.on_delete == VolumePolicy::Delete;
+    let cluster_ref = cluster.owner_ref(&())?;
     let owners = || claim.owner_references.iter().flatten();
-    let is_workload = |found: &OwnerReference| found.kind == "StatefulSet" && found.name == owner.name;
-    let is_owner = owners().any(|found| found.uid == owner.uid);
-    // A PVC still belongs to the cluster after scaling in. One that an earlier cluster left behind does not, until it is adopted.
-    let was_own = workload.is_some_and(|own| owners().any(|found| Some(&found.uid) == own.metadata.uid.as_ref()));
-    let should_own = deletes && (is_own || is_owner || was_own);
-    let is_obsolete = |found: &&OwnerReference| is_workload(found) || (found.uid == owner.uid && !should_own);
+    let is_stateful_set = |found: &OwnerReference| found.kind == "StatefulSet" && found.name == cluster_ref.name;
+    let cluster_is_owner = owners().any(|found| found.uid == cluster_ref.uid);
+    // An existing reference keeps a PVC with the cluster after scaling in. The leftover PVC of an earlier cluster has no such
+    // reference, and is not owned until it is adopted.
+    let stateful_set_is_owner =
+        stateful_set.is_some_and(|set| owners().any(|found| Some(&found.uid) == set.metadata.uid.as_ref()));
+    let should_own = deletes_volumes && (holds_cluster_data || cluster_is_owner || stateful_set_is_owner);
+    let is_obsolete =
+        |found: &&OwnerReference| is_stateful_set(found) || (found.uid == cluster_ref.uid && !should_own);
     let obsolete = owners().filter(is_obsolete).map(|found| json!({"$patch": "delete", "uid": found.uid}));
-    let missing = (should_own && !is_owner).then(|| json!(owner));
+    let missing = (should_own && !cluster_is_owner).then(|| json!(cluster_ref));
     let changes: Vec<Value> = obsolete.chain(missing).collect();
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": claim.uid, "ownerReferences": changes}}))
 }
 
-/// Returns whether an earlier cluster with the same name left this object behind, either together with its volumes or because it
-/// was deleted with `--cascade=orphan`.
+/// Returns whether an earlier cluster with the same name left this object behind. That happens to objects that are retained together
+/// with the volumes, and when a cluster is deleted with `--cascade=orphan`.
 #[must_use]
 pub fn is_leftover(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
     is_orphan(object) && label(object, CLUSTER_LABEL) == Some(&cluster.name_any())
@@ -125,8 +132,8 @@ pub fn has_labels(cluster: &KeyValueCluster, object: &ObjectMeta) -> bool {
     selector(&cluster.name_any()).iter().all(|(key, value)| label(object, key) == Some(value))
 }
 
-/// Returns whether the cluster may write an object: it controls the object, or an earlier cluster with the same name left it
-/// behind. A leftover `StatefulSet` is excluded, because its pods would still belong to the earlier cluster.
+/// Returns whether the cluster may write an object, because it controls the object or because the object [`is_leftover`]. A leftover
+/// `StatefulSet` is excluded, because its pods would still belong to the earlier cluster.
 #[must_use]
 pub fn may_write(cluster: &KeyValueCluster, kind: &str, object: &ObjectMeta) -> bool {
     controls(cluster, object) || (kind != "StatefulSet" && is_leftover(cluster, object))
@@ -147,26 +154,26 @@ pub fn pod_cluster_uid(pod: &Pod) -> Option<&String> {
 pub fn template_editor(stateful_set: &StatefulSet) -> Option<String> {
     let sets_template = |entry: &&ManagedFieldsEntry| {
         let template = entry.fields_v1.as_ref().and_then(|fields| fields.0.pointer("/f:spec/f:template"));
-        let parts = |value: &Value| value.as_object().map(|parts| parts.keys().cloned().collect::<Vec<_>>());
-        let metadata = template.and_then(|template| parts(template.get("f:metadata")?)).unwrap_or_default();
+        let keys = |value: &Value| value.as_object().map(|fields| fields.keys().cloned().collect::<Vec<_>>());
+        let metadata = template.and_then(|template| keys(template.get("f:metadata")?)).unwrap_or_default();
         template.is_some_and(|template| template.get("f:spec").is_some())
-            || metadata.iter().any(|part| part != "f:annotations" && part != ".")
+            || metadata.iter().any(|key| key != "f:annotations" && key != ".")
     };
     let entries = stateful_set.metadata.managed_fields.iter().flatten();
     entries
-        .filter(|entry| !is_applied(entry))
+        .filter(|entry| !is_operator_apply(entry))
         .find(sets_template)
         .map(|entry| entry.manager.clone().unwrap_or_default())
 }
 
-/// Returns a field manager that has changed a spec field that the operator applied. Such a change transfers ownership of the
-/// field from the operator to that manager.
+/// Returns a field manager that has changed a field of `applied`, the spec that the operator applies. Kubernetes records such a
+/// change by transferring the field from the operator's `managedFields` entry to the editor's.
 #[must_use]
 pub fn editor(object: &ObjectMeta, applied: &Value) -> Option<String> {
     let entries = || object.managed_fields.iter().flatten().filter(|entry| entry.subresource.is_none());
     let spec = |entry: &ManagedFieldsEntry| entry.fields_v1.as_ref()?.0.get("f:spec").cloned();
-    let ours = entries().find(|entry| is_applied(entry)).and_then(spec)?;
-    let others = entries().filter(|entry| !is_applied(entry));
+    let ours = entries().find(|entry| is_operator_apply(entry)).and_then(spec)?;
+    let others = entries().filter(|entry| !is_operator_apply(entry));
     let has_taken = |entry: &&ManagedFieldsEntry| {
         spec(entry).is_some_and(|theirs| has_taken_field(&theirs, Some(&ours), applied))
     };
@@ -174,24 +181,28 @@ pub fn editor(object: &ObjectMeta, applied: &Value) -> Option<String> {
 }
 
 /// Returns whether a `managedFields` entry comes from the operator's server-side apply.
-fn is_applied(entry: &ManagedFieldsEntry) -> bool {
+fn is_operator_apply(entry: &ManagedFieldsEntry) -> bool {
     entry.manager.as_deref() == Some(FIELD_MANAGER) && entry.operation.as_deref() == Some("Apply")
 }
 
 /// Returns whether some field of `applied` is in `theirs` but not in `ours`. Both sets are in the `managedFields` format.
 fn has_taken_field(theirs: &Value, ours: Option<&Value>, applied: &Value) -> bool {
-    let part = |fields: &Value, name: &str| fields.get(name).cloned();
+    let child = |fields: &Value, name: &str| fields.get(name).cloned();
     match (applied, theirs.as_object()) {
-        (Value::Object(fields), Some(parts)) if !parts.is_empty() => fields.iter().any(|(name, value)| {
-            let name = format!("f:{name}");
-            let ours = ours.and_then(|ours| part(ours, &name));
-            part(theirs, &name).is_some_and(|theirs| has_taken_field(&theirs, ours.as_ref(), value))
-        }),
-        // List items that others have added do not count as edits.
-        (Value::Array(items), Some(parts)) if !parts.is_empty() => parts.iter().any(|(key, theirs)| {
-            let ours = ours.and_then(|ours| part(ours, key));
-            ours.is_some_and(|ours| items.iter().any(|item| has_taken_field(theirs, Some(&ours), item)))
-        }),
+        (Value::Object(fields), Some(their_children)) if !their_children.is_empty() => {
+            fields.iter().any(|(name, value)| {
+                let name = format!("f:{name}");
+                let ours = ours.and_then(|ours| child(ours, &name));
+                child(theirs, &name).is_some_and(|theirs| has_taken_field(&theirs, ours.as_ref(), value))
+            })
+        }
+        // Only list items that are also in `ours` count. Adding an item is not an edit.
+        (Value::Array(items), Some(their_children)) if !their_children.is_empty() => {
+            their_children.iter().any(|(key, theirs)| {
+                let ours = ours.and_then(|ours| child(ours, key));
+                ours.is_some_and(|ours| items.iter().any(|item| has_taken_field(theirs, Some(&ours), item)))
+            })
+        }
         _ => ours.is_none(),
     }
 }
@@ -231,8 +242,8 @@ fn owner_description(object: &ObjectMeta) -> String {
     if let Some(release) = release {
         return format!("belongs to the Helm release {release}");
     }
-    let first = object.managed_fields.iter().flatten().find_map(|fields| fields.manager.as_ref());
-    match label(object, "app.kubernetes.io/managed-by").or(first) {
+    let first_manager = object.managed_fields.iter().flatten().find_map(|fields| fields.manager.as_ref());
+    match label(object, "app.kubernetes.io/managed-by").or(first_manager) {
         Some(manager) => format!("has no owner and was written by {manager}"),
         None => "has no owner".to_owned(),
     }

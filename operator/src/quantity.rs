@@ -1,17 +1,22 @@
 //! Parses Kubernetes quantities (`10Gi`, `1.5G`, `1e9`, `500m`) and durations (`90s`, `10m`, `1h30m`).
 
+/// Maximum number of characters before the suffix of a quantity.
+const NUMBER_LENGTH_MAX: usize = 24;
+/// An exponent of a larger magnitude, as in `1e99`, is clamped to this one.
+const EXPONENT_MAX: u32 = 30;
+
 /// Parses a quantity as bytes, rounding up as Kubernetes does. Returns `None` if it is malformed, negative or too large.
 #[must_use]
 pub fn bytes(text: &str) -> Option<u128> {
     parse(text, 1)
 }
 
-/// Formats a size as a quantity, in the largest binary unit that divides it.
+/// Formats a size as a quantity, in the largest of `Ti`, `Gi` and `Mi` that divides it. If none does, formats it in bytes.
 #[must_use]
 pub fn format_bytes(bytes: u128) -> String {
     let mut units = [("Ti", 40), ("Gi", 30), ("Mi", 20)].into_iter();
-    let unit = units.find(|(_, power)| bytes.trailing_zeros() >= *power);
-    unit.map_or_else(|| bytes.to_string(), |(unit, power)| format!("{}{unit}", bytes >> power))
+    let unit = units.find(|(_, shift)| bytes.trailing_zeros() >= *shift);
+    unit.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
 
 /// Parses a quantity in thousandths, such as millicores of CPU.
@@ -41,41 +46,42 @@ pub fn seconds(text: &str) -> Option<u64> {
     (!text.is_empty()).then_some(total)
 }
 
+/// Parses a quantity, multiplies it by `multiplier`, and rounds up.
 fn parse(text: &str, multiplier: u128) -> Option<u128> {
     let text = text.strip_prefix('+').unwrap_or(text);
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, suffix) = text.split_at(end);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') || number.len() > 24 {
+    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') || number.len() > NUMBER_LENGTH_MAX {
         return None;
     }
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
-    let (numerator, denominator) = scale(suffix)?;
+    let (numerator, denominator) = suffix_factor(suffix)?;
     let denominator = 10u128.checked_pow(u32::try_from(fraction.len()).ok()?)?.checked_mul(denominator)?;
     digits.checked_mul(numerator)?.checked_mul(multiplier).map(|product| product.div_ceil(denominator))
 }
 
-/// Returns the multiplier of a suffix, as numerator and denominator.
-fn scale(suffix: &str) -> Option<(u128, u128)> {
+/// Returns the factor that a suffix stands for, as numerator and denominator.
+fn suffix_factor(suffix: &str) -> Option<(u128, u128)> {
     const BINARY: [&str; 6] = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
     const DECIMAL: [&str; 6] = ["k", "M", "G", "T", "P", "E"];
-    const SMALL: [&str; 3] = ["m", "u", "n"];
-    let index =
+    const FRACTIONAL: [&str; 3] = ["m", "u", "n"];
+    let index_in =
         |names: &[&str]| names.iter().position(|name| *name == suffix).and_then(|index| u32::try_from(index).ok());
     if suffix.is_empty() {
         return Some((1, 1));
     }
-    if let Some(index) = index(&BINARY) {
+    if let Some(index) = index_in(&BINARY) {
         return Some((1024u128.pow(index + 1), 1));
     }
-    if let Some(index) = index(&DECIMAL) {
+    if let Some(index) = index_in(&DECIMAL) {
         return Some((1000u128.pow(index + 1), 1));
     }
-    if let Some(index) = index(&SMALL) {
+    if let Some(index) = index_in(&FRACTIONAL) {
         return Some((1, 1000u128.pow(index + 1)));
     }
     let exponent: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
-    let power = 10u128.checked_pow(exponent.unsigned_abs().min(30))?;
+    let power = 10u128.checked_pow(exponent.unsigned_abs().min(EXPONENT_MAX))?;
     Some(if exponent < 0 { (1, power) } else { (power, 1) })
 }
 

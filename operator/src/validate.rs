@@ -1,8 +1,10 @@
 //! Validates the spec, and reports errors in the `Valid` condition. It covers what the CRD's CEL rules cannot express. It also
-//! repeats those rules, because they do not apply to objects that were stored before they existed.
+//! repeats the CEL rules, because an object may have been stored before a rule was added.
 //!
 //! If core settings such as the replica count are invalid, the operator changes nothing. Invalid pod settings prevent the
-//! creation of a new cluster, but a running cluster keeps its pod template, and is still scaled and repaired.
+//! creation of a new cluster. A running cluster instead keeps its previous pod template, and is still scaled and repaired.
+//!
+//! A cluster is new until its status records a *ring*, the document that assigns partitions to nodes.
 
 use crate::build;
 use crate::crd::{CrossSlotTransactions, EvictionPolicy, KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
@@ -21,7 +23,7 @@ use kube::ResourceExt;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// Default of `spec.replaceAfter`: how long a volume must be permanently unreachable before it is abandoned.
+/// Default of `spec.replaceAfter`: how long a volume must be permanently unreachable before it is replaced by an empty one.
 pub const REPLACE_AFTER_SECONDS: u64 = 30 * 60;
 /// Minimum of `spec.replaceAfter`.
 pub const REPLACE_AFTER_SECONDS_MIN: u64 = 10;
@@ -108,7 +110,7 @@ pub enum SpecError {
         /// The invalid value.
         value: String,
     },
-    /// Nodes of earlier releases may still have to read the ring.
+    /// Eviction needs a higher data level than the cluster has. Earlier releases cannot read a ring with an eviction policy.
     #[error(
         "spec.eviction needs data level {DATA_LEVEL_POLICY}, and nothing is evicted until then; set spec.dataLevel"
     )]
@@ -119,17 +121,19 @@ pub enum SpecError {
     )]
     ReplaceAfter(String),
     /// A sidecar or init container has the same name as another container.
-    #[error("spec.podTemplate.sidecars: the name {0:?} is taken; give each sidecar its own name")]
+    #[error(
+        "spec.podTemplate.sidecars or initContainers: the name {0:?} is taken; give each container its own name"
+    )]
     SidecarName(String),
     /// The spec sets a reserved environment variable.
     #[error("spec.podTemplate.env: {0} is set by the operator; remove it")]
     Env(String),
-    /// A live migration or standby mode is requested for a cluster that already accepts clients.
+    /// A cluster that already accepts clients is told to copy a live Redis server, or to keep restoring another cluster's backups.
     #[error(
         "spec.restore.from: clients already use the cluster, and {0} would overwrite their writes; copy it into a new cluster"
     )]
     RestoreWouldDeleteWrites(String),
-    /// `onlyMissing` is set for a live migration, which always copies all keys.
+    /// `onlyMissing` is set for a migration from a live Redis server, which always copies all keys.
     #[error(
         "spec.restore.onlyMissing applies only to backups, but {0} is a live server, which is always copied in full; remove onlyMissing"
     )]
@@ -169,10 +173,10 @@ pub enum SpecError {
     Rejected(String),
 }
 
-/// Validates the spec, and converts it to the planner's input.
+/// Validates the spec, and converts it to the desired state, from which the planner chooses the operator's next action.
 ///
 /// # Errors
-/// Fails with the first [`SpecError`] setting.
+/// Fails with a [`SpecError`] for the first invalid setting.
 pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<Desired, SpecError> {
     let name = cluster.name_any();
     let uid = cluster.uid().unwrap_or_default();
@@ -192,11 +196,13 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
     let size = &spec.storage.size;
     let volume_bytes = quantity::bytes(size).filter(|bytes| *bytes > 0);
     let volume_bytes = volume_bytes.ok_or_else(|| SpecError::Size(size.clone()))?;
+    // A maximum of 0 means that volumes do not grow automatically.
     let volume_bytes_max = spec.storage.max_size.as_ref().map_or(Ok(0), |Quantity(size)| {
         let invalid = || SpecError::Quantity { field: "spec.storage.maxSize".to_owned(), value: size.clone() };
         quantity::bytes(size).ok_or_else(invalid)
     })?;
-    if ring.is_none() {
+    let is_new = ring.is_none();
+    if is_new {
         if volume_bytes < VOLUME_BYTES_MIN {
             return Err(SpecError::SizeTooSmall(size.clone()));
         }
@@ -225,6 +231,7 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         delete_on_scale_in: spec.storage.on_scale_in == VolumePolicy::Delete,
         volume_bytes,
         volume_bytes_max,
+        // Data loss is recorded in the status, and reported until an administrator confirms it.
         records_losses: true,
         paused: spec.paused,
     })
@@ -234,8 +241,8 @@ fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, SpecError> {
     let rate = cluster.spec.rebalance.as_ref().and_then(|rebalance| rebalance.max_bytes_per_second);
     let Some(rate) = rate else { return Ok(COPY_BYTES_PER_SECOND) };
     let (field, min) = ("rebalance.maxBytesPerSecond", COPY_BYTES_PER_SECOND_MIN);
-    let enough = u64::try_from(rate).ok().filter(|rate| *rate >= min.unsigned_abs());
-    enough.ok_or(SpecError::Range { field, value: rate, min, max: i64::MAX })
+    let valid_rate = u64::try_from(rate).ok().filter(|rate| *rate >= min.unsigned_abs());
+    valid_rate.ok_or(SpecError::Range { field, value: rate, min, max: i64::MAX })
 }
 
 fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Eviction>, SpecError> {
@@ -247,13 +254,14 @@ fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Evic
     let percent = requested.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT.into());
     let percent = check_range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
     let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT);
-    // Volumes that have grown are larger than the spec says, also after `maxSize` is removed.
+    // Volumes that have grown automatically are larger than `spec.storage.size`, so use their actual size, even without `maxSize`.
     let actual_bytes = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
     let volume_bytes = u64::try_from(volume_bytes.max(actual_bytes.unwrap_or(0))).ok();
     Ok(Some(Eviction { order, threshold_percent, volume_bytes }))
 }
 
-/// Checks that the data level supports the eviction policy. If not, the rest of the spec is still applied.
+/// Checks that the data level supports the eviction policy. An error here does not prevent the rest of the spec from being
+/// applied.
 ///
 /// # Errors
 /// [`SpecError::EvictionLevel`].
@@ -265,11 +273,12 @@ pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<
 
 fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, SpecError> {
     let level = cluster.spec.data_level;
-    let setting = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions);
-    // The data level never decreases. A new cluster that does not set one gets the newest.
+    let cross_slot_mode = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions);
+    // The data level never decreases, so the higher of the spec's and the status's level applies. If both are unset, the cluster is
+    // new and gets the newest level, which needs no check.
     let highest = level.max(cluster.status.as_ref().and_then(|status| status.data_level));
     if let Some(level) = highest.filter(|&level| i64::from(level) < DATA_LEVEL_ATOMIC.into())
-        && setting == Some(CrossSlotTransactions::Atomic)
+        && cross_slot_mode == Some(CrossSlotTransactions::Atomic)
     {
         return Err(SpecError::AtomicBelowLevel(level));
     }
@@ -292,14 +301,14 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 fn check_range(field: &'static str, value: i32, min: u32, max: u32) -> Result<u32, SpecError> {
-    let inside = u32::try_from(value).ok().filter(|value| (min..=max).contains(value));
-    inside.ok_or(SpecError::Range { field, value: value.into(), min: min.into(), max: max.into() })
+    let in_range = u32::try_from(value).ok().filter(|value| (min..=max).contains(value));
+    in_range.ok_or(SpecError::Range { field, value: value.into(), min: min.into(), max: max.into() })
 }
 
 /// Returns the replication factor and the default quorums, which are a majority unless the spec sets them.
 ///
 /// # Errors
-/// Fails with the first [`SpecError`] setting.
+/// Fails with a [`SpecError`] for the first invalid setting.
 pub(crate) fn quorums(cluster: &KeyValueCluster) -> Result<Quorums, SpecError> {
     let spec = &cluster.spec;
     let n = check_range("replicationFactor", spec.replication_factor, 1, 15)?;
@@ -312,7 +321,7 @@ pub(crate) fn quorums(cluster: &KeyValueCluster) -> Result<Quorums, SpecError> {
         |field, requested: Option<i32>| requested.map_or(Ok(majority), |value| check_range(field, value, 1, n));
     let r = quorum("consistency.read", consistency.read)?;
     let w = quorum("consistency.write", consistency.write)?;
-    // All three are at most 15.
+    // `n`, `r` and `w` are at most 15, so the conversion cannot fail.
     let to_u8 = |count: u32| u8::try_from(count).unwrap_or(u8::MAX);
     Ok(Quorums { n: to_u8(n), r: to_u8(r), w: to_u8(w), sloppy: consistency.sloppy.unwrap_or(true) })
 }
@@ -320,7 +329,7 @@ pub(crate) fn quorums(cluster: &KeyValueCluster) -> Result<Quorums, SpecError> {
 /// Validates the settings that affect only the pods.
 ///
 /// # Errors
-/// Fails with the first [`SpecError`] setting.
+/// Fails with a [`SpecError`] for the first invalid setting.
 pub fn check_pods(cluster: &KeyValueCluster, default_image: Option<&str>) -> Result<(), SpecError> {
     let spec = &cluster.spec;
     if spec.image.is_none() && default_image.is_none() {
@@ -352,7 +361,7 @@ pub fn check_pods(cluster: &KeyValueCluster, default_image: Option<&str>) -> Res
 /// Validates the backup and restore settings. An error here does not prevent the cluster from being created or reconciled.
 ///
 /// # Errors
-/// Fails with the first [`SpecError`] setting.
+/// Fails with a [`SpecError`] for the first invalid setting.
 pub fn check_backups(cluster: &KeyValueCluster) -> Result<(), SpecError> {
     if let Some(restore) = &cluster.spec.restore {
         let source = Location::parse_restore_source(&restore.from);
@@ -384,7 +393,7 @@ fn to_value<T: serde::Serialize>(part: &T) -> Value {
     serde_json::to_value(part).unwrap_or_default()
 }
 
-/// Maps with user-defined keys. They are skipped, because a key could have the same name as a quantity field.
+/// Maps with user-defined keys. `check_quantities` skips these maps, because a key could have the same name as a quantity field.
 const FREE_FORM_MAPS: [&str; 5] = ["labels", "annotations", "nodeSelector", "matchLabels", "volumeAttributes"];
 
 /// Recursively checks for malformed quantities, which the API server would reject without naming the field.
@@ -397,13 +406,14 @@ fn check_quantities(field: &str, value: &Value) -> Result<(), SpecError> {
                     .iter()
                     .try_for_each(|(name, amount)| check_quantity(&format!("{field}.{name}"), amount)),
                 ("divisor" | "sizeLimit", amount) => check_quantity(&field, amount),
-                (free, _) if FREE_FORM_MAPS.contains(&free) => Ok(()),
+                (map_name, _) if FREE_FORM_MAPS.contains(&map_name) => Ok(()),
                 _ => check_quantities(&field, value),
             }
         }),
-        Value::Array(items) => {
-            items.iter().enumerate().try_for_each(|(at, item)| check_quantities(&format!("{field}[{at}]"), item))
-        }
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .try_for_each(|(index, item)| check_quantities(&format!("{field}[{index}]"), item)),
         _ => Ok(()),
     }
 }

@@ -1,5 +1,9 @@
 # shellcheck shell=bash
-# Runs a cluster on a real Kubernetes. Sourced by run.sh. The clients run in the cluster's network.
+# Starts an Annulus cluster on Kubernetes for the client library tests. The clients run in the network of the pods.
+# Sourced by run.sh, which defines `here` (this directory), `scripts` (a temporary directory), and the function `offer NAME`, which
+# saves its standard input as a script that the clients call. KEEP=1 leaves the cluster running afterwards.
+
+# Sets IN, the prefix for commands that access Kubernetes, and ANNULUS_TARGET, which is `local` if ../cluster/up.sh started Kubernetes.
 settings=$(NODES=3 "$here/../install.sh")
 eval "$settings"
 [ "$ANNULUS_TARGET" = local ] || echo "clients have to reach the pods of this cluster by themselves" >&2
@@ -16,7 +20,7 @@ metadata: {name: compat}
 spec: {replicas: 3, partitions: 256, storage: {size: 1Gi}}
 MANIFEST
 $IN kubectl wait kvc/compat --for=condition=Available --timeout=180s
-# The nodes become available before kube-proxy on every host routes to them.
+# Wait until the Service accepts connections: the cluster can be Available before kube-proxy routes to its pods.
 for _ in $(seq 100); do
   $IN timeout 2 bash -c '</dev/tcp/compat/6379' 2>/dev/null && break
   sleep 0.2
@@ -28,19 +32,20 @@ export REDIS_URL ANNULUS_CA=$scripts/ca.crt
 $IN kubectl get configmap compat-ca -o 'jsonpath={.data.ca\.crt}' >"$ANNULUS_CA"
 export ANNULUS_NODES="compat-0.compat-nodes:6379 compat-1.compat-nodes:6379 compat-2.compat-nodes:6379"
 
-# Force-deletes a pod, which its StatefulSet recreates. The clients that call this are already in the cluster's network.
+# Force-deletes the pods compat-1 and compat-2 in turn. The StatefulSet recreates them.
+# These scripts need no $IN, because the clients that call them already run under it.
 offer kill <<KILL
-which=\$(cat "$scripts/which" 2>/dev/null || echo 1)
-echo \$((3 - which)) >"$scripts/which"
-kubectl delete pod "compat-\$which" --grace-period=0 --force >/dev/null 2>&1
+ordinal=\$(cat "$scripts/next-ordinal" 2>/dev/null || echo 1)
+echo \$((3 - ordinal)) >"$scripts/next-ordinal"
+kubectl delete pod "compat-\$ordinal" --grace-period=0 --force >/dev/null 2>&1
 KILL
-# The phase is Running when the cluster matches its spec and no data is moving.
+# Scales to $1 nodes, and waits for the phase Running, which means that the cluster matches its spec and no data is moving.
 offer scale <<'SCALE'
 kubectl scale kvc/compat --replicas="$1" >/dev/null
 for _ in $(seq 600); do
   state=$(kubectl get kvc/compat -o jsonpath='{.metadata.generation} {.status.observedGeneration} {.status.phase}')
-  read -r wanted seen phase <<<"$state"
-  if [ "$wanted" = "$seen" ] && [ "$phase" = Running ]; then exit 0; fi
+  read -r generation observed_generation phase <<<"$state"
+  if [ "$generation" = "$observed_generation" ] && [ "$phase" = Running ]; then exit 0; fi
   sleep 0.3
 done
 echo "not settled: $state" >&2

@@ -1,4 +1,4 @@
-//! Which specs the API server accepts, and that its rejections say how to fix the spec.
+//! Tests which specs the API server accepts, and checks that each rejection says how to fix the spec.
 
 use crate::harness::fresh_namespace;
 use annulus_operator::crd::{KeyValueCluster, KeyValueUser};
@@ -8,6 +8,8 @@ use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams, PostParams}
 use serde_json::{Value, json};
 
 type Clusters = Api<DynamicObject>;
+
+const NO_STDIN: &str = "";
 
 fn cluster(name: &str, spec: &Value) -> anyhow::Result<DynamicObject> {
     let manifest = json!({
@@ -21,9 +23,9 @@ fn cluster(name: &str, spec: &Value) -> anyhow::Result<DynamicObject> {
 
 /// Creates a cluster in a dry run. Returns the error message, or an empty string if it is accepted.
 async fn creation_error(clusters: &Clusters, name: &str, spec: &Value) -> anyhow::Result<String> {
-    let tried =
+    let result =
         clusters.create(&PostParams { dry_run: true, ..PostParams::default() }, &cluster(name, spec)?).await;
-    Ok(tried.map_or_else(|error| error.to_string(), |_| String::new()))
+    Ok(result.map_or_else(|error| error.to_string(), |_| String::new()))
 }
 
 /// Changes the spec from `before` to `after` in a dry run, and returns the error message or an empty string. `status` simulates
@@ -40,20 +42,20 @@ async fn update_error(
     clusters.create(&PostParams::default(), &cluster(name, &paused)?).await?;
     let status = Patch::Merge(json!({"status": status}));
     let mut changed = cluster(name, after)?;
-    let dry = PostParams { dry_run: true, ..PostParams::default() };
-    let mut tries = 0;
+    let dry_run = PostParams { dry_run: true, ..PostParams::default() };
+    let mut attempts = 0;
     let message = loop {
         let patched = clusters.patch_status(name, &PatchParams::default(), &status).await?;
         changed.metadata.resource_version = patched.metadata.resource_version;
-        tries += 1;
-        match clusters.replace(name, &dry, &changed).await {
+        attempts += 1;
+        match clusters.replace(name, &dry_run, &changed).await {
             // The operator has updated the status concurrently.
-            Err(kube::Error::Api(error)) if error.code == 409 && tries < 10 => {}
-            tried => break tried.map_or_else(|error| error.to_string(), |_| String::new()),
+            Err(kube::Error::Api(error)) if error.code == 409 && attempts < 10 => {}
+            result => break result.map_or_else(|error| error.to_string(), |_| String::new()),
         }
     };
     let delete = ["-n", "admission", "delete", "kvc", name, "--wait=true", "--timeout=60s"];
-    kubectl_ok(&delete, "").await?;
+    kubectl_ok(&delete, NO_STDIN).await?;
     Ok(message)
 }
 
@@ -64,23 +66,20 @@ async fn invalid_specs_are_rejected_with_actionable_messages() -> anyhow::Result
     let client = kube::Client::try_default().await?;
     let clusters = Api::namespaced_with(client, "admission", &ApiResource::erase::<KeyValueCluster>(&()));
     for spec in valid_specs() {
-        let refused = creation_error(&clusters, "demo", &spec).await?;
-        ensure!(refused.is_empty(), "{spec}: {refused}");
+        let error = creation_error(&clusters, "demo", &spec).await?;
+        ensure!(error.is_empty(), "{spec}: {error}");
     }
     for (name, spec, expected) in invalid_clusters() {
-        let refused = creation_error(&clusters, &name, &spec).await?;
-        println!("{name} {spec}\n  refused: {refused}");
-        ensure!(
-            refused.contains(expected),
-            "the error for {name} {spec} does not contain {expected:?}: {refused}"
-        );
+        let error = creation_error(&clusters, &name, &spec).await?;
+        println!("{name} {spec}\n  refused: {error}");
+        ensure!(error.contains(expected), "the error for {name} {spec} does not contain {expected:?}: {error}");
     }
-    for (before, status, after, expected) in changes() {
-        let refused = update_error(&clusters, &before, status, &after).await?;
-        let is_right = if expected.is_empty() { refused.is_empty() } else { refused.contains(expected) };
-        ensure!(is_right, "{before} → {after}: got {refused:?}, expected {expected:?}");
+    for (before, status, after, expected) in spec_updates() {
+        let error = update_error(&clusters, &before, status, &after).await?;
+        let is_as_expected = if expected.is_empty() { error.is_empty() } else { error.contains(expected) };
+        ensure!(is_as_expected, "{before} → {after}: got {error:?}, expected {expected:?}");
     }
-    kubectl_ok(&["delete", "namespace", "admission", "--wait=true", "--timeout=120s"], "").await.map(drop)
+    kubectl_ok(&["delete", "namespace", "admission", "--wait=true", "--timeout=120s"], NO_STDIN).await.map(drop)
 }
 
 #[tokio::test]
@@ -89,7 +88,7 @@ async fn user_rules_may_cover_only_keys_channels_and_commands() -> anyhow::Resul
     let client = kube::Client::try_default().await?;
     let users: Api<DynamicObject> =
         Api::namespaced_with(client, "default", &ApiResource::erase::<KeyValueUser>(&()));
-    let dry = PostParams { dry_run: true, ..PostParams::default() };
+    let dry_run = PostParams { dry_run: true, ..PostParams::default() };
     for (rules, is_valid) in [
         ("~shop:* &shop:* +@all -@dangerous", true),
         ("\n  %R~a\n  %RW~b AllKeys resetchannels\n  nocommands +config|get\n", true),
@@ -106,11 +105,13 @@ async fn user_rules_may_cover_only_keys_channels_and_commands() -> anyhow::Resul
             "metadata": {"name": "shop"}, "spec": {"cluster": {"name": "demo"}, "rules": rules},
         });
         let message =
-            users.create(&dry, &serde_json::from_value(user)?).await.map_err(|error| error.to_string()).err();
+            users.create(&dry_run, &serde_json::from_value(user)?).await.map_err(|error| error.to_string()).err();
         println!("{rules:?}: {message:?}");
         ensure!(message.is_none() == is_valid, "{rules:?}: {message:?}");
-        let explains = |message: &String| rules.is_empty() || message.contains("the operator sets the password");
-        ensure!(message.as_ref().is_none_or(explains), "{rules:?}: {message:?}");
+        // The error must explain why a rule is not allowed, unless `rules` is empty.
+        let is_explained =
+            |message: &String| rules.is_empty() || message.contains("the operator sets the password");
+        ensure!(message.as_ref().is_none_or(is_explained), "{rules:?}: {message:?}");
     }
     Ok(())
 }
@@ -179,21 +180,21 @@ fn invalid_clusters() -> Vec<(String, Value, &'static str)> {
 }
 
 /// Updates: the old spec, the status, the new spec, and the text that the error must contain (empty if it is accepted).
-fn changes() -> Vec<(Value, Value, Value, &'static str)> {
-    let (none, status_1gi) = (json!({}), json!({"volumeSize": "1Gi"}));
+fn spec_updates() -> Vec<(Value, Value, Value, &'static str)> {
+    let (empty, status_1gi) = (json!({}), json!({"volumeSize": "1Gi"}));
     let with_size = |size: &str| json!({"storage": {"size": size}});
     let with_class = |class: &str| json!({"storage": {"storageClassName": class}});
     vec![
-        (none.clone(), none.clone(), json!({"partitions": 512}), "spec.partitions may only be raised"),
-        (with_class("a"), none.clone(), with_class("b"), "class is immutable"),
-        (none.clone(), none.clone(), with_class("b"), "class is immutable"),
-        (with_class("a"), none.clone(), none.clone(), "class is immutable"),
-        // An expansion that the storage class cannot fulfil may be reverted.
+        (empty.clone(), empty.clone(), json!({"partitions": 512}), "spec.partitions may only be raised"),
+        (with_class("a"), empty.clone(), with_class("b"), "class is immutable"),
+        (empty.clone(), empty.clone(), with_class("b"), "class is immutable"),
+        (with_class("a"), empty.clone(), empty.clone(), "class is immutable"),
+        // The size may be lowered again if the volumes have not grown, for example because the storage class cannot expand them.
         (with_size("2Gi"), status_1gi.clone(), with_size("1Gi"), ""),
         (with_size("2Gi"), status_1gi, with_size("1000Mi"), "must not be less than the current volume size"),
-        (with_size("1Gi"), none.clone(), with_size("1024Mi"), ""),
-        (with_size("1Gi"), none.clone(), with_size("2Gi"), ""),
-        (none.clone(), none.clone(), json!({"replicas": 5}), ""),
-        (none.clone(), none, json!({"replicas": 5, "replicationFactor": 5}), ""),
+        (with_size("1Gi"), empty.clone(), with_size("1024Mi"), ""),
+        (with_size("1Gi"), empty.clone(), with_size("2Gi"), ""),
+        (empty.clone(), empty.clone(), json!({"replicas": 5}), ""),
+        (empty.clone(), empty, json!({"replicas": 5, "replicationFactor": 5}), ""),
     ]
 }

@@ -1,4 +1,7 @@
 //! A cluster is backed up under load, lost with all its volumes, and restored into a cluster of a different size.
+//!
+//! `cluster` creates the `KeyValueCluster` `kv` in a namespace of its own, and `load` starts a workload on it. The workload's *ledger*
+//! records its acknowledged writes, which must all be readable after a restore.
 
 use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, load, manifest};
 use annulus_operator::crd::{JobPhase, KeyValueCluster, KeyValueClusterStatus};
@@ -11,13 +14,14 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use tokio::process::Command;
 
-const CLAIM: &str = "apiVersion: v1
+/// The PVC that holds the backups.
+const ARCHIVE_PVC: &str = "apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: archive}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ";
 
-/// Keys of types that the workload does not write: the command that writes each, and the one that reads it.
+/// Keys of types that the workload does not write: for each key, a command that writes it and a command that reads it.
 pub const TYPED_KEYS: [(&str, &str); 6] = [
     ("HSET h a 1 b 2", "HGETALL h"),
     ("RPUSH l x y z", "LRANGE l 0 -1"),
@@ -31,7 +35,7 @@ pub const TYPED_KEYS: [(&str, &str); 6] = [
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::Result<()> {
     let kvc = cluster("backups", 3, "backup: {to: pvc://archive/kv, keep: 3}").await?;
-    kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], CLAIM).await?;
+    kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], ARCHIVE_PVC).await?;
     let (addresses, workload) = load(&kvc).await?;
     let mut client = connect(&addresses[0]).await?;
     for (write, _) in TYPED_KEYS {
@@ -51,9 +55,9 @@ async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::
     let backups = run_plugin(&kvc, &["backups", "kv"]).await?;
     println!("{backups}");
     ensure!(backups.contains("under-load") && backups.contains("at-rest"), "not all backups are listed");
-    let (before, keys) = (read_typed_keys(&mut client).await?, execute(&mut client, "DBSIZE").await?);
+    let (typed_values, key_count) = (read_typed_keys(&mut client).await?, execute(&mut client, "DBSIZE").await?);
 
-    // Delete everything except the claim with the backups.
+    // Delete everything except the PVC with the backups.
     kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", "kv", "--wait=true", "--timeout=120s"], "").await?;
     let volumes = ["-n", &kvc.namespace, "delete", "pvc", "-l", "annulus.dev/cluster=kv", "--timeout=120s"];
     kubectl_ok(&volumes, "").await?;
@@ -62,25 +66,27 @@ async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::
                 restore: {from: pvc://archive/kv/latest}";
     let started = Instant::now();
     kvc.apply(&manifest("kv", spec)).await?;
-    let closed = |cluster: &KeyValueCluster| {
+    let is_restoring = |cluster: &KeyValueCluster| {
         cluster.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Restoring"))
     };
-    kvc.wait_until("restoring", WAIT_TIMEOUT, closed).await?;
+    kvc.wait_until("restoring", WAIT_TIMEOUT, is_restoring).await?;
     kvc.wait_until_settled(5, WAIT_TIMEOUT).await?;
     println!("restored after {:.0} s", started.elapsed().as_secs_f64());
+    // Without an explicit address, this is the address of the cluster's Service.
     let addresses = vec![kvc.address_with_credentials(None).await?];
     let mut client = connect(&addresses[0]).await?;
     let tally = workload::verify(&addresses, &ledger).await?;
     ensure!(tally.acknowledged > 0 && tally.lost == 0 && tally.wrong == 0, "{tally:?}");
-    ensure!(execute(&mut client, "DBSIZE").await? == keys, "the number of keys differs");
-    ensure!(read_typed_keys(&mut client).await? == before, "items of other types differ");
+    ensure!(execute(&mut client, "DBSIZE").await? == key_count, "the number of keys differs");
+    ensure!(read_typed_keys(&mut client).await? == typed_values, "items of other types differ");
 
     let restore = ["restore", "kv", "--from", "under-load", "--keys", "cart:*"];
     println!("{}", run_plugin(&kvc, &restore).await?);
     ensure!(client.get::<_, String>("cart:1").await? == "three pears");
-    ensure!(read_typed_keys(&mut client).await? == before, "more was restored than was requested");
+    ensure!(read_typed_keys(&mut client).await? == typed_values, "more was restored than was requested");
 
     client.del::<_, ()>("cart:1").await?;
+    // This is one of the workload's keys, so the backup has an older value for it.
     client.set::<_, _, ()>("item:0:0", "newer").await?;
     println!("{}", run_plugin(&kvc, &["restore", "kv", "--from", "under-load", "--only-missing"]).await?);
     ensure!(client.get::<_, String>("cart:1").await? == "three pears");
@@ -88,17 +94,18 @@ async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::
     clean_up(&kvc).await
 }
 
-/// Follows the status message's instructions after a total data loss exactly, while backups continue.
+/// Deletes all volumes, takes more backups of the now empty cluster, and then runs exactly the commands that the status recommends.
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn lost_data_is_restored_from_the_last_backup_before_the_loss() -> anyhow::Result<()> {
     let kvc = cluster("lost-and-restored", 3, "backup: {to: pvc://archive/kv, keep: 2}").await?;
-    kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], CLAIM).await?;
+    kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], ARCHIVE_PVC).await?;
     let (addresses, workload) = load(&kvc).await?;
     let ledger = workload.stop().await?;
     println!("{}", run_plugin(&kvc, &["backup", "kv", "--name", "whole"]).await?);
     let everything = ["-n", &kvc.namespace, "delete", "--wait=false", "pvc,pod", "-l", "annulus.dev/cluster=kv"];
     kubectl_ok(&everything, "").await?;
+    // The one message in `waiting` reports the loss, and contains the commands for recovery.
     let is_serving = |status: &KeyValueClusterStatus| {
         status.ready_replicas == 3 && status.lost_data.is_some() && status.waiting.len() == 1
     };
@@ -109,6 +116,7 @@ async fn lost_data_is_restored_from_the_last_backup_before_the_loss() -> anyhow:
     }
     let backups = run_plugin(&kvc, &["backups", "kv"]).await?;
     println!("{backups}");
+    // `keep: 2` has pruned `rest-1`, but not the last backup from before the loss.
     ensure!(backups.contains("whole") && !backups.contains("rest-1") && backups.contains("after data loss"));
 
     let message = lost.status.context("the cluster has no status")?.waiting.concat();
@@ -127,8 +135,8 @@ async fn lost_data_is_restored_from_the_last_backup_before_the_loss() -> anyhow:
     clean_up(&kvc).await
 }
 
-/// Whether the backup with this name has succeeded. After a failure this stays false, so the test times out with a status that
-/// says why.
+/// Whether the backup with this name has succeeded. If it fails, the caller's wait times out and prints the status, which has the
+/// reason.
 pub fn is_backed_up(cluster: &KeyValueCluster, name: &str) -> bool {
     let backup = cluster.status.as_ref().and_then(|status| status.backup.as_ref());
     let done = backup.and_then(|backup| backup.last_success.as_ref());

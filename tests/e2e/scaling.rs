@@ -1,4 +1,7 @@
 //! Scaling out and in under load, including a scale-out that is reversed.
+//!
+//! `cluster` creates the `KeyValueCluster` `kv` with 256 partitions, from a namespace, a number of nodes and extra lines for its spec.
+//! `load` starts a workload on it. `verify` stops the workload, and checks that no write was lost.
 
 use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, load, verify};
 use annulus_tests::kvc::kubectl_ok;
@@ -10,16 +13,18 @@ use std::collections::BTreeSet;
 async fn scaling_out_and_in_loses_nothing_and_moves_the_minimum() -> anyhow::Result<()> {
     let kvc = cluster("scale-out-in", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
+    // An incarnation is the UUID under which a node joins the ring. A node that has left must rejoin with a new one.
     let mut incarnations = BTreeSet::new();
-    // The last step reuses a volume that was retained when its node left.
-    for to in [5, 3, 4] {
-        kvc.scale(to).await?;
-        let settled = kvc.wait_until_settled(to, WAIT_TIMEOUT).await?;
-        let last = settled.status.and_then(|status| status.last_rebalance).context("no rebalance reported")?;
-        println!("to {to}: {} bytes moved, at least {}", last.bytes_moved, last.bytes_minimum);
-        ensure!(last.to == to && last.bytes_minimum > 0, "{last:?}");
-        ensure!(last.bytes_moved as f64 <= 1.1 * last.bytes_minimum as f64, "{last:?}");
-        if to > 3 {
+    // In the last step, kv-3 reuses the volume that was retained when it left.
+    for replicas in [5, 3, 4] {
+        kvc.scale(replicas).await?;
+        let settled = kvc.wait_until_settled(replicas, WAIT_TIMEOUT).await?;
+        let rebalance =
+            settled.status.and_then(|status| status.last_rebalance).context("no rebalance reported")?;
+        println!("to {replicas}: {} bytes moved, at least {}", rebalance.bytes_moved, rebalance.bytes_minimum);
+        ensure!(rebalance.to == replicas && rebalance.bytes_minimum > 0, "{rebalance:?}");
+        ensure!(rebalance.bytes_moved as f64 <= 1.1 * rebalance.bytes_minimum as f64, "{rebalance:?}");
+        if replicas > 3 {
             let ring = kvc.ring().await?;
             let fourth =
                 ring.members.iter().find(|member| member.name == "kv-3").context("kv-3 is not a member")?;
@@ -67,6 +72,7 @@ async fn scale_out_can_be_reversed_during_the_rebalance() -> anyhow::Result<()> 
     let kvc = cluster("reverse", 3, "rebalance: {maxBytesPerSecond: 1048576}").await?;
     let (addresses, workload) = load(&kvc).await?;
     kvc.scale(5).await?;
+    // Wait until the rebalance is in progress, with fewer than 250 of the 256 partitions left to move.
     kvc.wait_until("moving", WAIT_TIMEOUT, |cluster| {
         let rebalance = cluster.status.as_ref().and_then(|status| status.rebalance.as_ref());
         rebalance.is_some_and(|rebalance| rebalance.to == 5 && rebalance.partitions_left < 250)

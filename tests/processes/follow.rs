@@ -1,4 +1,8 @@
-//! A standby cluster that applies the primary's backups and is then promoted, with rings of real processes.
+//! A standby cluster that continuously applies the primary's backups (`restore --follow`), and is then promoted.
+//!
+//! A `Ring` is a cluster of real node processes. `run_tool` runs an `annulus-node` subcommand against a ring, and `report` parses the
+//! subcommand's final JSON report. A subcommand exits with 1 for an error that a retry may fix, and with 2 for a permanent error.
+//! The standby's *recovery point*, `upTo` in the reports, is the start time (`beganAt`) of the last backup that it has applied.
 
 use crate::backup::{connect, dump_all, fill, report, run_tool, run_tool_with_env, set_all, tool_command};
 use annulus_tests::capacity::eventually;
@@ -23,19 +27,21 @@ const ALLOW_DISCARD: [(&str, &str); 1] = [("ANNULUS_RESTORE_ANEW", "true")];
 /// Interval between backups.
 const BACKUP_INTERVAL: Duration = Duration::from_millis(180);
 
-/// A background `annulus-node` subcommand that reports its progress over HTTP. By default it is `restore --follow`, which keeps a
-/// standby ring up to date with the backups in a directory.
-struct Follower {
+/// A background `annulus-node` subcommand that reports its progress over HTTP. Dropping it kills the process.
+struct BackgroundTool {
     process: Child,
     port: u16,
 }
 
-impl Follower {
-    fn start(ring: &Ring, from: &str) -> anyhow::Result<Self> {
-        Self::start_with_arguments(ring, &["restore", "--from", from, "--follow", "--anew"])
+impl BackgroundTool {
+    /// Starts a *follower*: `restore --follow`, which keeps a standby up to date with the backups at `from`. `--anew` lets it discard
+    /// existing data.
+    fn follow(ring: &Ring, from: &str) -> anyhow::Result<Self> {
+        Self::start(ring, &["restore", "--from", from, "--follow", "--anew"])
     }
 
-    fn start_with_arguments(ring: &Ring, arguments: &[&str]) -> anyhow::Result<Self> {
+    fn start(ring: &Ring, arguments: &[&str]) -> anyhow::Result<Self> {
+        // A port that none of the ring's nodes uses.
         let port = ring.resp_port + 9;
         let http = format!("127.0.0.1:{port}");
         let mut command = Command::new(sibling_binary("annulus-node")?);
@@ -45,7 +51,7 @@ impl Follower {
         })
     }
 
-    /// Returns its progress report.
+    /// Returns the progress report.
     fn progress(&self) -> anyhow::Result<serde_json::Value> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
         stream.write_all(b"GET /progress HTTP/1.0\r\n\r\n")?;
@@ -55,8 +61,8 @@ impl Follower {
         Ok(serde_json::from_str(body)?)
     }
 
-    /// Waits until its progress report satisfies `predicate`.
-    fn wait(
+    /// Waits until the progress report satisfies `predicate`.
+    fn wait_until(
         &self,
         description: &str,
         predicate: impl Fn(&serde_json::Value) -> bool,
@@ -73,14 +79,14 @@ impl Follower {
     }
 
     /// Waits until the ring has applied the named backup.
-    fn wait_for(&self, url: &str, name: &str) -> anyhow::Result<()> {
+    fn wait_until_applied(&self, url: &str, name: &str) -> anyhow::Result<()> {
         let path = format!("{}/{name}/manifest.json", url.trim_start_matches("file://"));
         let manifest: serde_json::Value = serde_json::from_slice(&std::fs::read(path)?)?;
-        self.wait(name, |progress| progress["upTo"] == manifest["beganAt"]).map(drop)
+        self.wait_until(name, |progress| progress["upTo"] == manifest["beganAt"]).map(drop)
     }
 }
 
-impl Drop for Follower {
+impl Drop for BackgroundTool {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -89,91 +95,100 @@ impl Drop for Follower {
 
 #[test]
 fn standby_applies_successive_backups_and_is_promoted() -> anyhow::Result<()> {
-    let (mut ring, mut standby) =
+    let (mut primary, mut standby) =
         (Ring::start(&["--nodes", "3", "--partitions", "64"])?, Ring::start(&["--nodes", "4"])?);
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
-    let (mut from, mut to) = (connect(&ring, 0)?, connect(&standby, 1)?);
+    let (mut primary_client, mut standby_client) = (connect(&primary, 0)?, connect(&standby, 1)?);
     let backup = |name: &str| -> anyhow::Result<()> {
         // Backup times have a resolution of one second.
         std::thread::sleep(Duration::from_secs(1));
-        let output = run_tool(&ring, &["backup", "--to", &url, "--name", name])?;
+        let output = run_tool(&primary, &["backup", "--to", &url, "--name", name])?;
         ensure!(output.status.success(), "{output:?}");
         Ok(())
     };
-    let follower = Follower::start(&standby, &url)?;
-    follower.wait("waiting for the first backup", |progress| {
+    let follower = BackgroundTool::follow(&standby, &url)?;
+    follower.wait_until("waiting for the first backup", |progress| {
         progress["message"].to_string().contains("no complete")
     })?;
-    fill(&mut from)?;
-    let _: () = from.rpush("large", (0..5000).collect::<Vec<u64>>())?;
+    // `fill` writes keys of every type, such as `string:400` and `list:3`.
+    fill(&mut primary_client)?;
+    let _: () = primary_client.rpush("large", (0..5000).collect::<Vec<u64>>())?;
     backup("first")?;
-    follower.wait_for(&url, "first")?;
-    ensure!(dump_all(&mut from)? == dump_all(&mut to)?, "the standby differs from the first backup");
+    follower.wait_until_applied(&url, "first")?;
+    ensure!(
+        dump_all(&mut primary_client)? == dump_all(&mut standby_client)?,
+        "the standby differs from the first backup"
+    );
 
     // Change keys of every type, and delete many.
-    cmd("DEL").arg((0..200).map(|number| format!("string:{number}")).collect::<Vec<_>>()).exec(&mut from)?;
-    set_all(&mut from, (300..320).map(|number| (format!("string:{number}"), b"changed".to_vec())))?;
-    let _: () = from.del(&["list:3", "hash:4", "stream:5"])?;
-    let _: () = from.set("set:6", "a string now")?;
-    let _: () = from.hset("hash:7", "other", "field")?;
-    let _: () = from.lset("large", 2500, "changed")?;
-    let _: () = from.pexpire("sorted:8", 3_600_000)?;
-    cmd("FUNCTION").arg("FLUSH").exec(&mut from)?;
+    cmd("DEL")
+        .arg((0..200).map(|number| format!("string:{number}")).collect::<Vec<_>>())
+        .exec(&mut primary_client)?;
+    set_all(&mut primary_client, (300..320).map(|number| (format!("string:{number}"), b"changed".to_vec())))?;
+    let _: () = primary_client.del(&["list:3", "hash:4", "stream:5"])?;
+    let _: () = primary_client.set("set:6", "a string now")?;
+    let _: () = primary_client.hset("hash:7", "other", "field")?;
+    let _: () = primary_client.lset("large", 2500, "changed")?;
+    let _: () = primary_client.pexpire("sorted:8", 3_600_000)?;
+    cmd("FUNCTION").arg("FLUSH").exec(&mut primary_client)?;
     backup("second")?;
-    follower.wait_for(&url, "second")?;
-    ensure!(dump_all(&mut from)? == dump_all(&mut to)?, "the standby differs from the second backup");
-    let libraries: Vec<Value> = cmd("FUNCTION").arg("LIST").query(&mut to)?;
+    follower.wait_until_applied(&url, "second")?;
+    ensure!(
+        dump_all(&mut primary_client)? == dump_all(&mut standby_client)?,
+        "the standby differs from the second backup"
+    );
+    let libraries: Vec<Value> = cmd("FUNCTION").arg("LIST").query(&mut standby_client)?;
     ensure!(libraries.is_empty(), "{libraries:?}");
 
-    // Stop following. The restore that promotes the standby applies the last backup.
+    // Stop following. A restore without `--follow` applies the last backup, and promotes the standby.
     drop(follower);
-    let _: () = from.del("string:400")?;
-    let _: () = from.set("newest", "x")?;
+    let _: () = primary_client.del("string:400")?;
+    let _: () = primary_client.set("newest", "x")?;
     backup("third")?;
-    let expected = dump_all(&mut from)?;
-    // Client writes may be discarded only with an explicit option, and a mistyped backup name is rejected.
+    let expected = dump_all(&mut primary_client)?;
+    // The restore is refused without `ALLOW_DISCARD`, and also with a mistyped backup name.
     let refused = run_tool(&standby, &["restore", "--from", &url])?;
     ensure!(refused.status.code() == Some(2), "{refused:?}");
     let refused = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/thrid")], &ALLOW_DISCARD)?;
     ensure!(refused.status.code() == Some(2) && !directory.path().join("thrid").exists(), "{refused:?}");
     let done = run_tool_with_env(&standby, &["restore", "--from", &url], &ALLOW_DISCARD)?;
     ensure!(done.status.success() && report(&done)?["name"] == "third", "{done:?}");
-    ensure!(expected == dump_all(&mut to)?, "the standby differs from the last backup");
+    ensure!(expected == dump_all(&mut standby_client)?, "the standby differs from the last backup");
     // The old primary is still running, and learns of the promotion.
-    let output = run_tool(&ring, &["backup", "--to", &url])?;
+    let output = run_tool(&primary, &["backup", "--to", &url])?;
     ensure!(report(&output)?["takenOver"].is_string(), "{output:?}");
-    ring.stop()?;
+    primary.stop()?;
     standby.stop()
 }
 
 #[test]
 fn a_corrupt_manifest_is_reported_and_does_not_stop_the_follower() -> anyhow::Result<()> {
     let flags = ["--nodes", "1", "--replication-factor", "1", "--partitions", "16"];
-    let (ring, standby, directory) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
+    let (primary, standby, directory) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
     let url = format!("file://{}", directory.path().display());
-    let _: () = connect(&ring, 0)?.set("key", "value")?;
-    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?.status.success());
+    let _: () = connect(&primary, 0)?.set("key", "value")?;
+    ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "first"])?.status.success());
     std::fs::create_dir(directory.path().join("corrupt"))?;
     std::fs::write(directory.path().join("corrupt/manifest.json"), "{")?;
-    let follower = Follower::start(&standby, &url)?;
-    follower.wait_for(&url, "first")?;
-    follower.wait("the corruption is reported", |progress| {
+    let follower = BackgroundTool::follow(&standby, &url)?;
+    follower.wait_until_applied(&url, "first")?;
+    follower.wait_until("the corruption is reported", |progress| {
         progress["message"].to_string().contains("corrupt/manifest.json")
     })?;
-    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "second"])?.status.success());
-    follower.wait_for(&url, "second")?;
-    follower.wait("the error is cleared", |progress| progress["phase"] == "Running").map(drop)
+    ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "second"])?.status.success());
+    follower.wait_until_applied(&url, "second")?;
+    follower.wait_until("the error is cleared", |progress| progress["phase"] == "Running").map(drop)
 }
 
-/// Kubernetes then starts another pod, which reads the Secret again.
+/// The exit makes Kubernetes start another pod, which reads the Secret with the credentials again.
 #[test]
 fn a_follower_exits_with_a_retryable_error_when_its_credentials_are_refused() -> anyhow::Result<()> {
     let flags = ["--nodes", "1", "--replication-factor", "1", "--partitions", "16"];
-    let (ring, standby, directory) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
+    let (primary, standby, directory) = (Ring::start(&flags)?, Ring::start(&flags)?, tempfile::tempdir()?);
     let url = format!("file://{}", directory.path().display());
-    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?.status.success());
-    Follower::start(&standby, &url)?.wait_for(&url, "first")?;
+    ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "first"])?.status.success());
+    BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "first")?;
 
     let bucket = TcpListener::bind("127.0.0.1:0")?;
     let endpoint = format!("http://{}", bucket.local_addr()?);
@@ -187,7 +202,8 @@ fn a_follower_exits_with_a_retryable_error_when_its_credentials_are_refused() ->
     command.envs([("AWS_ENDPOINT", endpoint.as_str()), ("AWS_ALLOW_HTTP", "true")]);
     command.envs([("AWS_ACCESS_KEY_ID", "revoked"), ("AWS_SECRET_ACCESS_KEY", "revoked")]);
     let arguments = ["restore", "--from", "s3://backups/demo", "--follow", "--anew"];
-    let mut follower = Follower { process: tool_command(&mut command, &standby, &arguments)?.spawn()?, port: 0 };
+    let mut follower =
+        BackgroundTool { process: tool_command(&mut command, &standby, &arguments)?.spawn()?, port: 0 };
     let exit_status = eventually(Duration::from_secs(60), || {
         follower.process.try_wait()?.context("the follower is still running")
     })?;
@@ -195,36 +211,36 @@ fn a_follower_exits_with_a_retryable_error_when_its_credentials_are_refused() ->
     Ok(())
 }
 
-/// Models a restore into an empty cluster that clients already use: its pod is evicted, and the next pod resumes it.
+/// Models a restore into a new cluster that clients already use. The restore's pod is evicted, and the next pod resumes the restore.
 #[test]
 fn resumed_restore_preserves_client_writes() -> anyhow::Result<()> {
     const KEYS: u64 = 20_000;
     const ATTEMPTS_MAX: usize = 3;
-    let mut ring = Ring::start(&["--nodes", "3"])?;
+    let mut primary = Ring::start(&["--nodes", "3"])?;
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
-    set_all(&mut connect(&ring, 0)?, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 100])))?;
-    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "one"])?.status.success());
-    // On a busy machine, a restore may finish before it is killed.
+    set_all(&mut connect(&primary, 0)?, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 100])))?;
+    ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "one"])?.status.success());
+    // On a busy machine, a restore may finish before it is killed. The test then starts over.
     for _ in 0..ATTEMPTS_MAX {
         let mut standby = Ring::start(&["--nodes", "3"])?;
-        let mut to = connect(&standby, 0)?;
-        let count = |to: &mut Connection| cmd("DBSIZE").query::<u64>(to);
+        let mut standby_client = connect(&standby, 0)?;
+        let count = |standby_client: &mut Connection| cmd("DBSIZE").query::<u64>(standby_client);
         if interrupt_restore(&standby, &url)? == KEYS {
             continue;
         }
-        let _: () = to.set("of a client", "x")?;
+        let _: () = standby_client.set("of a client", "x")?;
         ensure!(run_tool(&standby, &["restore", "--from", &url])?.status.success());
-        ensure!(to.exists("of a client")? && count(&mut to)? == KEYS + 1);
+        ensure!(standby_client.exists("of a client")? && count(&mut standby_client)? == KEYS + 1);
 
-        // If the ring becomes a standby after an interrupted restore, with clients blocked, it reports its recovery point.
-        cmd("FLUSHALL").exec(&mut to)?;
+        // A follower that takes over from an interrupted restore must complete it, and report the recovery point.
+        cmd("FLUSHALL").exec(&mut standby_client)?;
         if interrupt_restore(&standby, &format!("{url}/one"))? == KEYS {
             continue;
         }
-        Follower::start(&standby, &url)?.wait_for(&url, "one")?;
-        ensure!(count(&mut to)? == KEYS);
-        ring.stop()?;
+        BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "one")?;
+        ensure!(count(&mut standby_client)? == KEYS);
+        primary.stop()?;
         return standby.stop();
     }
     anyhow::bail!("in each of {ATTEMPTS_MAX} tries, a restore was complete before it was interrupted")
@@ -232,7 +248,7 @@ fn resumed_restore_preserves_client_writes() -> anyhow::Result<()> {
 
 /// Kills a restore as soon as it has written keys. Returns the number of keys in the ring.
 fn interrupt_restore(ring: &Ring, from: &str) -> anyhow::Result<u64> {
-    let mut restore = Follower::start_with_arguments(ring, &["restore", "--from", from])?;
+    let mut restore = BackgroundTool::start(ring, &["restore", "--from", from])?;
     let deadline = Instant::now() + Duration::from_secs(60);
     while restore.progress().unwrap_or_default()["keys"].as_u64() <= Some(0) {
         if let Some(exit_status) = restore.process.try_wait()? {
@@ -248,23 +264,23 @@ fn interrupt_restore(ring: &Ring, from: &str) -> anyhow::Result<u64> {
     Ok(keys)
 }
 
-/// The pod that promoted the standby is killed before it reports that, and the next pod must preserve the clients' writes since
-/// then.
+/// Models a pod that promotes the standby, but is killed before it reports success. The next pod repeats the promotion, and must
+/// preserve the writes that clients have made in between.
 #[test]
 fn planned_switchover_is_idempotent() -> anyhow::Result<()> {
-    let (mut ring, mut standby) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    let (mut primary, mut standby) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
-    let _: () = connect(&ring, 0)?.set("key", "value")?;
-    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "last"])?.status.success());
-    Follower::start(&standby, &url)?.wait_for(&url, "last")?;
-    let mut to = connect(&standby, 0)?;
+    let _: () = connect(&primary, 0)?.set("key", "value")?;
+    ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "last"])?.status.success());
+    BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "last")?;
+    let mut standby_client = connect(&standby, 0)?;
     for written in 1..=2 {
         let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/last")], &ALLOW_DISCARD)?;
         ensure!(done.status.success(), "{done:?}");
-        ensure!(to.incr::<_, _, u64>("of a client", 1)? == written);
+        ensure!(standby_client.incr::<_, _, u64>("of a client", 1)? == written);
     }
-    ring.stop()?;
+    primary.stop()?;
     standby.stop()
 }
 
@@ -276,7 +292,7 @@ fn write_random_values(client: &mut Connection, random: &mut StdRng) -> anyhow::
     for key in 0..KEYS {
         let key = format!("any:{key}");
         let few: Vec<u8> = (0..random.random_range(1..4)).collect();
-        // Large collections have several pages, of which one to three differ between calls.
+        // These collections are large enough to be stored in several parts. Only their first elements differ between calls.
         let many: Vec<u32> = (0..random.random_range(0..3)).chain(10..1500).collect();
         match random.random_range(0..60) {
             0..20 => continue,
@@ -299,8 +315,8 @@ fn write_random_values(client: &mut Connection, random: &mut StdRng) -> anyhow::
     Ok(pipe.exec(client)?)
 }
 
-/// Killed restores leave the standby in an arbitrary state, from which any backup must apply correctly. `FOLLOW_SEED` replays a
-/// run.
+/// Killed restores leave the standby in an arbitrary state, from which any backup must apply correctly. To replay a run, set the
+/// environment variable `FOLLOW_SEED`.
 #[test]
 fn standby_matches_any_backup_after_interrupted_restores() -> anyhow::Result<()> {
     const BACKUPS: usize = 4;
@@ -308,37 +324,44 @@ fn standby_matches_any_backup_after_interrupted_restores() -> anyhow::Result<()>
     let seed = std::env::var("FOLLOW_SEED").map_or_else(|_| Ok(rand::random()), |seed| seed.parse())?;
     println!("FOLLOW_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let (mut ring, mut standby) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
+    let (mut primary, mut standby) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
-    let (mut from, mut to) = (connect(&ring, 0)?, connect(&standby, 0)?);
+    let (mut primary_client, mut standby_client) = (connect(&primary, 0)?, connect(&standby, 0)?);
     let mut expected = Vec::new();
     for number in 0..BACKUPS {
-        cmd("FLUSHALL").exec(&mut from)?;
-        write_random_values(&mut from, &mut random)?;
-        ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", &number.to_string()])?.status.success());
-        expected.push(dump_all(&mut from)?);
+        cmd("FLUSHALL").exec(&mut primary_client)?;
+        write_random_values(&mut primary_client, &mut random)?;
+        ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", &number.to_string()])?.status.success());
+        expected.push(dump_all(&mut primary_client)?);
     }
-    let mut last = 0;
+    let mut backup_number = 0;
     for _ in 0..INTERRUPTIONS {
-        last = random.random_range(0..BACKUPS);
-        let follower = Follower::start(&standby, &format!("{url}/{last}"))?;
+        backup_number = random.random_range(0..BACKUPS);
+        let follower = BackgroundTool::follow(&standby, &format!("{url}/{backup_number}"))?;
         std::thread::sleep(Duration::from_millis(random.random_range(100..2000)));
         drop(follower);
     }
-    last = (last + random.random_range(0..BACKUPS)) % BACKUPS;
-    let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/{last}")], &ALLOW_DISCARD)?;
+    backup_number = (backup_number + random.random_range(0..BACKUPS)) % BACKUPS;
+    let done =
+        run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/{backup_number}")], &ALLOW_DISCARD)?;
     ensure!(done.status.success(), "{done:?}");
-    let (found, expected) = (dump_all(&mut to)?, &expected[last]);
+    let (found, expected) = (dump_all(&mut standby_client)?, &expected[backup_number]);
     let differs = |key: &&String| found.get(*key) != expected.get(*key);
     let different: Vec<&String> = found.keys().chain(expected.keys()).filter(differs).collect();
-    ensure!(different.is_empty(), "after backup {last}, {} keys differ: {:?}", different.len(), different.first());
-    ring.stop()?;
+    ensure!(
+        different.is_empty(),
+        "after backup {backup_number}, {} keys differ: {:?}",
+        different.len(),
+        different.first()
+    );
+    primary.stop()?;
     standby.stop()
 }
 
-/// For each case: the command that writes a key, those that move it, and the one that reads it. A backup reads the hash tag 10
-/// first, and 40 and 44 last.
+/// Cases of data that moves during a backup, as (command that writes the source key, commands that move the data, command that reads
+/// the source key). A backup reads hash slots in ascending order: `{10}` is in one of the first slots, and `{40}` and `{44}` are in
+/// the last. The data therefore moves from a slot that the backup has yet to read into a slot that it has already read.
 const MOVES: [(&str, &[&str], &str); 8] = [
     (
         "RPUSH {40}a 1 2 3 4 5",
@@ -355,6 +378,7 @@ const MOVES: [(&str, &[&str], &str); 8] = [
 ];
 /// Number of items that circulate through the lists with the hash tags in `TAGS`.
 const ITEMS: u32 = 60;
+/// Hash tags from the start, middle and end of the range of hash slots.
 const TAGS: [u32; 6] = [48, 14, 53, 12, 18, 57];
 
 fn execute(client: &mut Connection, line: &str) -> anyhow::Result<Value> {
@@ -362,6 +386,7 @@ fn execute(client: &mut Connection, line: &str) -> anyhow::Result<Value> {
     Ok(cmd(arguments[0]).arg(&arguments[1..]).query(client)?)
 }
 
+/// Reads the source key of each case in `MOVES`.
 fn read_moved(client: &mut Connection) -> anyhow::Result<Vec<Value>> {
     MOVES.iter().map(|(_, _, read)| execute(client, read)).collect()
 }
@@ -375,11 +400,12 @@ fn circulate_items(mut client: Connection, should_continue: impl Fn() -> bool) -
     Ok(())
 }
 
-/// Checks that all moved data is present.
+/// Checks that a restored cluster lacks none of the moved data. The source keys of `MOVES` must have the values `before` the moves.
 fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> {
     for ((found, before), (_, moves, _)) in read_moved(client)?.iter().zip(before).zip(MOVES) {
         ensure!(found == before, "after {moves:?}: {:.200}", format!("{found:?}"));
     }
+    // `{40}again` was renamed and then written again, so the backup stores its old value under a generated name.
     let moved_keys: Vec<String> = client.keys("annulus-moved:*:{40}again")?;
     ensure!(moved_keys.len() == 1 && client.get::<_, String>(&moved_keys[0])? == "old", "{moved_keys:?}");
     ensure!(client.get::<_, String>("{40}again")? == "new");
@@ -399,28 +425,29 @@ fn stored_keys(ring: &Ring) -> anyhow::Result<u64> {
 #[test]
 fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Result<()> {
     const KEYS: u64 = 2000;
-    // At higher data levels, a backup is a consistent cut: see `atomic.rs`.
+    // At data level 4, a backup reads one hash slot at a time. At higher levels, it is a consistent snapshot: see `atomic.rs`.
     let flags = ["--nodes", "3", "--partitions", "64", "--data-level", "4"];
-    let (mut ring, mut standby) = (Ring::start(&flags)?, Ring::start(&flags)?);
+    let (mut primary, mut standby) = (Ring::start(&flags)?, Ring::start(&flags)?);
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
-    let (mut from, mut to) = (connect(&ring, 0)?, connect(&standby, 0)?);
-    set_all(&mut from, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 1000])))?;
-    MOVES.iter().try_for_each(|(write, ..)| execute(&mut from, write).map(drop))?;
+    let (mut primary_client, mut standby_client) = (connect(&primary, 0)?, connect(&standby, 0)?);
+    set_all(&mut primary_client, (0..KEYS).map(|number| (format!("key:{number}"), vec![b'x'; 1000])))?;
+    MOVES.iter().try_for_each(|(write, ..)| execute(&mut primary_client, write).map(drop))?;
     for key in ["{40}long", "{44}long"] {
-        let _: () = from.rpush(key, (0..5000).collect::<Vec<u32>>())?;
-        let _: () = from.rpush(key, vec![b'x'; 200_000])?;
+        let _: () = primary_client.rpush(key, (0..5000).collect::<Vec<u32>>())?;
+        let _: () = primary_client.rpush(key, vec![b'x'; 200_000])?;
     }
-    let _: () = from.set("{40}again", "old")?;
-    let _: () = from.rpush("{48}round", (0..ITEMS).collect::<Vec<_>>())?;
-    let before = read_moved(&mut from)?;
+    let _: () = primary_client.set("{40}again", "old")?;
+    let _: () = primary_client.rpush("{48}round", (0..ITEMS).collect::<Vec<_>>())?;
+    let before = read_moved(&mut primary_client)?;
 
+    // `--limit` slows the backup down to this many bytes per second.
     let mut backup =
-        Follower::start_with_arguments(&ring, &["backup", "--to", &url, "--name", "one", "--limit", "500000"])?;
+        BackgroundTool::start(&primary, &["backup", "--to", &url, "--name", "one", "--limit", "500000"])?;
     let (pid, is_done) = (i32::try_from(backup.process.id())?, AtomicBool::new(false));
     let mut pause_and_move = || {
         let progress =
-            backup.wait("the first hash slots", |progress| progress["keys"].as_u64() > Some(KEYS / 8))?;
+            backup.wait_until("the first hash slots", |progress| progress["keys"].as_u64() > Some(KEYS / 8))?;
         signal(pid, Signal::SIGSTOP)?;
         ensure!(progress["keys"].as_u64() < Some(KEYS / 2), "the backup has progressed too far: {progress}");
         for line in MOVES
@@ -428,42 +455,48 @@ fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Resu
             .flat_map(|(_, moves, _)| *moves)
             .chain(&["RENAME {40}again {10}again", "SET {40}again new"])
         {
-            execute(&mut from, line)?;
+            execute(&mut primary_client, line)?;
         }
-        // Wait for the nodes' cleanup, which must not delete the moved data that they retain for the backup.
+        // The nodes retain a copy of the moved data for the backup. Give their cleanup time to run: it must not delete that copy.
         std::thread::sleep(Duration::from_secs(18));
         signal(pid, Signal::SIGCONT)?;
         ensure!(backup.process.wait()?.success(), "the backup has failed");
         Ok(())
     };
     std::thread::scope(|scope| {
-        let worker = scope.spawn(|| circulate_items(connect(&ring, 1)?, || !is_done.load(SeqCst)));
+        let worker = scope.spawn(|| circulate_items(connect(&primary, 1)?, || !is_done.load(SeqCst)));
         let result = pause_and_move();
         is_done.store(true, SeqCst);
         result.and(worker.join().map_err(|_| anyhow::anyhow!("the worker panicked"))?)
     })?;
-    Follower::start(&standby, &url)?.wait_for(&url, "one")?;
-    check_moved(&mut to, &before)?;
+    BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "one")?;
+    check_moved(&mut standby_client, &before)?;
 
     // The next backup must not contain the data at its old location, even if the nodes still retain it.
-    ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "two"])?.status.success());
+    ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "two"])?.status.success());
     let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/two")], &ALLOW_DISCARD)?;
-    ensure!(done.status.success() && dump_all(&mut from)? == dump_all(&mut to)?, "{done:?}");
-    // The count includes the pages of collections.
+    ensure!(done.status.success() && dump_all(&mut primary_client)? == dump_all(&mut standby_client)?, "{done:?}");
+    // Wait until the primary has deleted the retained copies. The counts include internal keys, so they need not be equal.
     let deadline = Instant::now() + Duration::from_secs(90);
-    while stored_keys(&ring)? > stored_keys(&standby)? + 20 {
-        ensure!(Instant::now() < deadline, "{} keys instead of {}", stored_keys(&ring)?, stored_keys(&standby)?);
+    while stored_keys(&primary)? > stored_keys(&standby)? + 20 {
+        ensure!(
+            Instant::now() < deadline,
+            "{} keys instead of {}",
+            stored_keys(&primary)?,
+            stored_keys(&standby)?
+        );
         std::thread::sleep(Duration::from_millis(500));
     }
 
-    cmd("FLUSHALL").exec(&mut from)?;
-    ensure!(run_tool(&ring, &["restore", "--from", &format!("{url}/one")])?.status.success());
-    check_moved(&mut from, &before)?;
-    ring.stop()?;
+    cmd("FLUSHALL").exec(&mut primary_client)?;
+    ensure!(run_tool(&primary, &["restore", "--from", &format!("{url}/one")])?.status.success());
+    check_moved(&mut primary_client, &before)?;
+    primary.stop()?;
     standby.stop()
 }
 
-/// Takes backups until the region is lost, and simulates another cluster that writes backups to the same directory.
+/// Takes backups until `is_region_lost` is set. Once `is_followed` is set, also simulates another cluster that writes a backup named
+/// `foreign` to the same directory. The standby must ignore that backup.
 fn back_up(
     ring: &Ring,
     directory: &Path,
@@ -499,12 +532,13 @@ fn back_up(
         }
         let path = directory.join("foreign/manifest.json");
         let mut manifest: serde_json::Value = serde_json::from_slice(&std::fs::read(&path)?)?;
-        let now: serde_json::Value =
+        let newest_manifest: serde_json::Value =
             serde_json::from_slice(&std::fs::read(directory.join(&name).join("manifest.json"))?)?;
+        // These two IDs identify the cluster that a backup came from.
         for id in ["cluster", "data"] {
             manifest[id] = "00000000-0000-0000-0000-000000000007".into();
         }
-        manifest["beganAt"] = now["finishedAt"].clone();
+        manifest["beganAt"] = newest_manifest["finishedAt"].clone();
         std::fs::write(directory.join("new"), serde_json::to_vec(&manifest)?)?;
         std::fs::rename(directory.join("new"), path)?;
     }
@@ -528,24 +562,26 @@ fn parse_time_ms(time: &serde_json::Value) -> anyhow::Result<u64> {
     Ok(String::from_utf8(output.stdout)?.trim().parse::<u64>()? * 1000)
 }
 
-/// The primary's region is lost at a random moment under load. `FOLLOW_ROUNDS` sets the number of rounds.
+/// All processes of the primary are killed at a random moment under load, as if its region were lost. The environment variable
+/// `FOLLOW_ROUNDS` sets the number of rounds.
 #[test]
 fn promoted_standby_has_all_writes_acknowledged_before_its_recovery_point() -> anyhow::Result<()> {
     (1..=rounds()?).try_for_each(lose_a_region)
 }
 
 fn lose_a_region(round: u32) -> anyhow::Result<()> {
-    let (ring, mut standby) =
+    let (primary, mut standby) =
         (Ring::start(&["--nodes", "3", "--partitions", "64"])?, Ring::start(&["--nodes", "3"])?);
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
-    let pids = (0..3).map(|node| ring.pid_of(node)).collect::<Result<Vec<_>, _>>()?;
-    let (follower, is_region_lost) = (Follower::start(&standby, &url)?, AtomicBool::new(false));
+    let pids = (0..3).map(|node| primary.pid_of(node)).collect::<Result<Vec<_>, _>>()?;
+    let (follower, is_region_lost) = (BackgroundTool::follow(&standby, &url)?, AtomicBool::new(false));
     let is_followed = AtomicBool::new(false);
-    let writers = Writers::start(&[0, 1, 2].map(|node| ring.address(node)))?;
+    // These clients record when each of their writes is acknowledged.
+    let writers = Writers::start(&[0, 1, 2].map(|node| primary.address(node)))?;
     let (progress_before, written) = std::thread::scope(|scope| {
-        let backups = scope.spawn(|| back_up(&ring, directory.path(), &is_followed, &is_region_lost));
-        let progress_before = follower.wait("the first backup", |progress| progress["upTo"].is_string());
+        let backups = scope.spawn(|| back_up(&primary, directory.path(), &is_followed, &is_region_lost));
+        let progress_before = follower.wait_until("the first backup", |progress| progress["upTo"].is_string());
         is_followed.store(true, SeqCst);
         // Make sure that each round has a backup of another cluster.
         while !directory.path().join("foreign").exists() && !backups.is_finished() {
@@ -553,7 +589,7 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
         }
         std::thread::sleep(Duration::from_millis(rand::random_range(0..20_000)));
         is_region_lost.store(true, SeqCst);
-        for pid in std::iter::once(i32::try_from(ring.supervisor.id())?).chain(pids) {
+        for pid in std::iter::once(i32::try_from(primary.supervisor.id())?).chain(pids) {
             signal(pid, Signal::SIGKILL)?;
         }
         let written = writers.stop()?;
@@ -574,7 +610,9 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
         "the newest complete backup is from {newest}, but the restore reported {done:?}"
     );
     println!("round {round}: {:.0} changes a second; promoted with the recovery point {newest}", written.rate);
+    // The standby must have every write that was acknowledged before the recovery point, and no partial transaction.
     written.check(&Snapshot::read(&mut connect(&standby, 0)?)?, up_to_ms)?;
+    // The promotion is recorded in the backup directory.
     ensure!(
         std::fs::read_dir(directory.path())?
             .flatten()

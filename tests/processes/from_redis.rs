@@ -1,5 +1,11 @@
 //! `annulus-node copy` migrates a constantly changing redis-server into a ring of real processes. All data must arrive, although
 //! clients write and processes are killed.
+//!
+//! *The copy* is that process. It follows the source's changes until the *cutover*, which is triggered by setting the key
+//! `annulus:switch` on the source. With `--once`, it exits as soon as all keys are equal. With `--anew`, it overwrites existing data.
+//!
+//! `fill` writes keys of all types, `Clients` change them at random, and `Probe` measures latency. `wait_for` waits for any of its
+//! `|`-separated phrases in the copy's progress message. `compare` fails unless both sides are equal, and returns the number of keys.
 
 mod world;
 
@@ -12,9 +18,10 @@ use std::time::{Duration, Instant};
 use world::{Clients, CopyProcess, Probe, compare, cut_over, fill};
 
 const KEYS: u32 = 3000;
-const CHANGES: u32 = 100;
+const CHANGES_PER_SECOND: u32 = 100;
 
-fn ring() -> anyhow::Result<Ring> {
+/// Starts the destination. Its supervisor restarts nodes that are killed.
+fn start_ring() -> anyhow::Result<Ring> {
     Ring::start(&["--nodes", "3", "--partitions", "64"])
 }
 
@@ -33,11 +40,11 @@ fn fill_ranking(source: &mut Connection) -> anyhow::Result<()> {
 
 #[test]
 fn killed_copy_resumes_and_loses_nothing() -> anyhow::Result<()> {
-    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
-    let mut old = source.connect()?;
-    fill(&mut old, KEYS)?;
-    fill_ranking(&mut old)?;
-    let clients = Clients::start(source.url(), KEYS, CHANGES);
+    let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
+    let mut source_client = source.connect()?;
+    fill(&mut source_client, KEYS)?;
+    fill_ranking(&mut source_client)?;
+    let clients = Clients::start(source.url(), KEYS, CHANGES_PER_SECOND);
     let copy = CopyProcess::start(&source.url(), &ring, &[])?;
     let deadline = Instant::now() + Duration::from_secs(60);
     while copy.progress().is_none_or(|progress| progress["keys"].as_u64() < Some(1000)) {
@@ -46,19 +53,19 @@ fn killed_copy_resumes_and_loses_nothing() -> anyhow::Result<()> {
     }
     copy.kill()?;
     // Keys deleted while the copy is down must be deleted in the cluster too.
-    let mut deleted = cmd("DEL");
-    deleted
+    let mut delete = cmd("DEL");
+    delete
         .arg((0..KEYS).step_by(10).map(|number| format!("value:{number}")).collect::<Vec<_>>())
-        .exec(&mut old)?;
+        .exec(&mut source_client)?;
     let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
     signal(ring.pid_of(2)?, Signal::SIGKILL)?;
     copy.wait_for("all keys are equal")?;
     signal(ring.pid_of(1)?, Signal::SIGKILL)?;
     std::thread::sleep(Duration::from_secs(2));
     clients.stop()?;
-    let pause = cut_over(&source, copy)?;
-    let keys = compare(&mut old, &mut connect(&ring)?)?;
-    println!("{keys} keys; applications wait for {pause:?}");
+    let downtime = cut_over(&source, copy)?;
+    let keys = compare(&mut source_client, &mut connect(&ring)?)?;
+    println!("{keys} keys; applications wait for {downtime:?}");
     ensure!(keys > KEYS as usize / 2);
 
     // When run again, the copy detects that it has finished, and does not overwrite new client writes.
@@ -70,9 +77,9 @@ fn killed_copy_resumes_and_loses_nothing() -> anyhow::Result<()> {
 
 #[test]
 fn copy_continues_after_source_restart_and_flushall() -> anyhow::Result<()> {
-    let (mut source, mut ring) = (RedisServer::start(&["--appendonly", "yes"])?, ring()?);
+    let (mut source, mut ring) = (RedisServer::start(&["--appendonly", "yes"])?, start_ring()?);
     fill(&mut source.connect()?, KEYS)?;
-    let clients = Clients::start(source.url(), KEYS, CHANGES);
+    let clients = Clients::start(source.url(), KEYS, CHANGES_PER_SECOND);
     let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
     copy.wait_for("comparing|equal")?;
     source.restart()?;
@@ -90,13 +97,13 @@ fn copy_continues_after_source_restart_and_flushall() -> anyhow::Result<()> {
 /// Models a managed service, which allows no external replicas.
 #[test]
 fn copy_uses_keyspace_notifications_without_psync() -> anyhow::Result<()> {
-    let (source, mut ring) = (RedisServer::start(&["--rename-command", "PSYNC", ""])?, ring()?);
-    let mut old = source.connect()?;
-    fill(&mut old, KEYS)?;
-    let clients = Clients::start(source.url(), KEYS, CHANGES);
+    let (source, mut ring) = (RedisServer::start(&["--rename-command", "PSYNC", ""])?, start_ring()?);
+    let mut source_client = source.connect()?;
+    fill(&mut source_client, KEYS)?;
+    let clients = Clients::start(source.url(), KEYS, CHANGES_PER_SECOND);
     let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
     copy.wait_for("all keys are equal")?;
-    cmd("SET").arg(&["early", "1"]).exec(&mut old)?;
+    cmd("SET").arg(&["early", "1"]).exec(&mut source_client)?;
     let deadline = Instant::now() + Duration::from_secs(30);
     while cmd("EXISTS").arg("early").query::<u8>(&mut connect(&ring)?)? == 0 {
         ensure!(Instant::now() < deadline, "changes are not followed");
@@ -104,83 +111,83 @@ fn copy_uses_keyspace_notifications_without_psync() -> anyhow::Result<()> {
     }
     clients.stop()?;
     cut_over(&source, copy)?;
-    compare(&mut old, &mut connect(&ring)?)?;
+    compare(&mut source_client, &mut connect(&ring)?)?;
     ring.stop()
 }
 
-/// Models the restart of a source without persistence. The cluster then has the only copy, which must be protected in any
-/// database.
+/// Models the restart of a source without persistence. Only the cluster then has the data, so the copy must not delete it. The
+/// test uses database 3, to check that this protection is not limited to database 0.
 #[test]
 fn data_loss_at_the_source_deletes_nothing_in_the_cluster() -> anyhow::Result<()> {
-    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
-    let (mut old, mut new) = (source.connect()?, connect(&ring)?);
-    for connection in [&mut old, &mut new] {
+    let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
+    let (mut source_client, mut ring_client) = (source.connect()?, connect(&ring)?);
+    for connection in [&mut source_client, &mut ring_client] {
         cmd("SELECT").arg(3).exec(connection)?;
     }
-    fill(&mut old, KEYS)?;
+    fill(&mut source_client, KEYS)?;
     let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
     copy.wait_for("all keys are equal")?;
     copy.kill()?;
-    cmd("FLUSHALL").exec(&mut old)?;
-    cmd("SET").arg(&["written", "since"]).exec(&mut old)?;
+    cmd("FLUSHALL").exec(&mut source_client)?;
+    cmd("SET").arg(&["written", "since"]).exec(&mut source_client)?;
     let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
     copy.wait_for("may have lost its data")?;
     copy.kill()?;
-    ensure!(cmd("DBSIZE").query::<u32>(&mut new)? == KEYS);
+    ensure!(cmd("DBSIZE").query::<u32>(&mut ring_client)? == KEYS);
     ensure!(CopyProcess::start(&source.url(), &ring, &["--once", "--anew"])?.wait()?.success());
-    ensure!(cmd("DBSIZE").query::<u32>(&mut new)? == 1);
+    ensure!(cmd("DBSIZE").query::<u32>(&mut ring_client)? == 1);
     ring.stop()
 }
 
-/// A replica forwards its primary's stream, so the cutover takes no longer than with the primary itself.
+/// The source is a Redis replica. It forwards its primary's replication stream, so the cutover is as fast as with the primary.
 #[test]
 fn copy_follows_the_replication_stream_of_a_replica() -> anyhow::Result<()> {
-    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
+    let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
     let replica = RedisServer::start(&["--replicaof", "127.0.0.1", &source.port.to_string()])?;
-    let (mut old, mut copied) = (source.connect()?, replica.connect()?);
+    let (mut source_client, mut replica_client) = (source.connect()?, replica.connect()?);
     // Select the database before the copy connects, so that the stream has no `SELECT` for the later writes.
-    cmd("SELECT").arg(3).exec(&mut old)?;
-    fill(&mut old, KEYS)?;
+    cmd("SELECT").arg(3).exec(&mut source_client)?;
+    fill(&mut source_client, KEYS)?;
     let mut copy = CopyProcess::start(&replica.url(), &ring, &[])?;
     copy.wait_for("all keys are equal")?;
-    cmd("SET").arg(&["late", "1"]).exec(&mut old)?;
-    let replication: String = cmd("INFO").arg("replication").query(&mut copied)?;
+    cmd("SET").arg(&["late", "1"]).exec(&mut source_client)?;
+    let replication: String = cmd("INFO").arg("replication").query(&mut replica_client)?;
     ensure!(replication.contains("connected_slaves:1"), "the copy does not follow its stream: {replication}");
     cut_over(&source, copy)?;
-    compare(&mut old, &mut connect(&ring)?)?;
+    compare(&mut source_client, &mut connect(&ring)?)?;
     ring.stop()
 }
 
-/// Each source node reports only the data that it stores itself.
+/// The copy must find all databases, although each node of the source ring reports only the data that it stores itself.
 #[test]
 fn all_databases_of_another_ring_are_copied() -> anyhow::Result<()> {
-    let (mut source, mut ring) = (Ring::start(&["--nodes", "5", "--partitions", "16"])?, ring()?);
-    let (mut old, mut new) = (connect(&source)?, connect(&ring)?);
+    let (mut source, mut ring) = (Ring::start(&["--nodes", "5", "--partitions", "16"])?, start_ring()?);
+    let (mut source_client, mut ring_client) = (connect(&source)?, connect(&ring)?);
     for database in [0, 9, 15] {
-        pipe().cmd("SELECT").arg(database).cmd("SET").arg("key").arg(database).exec(&mut old)?;
+        pipe().cmd("SELECT").arg(database).cmd("SET").arg("key").arg(database).exec(&mut source_client)?;
     }
     let url = format!("redis://{}", source.address(0));
     ensure!(CopyProcess::start(&url, &ring, &["--once"])?.wait()?.success());
     for database in [0, 9, 15] {
         let (found,): (Option<u8>,) =
-            pipe().cmd("SELECT").arg(database).ignore().cmd("GET").arg("key").query(&mut new)?;
+            pipe().cmd("SELECT").arg(database).ignore().cmd("GET").arg("key").query(&mut ring_client)?;
         ensure!(found == Some(database), "{found:?} instead of {database}");
     }
     source.stop()?;
     ring.stop()
 }
 
-/// In Redis 7, users have no channels unless granted. Such a user can neither replicate nor subscribe.
+/// In Redis 7, users may access no Pub/Sub channels by default. Such a user can neither replicate nor subscribe.
 #[test]
 fn a_user_without_channels_copies_all_databases() -> anyhow::Result<()> {
-    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
-    let (mut old, mut new) = (source.connect()?, connect(&ring)?);
-    fill(&mut old, KEYS)?;
-    cmd("SELECT").arg(3).exec(&mut old)?;
-    fill(&mut old, 100)?;
-    cmd("ACL").arg(&["SETUSER", "default", "resetchannels"]).exec(&mut old)?;
+    let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
+    let (mut source_client, mut ring_client) = (source.connect()?, connect(&ring)?);
+    fill(&mut source_client, KEYS)?;
+    cmd("SELECT").arg(3).exec(&mut source_client)?;
+    fill(&mut source_client, 100)?;
+    cmd("ACL").arg(&["SETUSER", "default", "resetchannels"]).exec(&mut source_client)?;
     ensure!(CopyProcess::start(&source.url(), &ring, &["--once"])?.wait()?.success());
-    ensure!(compare(&mut old, &mut new)? == KEYS as usize + 100);
+    ensure!(compare(&mut source_client, &mut ring_client)? == KEYS as usize + 100);
     ring.stop()
 }
 
@@ -188,7 +195,7 @@ fn a_user_without_channels_copies_all_databases() -> anyhow::Result<()> {
 fn all_primaries_of_a_cluster_are_copied() -> anyhow::Result<()> {
     let settings = ["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf"];
     let servers = [RedisServer::start(&settings)?, RedisServer::start(&settings)?, RedisServer::start(&settings)?];
-    let mut ring = ring()?;
+    let mut ring = start_ring()?;
     let mut connections = servers.iter().map(RedisServer::connect).collect::<anyhow::Result<Vec<_>>>()?;
     for (connection, slots) in connections.iter_mut().zip([[0, 5000], [5001, 10_000], [10_001, 16_383]]) {
         cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(&slots).exec(connection)?;
@@ -202,35 +209,36 @@ fn all_primaries_of_a_cluster_are_copied() -> anyhow::Result<()> {
         std::thread::sleep(Duration::from_millis(100));
     }
     let client = redis::cluster::ClusterClient::new(servers.iter().map(RedisServer::url))?;
-    let mut old = client.get_connection()?;
+    let mut source_client = client.get_connection()?;
     for number in 0..KEYS / 2 {
-        cmd("SET").arg(number).arg(number).exec(&mut old)?;
+        cmd("SET").arg(number).arg(number).exec(&mut source_client)?;
     }
     let mut copy = CopyProcess::start(&servers[1].url(), &ring, &[])?;
     copy.wait_for("all keys are equal")?;
     for number in 0..KEYS / 20 {
-        cmd("SET").arg(number).arg("newer").exec(&mut old)?;
+        cmd("SET").arg(number).arg("newer").exec(&mut source_client)?;
     }
-    cmd("SET").arg(&["annulus:switch", "1"]).exec(&mut old)?;
+    cmd("SET").arg(&["annulus:switch", "1"]).exec(&mut source_client)?;
     ensure!(copy.wait()?.success());
-    let mut new = connect(&ring)?;
+    let mut ring_client = connect(&ring)?;
     for number in 0..KEYS / 2 {
         let expected = if number < KEYS / 20 { String::from("newer") } else { number.to_string() };
-        ensure!(cmd("GET").arg(number).query::<Option<String>>(&mut new)? == Some(expected), "{number}");
+        ensure!(cmd("GET").arg(number).query::<Option<String>>(&mut ring_client)? == Some(expected), "{number}");
     }
     ring.stop()
 }
 
 #[test]
 fn copy_into_a_nonempty_cluster_requires_the_anew_flag() -> anyhow::Result<()> {
-    let (source, mut ring) = (RedisServer::start(&[])?, ring()?);
-    let (mut old, mut new) = (source.connect()?, connect(&ring)?);
-    fill(&mut old, 100)?;
-    cmd("SET").arg(&["mine", "1"]).exec(&mut new)?;
+    let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
+    let (mut source_client, mut ring_client) = (source.connect()?, connect(&ring)?);
+    fill(&mut source_client, 100)?;
+    cmd("SET").arg(&["mine", "1"]).exec(&mut ring_client)?;
+    // Exit code 2 means an error that a retry cannot fix.
     ensure!(CopyProcess::start(&source.url(), &ring, &["--once"])?.wait()?.code() == Some(2));
-    ensure!(cmd("DBSIZE").query::<u64>(&mut new)? == 1);
+    ensure!(cmd("DBSIZE").query::<u64>(&mut ring_client)? == 1);
     ensure!(CopyProcess::start(&source.url(), &ring, &["--once", "--anew"])?.wait()?.success());
-    ensure!(compare(&mut old, &mut new)? == 100);
+    ensure!(compare(&mut source_client, &mut ring_client)? == 100);
     ring.stop()
 }
 
@@ -239,11 +247,13 @@ fn copy_into_a_nonempty_cluster_requires_the_anew_flag() -> anyhow::Result<()> {
 #[ignore = "takes many minutes, and prints measurements"]
 fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {
     let keys = std::env::var("KEYS").map_or(Ok(1_000_000), |keys| keys.parse())?;
-    let (mut source, mut ring) = (RedisServer::start(&[])?, ring()?);
-    let mut old = source.connect()?;
-    fill(&mut old, keys)?;
-    fill_ranking(&mut old)?;
-    let clients = Clients::start(source.url(), keys, 1000);
+    let (mut source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
+    let mut source_client = source.connect()?;
+    fill(&mut source_client, keys)?;
+    fill_ranking(&mut source_client)?;
+    let changes_per_second = 1000;
+    let clients = Clients::start(source.url(), keys, changes_per_second);
+    // `stop_after` takes the number of seconds for which to keep measuring.
     println!("without a copy, the source's latency is {}", Probe::start(source.url()).stop_after(10)?);
 
     let (probe, started) = (Probe::start(source.url()), Instant::now());
@@ -277,7 +287,7 @@ fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {
     std::thread::sleep(Duration::from_secs(5));
     clients.stop()?;
     println!("applications wait for {:?}", cut_over(&source, copy)?);
-    let mut old = source.connect()?;
-    println!("{} keys are equal", compare(&mut old, &mut connect(&ring)?)?);
+    let mut source_client = source.connect()?;
+    println!("{} keys are equal", compare(&mut source_client, &mut connect(&ring)?)?);
     ring.stop()
 }

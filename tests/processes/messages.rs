@@ -1,4 +1,5 @@
-//! Pub/sub and invalidation messages between clients of different nodes, and subscriber counts.
+//! Pub/sub and invalidation messages between clients of different nodes, and subscriber counts. Each test starts a
+//! [`Ring`]: a cluster of real node processes on the loopback interface.
 
 use annulus_tests::ring::Ring;
 use anyhow::ensure;
@@ -17,7 +18,7 @@ fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
 }
 
 /// Returns the number of subscribers to `news` that each connection's node reports.
-fn counts(connections: &mut [Connection]) -> anyhow::Result<Vec<u64>> {
+fn subscriber_counts(connections: &mut [Connection]) -> anyhow::Result<Vec<u64>> {
     let count = |connection: &mut Connection| -> anyhow::Result<u64> {
         let (_, count): (String, u64) = cmd("PUBSUB").arg("NUMSUB").arg("news").query(connection)?;
         Ok(count)
@@ -25,7 +26,8 @@ fn counts(connections: &mut [Connection]) -> anyhow::Result<Vec<u64>> {
     connections.iter_mut().map(count).collect()
 }
 
-/// A client that has fetched the cluster's topology queries every node, and sums the counts.
+/// A standalone client queries one node, so it gets the total for the cluster. A cluster-aware client queries every node and sums
+/// the counts, so each node must report only its own subscribers.
 #[test]
 fn subscribers_are_counted_once_whether_one_node_or_all_are_queried() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
@@ -39,9 +41,10 @@ fn subscribers_are_counted_once_whether_one_node_or_all_are_queried() -> anyhow:
         })
         .collect::<redis::RedisResult<Vec<_>>>()?;
     let mut connections = (0..NODES).map(|node| connect(&ring, node)).collect::<anyhow::Result<Vec<_>>>()?;
-    ensure!(counts(&mut connections)? == [2, 2, 2]);
+    ensure!(subscriber_counts(&mut connections)? == [2, 2, 2]);
+    // Requesting the topology marks the client's IP address as cluster-aware, which affects all its connections to any node.
     cmd("CLUSTER").arg("SLOTS").exec(&mut connections[1])?;
-    ensure!(counts(&mut connections)? == [1, 0, 1]);
+    ensure!(subscriber_counts(&mut connections)? == [1, 0, 1]);
     Ok(())
 }
 
@@ -61,21 +64,22 @@ fn tracking_bcast_clients_get_invalidations_from_other_nodes() -> anyhow::Result
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;
     let mut tracking_client = BufReader::new(TcpStream::connect(ring.address(0))?);
     tracking_client.get_ref().set_read_timeout(Some(TIMEOUT))?;
-    tracking_client.get_mut().write_all(b"HELLO 3\r\nCLIENT TRACKING ON BCAST PREFIX kept:\r\nPING\r\n")?;
+    tracking_client.get_mut().write_all(b"HELLO 3\r\nCLIENT TRACKING ON BCAST PREFIX tracked:\r\nPING\r\n")?;
     read_until(&mut tracking_client, "+PONG")?;
     let mut writer = connect(&ring, 1)?;
     // Cover both plain writes and transactions.
-    for (command, key) in [("SET", "kept:a"), ("LPUSH", "kept:b"), ("DEL", "kept:a")] {
-        let mut written = cmd(command);
-        written.arg(key);
+    for (command, key) in [("SET", "tracked:a"), ("LPUSH", "tracked:b"), ("DEL", "tracked:a")] {
+        let mut write_command = cmd(command);
+        write_command.arg(key);
         if command != "DEL" {
-            written.arg("x");
+            write_command.arg("x");
         }
-        written.exec(&mut writer)?;
-        cmd("SET").arg("other").arg("x").exec(&mut writer)?;
+        write_command.exec(&mut writer)?;
+        cmd("SET").arg("untracked").arg("x").exec(&mut writer)?;
         let lines = read_until(&mut tracking_client, key)?;
         ensure!(lines.contains(&String::from("invalidate")), "{lines:?}");
-        ensure!(!lines.iter().any(|line| line == "other" || line.starts_with('_')), "{lines:?}");
+        // `_` is the RESP3 null, which would invalidate all keys.
+        ensure!(!lines.iter().any(|line| line == "untracked" || line.starts_with('_')), "{lines:?}");
     }
     Ok(())
 }

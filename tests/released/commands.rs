@@ -1,18 +1,18 @@
-//! Checks that the commands and options that a release accepted are still accepted. They come from the scripts that compare
-//! Annulus with Redis.
+//! Checks that the commands and options that an earlier release accepted are still accepted. `accepted` produces a release's command
+//! list, and `check` replays it on the current version. The commands come from the test scripts that compare Annulus with Redis.
 
 use super::ring::{Client, Ring};
 use anyhow::{Context, ensure};
 use redis::Value;
 use std::path::Path;
 
-/// The marker in a command list at which all keys are deleted.
+/// A line in a command list that means "delete all keys". It separates the commands of different scripts.
 const FLUSH_MARKER: &str = "@empty";
 /// Excluded commands: they close the connection, change its protocol, or have more than one reply.
 const EXCLUDED: [&str; 9] =
     ["QUIT", "HELLO", "RESET", "AUTH", "CLIENT REPLY", "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR"];
 
-/// Returns the commands from the test scripts that this ring executes without an error.
+/// Returns the commands from the test scripts that `ring` executes without an error, one per line.
 pub fn accepted(ring: &Ring) -> anyhow::Result<String> {
     let mut scripts: Vec<_> = std::fs::read_dir("../crates/redis/tests/resp/redis")?.collect::<Result<_, _>>()?;
     scripts.sort_by_key(std::fs::DirEntry::path);
@@ -20,38 +20,40 @@ pub fn accepted(ring: &Ring) -> anyhow::Result<String> {
     for script in scripts {
         let text = std::fs::read_to_string(script.path())?;
         lines.push(FLUSH_MARKER.to_owned());
-        let commands = text.lines().map(|line| line.trim_start_matches(['~', '?', '!']).trim());
-        lines.extend(commands.filter(|line| is_command(line)).map(str::to_owned));
+        // These prefixes only specify how a reply is compared with that of Redis.
+        let commands = text.lines().map(|line| line.trim_start_matches(['~', '?', '!', '=']).trim());
+        lines.extend(commands.filter(|line| is_replayable_command(line)).map(str::to_owned));
     }
     let mut client = ring.client(0)?;
     loop {
-        let before = lines.len();
+        let count_before = lines.len();
         let replies = run(&mut client, &lines)?;
         let mut replies = replies.iter();
         lines.retain(|_| !matches!(replies.next(), Some(Value::ServerError(_))));
         // Repeat until nothing is rejected, because removing a command can change the results of later ones.
-        if lines.len() == before {
+        if lines.len() == count_before {
             return Ok(lines.join("\n") + "\n");
         }
     }
 }
 
-/// Checks that this ring accepts all commands that a release accepted.
+/// Checks that `ring` accepts all commands in the command list at `path`.
 pub fn check(ring: &Ring, path: &Path) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
     let lines: Vec<String> = text.lines().map(str::to_owned).collect();
     let replies = run(&mut ring.client(0)?, &lines)?;
-    let refused = lines.iter().zip(replies).filter(|(_, reply)| matches!(reply, Value::ServerError(_)));
-    let refused: Vec<_> = refused.collect();
+    let rejected = lines.iter().zip(replies).filter(|(_, reply)| matches!(reply, Value::ServerError(_)));
+    let rejected: Vec<_> = rejected.collect();
     ensure!(
-        lines.len() > 100 && refused.is_empty(),
-        "a release accepted these commands, but they are now rejected: {refused:#?}"
+        lines.len() > 100 && rejected.is_empty(),
+        "a release accepted these commands, but they are now rejected: {rejected:#?}"
     );
     Ok(())
 }
 
-fn is_command(line: &str) -> bool {
+fn is_replayable_command(line: &str) -> bool {
     let upper = line.to_uppercase();
+    // A blocking command, such as `BLPOP`, with a timeout of 0.
     let waits_forever = ["BL", "BR", "BZ"].iter().any(|name| upper.starts_with(name)) && upper.ends_with(" 0");
     !line.is_empty()
         && !line.starts_with(['#', '@'])
@@ -59,6 +61,7 @@ fn is_command(line: &str) -> bool {
         && !EXCLUDED.iter().any(|excluded| upper.starts_with(excluded))
 }
 
+/// Executes a command list. Returns one reply per line, with `OK` for each `FLUSH_MARKER`.
 fn run(client: &mut Client, lines: &[String]) -> anyhow::Result<Vec<Value>> {
     let mut replies = Vec::new();
     for part in lines.split_inclusive(|line| line == FLUSH_MARKER) {

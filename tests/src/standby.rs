@@ -1,5 +1,7 @@
-//! Checks the guarantee of a promoted standby cluster. Writers record when each change was acknowledged, and the standby's data
-//! is checked against those records.
+//! Checks the data of a *standby cluster*, which continuously restores the backups of a primary cluster until it is promoted to
+//! replace the primary. A promoted standby must contain every write that was acknowledged before the time in its status, and no
+//! partial transaction. Writers on the primary record when each change was acknowledged, and the standby's data is checked against
+//! those records.
 
 use anyhow::{anyhow, ensure};
 use redis::{Commands, Connection};
@@ -8,26 +10,28 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Each writer has its own keys in several hash slots, and sends pipelines for one slot at a time, which nodes commit together.
-/// In total they send about 1,100 changes per second, if the nodes keep up.
+/// Number of writer threads. Together they send about 1,100 changes per second, if the nodes keep up.
 const WRITERS: usize = 4;
+/// Number of hash slots over which each writer spreads its keys.
 const SLOTS_PER_WRITER: usize = 8;
-const KEYS_PER_WRITER: usize = 400;
+const PAIRS_PER_WRITER: usize = 400;
+/// Number of transactions in a pipeline. They are all in one hash slot, so that the nodes commit them together.
 const PIPELINE_DEPTH: usize = 50;
 const PIPELINE_INTERVAL: Duration = Duration::from_millis(180);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Clients that write or delete pairs of keys, each pair in one transaction, until their cluster is gone or they are dropped.
+/// Clients that write or delete pairs of keys, each pair in one transaction. They run until they are stopped or dropped, or until
+/// their connections fail.
 pub struct Writers {
-    threads: Vec<JoinHandle<anyhow::Result<Vec<History>>>>,
+    threads: Vec<JoinHandle<anyhow::Result<Vec<PairHistory>>>>,
     stop: Arc<AtomicBool>,
     started: Instant,
 }
 
 /// The history of all writers.
 pub struct WriteHistory {
-    /// By writer and pair.
-    histories: Vec<Vec<History>>,
+    /// Indexed by writer, and then by pair.
+    histories: Vec<Vec<PairHistory>>,
     /// Acknowledged changes per second.
     pub rate: f64,
 }
@@ -37,16 +41,17 @@ pub struct Snapshot(Vec<Vec<Option<String>>>);
 
 /// The changes to one pair, in order.
 #[derive(Clone, Debug, Default)]
-struct History(Vec<Change>);
+struct PairHistory(Vec<Change>);
 
 #[derive(Clone, Debug)]
 struct Change {
     /// `None` for a deletion.
     value: Option<String>,
+    /// When the change was acknowledged. `None` if its outcome is unknown.
     acknowledged_ms: Option<u64>,
 }
 
-/// Returns the number of region failures to test: `FOLLOW_ROUNDS`, or 2 by default.
+/// Returns the number of failovers to test: the environment variable `FOLLOW_ROUNDS`, or 2 by default.
 ///
 /// # Errors
 /// Fails if the variable is not a number.
@@ -96,7 +101,7 @@ impl Writers {
         self.stop.store(true, SeqCst);
         let results =
             self.threads.drain(..).map(|thread| thread.join().map_err(|_| anyhow!("a writer panicked"))?);
-        let histories: Vec<Vec<History>> = results.collect::<anyhow::Result<_>>()?;
+        let histories: Vec<Vec<PairHistory>> = results.collect::<anyhow::Result<_>>()?;
         let changes = histories.iter().flatten().flat_map(|history| &history.0);
         let acknowledged = u32::try_from(changes.filter(|change| change.acknowledged_ms.is_some()).count())?;
         Ok(WriteHistory { histories, rate: f64::from(acknowledged) / seconds })
@@ -115,7 +120,7 @@ impl Snapshot {
     /// # Errors
     /// Fails if they cannot be read.
     pub fn read(client: &mut Connection) -> anyhow::Result<Self> {
-        let names = |writer| (0..KEYS_PER_WRITER).flat_map(|key| pair_keys(writer, key)).collect::<Vec<_>>();
+        let names = |writer| (0..PAIRS_PER_WRITER).flat_map(|pair| pair_keys(writer, pair)).collect::<Vec<_>>();
         Ok(Self((0..WRITERS).map(|writer| client.mget(names(writer))).collect::<Result<_, _>>()?))
     }
 }
@@ -128,9 +133,9 @@ impl WriteHistory {
     pub fn check(&self, snapshot: &Snapshot, up_to_ms: u64) -> anyhow::Result<()> {
         let mut wrong = Vec::new();
         for (writer, (histories, found)) in self.histories.iter().zip(&snapshot.0).enumerate() {
-            for (key, (history, found)) in histories.iter().zip(found.chunks(2)).enumerate() {
+            for (pair, (history, found)) in histories.iter().zip(found.chunks(2)).enumerate() {
                 if found[0] != found[1] || !history.allows(found[0].as_ref(), up_to_ms) {
-                    wrong.push(format!("{writer}:{key} holds {found:?}"));
+                    wrong.push(format!("{writer}:{pair} holds {found:?}"));
                 }
             }
         }
@@ -139,7 +144,7 @@ impl WriteHistory {
     }
 }
 
-impl History {
+impl PairHistory {
     /// Whether a key may have this value in a cluster that contains every change acknowledged before `up_to_ms`.
     fn allows(&self, found: Option<&String>, up_to_ms: u64) -> bool {
         let is_required = |change: &Change| change.acknowledged_ms.is_some_and(|at| at < up_to_ms);
@@ -150,28 +155,30 @@ impl History {
     }
 }
 
-fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Result<Vec<History>> {
-    let mut histories = vec![History::default(); KEYS_PER_WRITER];
+fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Result<Vec<PairHistory>> {
+    let mut histories = vec![PairHistory::default(); PAIRS_PER_WRITER];
     let (mut random, started) = (u64::try_from(writer)? + 1, Instant::now());
-    for round in (0_u32..).take_while(|_| !stop.load(SeqCst)) {
-        let slot = usize::try_from(round)? % SLOTS_PER_WRITER;
+    for pipeline_number in (0_u32..).take_while(|_| !stop.load(SeqCst)) {
+        let slot = usize::try_from(pipeline_number)? % SLOTS_PER_WRITER;
         let mut pipe = redis::pipe();
         let mut changed = Vec::new();
         for _ in 0..PIPELINE_DEPTH {
+            // A linear congruential generator, whose high bits are the most random.
             random = random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
-            let key =
-                usize::try_from(random >> 33)? % (KEYS_PER_WRITER / SLOTS_PER_WRITER) * SLOTS_PER_WRITER + slot;
+            let pair =
+                usize::try_from(random >> 33)? % (PAIRS_PER_WRITER / SLOTS_PER_WRITER) * SLOTS_PER_WRITER + slot;
+            // One change in four is a deletion.
             let is_deleted = random >> 62 == 0;
-            let names = pair_keys(writer, key);
-            let value = (!is_deleted).then(|| format!("{round}:{random}"));
+            let names = pair_keys(writer, pair);
+            let value = (!is_deleted).then(|| format!("{pipeline_number}:{random}"));
             pipe.cmd("MULTI");
             match &value {
                 Some(value) => pipe.set(&names[0], value).set(&names[1], value),
                 None => pipe.del(&names),
             };
             pipe.cmd("EXEC");
-            histories[key].0.push(Change { value, acknowledged_ms: None });
-            changed.push((key, histories[key].0.len() - 1));
+            histories[pair].0.push(Change { value, acknowledged_ms: None });
+            changed.push((pair, histories[pair].0.len() - 1));
         }
         let acknowledged_ms = match pipe.exec(&mut client) {
             Ok(()) => Some(now_ms()?),
@@ -179,13 +186,13 @@ fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Re
             Err(error) if !error.is_io_error() && !error.is_unrecoverable_error() => None,
             Err(_) => break,
         };
-        changed.into_iter().for_each(|(key, at)| histories[key].0[at].acknowledged_ms = acknowledged_ms);
-        std::thread::sleep((PIPELINE_INTERVAL * (round + 1)).saturating_sub(started.elapsed()));
+        changed.into_iter().for_each(|(pair, index)| histories[pair].0[index].acknowledged_ms = acknowledged_ms);
+        std::thread::sleep((PIPELINE_INTERVAL * (pipeline_number + 1)).saturating_sub(started.elapsed()));
     }
     Ok(histories)
 }
 
-/// Returns the two keys of a pair.
-fn pair_keys(writer: usize, key: usize) -> [String; 2] {
-    ["a", "b"].map(|suffix| format!("{{{writer}:{}}}:{key}:{suffix}", key % SLOTS_PER_WRITER))
+/// Returns the two keys of a pair. They share a hash tag, and therefore a hash slot.
+fn pair_keys(writer: usize, pair: usize) -> [String; 2] {
+    ["a", "b"].map(|suffix| format!("{{{writer}:{}}}:{pair}:{suffix}", pair % SLOTS_PER_WRITER))
 }

@@ -2,6 +2,9 @@
 //!
 //! It uses a standard client: the `redis` crate's connection manager, which reconnects automatically. Failed requests are
 //! retried, as redis-py and others do by default. Both retries and failures are counted.
+//!
+//! Each write of a key has the next version number, which its value contains. Each writer has a `Ledger`, which records the versions
+//! that were sent and acknowledged, and checks reads against them.
 
 use crate::latencies::{Latencies, RecentLatencies};
 use crate::ledger::{Ledger, Tally, Verdict, value};
@@ -51,7 +54,7 @@ impl Counters {
 pub struct Workload {
     stop: Arc<AtomicBool>,
     workers: JoinSet<Ledger>,
-    /// Its statistics so far.
+    /// The workload's statistics so far.
     pub counters: Arc<Counters>,
 }
 
@@ -141,7 +144,7 @@ impl Workload {
                     if random.random_bool(0.5) {
                         write(&mut connection, &mut ledger, &key, shape.value_bytes, &counters).await;
                     } else {
-                        check(&mut connection, &ledger, &key, &counters).await;
+                        read_and_check(&mut connection, &ledger, &key, &counters).await;
                     }
                     tokio::time::sleep(request_interval).await;
                 }
@@ -165,7 +168,7 @@ impl Workload {
     }
 }
 
-/// Reads back every acknowledged key.
+/// Reads back every acknowledged key. Returns the number of these keys, and how many of them are lost or have a wrong value.
 ///
 /// # Errors
 /// Fails if the cluster does not respond.
@@ -176,12 +179,12 @@ pub async fn verify(addresses: &[String], ledger: &Ledger) -> anyhow::Result<Tal
     for address in addresses {
         connections.push(connect(address).await?);
     }
-    for (at, key) in ledger.keys().enumerate() {
+    for (index, key) in ledger.keys().enumerate() {
         tally.acknowledged += 1;
-        let connection = &mut connections[at % addresses.len()];
-        let read = read(connection, key, &counters).await;
-        let read = read.with_context(|| format!("{key} cannot be read back"))?;
-        match ledger.judge(key, read.as_deref()) {
+        let connection = &mut connections[index % addresses.len()];
+        let reply = read(connection, key, &counters).await;
+        let stored = reply.with_context(|| format!("{key} cannot be read back"))?;
+        match ledger.judge(key, stored.as_deref()) {
             Verdict::Good => {}
             Verdict::Lost => tally.lost += 1,
             Verdict::Wrong => tally.wrong += 1,
@@ -197,6 +200,7 @@ async fn write(
     value_bytes: usize,
     counters: &Counters,
 ) {
+    // Records the key's next version as sent.
     let version = ledger.attempt(key);
     let mut set = redis::cmd("SET");
     set.arg(key).arg(value(key, version, value_bytes));
@@ -205,13 +209,14 @@ async fn write(
     }
 }
 
+/// Returns `None` if every attempt failed, and `Some(None)` if the key does not exist.
 async fn read(connection: &mut ConnectionManager, key: &str, counters: &Counters) -> Option<Option<Vec<u8>>> {
     let mut get = redis::cmd("GET");
     get.arg(key);
     request(connection, &get, counters).await
 }
 
-async fn check(connection: &mut ConnectionManager, ledger: &Ledger, key: &str, counters: &Counters) {
+async fn read_and_check(connection: &mut ConnectionManager, ledger: &Ledger, key: &str, counters: &Counters) {
     if let Some(value) = read(connection, key, counters).await
         && ledger.judge(key, value.as_deref()) != Verdict::Good
     {

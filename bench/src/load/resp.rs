@@ -1,4 +1,7 @@
-//! `GET` and `SET` clients for the Redis protocol. Each runs on its own thread.
+//! Benchmark clients that send `GET` and `SET` over the Redis protocol. Each client runs on its own thread.
+//!
+//! Keys are identified by number, and `KeySpace::key` returns a key's name. The target's `WaitMode` says whether writes are followed
+//! by a `WAIT` for replication, and whether the `WAIT` is pipelined with the write or sent after its reply.
 
 use super::{MEASURING, RequestGenerator, STOPPED, Shared, Stats};
 use crate::keys::KeySpace;
@@ -23,12 +26,12 @@ pub(super) fn start(
 ) -> anyhow::Result<Vec<JoinHandle<anyhow::Result<()>>>> {
     let connections: Vec<Connection> =
         (0..clients).map(|client| Connection::open(target, client)).collect::<anyhow::Result<_>>()?;
-    let start = |(client, connection)| {
+    let spawn_client = |(client, connection)| {
         let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, Some(target));
         let (shared, target) = (shared.clone(), target.clone());
         tokio::task::spawn_blocking(move || run_client(&shared, &target, generator, connection))
     };
-    Ok(connections.into_iter().enumerate().map(start).collect())
+    Ok(connections.into_iter().enumerate().map(spawn_client).collect())
 }
 
 /// How a client reaches the nodes.
@@ -42,14 +45,14 @@ enum Connection {
 impl Connection {
     fn open(target: &RespTarget, client: usize) -> anyhow::Result<Self> {
         if target.is_cluster_aware {
-            return Ok(Self::Cluster(Box::new(connect(target)?)));
+            return Ok(Self::Cluster(Box::new(connect_to_cluster(target)?)));
         }
         let address = &target.addresses[client % target.addresses.len()];
         Ok(Self::Single(Box::new(systems::connect(address)?)))
     }
 }
 
-fn connect(target: &RespTarget) -> anyhow::Result<ClusterConnection> {
+fn connect_to_cluster(target: &RespTarget) -> anyhow::Result<ClusterConnection> {
     let client = ClusterClient::new(target.addresses.iter().map(|address| format!("redis://{address}")))?;
     client.get_connection().context("connecting to the cluster")
 }
@@ -67,24 +70,25 @@ fn run_client(
     loop {
         generator.next_batch(&mut batch);
         request.clear();
-        let writes = generator.next_is_write();
+        let is_write = generator.next_is_write();
         for &key in &batch {
-            if writes { request.put(key, generator.value()) } else { request.get(key) }
+            if is_write { request.append_set(key, generator.value()) } else { request.append_get(key) }
         }
-        // A pipeline always includes its `WAIT`.
+        // With several writes in one pipeline, the `WAIT` is always pipelined too.
         let wait =
             if batch.len() > 1 && target.wait == WaitMode::AfterReply { WaitMode::Pipelined } else { target.wait };
-        if writes && wait == WaitMode::Pipelined {
-            request.wait();
+        if is_write && wait == WaitMode::Pipelined {
+            request.append_wait();
         }
         let sent_at = Instant::now();
         let mut result = request.send(&mut connection, shared.keys.value_bytes());
-        if writes && wait == WaitMode::AfterReply && result.is_ok() {
-            result = wait_at(&mut connection, batch[0]);
+        if is_write && wait == WaitMode::AfterReply && result.is_ok() {
+            result = wait_for_replication(&mut connection, batch[0]);
         }
         match shared.phase.load(Ordering::Relaxed) {
             MEASURING => stats.record(batch_operations, sent_at, result),
             STOPPED => break,
+            // Still warming up.
             _ => {}
         }
     }
@@ -94,7 +98,7 @@ fn run_client(
 
 /// Writes every key once, node by node.
 pub(super) fn fill(keys: &KeySpace, target: &RespTarget) -> anyhow::Result<()> {
-    let mut connection = Connection::Cluster(Box::new(connect(target)?));
+    let mut connection = Connection::Cluster(Box::new(connect_to_cluster(target)?));
     let mut keys_by_node: Vec<Vec<u32>> = vec![Vec::new(); target.addresses.len().max(1)];
     for key in 0..keys.count() as u32 {
         let node = target.node_by_key.get(key as usize).copied().unwrap_or(0);
@@ -103,9 +107,9 @@ pub(super) fn fill(keys: &KeySpace, target: &RespTarget) -> anyhow::Result<()> {
     let mut request = Request::default();
     for batch in keys_by_node.iter().flat_map(|keys| keys.chunks(FILL_BATCH)) {
         request.clear();
-        batch.iter().for_each(|&key| request.put(key, keys.value(u64::from(key))));
+        batch.iter().for_each(|&key| request.append_set(key, keys.value(u64::from(key))));
         if target.wait != WaitMode::No {
-            request.wait();
+            request.append_wait();
         }
         if let Err(error) = request.send(&mut connection, keys.value_bytes()) {
             bail!("filling: {error}");
@@ -122,7 +126,7 @@ pub(super) fn wait_command() -> Cmd {
 }
 
 /// Sends `WAIT` to the node that owns a key.
-fn wait_at(connection: &mut Connection, key: u32) -> Result<(), String> {
+fn wait_for_replication(connection: &mut Connection, key: u32) -> Result<(), String> {
     let route = Route::new(dynamo::token::slot(KeySpace::key(key).as_bytes()), SlotAddr::Master);
     let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::SpecificNode(route));
     let reply = match connection {
@@ -145,9 +149,12 @@ struct Request {
 
 #[derive(Clone, Copy)]
 enum Expected {
+    /// The reply to `SET`.
     Okay,
+    /// The reply to `GET`.
     Value,
-    Replica,
+    /// The reply to `WAIT`: at least one replica has the writes.
+    Replicated,
 }
 
 impl Request {
@@ -156,20 +163,20 @@ impl Request {
         self.expected.clear();
     }
 
-    fn put(&mut self, key: u32, value: &[u8]) {
+    fn append_set(&mut self, key: u32, value: &[u8]) {
         Cmd::set(KeySpace::key(key), value).write_packed_command(&mut self.packed);
         self.expected.push(Expected::Okay);
     }
 
-    fn get(&mut self, key: u32) {
+    fn append_get(&mut self, key: u32) {
         Cmd::get(KeySpace::key(key)).write_packed_command(&mut self.packed);
         self.expected.push(Expected::Value);
     }
 
     /// Appends a `WAIT` for the preceding writes.
-    fn wait(&mut self) {
+    fn append_wait(&mut self) {
         wait_command().write_packed_command(&mut self.packed);
-        self.expected.push(Expected::Replica);
+        self.expected.push(Expected::Replicated);
     }
 
     /// Sends the pipeline in one round trip. Fails on any unexpected reply.
@@ -178,7 +185,8 @@ impl Request {
             Connection::Cluster(connection) => connection.as_mut(),
             Connection::Single(connection) => connection.as_mut(),
         };
-        let replies = connection.req_packed_commands(&self.packed, 0, self.expected.len());
+        let replies_to_skip = 0;
+        let replies = connection.req_packed_commands(&self.packed, replies_to_skip, self.expected.len());
         let replies = replies.map_err(|error| error.to_string())?;
         if replies.len() != self.expected.len() {
             return Err(format!("{} replies to {} commands", replies.len(), self.expected.len()));
@@ -187,7 +195,7 @@ impl Request {
             match (expected, reply) {
                 (Expected::Okay, Value::Okay) => {}
                 (Expected::Value, Value::BulkString(value)) if value.len() == value_bytes => {}
-                (Expected::Replica, Value::Int(1..)) => {}
+                (Expected::Replicated, Value::Int(1..)) => {}
                 _ => return Err(format!("unexpected reply {reply:.100?}")),
             }
         }

@@ -43,18 +43,18 @@ impl Process {
         self.child.id()
     }
 
-    /// Retries `attempt` until it succeeds. `what` describes the awaited system in errors.
+    /// Retries `attempt` until it succeeds. `description` names the process in errors.
     ///
     /// # Errors
     /// Fails if the process exits or the timeout passes. The error includes the tail of the log.
     pub fn wait_until_ready<T>(
         &mut self,
-        what: &str,
+        description: &str,
         mut attempt: impl FnMut() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let ready = wait_until_ready(what, || match self.child.try_wait()? {
-            // Do not try again, because any response would come from a different process.
-            Some(status) => Ok(Err(anyhow!("{what} has exited: {status}"))),
+        let ready = wait_until_ready(description, || match self.child.try_wait()? {
+            // The outer `Ok` ends the retries: once the child has exited, any response would come from a different process.
+            Some(status) => Ok(Err(anyhow!("{description} has exited: {status}"))),
             None => attempt().map(Ok),
         });
         ready.flatten().map_err(|error| anyhow!("{error:#}\n{}", self.log_tail()))
@@ -82,16 +82,21 @@ impl Drop for Process {
     }
 }
 
-/// Retries `attempt` until it succeeds. `what` describes the awaited event in errors.
+/// Retries `attempt` until it succeeds. `description` names the awaited event in errors.
 ///
 /// # Errors
 /// Returns the last error once the timeout has passed.
-pub fn wait_until_ready<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub fn wait_until_ready<T>(
+    description: &str,
+    mut attempt: impl FnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         match attempt() {
             Ok(ready) => return Ok(ready),
-            Err(error) if Instant::now() > deadline => return Err(error.context(format!("waiting for {what}"))),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context(format!("waiting for {description}")));
+            }
             Err(_) => std::thread::sleep(Duration::from_millis(100)),
         }
     }

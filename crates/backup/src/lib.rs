@@ -1,10 +1,11 @@
 //! Backup and restore of a cluster.
 //!
-//! A backup is a directory of RDB files, which Redis can load, and a [manifest](Manifest) that is written last. [`create()`]
-//! reads each hash slot from a read quorum of replicas, merges their data, and writes the files. [`restore()`] writes the keys
-//! from such a directory, or from any `dump.rdb`, into a cluster. A [`Location`] is a location in a file system or an object store.
+//! A backup is a directory of RDB files, which Redis can load, and a [manifest](Manifest) that is written last. The directory is in
+//! a file system or an object store: see [`Location`]. [`create()`] reads each hash slot from a read quorum of replicas, merges
+//! their data, and writes the files. [`restore()`] writes the keys from a backup, or from any `dump.rdb`, into a cluster.
 //!
-//! The cluster is read through the trait [`Cluster`], and written through [`KeyValue`](annulus_redis::store::KeyValue).
+//! A backup reads the cluster through the trait [`Cluster`], and a restore writes to it through
+//! [`KeyValue`](annulus_redis::store::KeyValue).
 #![forbid(unsafe_code)]
 
 mod cluster;

@@ -1,7 +1,7 @@
 //! The location of backups: a directory in a file system, or a prefix in an object store.
 //!
-//! A store may execute a request although its response is lost, and the retry then fails. So a file to be deleted may already be
-//! gone, and a file may exist although completing its [`Upload`] failed.
+//! An object store may execute a request although its response is lost. The retry of that request can then fail. So a deletion may
+//! find that the file is already gone, and a file may exist although completing its [`Upload`] reported an error.
 
 use crate::error::{describe, is_permanent};
 use crate::{Error, stores};
@@ -26,7 +26,8 @@ const PART_BYTES: usize = 8 << 20;
 /// Maximum number of parts in flight.
 const PARTS_IN_FLIGHT_MAX: usize = 2;
 
-/// Maximum number of attempts for a request that the store's client does not retry itself, such as one with a truncated response.
+/// Maximum number of attempts in `retry`. The `object_store` client also retries, but not after every transient error: for example,
+/// not after a truncated response.
 const ATTEMPTS_MAX: u32 = 6;
 /// Initial backoff. It doubles with each attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
@@ -47,8 +48,9 @@ pub(crate) struct Upload {
     in_flight: JoinSet<object_store::Result<()>>,
     /// Buffered bytes that do not fill a part yet.
     buffer: PutPayloadMut,
-    /// Total size of the bytes appended so far. `crc` is their checksum.
+    /// Number of bytes appended so far.
     bytes: u64,
+    /// Checksum of the bytes appended so far.
     crc: Crc,
 }
 
@@ -109,7 +111,7 @@ impl Location {
     }
 
     /// Returns the latest modification time of the files in this directory, in milliseconds since the Unix epoch, or 0 if there
-    /// are none.
+    /// are no files.
     pub(crate) async fn last_modified_ms(&self) -> Result<u64, Error> {
         let listed = retry(|| self.store.list_with_delimiter(Some(&self.path))).await?;
         let written = listed.objects.iter().map(|file| file.last_modified.timestamp_millis());
@@ -189,7 +191,8 @@ impl Location {
     }
 
     /// Deletes the partial files that a killed process has left in this file system directory. They have a `#` in their names and
-    /// do not appear in listings. (In an object store, a lifecycle rule of the bucket must delete them.)
+    /// do not appear in listings. Does nothing in an object store, where a lifecycle rule of the bucket must delete incomplete
+    /// uploads.
     pub(crate) fn remove_partial_files(&self) {
         let directory = self.file_system.as_ref().and_then(|local| local.path_to_filesystem(&self.path).ok());
         let entries = directory.and_then(|directory| std::fs::read_dir(directory).ok());
@@ -208,10 +211,10 @@ impl Location {
     pub(crate) async fn remove_backup(&self) -> Result<(), Error> {
         self.remove_partial_files();
         let files = self.files().await?;
-        let (last, first): (Vec<&String>, Vec<&String>) =
+        let (unfinished_manifest, other_files): (Vec<&String>, Vec<&String>) =
             files.iter().filter(|name| is_backup_file(name)).partition(|name| *name == UNFINISHED);
-        self.remove_files(&first).await?;
-        self.remove_files(&last).await
+        self.remove_files(&other_files).await?;
+        self.remove_files(&unfinished_manifest).await
     }
 
     async fn remove_files(&self, names: &[&String]) -> Result<(), Error> {
@@ -237,20 +240,20 @@ impl Upload {
             let free_bytes = PART_BYTES - self.buffer.content_length();
             self.buffer.push(bytes.split_to(free_bytes.min(bytes.len())));
             if self.buffer.content_length() == PART_BYTES {
-                self.send();
+                self.send_part();
             }
         }
-        self.wait(PARTS_IN_FLIGHT_MAX).await
+        self.wait_until_in_flight_below(PARTS_IN_FLIGHT_MAX).await
     }
 
-    fn send(&mut self) {
+    fn send_part(&mut self) {
         let part = std::mem::take(&mut self.buffer);
         self.in_flight.spawn(self.parts.put_part(part.into()));
     }
 
-    /// Waits until fewer than `download_parts` parts are in flight.
-    async fn wait(&mut self, parts: usize) -> Result<(), Error> {
-        while self.in_flight.len() >= parts
+    /// Waits until fewer than `limit` parts are in flight.
+    async fn wait_until_in_flight_below(&mut self, limit: usize) -> Result<(), Error> {
+        while self.in_flight.len() >= limit
             && let Some(sent) = self.in_flight.join_next().await
         {
             sent.unwrap_or_else(|error| Err(error.into())).map_err(Error::Upload)?;
@@ -261,9 +264,9 @@ impl Upload {
     /// Completes the upload, which makes the file visible.
     pub(crate) async fn finish(mut self) -> Result<(), Error> {
         if self.buffer.content_length() > 0 {
-            self.send();
+            self.send_part();
         }
-        let result = match self.wait(1).await {
+        let result = match self.wait_until_in_flight_below(1).await {
             Err(error) => Err(error),
             Ok(()) => match self.parts.complete().await {
                 Err(error) if self.is_stored().await => {
@@ -283,7 +286,7 @@ impl Upload {
         result
     }
 
-    /// Returns whether the store has the complete file, although it has reported an error.
+    /// Returns whether the store has the complete file, by comparing its size and checksum. Called if completing the upload failed.
     async fn is_stored(&self) -> bool {
         // With a file system, responses cannot be lost.
         let is_remote = self.file.file_system.is_none();
@@ -325,7 +328,8 @@ where
     request().await
 }
 
-/// Returns whether a backup writes files with this name.
+/// Returns whether a file name is one that backups use: a manifest, or a data file named `NUMBER[-ATTEMPT].rdb.gz[.age]`. The suffix
+/// `.age` marks an encrypted file.
 pub(crate) fn is_backup_file(file: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let is_data = |name: &str| {

@@ -1,5 +1,7 @@
-//! The snapshots on the nodes that a backup is read from, and the requests that manage them. `cut.rs` explains how they are taken
-//! consistently.
+//! A backup is read from snapshots, one on each node. This module sends the requests that manage them.
+//!
+//! Each request is a *step*. Nodes `Pause` cross-slot transactions, `Take` their snapshots, and `Confirm` that the pause lasted.
+//! Later, they `Renew` or `Release` the snapshots. `cut.rs` explains why the snapshots are consistent.
 
 use crate::cluster::{Cluster, SnapshotStep};
 use crate::replicas::PendingHints;
@@ -13,20 +15,21 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a step waits for the remaining nodes once enough have responded. Each extra snapshot lets the backup tolerate the
-/// loss of one.
+/// How long `Pause` and `Take` wait for the remaining nodes once enough have responded. Waiting is useful because each extra snapshot
+/// lets the backup survive the loss of another snapshot.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
 
 pub(crate) type Members = BTreeSet<MemberIndex>;
 
-/// A consistent cut: one snapshot on each node, such that they contain each transaction completely or not at all.
+/// A consistent cut: one snapshot on each node. Together, the snapshots contain each transaction completely or not at all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
     /// Identifies the snapshots on the nodes.
     pub(crate) id: u64,
-    /// Epoch of the ring in which they were taken.
+    /// Epoch of the ring in which the snapshots were taken.
     pub(crate) epoch: u64,
-    /// The hints that nodes stored before the cut. Delivering them later does not add them to a snapshot.
+    /// Which nodes stored hints for which members before the cut. The snapshots of those members may lack the hinted writes, even if
+    /// the hints are delivered later.
     pub(crate) hints: PendingHints,
 }
 
@@ -38,18 +41,18 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Asks the nodes to drop the snapshots. On nodes that do not respond, they expire later.
+    /// Asks the nodes to drop the snapshots. If a node does not respond, its snapshot expires later.
     pub(crate) async fn release(&self, cluster: &dyn Cluster) {
         self.request_all(cluster, SnapshotStep::Release).await;
     }
 
-    /// Asks all members to execute a step, and returns those that did.
+    /// Asks all members to execute a step, except members whose data is destroyed (`gone`). Returns the members that succeeded.
     pub(crate) async fn request_all(&self, cluster: &dyn Cluster, step: SnapshotStep) -> Members {
         let members = self.view.ring().members.iter().filter(|member| !member.gone);
         self.request(cluster, &members.map(|member| member.index).collect(), step).await
     }
 
-    /// Asks `members` to execute a step, and returns those that did.
+    /// Asks `members` to execute a step, and returns the members that succeeded.
     pub(crate) async fn request(&self, cluster: &dyn Cluster, members: &Members, step: SnapshotStep) -> Members {
         let request =
             |&member| async move { (member, cluster.snapshot(&self.view, member, self.cut.id, step).await) };
@@ -69,17 +72,19 @@ impl Snapshots {
                 }
                 None => return succeeded,
             }
-            let is_paused = matches!(step, SnapshotStep::Pause | SnapshotStep::Take);
-            if is_paused && deadline.is_none() && self.has_read_quorums(&succeeded) {
+            let are_transactions_paused = matches!(step, SnapshotStep::Pause | SnapshotStep::Take);
+            if are_transactions_paused && deadline.is_none() && self.has_read_quorums(&succeeded) {
                 deadline = Some(Instant::now() + STRAGGLER_TIMEOUT);
             }
         }
     }
 
-    /// Returns whether each partition can be read from these members. If so, they also intersect every majority of its replicas.
+    /// Returns whether `members` includes enough replicas of each partition to read it. That is always at least half of the replicas,
+    /// so `members` then overlaps every majority.
     pub(crate) fn has_read_quorums(&self, members: &Members) -> bool {
         let ring = self.view.ring();
         ring.partitions.iter().all(|placement| {
+            // The replicas for which no hints were pending, and how many of them a read needs.
             let choice = self.cut.hints.choose(ring, placement);
             choice.replicas.iter().filter(|replica| members.contains(replica)).count() >= choice.needed
         })

@@ -1,4 +1,8 @@
-//! Live migration from a running Redis. All keys are copied, and changed keys are copied again, until an administrator cuts over.
+//! Live migration from a running Redis, the *source*, into an Annulus cluster. All keys are copied, and changed keys are copied
+//! again. This continues until *cutover*: an administrator stops the applications and tells the migration to finish.
+//!
+//! The *restore marker* is a record in the cluster. It names the source of the latest restore or migration, and says whether that
+//! operation is complete.
 
 mod changes;
 mod copier;
@@ -27,13 +31,14 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Options for a migration.
 pub struct Options {
-    /// Finish as soon as all keys are copied and verified.
+    /// Finish as soon as all keys are copied and verified, without waiting for cutover.
     pub once: bool,
-    /// Copy into a cluster that has already completed a migration, or that contains other keys.
+    /// Copy into a cluster that has already completed a migration, or that contains other keys. Set by `--anew`.
     pub overwrite: bool,
-    /// Asserts that no client has been admitted yet, so the data of another incomplete migration or restore may be deleted.
+    /// Allow deleting the data of another migration or restore that is incomplete. Set it only if the cluster has not served any
+    /// client yet.
     pub may_replace: bool,
-    /// Run ID: see [`RestoreMarker`].
+    /// The run ID: the UID of the Kubernetes Job that runs the migration, or empty for a manual run.
     pub run: String,
 }
 
@@ -42,14 +47,14 @@ pub struct Options {
 /// # Errors
 /// Fails with [`Error`] if the cluster contains other data or is unavailable, or if the source refuses the first connection.
 pub async fn copy(
-    access: &SourceConfig,
+    source_config: &SourceConfig,
     store: Arc<dyn KeyValue>,
     options: Options,
     progress: &Progress,
 ) -> Result<(), Error> {
     let once = options.once;
     let Some(PreparedMigration { mut marker, is_empty, is_resumed, may_shrink }) =
-        prepare(&*store, access, options, progress).await?
+        prepare(&*store, source_config, options, progress).await?
     else {
         return Ok(());
     };
@@ -57,7 +62,7 @@ pub async fn copy(
     let mut copier = Copier::new(store.clone(), changes.clone(), progress.clone(), is_empty, once);
     copier.may_shrink = may_shrink;
     tokio::select! {
-        copied = run(access, &changes, copier, is_resumed, progress) => copied?,
+        copied = run(source_config, &changes, copier, is_resumed, progress) => copied?,
         () = log_progress(progress) => {}
     }
     marker.is_done = true;
@@ -73,22 +78,24 @@ struct PreparedMigration {
     is_empty: bool,
     /// Whether this resumes an earlier attempt.
     is_resumed: bool,
-    /// Whether most of the cluster's keys may be deleted if the source lacks them.
+    /// Whether to continue even if the source has fewer than half as many keys as the cluster. Otherwise the copier assumes that the
+    /// source has lost its data, deletes nothing, and reports an error.
     may_shrink: bool,
 }
 
-/// Checks that the cluster may be loaded, and writes the restore marker. Returns `None` if this migration is already complete.
+/// Checks that the cluster may receive the source's data, and writes the restore marker. Returns `None` if this migration is
+/// already complete.
 async fn prepare(
     store: &dyn KeyValue,
-    access: &SourceConfig,
+    source_config: &SourceConfig,
     options: Options,
     progress: &Progress,
 ) -> Result<Option<PreparedMigration>, Error> {
-    let (from, previous) = (format!("redis://{}", access.address), read_marker(store).await?);
+    let (from, previous_marker) = (format!("redis://{}", source_config.address), read_marker(store).await?);
     let Options { overwrite, may_replace, run, .. } = options;
-    let may_overwrite = overwrite || may_replace && previous.as_ref().is_some_and(|marker| !marker.is_done);
-    let same_source = previous.filter(|marker| marker.from == from);
-    if let Some(done) = same_source.as_ref().filter(|marker| marker.is_done && !overwrite) {
+    let may_overwrite = overwrite || may_replace && previous_marker.as_ref().is_some_and(|marker| !marker.is_done);
+    let marker_of_same_source = previous_marker.filter(|marker| marker.from == from);
+    if let Some(done) = marker_of_same_source.as_ref().filter(|marker| marker.is_done && !overwrite) {
         let why = format!(
             "{from} was already copied at {}; nothing was written. Use --anew to copy it again",
             done.started_at
@@ -97,23 +104,28 @@ async fn prepare(
         return Ok(None);
     }
     let has_keys = dataset::has_keys(store).await.map_err(|error| Error::Cluster(error.to_string()))?;
-    if has_keys && same_source.is_none() && !may_overwrite {
+    if has_keys && marker_of_same_source.is_none() && !may_overwrite {
         return Err(Error::Invalid(String::from(
             "the cluster holds keys that are not from this source; copy into a new cluster, or delete them with --anew",
         )));
     }
     let marker = RestoreMarker::new(from, run, store.now_ms());
     write_marker(store, &marker).await?;
-    // A new run ID means that an administrator has deleted the Job, as the data loss message advises. If the cluster is empty,
-    // all its keys will come from this source, so a source that shrinks later has lost data.
+    // A new run ID means that an administrator has deleted the Job, which is how they accept a source that has shrunk. An empty
+    // cluster never gets `may_shrink` this way: all its keys will come from this source, so a much smaller source has lost data.
     let may_shrink =
-        overwrite || has_keys && same_source.as_ref().is_none_or(|same_source| same_source.run != marker.run);
-    Ok(Some(PreparedMigration { marker, is_empty: !has_keys, is_resumed: same_source.is_some(), may_shrink }))
+        overwrite || has_keys && marker_of_same_source.as_ref().is_none_or(|earlier| earlier.run != marker.run);
+    Ok(Some(PreparedMigration {
+        marker,
+        is_empty: !has_keys,
+        is_resumed: marker_of_same_source.is_some(),
+        may_shrink,
+    }))
 }
 
 /// Runs the copier, and reconnects whenever the connection to the source fails.
 async fn run(
-    access: &SourceConfig,
+    source_config: &SourceConfig,
     changes: &ChangeQueue,
     mut copier: Copier,
     is_resumed: bool,
@@ -122,7 +134,7 @@ async fn run(
     let (mut resume_state, mut has_connected) = (ResumeState::default(), false);
     progress.update(|report| report.phase = Phase::Running);
     loop {
-        let failure = match Source::open(access, changes, &resume_state).await {
+        let failure = match Source::open(source_config, changes, &resume_state).await {
             Ok((mut source, missed_nothing)) => {
                 (resume_state, has_connected) = (source.resume_state(), true);
                 match copier.run(&mut source, !missed_nothing).await {
@@ -136,8 +148,8 @@ async fn run(
             // A refusal is fatal only before the first successful connection. Later, the source is probably being reconfigured.
             SourceError::Refused(why) if !has_connected => {
                 let why = format!("the source refused a request: {why}");
-                // For a resumed migration the error is transient, because the next process gets a password that was changed
-                // meanwhile.
+                // A resumed migration has connected before, so the password may have changed. Return `Cluster`, which is a transient
+                // error, because a restarted process reads the new password. `Invalid` is permanent.
                 return Err(if is_resumed { Error::Cluster(why) } else { Error::Invalid(why) });
             }
             error => {

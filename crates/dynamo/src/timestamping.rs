@@ -1,37 +1,38 @@
 //! Timestamps that make a plain write take effect at a single point in time, however often it is retried.
 //!
-//! The node that receives a write from the client assigns it one timestamp. If the outcome of an attempt is unknown, the write is
-//! retried with the same timestamp, so a replica that has a later timestamp knows that the write has been superseded.
+//! The node that receives a write from the client assigns it one timestamp, from a hybrid logical clock ([`Hlc`]). If the outcome is
+//! unknown, the write is retried with the same timestamp, so a replica with a later timestamp knows that the write is superseded.
 //!
 //! This is only correct if transactions are [backdated](crate::object::Object::backdated): the result of `INCR` is timestamped
 //! just after the value that it read, not at the time of its execution. A plain write that the transaction did not see then sorts
-//! after the result, instead of being overwritten by it. These are the "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying
-//! Consensus and Shared Registers" (NSDI 2020), packed into one integer.
+//! after the result, instead of being overwritten by it. Such timestamps are the "carstamps" of Burke, Cheng and Lloyd, "Gryff:
+//! Unifying Consensus and Shared Registers" (NSDI 2020), packed into one integer.
 //!
-//! A write has a bounded *lifetime*. After that, no replica accepts its timestamp, transactions no longer need to sort before it,
-//! and the tombstones that would hide it may be removed.
+//! A write has a bounded *lifetime*. Once its timestamp is older than that, no replica accepts the write. Transactions therefore
+//! need not be backdated further than the lifetime, and the tombstones that would hide the write may be removed.
 
 use crate::hlc::{Clock, Hlc, Span};
 
 /// How a replica chooses the timestamp of a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimestampMode {
-    /// The replica takes a timestamp from its own clock, within the span.
+    /// The replica takes a timestamp from its own clock, within the given range, which is unbounded by default.
     Within(Span),
-    /// The write has this tentative timestamp. A replica with a later value refuses the write, because that value may have been
-    /// acknowledged before the write started.
+    /// The write has this tentative timestamp. If a replica has a later value, it refuses the write, which then needs a new timestamp.
+    /// The later value may have been acknowledged before the write started, so it must not supersede the write.
     Proposed(Hlc),
     /// The write has this timestamp, which is later than every write that was acknowledged before it started. If a replica has a
     /// later value, that value supersedes the write.
     Final(Hlc),
 }
 
-/// The timestamps of a replica's copy of a key. Both are zero if it has no copy.
+/// The timestamps of a replica's copy of a key. Both are zero if the replica has no copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoredTimestamps {
     /// When the whole key was last replaced, deleted or flushed.
     pub replaced: Hlc,
-    /// When any part of it was last written. Later than `replaced` only for counters, sets and hashes of data level 1.
+    /// When any part of the key was last written. Later than `replaced` only for the counters, sets and hashes of data level 1, which
+    /// are updated in parts.
     pub newest: Hlc,
 }
 
@@ -40,7 +41,7 @@ pub struct StoredTimestamps {
 pub enum Verdict {
     /// Store the value with this timestamp.
     Store(Hlc),
-    /// Keep the stored value and acknowledge the write: it was already applied, or a concurrent write has superseded it.
+    /// Keep the stored value and acknowledge the write. Either the write was already applied, or a concurrent write superseded it.
     Superseded,
     /// Store nothing. The replica would accept a timestamp just after this one.
     Refuse(Hlc),
@@ -62,7 +63,8 @@ impl TimestampMode {
         }
     }
 
-    /// Decides how to handle a write, using the replica's clock. Pass zero as `wall_ms` for a stopped clock.
+    /// Decides how to handle a write, using the replica's clock. `wall_ms` is the wall-clock time. Pass zero to keep
+    /// `clock` from advancing to the wall-clock time, as a transaction does.
     pub fn decide(self, clock: &mut Clock, wall_ms: u64, stored: StoredTimestamps, lifetime_ms: u64) -> Verdict {
         let timestamp = match self {
             Self::Within(span) => {
@@ -73,11 +75,13 @@ impl TimestampMode {
         };
         let now = clock.now(wall_ms);
         let latest = now.max(stored.newest);
+        // The write must be within its lifetime, and not so far in the future that it must come from a wrong clock.
         let is_plausible =
             timestamp.plus_ms(lifetime_ms) > now && timestamp <= latest.plus_ms(Clock::DRIFT_MAX_MS);
         match self {
             Self::Proposed(_) if is_plausible && stored.newest < timestamp => Verdict::Store(timestamp),
             Self::Final(_) if is_plausible && stored.replaced >= timestamp => Verdict::Superseded,
+            // A later update of only a part of the key does not supersede the write, which is stored just after that update.
             Self::Final(_) if is_plausible => Verdict::Store(timestamp.max(stored.newest.next())),
             _ => Verdict::Refuse(latest),
         }
@@ -117,9 +121,11 @@ mod tests {
     #[test]
     fn timestamps_of_expired_writes_and_wrong_clocks_are_refused() {
         for mode in [TimestampMode::Proposed, TimestampMode::Final] {
+            // At the end of `LIFETIME_MS`, and just beyond `Clock::DRIFT_MAX_MS`.
             for timestamp in [at(-6000), at(60_001)] {
                 assert_eq!(decide(mode(timestamp), at(-10), at(-10)), Verdict::Refuse(at(0)));
             }
+            // A key that a wrong clock has timestamped in the future can still be overwritten.
             let after_wrong_clock = decide(mode(at(90_001)), at(90_000), at(90_000));
             assert_eq!(after_wrong_clock, Verdict::Store(at(90_001)));
         }

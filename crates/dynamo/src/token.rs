@@ -2,7 +2,7 @@
 //!
 //! The ring is the circle of 64-bit numbers. The top 14 bits of a key's token are its Redis Cluster hash slot, so any Redis
 //! Cluster client can find the key's partition. The low 50 bits are a keyed hash, which spreads and orders the keys within a
-//! slot. Partitions are Q equal arcs of the circle, where Q is a power of two (Dynamo, `DeCandia` et al., SOSP 2007, §6.2,
+//! slot. The circle is divided into Q equal partitions, where Q is a power of two (Dynamo, `DeCandia` et al., SOSP 2007, §6.2,
 //! strategy 3). A token's partition is its top log2 Q bits. Because Q ≤ 16384, a hash slot never straddles two partitions.
 
 use crc::{CRC_16_XMODEM, Crc, Table};
@@ -12,12 +12,12 @@ use std::fmt;
 use std::hash::Hasher;
 use std::str::FromStr;
 
-/// Position on the ring; positions are ordered clockwise and wrap round after `u64::MAX`.
+/// Position on the ring; positions are ordered clockwise and wrap around after `u64::MAX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
 /// The `SipHash` key of a cluster, written as 32 lower-case hexadecimal digits. It is generated once from a secure random source
-/// and never changes. This keeps an attacker from choosing keys that collide within a slot.
+/// and never changes. Because it is secret, an attacker cannot choose Redis keys whose tokens collide.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct HashKey(pub [u8; 16]);
 
@@ -29,7 +29,7 @@ pub struct HashKeyError;
 /// Number of hash slots of Redis Cluster.
 pub const SLOTS: u16 = 16384;
 
-/// Bits of a token below the hash slot.
+/// Number of bits of a token below the hash slot.
 const SLOT_SHIFT: u32 = 50;
 
 // A slice-by-16 table makes the checksum cheap compared to the rest of a request.
@@ -85,11 +85,11 @@ impl PartitionCount {
     /// # Errors
     /// Fails with [`PartitionCountError`] unless it is a power of two between 16 and 16384.
     pub fn new(count: u32) -> Result<Self, PartitionCountError> {
-        let possible = count.is_power_of_two() && (16..=u32::from(SLOTS)).contains(&count);
-        if possible { Ok(Self(count)) } else { Err(PartitionCountError(count)) }
+        let is_valid = count.is_power_of_two() && (16..=u32::from(SLOTS)).contains(&count);
+        if is_valid { Ok(Self(count)) } else { Err(PartitionCountError(count)) }
     }
 
-    /// The number.
+    /// Returns Q.
     #[must_use]
     pub fn get(self) -> u32 {
         self.0
@@ -152,7 +152,7 @@ impl fmt::Display for HashKey {
 }
 
 impl fmt::Debug for HashKey {
-    /// Redacts the key, because anyone who can read it in a log could craft colliding keys.
+    /// Redacts the hash key, because anyone who can read it in a log could craft Redis keys whose tokens collide.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("HashKey(..)")
     }

@@ -1,10 +1,25 @@
 //! Tests that the failure detector detects paused and stalled members, and does not suspect healthy ones.
+//!
+//! The *observer* is the node that runs the detector. A request is *prompt* if a healthy member always answers it quickly, and *slow*
+//! otherwise. A member is *silent* while it sends nothing, and *stalled* while it answers none of its outstanding prompt requests.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic, in functions that tests share too")]
 
 use dynamo::detector::{Detector, SilenceTimer};
 use proptest::prelude::*;
 use std::time::Duration;
+
+/// Values of the `prompt` parameter.
+const PROMPT: bool = true;
+const SLOW: bool = false;
+
+/// The kinds of random events: a request is sent, gets a response, or is abandoned.
+const SEND: u8 = 0;
+const RESPOND: u8 = 1;
+const ABANDON: u8 = 2;
+
+/// The value of `outstanding_since` while no request is outstanding.
+const IDLE: Option<Duration> = None;
 
 fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -15,49 +30,49 @@ proptest! {
     #[test]
     fn stall_time_is_measured_while_prompt_requests_are_outstanding(
         events in prop::collection::vec((0u64..400, 0u8..3, any::<bool>()), 0..60),
-        then in 0u64..3000,
+        silence_ms in 0u64..3000,
     ) {
         let mut detector = Detector::new(ms(0));
-        // `from` is when prompt requests became outstanding or last got a response; `None` if none is outstanding.
-        let (mut now, mut waiting, mut from) = (0, 0u32, None);
-        // The number of outstanding slow requests, and the time since which any request has been outstanding.
-        let (mut slow, mut busy_since) = (0u32, None);
-        for (step, event, prompt) in events {
-            now += step;
+        // `stalled_since` is when prompt requests became outstanding or last got a response; `None` while `prompt_count` is 0.
+        let (mut now, mut prompt_count, mut stalled_since) = (0, 0u32, None);
+        // `busy_since` is when requests of either kind became outstanding; `None` while both counts are 0.
+        let (mut slow_count, mut busy_since) = (0u32, None);
+        for (delay_ms, event, prompt) in events {
+            now += delay_ms;
             detector.record_message(ms(now));
             match (event, prompt) {
-                (0, true) => {
-                    detector.record_request(true, ms(now));
-                    waiting += 1;
-                    from = from.or(Some(now));
+                (SEND, PROMPT) => {
+                    detector.record_request(PROMPT, ms(now));
+                    prompt_count += 1;
+                    stalled_since = stalled_since.or(Some(now));
                 }
-                (0, false) => {
-                    detector.record_request(false, ms(now));
-                    slow += 1;
+                (SEND, SLOW) => {
+                    detector.record_request(SLOW, ms(now));
+                    slow_count += 1;
                 }
-                (_, false) if slow > 0 => {
-                    detector.record_response(false, ms(now));
-                    slow -= 1;
+                (_, SLOW) if slow_count > 0 => {
+                    detector.record_response(SLOW, ms(now));
+                    slow_count -= 1;
                 }
-                (1, true) if waiting > 0 => {
-                    detector.record_response(true, ms(now));
-                    waiting -= 1;
-                    from = (waiting > 0).then_some(now);
+                (RESPOND, PROMPT) if prompt_count > 0 => {
+                    detector.record_response(PROMPT, ms(now));
+                    prompt_count -= 1;
+                    stalled_since = (prompt_count > 0).then_some(now);
                 }
-                (2, true) if waiting > 0 => {
-                    detector.record_abandoned(true);
-                    waiting -= 1;
-                    from = from.filter(|_| waiting > 0);
+                (ABANDON, PROMPT) if prompt_count > 0 => {
+                    detector.record_abandoned(PROMPT);
+                    prompt_count -= 1;
+                    stalled_since = stalled_since.filter(|_| prompt_count > 0);
                 }
                 _ => {}
             }
-            busy_since = busy_since.or(Some(now)).filter(|_| waiting + slow > 0);
+            busy_since = busy_since.or(Some(now)).filter(|_| prompt_count + slow_count > 0);
         }
-        let at = now + then;
-        prop_assert_eq!(detector.silent_for(ms(at)), ms(then));
-        prop_assert_eq!(detector.stalled_for(ms(at)), from.map_or(ms(0), |from| ms(at - from)));
+        let at = now + silence_ms;
+        prop_assert_eq!(detector.silent_for(ms(at)), ms(silence_ms));
+        prop_assert_eq!(detector.stalled_for(ms(at)), stalled_since.map_or(ms(0), |stalled_since| ms(at - stalled_since)));
         prop_assert_eq!(detector.outstanding_since(), busy_since.map(ms));
-        prop_assert_eq!(detector.silent_while_outstanding(ms(at)), busy_since.map_or(ms(0), |_| ms(then)));
+        prop_assert_eq!(detector.silent_while_outstanding(ms(at)), busy_since.map_or(ms(0), |_| ms(silence_ms)));
     }
 }
 
@@ -65,29 +80,31 @@ proptest! {
 fn silence_is_measured_from_when_a_request_is_sent() {
     let mut detector = Detector::new(ms(0));
     assert_eq!(detector.silent_while_outstanding(ms(9000)), ms(0));
-    detector.record_request(false, ms(9000));
+    detector.record_request(SLOW, ms(9000));
     assert_eq!(detector.silent_while_outstanding(ms(9700)), ms(700));
     detector.record_message(ms(9500));
     assert_eq!(detector.silent_while_outstanding(ms(9700)), ms(200));
-    let mut silence = SilenceTimer::new(ms(1000), ms(16_000), ms(250), ms(0));
-    assert!(!silence.has_expired(None, ms(15_999)));
-    assert!(silence.has_expired(None, ms(16_000)));
+    let (busy_timeout, idle_timeout, lateness_max) = (ms(1000), ms(16_000), ms(250));
+    let mut silence = SilenceTimer::new(busy_timeout, idle_timeout, lateness_max, ms(0));
+    assert!(!silence.has_expired(IDLE, ms(15_999)));
+    assert!(silence.has_expired(IDLE, ms(16_000)));
     assert!(!silence.has_expired(Some(ms(9000)), ms(9999)));
     assert!(silence.has_expired(Some(ms(9000)), ms(10_000)));
 }
 
 #[test]
 fn paused_observer_restarts_timeout_instead_of_suspecting_peer() {
-    let mut silence = SilenceTimer::new(ms(1000), ms(1000), ms(250), ms(0));
-    assert!(!silence.has_expired(None, ms(999)));
-    assert!(silence.has_expired(None, ms(1000)));
-    assert!(silence.has_expired(None, ms(1250)));
+    let (timeout, lateness_max) = (ms(1000), ms(250));
+    let mut silence = SilenceTimer::new(timeout, timeout, lateness_max, ms(0));
+    assert!(!silence.has_expired(IDLE, ms(999)));
+    assert!(silence.has_expired(IDLE, ms(1000)));
+    assert!(silence.has_expired(IDLE, ms(1250)));
     silence.record_message(ms(500));
-    assert_eq!(silence.deadline(None), ms(1500));
-    assert!(!silence.has_expired(None, ms(1400)));
-    // The observer was paused, so it knows nothing about the peer.
-    assert!(!silence.has_expired(None, ms(30_000)));
-    assert_eq!(silence.deadline(None), ms(31_000));
-    // After resuming, it still receives nothing.
-    assert!(silence.has_expired(None, ms(31_000)));
+    assert_eq!(silence.deadline(IDLE), ms(1500));
+    assert!(!silence.has_expired(IDLE, ms(1400)));
+    // This check is more than `lateness_max` after the deadline, so the observer assumes that it was paused itself.
+    assert!(!silence.has_expired(IDLE, ms(30_000)));
+    assert_eq!(silence.deadline(IDLE), ms(31_000));
+    // The restarted timeout passes without a message.
+    assert!(silence.has_expired(IDLE, ms(31_000)));
 }

@@ -1,15 +1,16 @@
-//! The storage engine of a node: fjall 3.1 behind the trait [`Engine`]. [`FjallEngine`] stores data on disk, and [`MemoryEngine`]
-//! is for tests and the simulation.
+//! The storage engine of a node, behind the trait [`Engine`]. [`FjallEngine`] stores data on disk with fjall 3.1, an LSM-tree
+//! library. [`MemoryEngine`] is for tests and the simulation.
 //!
 //! | modules | purpose |
 //! |---|---|
-//! | `open`, `store`, `tree`, `layout`, `snapshot` | the LSM trees of a store, the mapping of keys to trees, and snapshots |
-//! | `maintenance`, `compaction`, `split`, `lifecycle` | background threads |
+//! | `open`, `store`, `tree`, `layout`, `snapshot` | a node's LSM trees, the mapping of keys to trees, and snapshots |
+//! | `maintenance`, `compaction`, `split`, `lifecycle` | background threads, including the one that splits a single tree into shards |
 //! | `accounting`, `reclaim`, `headroom` | budgeting and reclaiming disk space |
 //! | `inspection`, `journal`, `manifest`, `last_sync`, `needed_journal`, `corruption` | detecting corruption and missing files |
 //!
-//! The versions of fjall and lsm-tree are pinned: `journal`, `manifest` and `tree` parse their files, and the background threads
-//! call functions outside their documented interface. Review those first when upgrading.
+//! The versions of fjall and of its dependency lsm-tree are pinned, for two reasons. The modules `journal`, `manifest` and `tree`
+//! parse the files of those crates, and the background threads call undocumented functions of them. Review these modules and threads
+//! first when upgrading either crate.
 
 mod accounting;
 mod compaction;

@@ -1,4 +1,6 @@
 //! A member's TLS identity: builds rustls configurations from its certificate and the CAs that it trusts.
+//!
+//! Here, a *member* of a cluster is one of its nodes or the operator. The certificate states which of these two [`Role`]s it has.
 
 use crate::bundle::Bundle;
 use crate::pem::{parse_certificates, parse_private_key};
@@ -22,8 +24,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Parses and validates a bundle. The certificate must be valid at `now`, match the key, be issued by a trusted CA, and name
-    /// a role in this cluster.
+    /// Parses and validates a member's PEM files. The certificate must be valid at `now`, match the key, be issued by a trusted CA,
+    /// and name a role in `cluster`.
     ///
     /// # Errors
     /// Fails with a [`PkiError`] if any of these checks fails.
@@ -45,7 +47,7 @@ impl Identity {
     /// Checks that peers would accept this member's certificate at `time`.
     ///
     /// # Errors
-    /// Fails with `PkiError::NoRole` or [`PkiError::Certificate`] if they would reject it.
+    /// Fails with `PkiError::NoRole` or [`PkiError::Certificate`] if peers would reject the certificate.
     pub fn check(&self, time: UnixTime) -> Result<(), PkiError> {
         use rustls::server::danger::ClientCertVerifier;
         let (leaf, intermediates) =
@@ -72,7 +74,7 @@ impl Identity {
     /// Returns the client configuration for connections from a member to a node.
     ///
     /// # Errors
-    /// Fails with [`PkiError::Certificate`] if the crypto provider does not support the TLS version. No input can cause this.
+    /// Fails with [`PkiError::Certificate`] if the crypto provider does not support TLS 1.3, which the built-in provider does.
     pub fn mtls_client_config(&self) -> Result<ClientConfig, PkiError> {
         let builder =
             ClientConfig::builder_with_provider(self.provider.clone()).with_protocol_versions(&[&TLS13])?;
@@ -100,7 +102,7 @@ impl Identity {
         Ok(configuration)
     }
 
-    /// Returns the server configuration for connections from clients, which present no certificate.
+    /// Returns the server configuration for connections from applications, which present no certificate.
     ///
     /// # Errors
     /// See [`Identity::mtls_client_config`].

@@ -1,10 +1,12 @@
 //! A cluster's public key infrastructure: its certificate authority (CA), its members' certificates, and ring signatures.
 //!
-//! Each cluster has its own [`Authority`], whose private key only the operator has. It issues certificates that name the cluster
-//! and a [`Role`] in it. [`Identity`] turns such a certificate into rustls configurations that accept only peers of the same
-//! cluster. The operator signs ring documents with its [`RingSigner`], and members verify them with [`RingKeys`]. A member
-//! receives its credentials as one [`Bundle`] of files, which [`ReloadableCredentials`] reloads at run time. A node can present a different
-//! certificate to clients, a [`ServerCertificate`] from a CA that they already trust.
+//! Each cluster has its own [`Authority`], whose private key only the operator has. It issues certificates to the cluster's *members*,
+//! which here are the nodes and the operator. A certificate names the cluster and the member's [`Role`]. [`Identity`] turns it into
+//! rustls configurations that accept only peers of the same cluster. A member receives its credentials as one [`Bundle`] of files,
+//! which [`ReloadableCredentials`] reloads at run time. To applications, a node can instead present a [`ServerCertificate`] from a CA
+//! that those applications already trust.
+//!
+//! The operator signs each version of the hash ring with its [`RingSigner`], and members verify the signature with [`RingKeys`].
 //!
 //! This crate opens no connections and reads no clock: time is an argument, and its only I/O is on files.
 #![forbid(unsafe_code)]
@@ -29,7 +31,7 @@ pub use verifier::Role;
 
 use std::path::PathBuf;
 
-/// An error in creating or loading a certificate, a key or a signature. The previous credentials stay in use.
+/// An error in creating or loading a certificate, a key or a signature. If a reload fails, the previous credentials stay in use.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file cannot be read or written.
@@ -52,7 +54,7 @@ pub enum PkiError {
     #[error("the certificate names no role in cluster {0}")]
     NoRole(String),
     /// A certificate or a key could not be created, or a signing key could not be parsed.
-    #[error("creating a certificate failed: {0}")]
+    #[error("creating a key or certificate failed: {0}")]
     Issue(#[from] rcgen::Error),
     /// The certificate is expired or not yet valid, does not match the key, or was issued by an untrusted CA.
     #[error("the certificate cannot be used: {0}")]

@@ -1,9 +1,9 @@
 //! Handles volume claims that were deleted while their pods run. Kubernetes retains such a claim until its pod stops, and the
 //! data is then lost.
 //!
-//! The affected nodes therefore move to new volumes one at a time, each only when the other nodes are certain to have all its
-//! data. With n = 1, a node first leaves the ring, which transfers its data to the other nodes. A single-node cluster temporarily
-//! gets a second node for this.
+//! The affected nodes therefore move to new volumes, one at a time. A node gives up its volume only when the other nodes are certain
+//! to have all its data. With replication factor n = 1, the node is first *drained*: it leaves the ring, which transfers its data
+//! to the other nodes. A single-node cluster temporarily gets a second node for this.
 
 use super::replace::{replace_volume, unmet_precondition};
 use super::{Action, Desired, Observed, Pod, Reason, Volume, prove};
@@ -17,12 +17,13 @@ use uuid::Uuid;
 fn affected_pods<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator<Item = (&'a Volume, &'a Pod)> {
     let replicas = desired.replicas;
     let deleted = observed.volumes.iter().filter(move |volume| volume.terminating && volume.ordinal < replicas);
+    // A pod in `standby` cannot use its data, and no host can reach a `stranded` volume.
     let is_used = |pod: &&Pod| !pod.terminating && pod.standby().is_none();
     let deleted = deleted.filter(|volume| volume.stranded.is_none());
     deleted.filter_map(move |volume| Some((volume, observed.pod(volume.ordinal).filter(is_used)?)))
 }
 
-/// Returns the ordinal of the node that must transfer its data first, because it has the only copy.
+/// Returns the ordinal of the node to drain, if any. With n = 1, an affected node has the only copy of its data.
 pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
     let is_unreplicated = desired.quorums.n == 1;
     affected_pods(desired, observed)
@@ -30,7 +31,7 @@ pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option
         .map(|(volume, _)| volume.ordinal)
 }
 
-/// Returns the desired state, with a second node while the only node has to transfer its data.
+/// Returns the desired state, with a second node added while the only node has to be drained.
 pub(super) fn with_temporary_node<'a>(desired: &'a Desired, observed: &Observed) -> Cow<'a, Desired> {
     match desired.replicas == 1 && observed.ring().is_some() && ordinal_to_drain(desired, observed).is_some() {
         true => Cow::Owned(Desired { replicas: 2, ..desired.clone() }),
@@ -38,7 +39,8 @@ pub(super) fn with_temporary_node<'a>(desired: &'a Desired, observed: &Observed)
     }
 }
 
-/// Replaces the volume of the first node that can safely lose it, and reports what the other nodes wait for.
+/// Returns the action that replaces the volume of the first node that can safely lose it. Adds a reason to `waiting` for each of the
+/// other affected nodes. `gone` holds the incarnations (IDs of data directories) of members whose data no longer exists.
 pub(super) fn replace_next(
     desired: &Desired,
     observed: &Observed,
@@ -47,14 +49,14 @@ pub(super) fn replace_next(
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
     let draining = ordinal_to_drain(desired, observed);
-    let mut next: Option<(&Volume, &Pod)> = None;
+    let mut chosen: Option<(&Volume, &Pod)> = None;
     for (volume, pod) in affected_pods(desired, observed) {
-        let unmet = match next {
-            Some((_, first)) => Some(format!("{} has been rebuilt", first.name)),
-            None => blocker(observed, ring, gone, pod, draining == Some(pod.ordinal)),
+        let unmet = match chosen {
+            Some((_, chosen_pod)) => Some(format!("{} has been rebuilt", chosen_pod.name)),
+            None => condition_to_await(observed, ring, gone, pod, draining == Some(pod.ordinal)),
         };
         let Some(precondition) = unmet else {
-            next = Some((volume, pod));
+            chosen = Some((volume, pod));
             continue;
         };
         let member_of_pod = ring.members.iter().find(|member| member.name == pod.name && !member.gone);
@@ -62,11 +64,12 @@ pub(super) fn replace_next(
         let (volume, pod) = (volume.name.clone(), pod.name.clone());
         waiting.push(Reason::ClaimDeleted { volume, pod, precondition, incarnation: unresponsive });
     }
-    next.map(|(volume, pod)| replace_volume(volume, pod, "it was deleted while the pod was running".to_owned()))
+    chosen.map(|(volume, pod)| replace_volume(volume, pod, "it was deleted while the pod was running".to_owned()))
 }
 
-/// Returns the unmet precondition for this pod to lose its volume, as a clause for the status message.
-fn blocker(
+/// Returns `None` if this pod can safely lose its volume. Otherwise returns the condition to wait for, as a clause for the status
+/// message, such as "the rebalance is done".
+fn condition_to_await(
     observed: &Observed,
     ring: &Ring,
     gone: &BTreeSet<Uuid>,
@@ -77,11 +80,14 @@ fn blocker(
     // No data depends on a node that is not a member.
     let member = ring.member_by_incarnation(node.incarnation)?;
     if is_draining {
+        // `prove` succeeds once the leaving member reports that it stores no data.
         return prove(ring, member, Some(node)).err().map(|_| "the other nodes have its data".to_owned());
     }
-    if ring.target.is_some() {
+    let is_rebalancing = ring.target.is_some();
+    if is_rebalancing {
         return Some("the rebalance is done".to_owned());
     }
     let pending_hints = (node.status.hints > 0).then(|| format!("{} has delivered its hints", pod.name));
+    // `unmet_precondition` checks that the other members have all of this member's data.
     pending_hints.or_else(|| unmet_precondition(observed, ring, gone, member))
 }

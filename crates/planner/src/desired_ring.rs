@@ -1,4 +1,8 @@
 //! Computes the desired ring: the members that should store the data. Partitions move until the published ring matches it.
+//!
+//! A member is identified by its *incarnation*, the ID of its data directory: a pod that gets a new volume is a new member with the
+//! same name. A node is either *serving*, or in *standby* because it cannot use its data (this is unrelated to standby clusters).
+//! `Desired` is the cluster's spec. Functions append to `waiting` the reasons why the cluster cannot reach that spec yet.
 
 use super::{Desired, Observation, Observed, Pod, Reason, ServingNode, Standby, Workload, deleted_claims};
 use annulus_proto::v1::standby;
@@ -42,7 +46,7 @@ fn weight(desired: &Desired, zone: Option<&String>) -> u32 {
     zone.and_then(|zone| desired.zone_weights.get(zone)).copied().unwrap_or(1)
 }
 
-/// Returns the incarnations that no longer exist. Either the member was removed, or its pod now runs on a different volume.
+/// Returns the members of the ring that are *gone*: either they were removed by scaling in, or their pod now has a different volume.
 pub(super) fn gone_members(
     desired: &Desired,
     observed: &Observed,
@@ -56,7 +60,8 @@ pub(super) fn gone_members(
         .collect()
 }
 
-/// Whether a member was removed with a proof, its pod is gone, and its volume is either gone or retained.
+/// Whether scaling in has finished for a member: it was decommissioned after it reported that it stores no data, and its pod no
+/// longer exists. If the spec says to delete volumes on scale-in, its volume must no longer exist either.
 fn is_removed(desired: &Desired, observed: &Observed, workload: &Workload, member: &Member) -> bool {
     let Some(ordinal) = desired.ordinal(&member.name) else {
         return false;
@@ -81,8 +86,13 @@ fn has_new_volume(observed: &Observed, ring: &Ring, member: &Member) -> bool {
     })
 }
 
-/// Returns the currently desired ring. Members that merely do not respond stay. New nodes join together, once all of them have
-/// responded. Leaving members that are desired again are reinstated immediately. Members in `awaited` are not replaced.
+/// Returns the currently desired ring.
+///
+/// * A member is not removed just because it does not respond.
+/// * New nodes join together, once all of them have responded.
+/// * Leaving members that are desired again are reinstated immediately.
+/// * Members in `awaited` are not replaced. Their pods have new volumes, but their old volumes still exist and may have the only copy
+///   of some writes.
 pub(super) fn compute(
     desired: &Desired,
     observed: &Observed,
@@ -94,6 +104,7 @@ pub(super) fn compute(
     let mut members = Vec::new();
     let mut joiners = Vec::new();
     let mut all_joiners_ready = true;
+    // With n = 1, a node whose PVC was deleted leaves the ring, so that its data moves to other nodes.
     let draining = deleted_claims::ordinal_to_drain(desired, observed);
     for ordinal in (0..desired.replicas).filter(|ordinal| draining != Some(*ordinal)) {
         match candidate_at(desired, observed, ring, ordinal, awaited, waiting) {
@@ -120,12 +131,12 @@ pub(super) fn with_members(desired: &Desired, members: Vec<DesiredMember>, level
     DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, policy, gone: BTreeSet::new() }
 }
 
-/// Returns the highest data level that both a node and this binary can read. Nodes of level 1 do not report a level.
+/// Returns the highest data level that both a node and this binary can read. Nodes of the first release report 0, which means level 1.
 pub(super) fn supported_level(node: &ServingNode) -> u32 {
     node.status.level.clamp(DATA_LEVEL_1, DATA_LEVEL_MAX)
 }
 
-/// Returns the requested data level if every member can read it, or else the current level. Raising the level is irreversible.
+/// Returns the requested data level if every member can read it. Otherwise returns the current level. The level never decreases.
 fn next_level(desired: &Desired, observed: &Observed, ring: &Ring, waiting: &mut Vec<Reason>) -> u32 {
     let level = desired.level.unwrap_or(ring.level);
     if level <= ring.level {
@@ -148,8 +159,8 @@ fn next_level(desired: &Desired, observed: &Observed, ring: &Ring, waiting: &mut
 pub(super) fn without_shrinking(mut wanted_ring: DesiredRing, desired: &Desired, ring: &Ring) -> DesiredRing {
     let staying = ring.members.iter().filter(|member| member.state != MemberState::Leaving);
     for member in staying.filter(|member| !wanted_ring.gone.contains(&member.incarnation)) {
-        let replaced = wanted_ring.members.iter().any(|wanted| wanted.name == member.name);
-        if !replaced {
+        let is_name_listed = wanted_ring.members.iter().any(|wanted| wanted.name == member.name);
+        if !is_name_listed {
             wanted_ring.members.push(unchanged_member(desired, member));
         }
     }
@@ -159,7 +170,7 @@ pub(super) fn without_shrinking(mut wanted_ring: DesiredRing, desired: &Desired,
     wanted_ring
 }
 
-/// The node at an ordinal of the desired ring.
+/// The node that the desired ring has for one pod ordinal.
 enum Candidate {
     /// An existing member, or its replacement.
     Member(DesiredMember),
@@ -179,17 +190,20 @@ fn candidate_at(
     waiting: &mut Vec<Reason>,
 ) -> Candidate {
     let name = desired.pod(ordinal);
-    let staying = ring.members.iter().find(|m| m.name == name && m.state != MemberState::Leaving);
-    let unchanged =
-        || staying.map_or(Candidate::Missing, |member| Candidate::Member(unchanged_member(desired, member)));
+    let current_member = ring.members.iter().find(|m| m.name == name && m.state != MemberState::Leaving);
+    let unchanged = || {
+        current_member.map_or(Candidate::Missing, |member| Candidate::Member(unchanged_member(desired, member)))
+    };
     let pod = observed.pod(ordinal).filter(|pod| !pod.terminating);
     let Some((pod, node)) = pod.and_then(|pod| Some((pod, pod.serving()?))) else {
         let standby = pod.and_then(|pod| Some((pod, pod.standby()?)));
-        // Report a node that is about to adopt the ring, or to be replaced, as merely not responding.
-        let is_replaced = |standby: &Standby| staying.is_some() && standby.reason == standby::Reason::Corrupt;
-        let is_transient = |standby: &Standby| is_adopting(ring, standby) || is_replaced(standby);
+        // Two kinds of standby are temporary, and are reported only as "not responding": a node that is about to adopt the ring, and
+        // a member whose corrupt volume will be replaced.
+        let will_be_replaced =
+            |standby: &Standby| current_member.is_some() && standby.reason == standby::Reason::Corrupt;
+        let is_transient = |standby: &Standby| is_adopting(ring, standby) || will_be_replaced(standby);
         let standby = standby.filter(|(_, standby)| !is_transient(standby));
-        let reason = match (standby, staying) {
+        let reason = match (standby, current_member) {
             (Some((pod, standby)), _) => standby_reason(pod, standby),
             (None, Some(_)) => unresponsive_reason(observed, ordinal, name),
             (None, None) => Reason::JoinerSilent { pod: name },
@@ -198,18 +212,18 @@ fn candidate_at(
         return unchanged();
     };
     if let Some(known) = ring.member_by_incarnation(node.incarnation) {
-        if known.name == name && staying.is_none_or(|member| member.index == known.index) {
+        if known.name == name && current_member.is_none_or(|member| member.index == known.index) {
             return Candidate::Member(desired_member(desired, pod, node, Some(known)));
         }
         let namespace = desired.namespace.clone();
         waiting.push(Reason::VolumesSwapped { namespace, pod: name, member: known.name.clone() });
         return unchanged();
     }
-    if staying.is_some_and(|member| awaited.contains(&member.incarnation)) {
+    if current_member.is_some_and(|member| awaited.contains(&member.incarnation)) {
         return unchanged();
     }
     match check_admission(desired, ring, pod, node) {
-        Ok(()) if staying.is_some() => Candidate::Member(desired_member(desired, pod, node, None)),
+        Ok(()) if current_member.is_some() => Candidate::Member(desired_member(desired, pod, node, None)),
         Ok(()) => Candidate::Joiner(desired_member(desired, pod, node, None)),
         Err(reason) => {
             waiting.push(reason);
@@ -222,7 +236,7 @@ fn candidate_at(
 fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason {
     if let Some(host) = observed.pod(ordinal).and_then(|pod| pod.unreachable_host.as_ref()) {
         let why = format!(
-            "its host {host} is also unreachable; if the host will not return, run kubectl delete node {host} to recreate the node elsewhere"
+            "its host {host} is also unreachable; if the host will not return, run kubectl delete node {host} to recreate the pod on another host"
         );
         return Reason::NoAnswer { pod, why };
     }
@@ -235,7 +249,8 @@ fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason
     Reason::NoAnswer { pod, why }
 }
 
-/// Whether a node is waiting for the ring that makes it adopt its data for this cluster.
+/// Whether a node's data belongs to this ring, but still carries another cluster UID, as after the `KeyValueCluster` was recreated.
+/// The node *adopts* the new UID when it receives the ring.
 pub(super) fn is_adopting(ring: &Ring, standby: &Standby) -> bool {
     standby.reason == standby::Reason::OtherCluster && standby.belongs_to(ring)
 }
@@ -265,8 +280,8 @@ fn unchanged_member(desired: &Desired, member: &Member) -> DesiredMember {
     }
 }
 
-/// Checks that a non-member may join. It must have no data of another cluster, and no data from an earlier membership, which
-/// could resurrect keys that were deleted since.
+/// Checks that a non-member may join. It must have no data of another cluster. It must also have no data from an earlier
+/// membership in this cluster, because that data could resurrect keys that were deleted since.
 fn check_admission(desired: &Desired, ring: &Ring, pod: &Pod, node: &ServingNode) -> Result<(), Reason> {
     if let Some(cluster) = node.cluster.filter(|cluster| *cluster != desired.cluster) {
         return Err(Reason::ForeignData { pod: pod.name.clone(), cluster });
@@ -275,6 +290,7 @@ fn check_admission(desired: &Desired, ring: &Ring, pod: &Pod, node: &ServingNode
         return Err(Reason::ZoneUnknown { pod: pod.name.clone() });
     }
     let status = &node.status;
+    // Epoch 0 means that the node has no ring. A node with an outdated ring may not know yet which partitions it must delete.
     let is_current = status.epoch == 0 || status.epoch >= ring.epoch;
     if !is_current || status.leftover_partitions > 0 {
         let partitions = status.leftover_partitions;

@@ -1,12 +1,11 @@
 //! The planner maps the desired and the observed state to at most one next action, and to the reasons why other work is waiting.
 //! It is a pure function, without an API client, a clock or state. Everything that it must remember is stored in the objects that
-//! it observes, so an operator that crashes after any write, or is replaced, resumes from there.
+//! it observes, so a restarted operator continues where the previous one stopped. The operator, `annulus-node dev`, the simulation
+//! and the fault injection tests all use it. `operator/tests/operator/decisions.md` lists its decisions; a test checks that table.
 //!
-//! Terms used throughout: an *incarnation* is the identity of a node's data directory, and a member is *gone* once that directory
-//! no longer exists. The *workload* is the `StatefulSet`. A member is removed only with a [`Proof`] that it holds no data.
-//!
-//! `operator/tests/operator/decisions.md` lists its decisions, and a test checks that table against the code. The operator,
-//! `annulus-node dev`, the simulation and the fault injection tests all use this planner.
+//! The *ring* is the document that assigns partitions to members, and its *epoch* is its version. An *incarnation* is the identity
+//! of a node's data directory, and a member is *gone* once that directory no longer exists. The *workload* is the `StatefulSet`, and
+//! a *claim* is a PVC. A member is removed only with a [`Proof`] that it holds no data.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -54,10 +53,11 @@ pub struct Plan {
     pub lagging: Vec<String>,
 }
 
-/// Returns at most one next action, and the reasons why other work is waiting. `new_hash_key` becomes the hash key if the plan
-/// creates the cluster's first ring, and must come from a good source of randomness.
+/// Returns at most one next action, and the reasons why other work is waiting. `new_hash_key` is used only if the plan creates
+/// the cluster's first ring, as the secret for hashing keys onto that ring. It must come from a good source of randomness.
 #[must_use]
 pub fn plan(desired: &Desired, observed: &Observed, new_hash_key: HashKey) -> Plan {
+    // If the PVC of the only node was deleted, a second node is added temporarily to receive its data.
     let desired = &*deleted_claims::with_temporary_node(desired, observed);
     let mut waiting = Vec::new();
     let action = match desired.paused {
@@ -67,19 +67,21 @@ pub fn plan(desired: &Desired, observed: &Observed, new_hash_key: HashKey) -> Pl
         }
         false => decide(desired, observed, new_hash_key, &mut waiting),
     };
+    // Keep reporting a data loss that the status has already recorded.
     if !waiting.iter().any(|reason| matches!(reason, Reason::DataLost { .. })) {
         let recorded = loss::recorded(observed).cloned();
         waiting.extend(
             recorded.map(|loss| loss.reason(&desired.name, &desired.namespace, observed.last_backup.as_ref())),
         );
     }
-    // Omit "not responding" for a pod if another reason already explains it.
-    let explained: BTreeSet<String> = waiting.iter().filter_map(Reason::explained_pod).cloned().collect();
-    let is_refused = waiting.iter().any(|reason| matches!(reason, Reason::PodsRefused { .. }));
-    let is_missing = |pod: &String| is_refused && !observed.pods.iter().any(|other| other.name == *pod);
+    // Omit the reasons that only say that a pod does not respond, if another reason already explains why.
+    let explained_pods: BTreeSet<String> = waiting.iter().filter_map(Reason::explained_pod).cloned().collect();
+    let is_pod_creation_refused = waiting.iter().any(|reason| matches!(reason, Reason::PodsRefused { .. }));
+    let was_not_created =
+        |pod: &String| is_pod_creation_refused && !observed.pods.iter().any(|other| other.name == *pod);
     waiting.retain(|reason| match reason {
-        Reason::NoAnswer { pod, .. } => !explained.contains(pod) && !is_missing(pod),
-        Reason::JoinerSilent { pod } => !is_missing(pod),
+        Reason::NoAnswer { pod, .. } => !explained_pods.contains(pod) && !was_not_created(pod),
+        Reason::JoinerSilent { pod } => !was_not_created(pod),
         _ => true,
     });
     waiting.sort();
@@ -94,15 +96,16 @@ fn decide(
     new_hash_key: HashKey,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
+    // A deleted cluster of the same name may have left its `StatefulSet` and pods behind.
     if let Some(orphaned) = observed.orphaned_workload.as_ref().filter(|_| observed.ring().is_none()) {
         return adopt::delete_orphaned_workload(orphaned, waiting);
     }
-    // The earlier cluster's pods may still write to volumes that this cluster will adopt.
+    // The deleted cluster's pods may still write to volumes that this cluster will adopt (reuse, with their data).
     if !observed.predecessors.is_empty() && observed.ring().is_none() {
         waiting.push(Reason::Predecessor { pods: observed.predecessors.clone() });
         return None;
     }
-    // Raising the replica count is always safe, so this write also reverts an external decrease.
+    // Reapplying the objects also restores a replica count that was lowered outside the operator. Raising the count is always safe.
     let reapply = |workload: &Workload| Action::ApplyObjects {
         replicas: workload.replicas_written.map_or(workload.replicas, |written| written.max(workload.replicas)),
         decommissioned: workload.decommissioned.clone(),
@@ -110,18 +113,19 @@ fn decide(
     if let Some((name, uid)) = observed.unlabelled.first().cloned() {
         return Some(Action::LabelPod { name, uid });
     }
+    let no_gone_members = BTreeSet::new();
     let workload = match (&observed.workload, observed.objects) {
         (Some(workload), ObjectsState::Current | ObjectsState::ReapplyDue) => workload,
         (Some(workload), ObjectsState::Outdated) => return Some(reapply(workload)),
         (None, _) => {
-            let replicas = workload::required_replicas(desired, observed.ring(), &BTreeSet::new());
+            let replicas = workload::required_replicas(desired, observed.ring(), &no_gone_members);
             return Some(Action::ApplyObjects { replicas, decommissioned: BTreeSet::new() });
         }
     };
     let action = match recover::current_ring(desired, observed, new_hash_key, waiting) {
         Recovery::Known(ring) => decide_with_ring(desired, observed, workload, ring, waiting),
         Recovery::Act(action) => Some(action),
-        Recovery::Wait(newest) => workload::scale_out(desired, workload, newest, &BTreeSet::new())
+        Recovery::Wait(newest_ring) => workload::scale_out(desired, workload, newest_ring, &no_gone_members)
             .or_else(|| replace::replace_abandoned(observed))
             .or_else(|| rollout::restart_broken(observed, workload)),
     };
@@ -130,7 +134,8 @@ fn decide(
     action.or(retry).or_else(|| (observed.objects == ObjectsState::ReapplyDue).then(|| reapply(workload)))
 }
 
-/// Decides when the ring is known: membership changes first, then the resulting changes to pods and volumes.
+/// Chooses the next action for a cluster whose ring is known. Adding pods and replacing lost volumes come first, then changes to the
+/// ring, and then the remaining changes to pods and volumes.
 fn decide_with_ring(
     desired: &Desired,
     observed: &Observed,
@@ -139,6 +144,7 @@ fn decide_with_ring(
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
     let mut gone = desired_ring::gone_members(desired, observed, workload, ring);
+    // Gone members that must not be replaced yet, because their retained volumes may have the only copy of some writes.
     let awaited = loss::members_to_await(desired, observed, ring, &gone, waiting);
     gone.retain(|incarnation| !awaited.contains(incarnation));
     let claim_replacement = deleted_claims::replace_next(desired, observed, ring, &gone, waiting);
@@ -148,11 +154,12 @@ fn decide_with_ring(
     if let Some(action) = replace::replace_next(desired, observed, ring, &gone, waiting) {
         return Some(action);
     }
+    // The status must record a data loss before the ring changes.
     if let Some(loss) = loss::unrecorded(desired, observed, ring, &gone) {
         waiting.push(loss.reason(&desired.name, &desired.namespace, observed.last_backup.as_ref()));
         return None;
     }
-    let settled = match next_ring_step(desired, observed, ring, &gone, &awaited, waiting) {
+    let is_ring_settled = match next_ring_step(desired, observed, ring, &gone, &awaited, waiting) {
         Ok(Step::Publish(..)) if observed.published_recently => {
             waiting.push(Reason::Pacing);
             return None;
@@ -172,7 +179,7 @@ fn decide_with_ring(
         .or_else(|| workload::scale_in(desired, observed, workload, ring, &gone, waiting))
         .or(claim_replacement)
         .or_else(|| rollout::restart_broken(observed, workload))
-        .or_else(|| rollout::restart_next(desired, observed, workload, ring, settled, waiting))
+        .or_else(|| rollout::restart_next(desired, observed, workload, ring, is_ring_settled, waiting))
         .or_else(|| volumes::expand(desired, observed))
 }
 
@@ -189,18 +196,19 @@ fn next_ring_step(
     let wanted_ring = desired_ring::compute(desired, observed, ring, gone, awaited, waiting);
     let step = moves::advance(ring, &wanted_ring, &reports)?;
     let Step::Publish(next, change) = &step else { return Ok(step) };
+    // Check the disks only if this step starts a rebalance that puts more data on each node: fewer members, or more replicas.
     if !change.retargeted || (change.leaving == 0 && wanted_ring.quorums.n <= ring.quorums.n) {
         return Ok(step);
     }
-    let too_small = capacity::check(desired, observed, next);
-    if too_small.is_empty() {
+    let capacity_problems = capacity::check(desired, observed, next);
+    if capacity_problems.is_empty() {
         return Ok(step);
     }
-    waiting.extend(too_small);
+    waiting.extend(capacity_problems);
     moves::advance(ring, &desired_ring::without_shrinking(wanted_ring, desired, ring), &reports)
 }
 
-/// Returns the pods whose nodes report an older epoch than the published one, or have yet to adopt their volumes.
+/// Returns the pods whose nodes report an older epoch than the published one, or need the ring to adopt an earlier cluster's data.
 fn lagging_pods(desired: &Desired, observed: &Observed) -> Vec<String> {
     let Some(ring) = observed.ring() else {
         return Vec::new();
@@ -208,7 +216,8 @@ fn lagging_pods(desired: &Desired, observed: &Observed) -> Vec<String> {
     let is_behind = |node: &ServingNode| {
         node.status.epoch < ring.epoch && node.cluster.is_none_or(|cluster| cluster == desired.cluster)
     };
-    let is_waiting = |pod: &Pod| pod.standby().is_some_and(|standby| desired_ring::is_adopting(ring, standby));
-    let behind = observed.pods.iter().filter(|pod| pod.serving().is_some_and(is_behind) || is_waiting(pod));
+    // Here, `standby` is the status of a node that cannot use its data yet.
+    let waits_to_adopt = |pod: &Pod| pod.standby().is_some_and(|standby| desired_ring::is_adopting(ring, standby));
+    let behind = observed.pods.iter().filter(|pod| pod.serving().is_some_and(is_behind) || waits_to_adopt(pod));
     behind.map(|pod| pod.name.clone()).collect()
 }

@@ -1,4 +1,5 @@
-//! The proof that a leaving member can be removed safely. An unreachable node or a failed request never counts as proof.
+//! Checks that a member that is leaving the ring can be removed without losing data. The check needs the member's own status, so it
+//! never passes for an unreachable node or after a failed request.
 
 use super::ServingNode;
 use dynamo::moves::{self, RemovalBlocker};
@@ -20,14 +21,15 @@ impl Proof {
         &self.pod
     }
 
-    /// Incarnation of the member.
+    /// Incarnation of the member: the ID of its data directory.
     #[must_use]
     pub fn incarnation(&self) -> Uuid {
         self.incarnation
     }
 }
 
-/// Proves, from the node's own status, that the leaving `member` of `ring` can be removed.
+/// Proves, from the node's own status, that the leaving `member` of `ring` can be removed. `node` is `None` if the node
+/// has not responded or is not serving.
 ///
 /// # Errors
 /// Fails with [`RemovalBlocker`], which names the unmet condition.
@@ -35,9 +37,10 @@ pub fn prove(ring: &Ring, member: &Member, node: Option<&ServingNode>) -> Result
     let node = node.ok_or(RemovalBlocker::NoAnswer)?;
     let status = &node.status;
     // A status without a valid incarnation and cluster UID proves nothing.
-    let certificate = annulus_proto::removal_report(status).map_err(|_| RemovalBlocker::OtherCluster)?;
-    moves::check_removable(ring, member.incarnation, &certificate)?;
+    let report = annulus_proto::removal_report(status).map_err(|_| RemovalBlocker::OtherCluster)?;
+    moves::check_removable(ring, member.incarnation, &report)?;
     if member.state != MemberState::Leaving {
+        // The member is in no preference list now, but may still be assigned partitions, because it is not leaving.
         return Err(RemovalBlocker::Listed { partitions: 0 });
     }
     Ok(Proof { pod: member.name.clone(), incarnation: member.incarnation })

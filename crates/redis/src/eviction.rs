@@ -1,4 +1,4 @@
-//! Cache eviction: deletes each key only if it has not been written since it was selected.
+//! Cache eviction: deletes keys that were selected for eviction, unless they have been written since.
 
 use crate::broker::events::KeyEvent;
 use crate::database::Database;
@@ -9,29 +9,32 @@ use bytes::Bytes;
 use dynamo::object::Object;
 use prost::Message;
 
-/// One version of a key.
+/// A key, and the state that it had when it was selected for eviction.
 #[derive(Clone, Debug)]
 pub struct Version {
-    /// The key as it is stored.
+    /// The key as it is stored, which also encodes its database number.
     pub key: Bytes,
+    /// A hash of the key's value and latest timestamp, to detect a later write.
     state: u64,
 }
 
 impl Version {
-    /// Returns the version of an object.
+    /// Records the current state of a key. `object` is its stored value, with metadata.
     #[must_use]
     pub fn of(key: Bytes, object: &Object, now_ms: u64) -> Self {
         Self { key, state: state_hash(object, now_ms) }
     }
 }
 
-/// Deletes keys of one hash slot in one transaction, as `WATCH`, `MULTI`, `DEL` and `EXEC` would, and publishes `evicted` events. Returns
-/// `false`, and deletes nothing, if any of them now has a different version.
+/// Deletes keys of one hash slot in one transaction, as `WATCH`, `MULTI`, `DEL` and `EXEC` would, and publishes `evicted` events.
+/// Returns `false`, and deletes nothing, if any of the keys has changed since its `Version` was recorded.
 ///
 /// # Errors
-/// Fails if the transaction fails. It may still have been applied.
+/// Fails if the transaction fails. The keys may still have been deleted.
 pub async fn evict(store: &dyn KeyValue, versions: &[&Version]) -> Result<bool, String> {
-    let mut program = Program { protocol: 2, ..Program::default() };
+    // A `Program` is the body of a transaction: the watched keys and the commands.
+    let resp_version = 2;
+    let mut program = Program { protocol: resp_version, ..Program::default() };
     for Version { key, state } in versions {
         let (database, name) = Database::decode_key(key);
         program.watched.push(WatchedKey { key: key.clone(), state: *state, is_content_hash: false });
@@ -41,10 +44,10 @@ pub async fn evict(store: &dyn KeyValue, versions: &[&Version]) -> Result<bool, 
     let keys = versions.iter().map(|version| version.key.clone());
     let reply =
         store.transact(keys.clone().collect(), program.encode_to_vec().into(), Consistency::default()).await;
-    let answer =
+    let result =
         ProgramResult::parse(reply.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
-    if !answer.watched_changed && store.broker().events.has_subscribers() {
+    if !result.watched_changed && store.broker().events.has_subscribers() {
         store.publish_keyspace_events(&keys.map(|key| KeyEvent::new(key, "evicted")).collect::<Vec<_>>());
     }
-    Ok(!answer.watched_changed)
+    Ok(!result.watched_changed)
 }

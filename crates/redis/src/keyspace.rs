@@ -1,4 +1,7 @@
 //! A connection's view of the store. It applies the selected database and consistency settings, and Redis's data types.
+//!
+//! A *stored key* is a client's key with its database encoded in it. An [`Object`] is the replicated state of one key: its values,
+//! including concurrent ones and tombstones, with their timestamps.
 
 use crate::broker::events::KeyEvent;
 use crate::database::Database;
@@ -23,7 +26,7 @@ pub(crate) struct Store<'a> {
     pub(crate) inner: &'a dyn KeyValue,
     /// The connection's settings.
     pub(crate) scope: Scope,
-    /// Listings of keys and channels are limited to those that this user may read. `None`: they are complete.
+    /// If set, listings of keys and channels include only those that this user may read.
     pub(crate) user: Option<&'a User>,
 }
 
@@ -77,12 +80,12 @@ impl<'a> Store<'a> {
         self.scope.database.stored_key(key)
     }
 
-    /// Publishes a keyspace event that only the command's handler can detect.
+    /// Publishes a keyspace notification explicitly, for an event that only the command's handler can detect.
     pub(crate) fn notify(&self, key: &Bytes, event: &str) {
         self.inner.publish_keyspace_events(&[KeyEvent::new(self.stored_key(key), event)]);
     }
 
-    /// Whether collections may be written as [trees](crate::collections): nodes of level 1 cannot read them.
+    /// Whether collections may be written as [B+trees](crate::collections). That requires data level 2 or higher.
     pub(crate) fn supports_trees(&self) -> bool {
         self.inner.level() > DATA_LEVEL_1
     }
@@ -119,6 +122,7 @@ impl<'a> Store<'a> {
         value: Bytes,
         expires_at_ms: Option<u64>,
     ) -> Result<Written, RequestError> {
+        // A string is escaped if it starts with the marker that identifies a stored collection.
         self.write_value(&key, escape_string(value), expires_at_ms).await
     }
 
@@ -169,7 +173,8 @@ impl<'a> Store<'a> {
         self.inner.put(key, write, self.scope.consistency).await
     }
 
-    /// Applies a change to a key. A refusal is returned as an error.
+    /// Applies a [`Change`], a read-modify-write operation such as an increment, to a key. Returns an error if the change is refused,
+    /// for example because the key has the wrong type.
     pub(crate) async fn change(&self, key: &Bytes, change: Change) -> Result<Outcome, CommandError> {
         match self.inner.change(self.stored_key(key), change, self.scope.consistency).await? {
             Outcome::Refused(refusal) => Err(CommandError::Refused(refusal)),
@@ -180,6 +185,7 @@ impl<'a> Store<'a> {
     /// Sets the expiry time of a key that was just written. Does nothing if `at_ms` is `None`.
     pub(crate) async fn expire(&self, key: &Bytes, at_ms: Option<u64>) -> Result<(), CommandError> {
         if at_ms.is_some() {
+            // `read: false` means that the key's value is not returned.
             self.change(key, Change::Expire { at_ms, only: ExpiryCondition::Always, read: false }).await?;
         }
         Ok(())
@@ -196,7 +202,7 @@ impl<'a> Store<'a> {
 }
 
 impl ReadResult {
-    /// Wraps an object that was obtained elsewhere.
+    /// Wraps an object that the caller has read without a [`Store`].
     pub(crate) fn new(object: Object, now_ms: u64) -> Self {
         Self { object, now_ms }
     }

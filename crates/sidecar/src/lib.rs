@@ -1,7 +1,7 @@
-//! The sidecar: a proxy that offers the store on localhost to the other containers of a pod.
+//! The sidecar: a proxy that makes an Annulus cluster available on localhost to the other containers of a pod.
 //!
-//! On its first request, each application connection gets its own encrypted and authenticated connection to a node. Bytes are
-//! relayed unchanged, so all commands work, and the nodes enforce the user's permissions.
+//! On its first request, each application connection gets its own encrypted and authenticated connection to an Annulus node. Bytes
+//! are relayed unchanged, so all commands work, and the nodes enforce the user's permissions.
 
 mod credentials;
 mod pool;
@@ -60,7 +60,7 @@ pub struct Arguments {
     host_ip: Option<IpAddr>,
 }
 
-/// The sidecar's metrics.
+/// Counts of application connections.
 #[derive(Default)]
 struct Metrics {
     open: Gauge,
@@ -80,7 +80,7 @@ impl Sidecar {
     /// Listens on loopback.
     ///
     /// # Errors
-    /// Fails if the port is in use, or if the pod uses the host's network, where other pods could connect to the port.
+    /// Fails if the port is in use. Also fails if the pod uses the host's network, because any process on the host could then connect.
     pub async fn listen(arguments: Arguments) -> anyhow::Result<Self> {
         if arguments.pod_ip.is_some() && arguments.pod_ip == arguments.host_ip {
             bail!(
@@ -89,7 +89,7 @@ impl Sidecar {
             );
         }
         Ok(Self {
-            incoming: listen(arguments.port).await?,
+            incoming: listen_on_loopback(arguments.port).await?,
             pool: Arc::new(ConnectionPool::new(Credentials::new(arguments.credentials, arguments.store))),
             metrics: Metrics::default(),
             connections_max: arguments.connections_max,
@@ -104,7 +104,7 @@ impl Sidecar {
         registry.register("annulus_sidecar_connections", "Open application connections", open.clone());
         let help = "Application connections accepted";
         registry.register("annulus_sidecar_connections_accepted", help, accepted.clone());
-        let help = "Application connections that failed because no node was available or there were too many";
+        let help = "Application connections that failed because no node was available or the connection limit was reached";
         registry.register("annulus_sidecar_connections_failed", help, failed.clone());
         registry
     }
@@ -117,8 +117,9 @@ impl Sidecar {
             self.metrics.open.set(i64::try_from(connections.len()).unwrap_or(i64::MAX));
             let accepted = tokio::select! {
                 () = stop.cancelled() => break,
-                Some(ended) = connections.join_next(), if !connections.is_empty() => {
-                    self.metrics.failed.inc_by(u64::from(!ended.unwrap_or(false)));
+                Some(outcome) = connections.join_next(), if !connections.is_empty() => {
+                    let was_fully_served = outcome.unwrap_or(false);
+                    self.metrics.failed.inc_by(u64::from(!was_fully_served));
                     continue;
                 }
                 _ = cleanup.tick() => {
@@ -146,13 +147,13 @@ impl Sidecar {
         }
         drop(self.incoming);
         tracing::info!(connections = connections.len(), "stopping: completing commands in progress");
-        let ended = async { while connections.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(STOP_TIMEOUT, ended).await;
+        let all_closed = async { while connections.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(STOP_TIMEOUT, all_closed).await;
     }
 }
 
 /// Listens on both the IPv4 and the IPv6 loopback address, because some client libraries resolve `localhost` only to `::1`.
-async fn listen(port: u16) -> anyhow::Result<SelectAll<TcpListenerStream>> {
+async fn listen_on_loopback(port: u16) -> anyhow::Result<SelectAll<TcpListenerStream>> {
     let bind = async |address: IpAddr| TcpListener::bind((address, port)).await;
     let ipv4 = bind(Ipv4Addr::LOCALHOST.into()).await;
     let ipv4 = ipv4.with_context(|| format!("listening on 127.0.0.1:{port} for applications"))?;

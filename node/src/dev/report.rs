@@ -1,4 +1,7 @@
 //! `dev scale` and `dev status`: set the desired size of a running ring, and print its status.
+//!
+//! These commands communicate with the `annulus-node dev` process through files in the ring's `Directory`. The ring is *settled* when
+//! it has reached the requested size.
 
 use super::files::{Directory, RequestedSize, Status};
 use anyhow::bail;
@@ -9,8 +12,11 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of polls without progress after which the reasons for waiting are printed.
 const STALLED_POLLS: u32 = 10;
+/// Maximum number of polls until the status shows the requested size.
+const UNACKNOWLEDGED_POLLS_MAX: u32 = 100;
 
-/// Writes the desired size and, unless `no_wait` is set, waits until the ring has reached it.
+/// Writes the desired size and, unless `no_wait` is set, waits until the ring has reached it. `n` is the new replication
+/// factor; `None` keeps the current one.
 pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: bool) -> anyhow::Result<()> {
     let Some(before) = directory.status()?.requested else { bail!("the ring has not started yet") };
     let requested = RequestedSize { nodes, n: n.unwrap_or(before.n) };
@@ -28,7 +34,7 @@ pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: 
         let status = directory.status()?;
         if status.requested != Some(requested) {
             unacknowledged_polls += 1;
-            if unacknowledged_polls > 100 {
+            if unacknowledged_polls > UNACKNOWLEDGED_POLLS_MAX {
                 let RequestedSize { nodes, n } = status.requested.unwrap_or(before);
                 bail!(
                     "the ring was not scaled: it is still set to {nodes} nodes, n = {n}; is `annulus-node dev` running?"

@@ -1,4 +1,8 @@
-//! The supervisor's reconcile loop: query the nodes, let the planner choose the next action, and execute it.
+//! The supervisor of `annulus-node dev`, which runs a cluster as local processes. It takes the role of the operator: in a loop, it
+//! queries the nodes, lets the operator's *planner* choose the next action, and executes that action.
+//!
+//! The *ring* is the signed document that assigns partitions to nodes, and its *epoch* is its version number. During a rebalance, the
+//! ring also has a *target*: the placement that the partitions are moving to.
 
 use super::certificate_authority::Authority;
 use super::files::{Directory, NodeSummary, RequestedSize, Settings, Status};
@@ -14,37 +18,40 @@ use std::collections::BTreeMap;
 use std::io::{Write, stdout};
 use std::time::{Duration, Instant};
 
-/// Maximum number of node restarts before the first ring exists. More indicate that a node cannot start at all.
+/// Maximum number of node restarts before the first ring exists. More restarts mean that a node cannot start at all.
 const STARTUP_RESTARTS_MAX: u32 = 3;
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(300);
-/// Minimum interval between two rings, because each node must sync a ring to disk before it serves with it.
+/// Minimum interval between publishing two rings, because each node must sync a ring to disk before using it.
 const PUBLISH_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Polling interval of a stable ring, per pair of nodes. It grows with the number of pairs because each poll makes every node
-/// probe every other.
+/// The polling interval of a stable cluster is this duration times the number of pairs of nodes, because each poll makes every node
+/// probe every other node.
 const IDLE_INTERVAL_PER_PAIR: Duration = Duration::from_millis(20);
 const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const NODE_NAME_PREFIX: &str = "node";
 
-/// A running dev ring.
+/// The state of a running dev cluster.
 struct Supervisor {
     directory: Directory,
     settings: Settings,
     authority: Authority,
+    /// The node processes, by ordinal.
     nodes: BTreeMap<u32, Node>,
+    /// The result of the planner's actions: how many nodes should run, and the latest ring.
     processes: Processes,
     /// When a ring was last published.
     published_at: Option<Instant>,
     /// Number of node restarts before the first ring was created.
     startup_restarts: u32,
     baseline: RebalanceBaseline,
-    /// Reconciling is skipped until this time, provided that the desired size is still this one and all processes are running.
+    /// Reconciling is skipped until this time, unless the requested size differs from the one stored here, or a process has exited.
     idle_until: Option<(RequestedSize, Instant)>,
 }
 
-/// The state when the current target was set, from which the minimum amount of data to move is computed.
+/// The state at the start of the latest rebalance, for estimating the minimum amount of data to move.
 #[derive(Clone, Copy, Default)]
 struct RebalanceBaseline {
     target_epoch: u64,
+    /// The number and total size of the partition replicas that the nodes served.
     served: ServedTotals,
 }
 
@@ -72,7 +79,7 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
         match supervisor.reconcile().await {
             Ok(ready) if ready && !has_printed_ready => {
                 has_printed_ready = true;
-                // The ring keeps running if standard output is closed.
+                // Ignore errors, so that the cluster keeps running if standard output is closed.
                 let _ = supervisor.print_ready();
             }
             Ok(_) => {}
@@ -91,13 +98,13 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
 }
 
 impl Supervisor {
-    /// Returns the delay before the next poll. In a large ring a poll loads all nodes, so they get as much time again for other
-    /// work.
+    /// Returns the delay before the next poll. Polling a large cluster keeps all nodes busy, so wait as long as the last poll took,
+    /// to leave them time for other work.
     fn delay_after(&self, poll_duration: Duration) -> Duration {
         poll_duration.min(self.idle_interval()).max(RECONCILE_INTERVAL)
     }
 
-    /// Returns the polling interval of a stable ring.
+    /// Returns the polling interval of a stable cluster.
     fn idle_interval(&self) -> Duration {
         let pairs = self.nodes.len() * self.nodes.len() / 2;
         (IDLE_INTERVAL_PER_PAIR * u32::try_from(pairs).unwrap_or(u32::MAX)).min(IDLE_INTERVAL_MAX)
@@ -135,6 +142,7 @@ impl Supervisor {
 
     fn desired(&self, requested: RequestedSize) -> anyhow::Result<Desired> {
         let Settings { cluster, n, r, w, copy_bytes_per_second, partitions, .. } = self.settings;
+        // Scale the configured `r` and `w` to the requested replication factor.
         let (r, w) = Quorums { n, r, w, sloppy: true }.for_list(usize::from(requested.n));
         let quorums = Quorums { n: requested.n, r: u8::try_from(r)?, w: u8::try_from(w)?, sloppy: true };
         let (nodes, partitions) = (u32::try_from(requested.nodes)?, PartitionCount::new(partitions)?);
@@ -147,11 +155,13 @@ impl Supervisor {
         Ok(Desired { delete_on_scale_in: true, level: self.settings.data_level, policy, ..desired })
     }
 
-    /// Starts and stops processes to match the count that the planner has chosen. Returns whether they already matched it.
+    /// Starts and stops processes to match the count that the planner has chosen. Returns whether the right number of
+    /// processes was already running.
     async fn reconcile_processes(&mut self, desired: &Desired) -> anyhow::Result<bool> {
         let mut all_running = self.nodes.len() == self.processes.count as usize;
         if self.processes.count == 0 {
-            // The supervisor has just started. Run all members of the ring, because a node that was leaving is still needed.
+            // The supervisor has just started. Run all members of the ring, even beyond the desired count: a node that was leaving
+            // is still needed.
             let members = self.processes.ring.iter().flat_map(|ring| &ring.members);
             let counts = members.filter_map(|member| desired.ordinal(&member.name)).map(|ordinal| ordinal + 1);
             self.processes.count = counts.fold(desired.replicas, u32::max);
@@ -189,10 +199,11 @@ impl Supervisor {
             ordinal: node.ordinal,
             peer_address: node.ports.peer.to_string(),
             client_address: node.ports.resp.to_string(),
-            // All nodes share one disk, so its size must not block a scale-in.
+            // Hide the disk size from the planner. All nodes share one disk, so its size must not block a scale-in.
             status: statuses.get(&node.ordinal).map(|status| NodeStatus { disk_bytes_total: 0, ..status.clone() }),
         });
-        let mut observed = self.processes.observed(desired, nodes, self.directory.nodes()?);
+        let ordinals_with_data = self.directory.nodes()?;
+        let mut observed = self.processes.observed(desired, nodes, ordinals_with_data);
         observed.published_recently = self.published_at.is_some_and(|at| at.elapsed() < PUBLISH_INTERVAL_MIN);
         Ok(observed)
     }
@@ -219,9 +230,9 @@ impl Supervisor {
             }
             _ => {}
         }
-        let before = self.epoch();
+        let epoch_before = self.epoch();
         self.processes.apply(action);
-        if let Some(ring) = self.processes.ring.as_ref().filter(|ring| ring.epoch != before) {
+        if let Some(ring) = self.processes.ring.as_ref().filter(|ring| ring.epoch != epoch_before) {
             self.directory.set_ring(&self.authority.sign(ring)?)?;
             self.published_at = Some(Instant::now());
         }
@@ -251,7 +262,7 @@ impl Supervisor {
         let target_epoch = target.map_or(self.baseline.target_epoch, |target| target.epoch);
         let moved = statuses.values().filter_map(|status| status.moved.as_ref());
         let bytes_moved = moved.filter(|moved| moved.target_epoch == target_epoch).map(|moved| moved.bytes).sum();
-        let minimum = target.map_or(0, |target| u64::from(target.replica_moves_min));
+        let replica_moves_min = target.map_or(0, |target| u64::from(target.replica_moves_min));
         Status {
             pid: std::process::id(),
             settled: self.nodes.len() == requested.nodes
@@ -259,10 +270,12 @@ impl Supervisor {
             requested: Some(requested),
             epoch: self.epoch(),
             partitions_left: progress.left,
+            // A moving partition is *filling* while its new replicas copy the data. It is then *retiring*: the new replicas serve
+            // reads, but writes still go to the old replicas too.
             filling: progress.filling,
             retiring: progress.retiring,
             bytes_moved,
-            bytes_minimum: self.baseline.served.estimate_bytes(minimum),
+            bytes_minimum: self.baseline.served.estimate_bytes(replica_moves_min),
             waiting: plan.waiting.iter().map(ToString::to_string).collect(),
             nodes: self.nodes.values().map(|node| summarize(node, statuses.get(&node.ordinal))).collect(),
         }

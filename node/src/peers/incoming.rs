@@ -1,4 +1,6 @@
 //! The peer port, which serves both peer streams and gRPC. The first bytes of a connection identify its protocol.
+//!
+//! A *peer stream* is a long-lived connection that carries another node's requests in Annulus's own framing. It starts with `PREFACE`.
 
 use super::exchange::PeerService;
 use super::frames::PREFACE;
@@ -16,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a connection may take to send its first bytes.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent connections on the peer port: one stream from each member, plus bulk and control connections.
+/// Maximum number of peer streams and still unidentified connections. A connection no longer counts once it is passed on to gRPC.
 const CONNECTIONS_MAX: usize = 4096;
 
 /// Serves the peer streams among the incoming connections until `stop` is cancelled, and returns the other connections for gRPC.

@@ -2,7 +2,10 @@
 //! are removed in the background.
 //!
 //! All nodes store the flush times permanently, and send them to their peers ahead of any other message. A flush therefore needs
-//! one timestamp per database instead of one tombstone per key, and a delayed copy cannot resurrect a key.
+//! one timestamp per database instead of one tombstone per key, and a write that is replicated late cannot resurrect a key.
+//!
+//! A hash slot is *marked* while it may still contain hidden keys. Garbage collection removes the keys, and a scan here then
+//! unmarks the slot. Times are hybrid logical clock timestamps ([`Hlc`]), also where their type is `u64`.
 
 mod announced;
 
@@ -20,7 +23,10 @@ use parking_lot::Mutex;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-const KEY: &[u8] = b"flushed";
+/// The key under which the flush times are stored in the engine's metadata.
+const FLUSH_TIMES_KEY: &[u8] = b"flushed";
+/// A due time in the past, so that garbage collection scans a slot as soon as it can.
+const DUE_NOW_MS: u64 = 0;
 /// Number of hash slots to scan before yielding to requests.
 const SLOTS_PER_YIELD: usize = 64;
 /// Maximum number of hash slots that one call of `scan_marked_slots` scans.
@@ -29,38 +35,40 @@ const SLOTS_PER_CALL_MAX: usize = 1024;
 /// The flush times of all databases.
 pub(super) struct FlushTimes {
     /// The flush time of each database, or zero if it was never flushed.
-    until: Vec<AtomicU64>,
-    /// Incremented before and after each change, so that a reader that saw a partial change also sees a different version later.
-    /// Zero if no database was ever flushed.
+    times: Vec<AtomicU64>,
+    /// Incremented both before and after each change of `times`. A reader that runs during a change therefore finds a different
+    /// version afterwards. Zero if no database was ever flushed.
     version: AtomicU64,
-    /// For each database, the version at which it was last flushed.
-    versions: Vec<AtomicU64>,
-    /// For each hash slot, how often it was marked as possibly containing hidden keys. Zero if it contains none.
+    /// For each database, the value of `version` at its last flush.
+    last_flush_versions: Vec<AtomicU64>,
+    /// For each hash slot, the number of times that it was marked. Reset to zero when a scan finds no hidden keys.
     marks: Vec<AtomicU64>,
     /// Held while the flush times are changed and their write is queued, so that the last write has the newest times.
     submit_lock: Mutex<()>,
+    /// Flushes that have been announced to this node, but whose flush time is not known yet.
     announced: AnnouncedFlushes,
 }
 
 impl FlushTimes {
     pub(super) fn open(engine: &dyn Engine) -> Result<Self, EngineError> {
-        let stored = engine.get(Keyspace::Meta, KEY)?.unwrap_or_default();
+        let stored = engine.get(Keyspace::Meta, FLUSH_TIMES_KEY)?.unwrap_or_default();
         let mut stored = stored.as_chunks::<8>().0.iter().map(|time| u64::from_be_bytes(*time));
         let version = AtomicU64::new(u64::from(stored.len() > 0));
-        let until = Database::all().map(|_| AtomicU64::new(stored.next().unwrap_or(0))).collect();
+        let times = Database::all().map(|_| AtomicU64::new(stored.next().unwrap_or(0))).collect();
         let marks = (0..SLOTS).map(|_| AtomicU64::new(0)).collect();
-        let (versions, announced) = (Database::all().map(|_| AtomicU64::new(0)).collect(), Default::default());
-        Ok(Self { until, version, versions, marks, submit_lock: Mutex::new(()), announced })
+        let (last_flush_versions, announced) =
+            (Database::all().map(|_| AtomicU64::new(0)).collect(), Default::default());
+        Ok(Self { times, version, last_flush_versions, marks, submit_lock: Mutex::new(()), announced })
     }
 
     fn bump_version(&self, databases: &[usize]) {
         let version = self.version.fetch_add(1, SeqCst) + 1;
-        databases.iter().for_each(|&database| self.versions[database].store(version, SeqCst));
+        databases.iter().for_each(|&database| self.last_flush_versions[database].store(version, SeqCst));
     }
 
     /// Returns the flush times of all databases.
     pub(super) fn times(&self) -> Vec<u64> {
-        self.until.iter().map(|until| until.load(SeqCst)).collect()
+        self.times.iter().map(|time| time.load(SeqCst)).collect()
     }
 
     /// Returns the flush times if all keys that they hide have been removed, and `None` otherwise.
@@ -70,18 +78,18 @@ impl FlushTimes {
     }
 
     pub(super) fn newest(&self) -> Hlc {
-        Hlc(self.until.iter().map(|until| until.load(SeqCst)).max().unwrap_or(0))
+        Hlc(self.times.iter().map(|time| time.load(SeqCst)).max().unwrap_or(0))
     }
 
     /// Returns the flush time of database 0.
     pub(super) fn time_of_db0(&self) -> Hlc {
-        Hlc(self.until[0].load(SeqCst))
+        Hlc(self.times[0].load(SeqCst))
     }
 
     /// Returns the flush time of a key's database.
     pub(super) fn time_of(&self, key: &[u8]) -> Hlc {
-        let until = self.until.get(usize::from(Database::of_key(key).number()));
-        Hlc(until.map_or(0, |until| until.load(SeqCst)))
+        let time = self.times.get(usize::from(Database::of_key(key).number()));
+        Hlc(time.map_or(0, |time| time.load(SeqCst)))
     }
 
     fn is_flushed(&self, key: &[u8], object: &Object) -> bool {
@@ -93,16 +101,19 @@ impl FlushTimes {
         self.marks.iter().any(|marks| marks.load(SeqCst) > 0)
     }
 
-    /// Schedules a scan of the hash slots that may contain hidden keys of any database whose flush time is later than in
-    /// `before`.
-    pub(super) fn mark_slots_with_hidden_keys(&self, counters: &Counters, before: &[u64]) {
-        let is_newer =
-            |(at, until): (usize, &AtomicU64)| until.load(SeqCst) > before.get(at).copied().unwrap_or(0);
-        let [in_db0, in_other_dbs] = [0..1, 1..self.until.len()]
-            .map(|databases| self.until.iter().enumerate().filter(|(at, _)| databases.contains(at)).any(is_newer));
+    /// Finds the databases whose flush times are later than `previous_times`. Marks the hash slots that may contain their keys, and
+    /// schedules garbage collection of those slots.
+    pub(super) fn mark_slots_with_hidden_keys(&self, counters: &Counters, previous_times: &[u64]) {
+        let is_newer = |(database, time): (usize, &AtomicU64)| {
+            time.load(SeqCst) > previous_times.get(database).copied().unwrap_or(0)
+        };
+        // A slot's counters distinguish only between database 0 and all other databases.
+        let [in_db0, in_other_dbs] = [0..1, 1..self.times.len()].map(|databases| {
+            self.times.iter().enumerate().filter(|(database, _)| databases.contains(database)).any(is_newer)
+        });
         for slot in counters.slots_with_keys(in_db0, in_other_dbs) {
             self.mark_slot(slot);
-            counters.schedule_scan(slot.into(), 0);
+            counters.schedule_scan(slot.into(), DUE_NOW_MS);
         }
     }
 
@@ -112,7 +123,7 @@ impl FlushTimes {
 }
 
 impl Replica {
-    /// Returns the flushes that have been announced but have no flush time yet.
+    /// Returns the flushes that have been announced but have no flush time yet. Transactions on their databases wait for them.
     #[must_use]
     pub fn announced_flushes(&self) -> &AnnouncedFlushes {
         &self.flushed.announced
@@ -124,8 +135,8 @@ impl Replica {
         self.flushed.times()
     }
 
-    /// Returns the flush times if they have changed since version `sent_version`, and updates `sent_version`, which starts at
-    /// zero. Otherwise returns an empty list.
+    /// Returns the flush times if they have changed since version `sent_version`, and an empty list otherwise. Updates
+    /// `sent_version`, which the caller initializes to zero.
     pub fn flush_times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
         if self.flush_version() == *sent_version || fault_injection::is_enabled("flush-not-propagated") {
             return Vec::new();
@@ -142,44 +153,56 @@ impl Replica {
         self.flushed.version.load(SeqCst)
     }
 
-    /// Returns the value of [`flush_version`](Self::flush_version) at a database's last flush. A transaction must reread a key
-    /// if this is higher than `flush_version` was before the read.
+    /// Returns the value of [`flush_version`](Self::flush_version) at a database's last flush. A transaction records
+    /// `flush_version` before it reads a key, and must reread the key if the result here exceeds the recorded version.
     #[must_use]
     pub fn last_flush_version(&self, database: Database) -> u64 {
-        self.flushed.versions.get(usize::from(database.number())).map_or(0, |version| version.load(SeqCst))
+        self.flushed
+            .last_flush_versions
+            .get(usize::from(database.number()))
+            .map_or(0, |version| version.load(SeqCst))
     }
 
-    /// Hides all values written up to the given flush times, and waits until those times are durable. Later writes on this node
-    /// get later timestamps.
+    /// Hides all values written up to `until`, which has one flush time for each database, and waits until the times are durable.
+    /// Later writes on this node get later timestamps.
     ///
     /// # Errors
     /// Fails if the times cannot be stored. The data still stays hidden until the node restarts.
     pub async fn flush(&self, until: &[u64]) -> Result<(), ReplicaError> {
         if !until.is_empty() {
-            self.begin_flush(until).await.await?;
+            let commit = self.begin_flush(until).await;
+            commit.await?;
         }
         Ok(())
     }
 
     /// Like [`flush`](Self::flush), but returns as soon as the data is hidden and the times are queued for commit.
     pub async fn begin_flush(&self, until: &[u64]) -> Submitted {
+        // Reserve space in the commit queue first, because that may wait.
         let reservation = self.committer().reserve_maintenance().await;
         let _guard = self.flushed.submit_lock.lock();
-        let before = self.flush_times();
-        let newer: Vec<usize> = (0..before.len().min(until.len())).filter(|&at| before[at] < until[at]).collect();
-        if !newer.is_empty() {
-            self.flushed.bump_version(&newer);
+        let previous_times = self.flush_times();
+        let flushed_databases: Vec<usize> = (0..previous_times.len().min(until.len()))
+            .filter(|&database| previous_times[database] < until[database])
+            .collect();
+        if !flushed_databases.is_empty() {
+            self.flushed.bump_version(&flushed_databases);
             // Advance the clock first, so that no new write is hidden.
             self.clock.lock().advance_to(Hlc(until.iter().copied().max().unwrap_or(0)));
-            newer.iter().for_each(|&database| self.flushed.until[database].store(until[database], SeqCst));
-            self.flushed.bump_version(&newer);
-            newer.iter().for_each(|&database| self.counters.record_flush(database, Hlc(until[database])));
-            self.flushed.mark_slots_with_hidden_keys(&self.counters, &before);
+            flushed_databases
+                .iter()
+                .for_each(|&database| self.flushed.times[database].store(until[database], SeqCst));
+            self.flushed.bump_version(&flushed_databases);
+            flushed_databases
+                .iter()
+                .for_each(|&database| self.counters.record_flush(database, Hlc(until[database])));
+            self.flushed.mark_slots_with_hidden_keys(&self.counters, &previous_times);
+            // Invalidate all client-side caches.
             self.change_tracker.record_any();
         }
         // Store the times even if they are unchanged, because an earlier commit may have failed.
         let value = self.flush_times().into_iter().flat_map(u64::to_be_bytes).collect();
-        let change = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(KEY), value };
+        let change = Change::Put { space: Keyspace::Meta, key: Bytes::from_static(FLUSH_TIMES_KEY), value };
         self.committer().submit([change], reservation)
     }
 
@@ -208,31 +231,32 @@ impl Replica {
     pub(super) fn mark_if_hidden(&self, slot: u16, key: &[u8], object: &Object) {
         if self.is_flushed(key, object) {
             self.flushed.mark_slot(slot);
-            self.counters.schedule_scan(slot.into(), 0);
+            self.counters.schedule_scan(slot.into(), DUE_NOW_MS);
         }
     }
 
-    /// Returns the number of visible keys of database 0 in the given hash slots. Scans only the slots that were written to during
-    /// a flush.
+    /// Returns the number of visible keys of database 0 in the given hash slots. Uses the counters where possible. Scans only
+    /// the marked slots whose count since the flush is unknown, for example because they were written to during the flush.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
     pub async fn count_visible_keys(&self, slots: impl IntoIterator<Item = usize>) -> Result<u64, ReplicaError> {
-        let (mut visible, mut unknown) = (0, Vec::new());
+        let (mut visible, mut slots_to_scan) = (0, Vec::new());
         for slot in slots {
             match self.counters.keys_since_flush(slot) {
                 _ if self.flushed.marks[slot].load(SeqCst) == 0 => visible += self.counters.keys(slot),
                 Some(keys) => visible += keys,
-                None => unknown.push(slot),
+                None => slots_to_scan.push(slot),
             }
         }
-        if !unknown.is_empty() {
+        if !slots_to_scan.is_empty() {
             // Wait for pending writes, so that the scan finds them in the engine.
             self.committer().barrier().await?;
         }
-        for slots in unknown.chunks(SLOTS_PER_YIELD) {
+        let count_all = true;
+        for slots in slots_to_scan.chunks(SLOTS_PER_YIELD) {
             for &slot in slots {
-                visible += self.scan_slot(slot, true).await?;
+                visible += self.scan_slot(slot, count_all).await?;
             }
             tokio::task::yield_now().await;
         }
@@ -264,15 +288,16 @@ impl Replica {
         let marked = (0..usize::from(SLOTS)).filter(|&slot| self.flushed.marks[slot].load(SeqCst) > 0);
         let marked: Vec<usize> = marked.take(SLOTS_PER_CALL_MAX).collect();
         self.committer().barrier().await?;
+        let count_all = false;
         for slot in marked {
-            self.scan_slot(slot, false).await?;
+            self.scan_slot(slot, count_all).await?;
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    /// Scans a hash slot, and returns its number of visible keys in database 0. Unless `count_all` is set, it stops at the first
-    /// hidden key.
+    /// Scans a hash slot, and returns its number of visible keys in database 0. Unmarks the slot if it has no hidden keys.
+    /// Unless `count_all` is set, the scan stops at the first hidden key.
     async fn scan_slot(&self, slot: usize, count_all: bool) -> Result<u64, EngineError> {
         let marks = &self.flushed.marks[slot];
         let marks_before = marks.load(SeqCst);

@@ -1,8 +1,9 @@
-//! This node's local data: the objects of the partitions that it replicates, and hints for other members.
+//! This node's local data: the *objects* (each key's values and version vector) of its partitions, and hints for other members.
 //!
-//! Every write of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a client's write,
-//! which is assigned its dot here) or [`Replica::handle_message`] (transactions). Each checks under the key's lock that the
-//! request's epoch matches the partition's. Then `objects` queues the change for the committer, which syncs it.
+//! Every write of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a client's write) or
+//! [`Replica::handle_message`] (transactions). Under the key's lock, each checks that the sender and this node agree on the
+//! partition's *placement epoch*: the ring epoch in which its replicas last changed. The change is then queued for the *committer*,
+//! which syncs it to disk.
 //!
 //! A change is readable before it is durable, and is rolled back if its commit fails. Code that must not depend on such a change
 //! saves [`Replica::failed_commits`] before it reads, and retries if that number has increased afterwards.
@@ -80,10 +81,11 @@ use unreplicated::Unreplicated;
 /// A function that returns the wall-clock time since the Unix epoch.
 pub type WallClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// The lifetime of a plain write is the request timeout plus this margin.
+/// A plain write may be stored until its timestamp is as old as the request timeout plus this margin.
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
-/// A placeholder token for writes without local state. Its value does not matter, because such a write always gets a new actor.
+/// The token (ring position) used when this node coordinates a write to a key that it does not store. The value does not matter,
+/// because such a write always gets a new *actor*: a writer ID in the key's version vector.
 const PLACEHOLDER_TOKEN: Token = Token(0);
 
 /// The replica store of a node.
@@ -99,24 +101,33 @@ pub struct Replica {
     pub read_leases: ReadLeases,
     /// Pauses of cross-slot transactions, for backups.
     pub pauses: Pauses,
+    /// Writes that this node has stored as their coordinator, but that may not have reached a quorum yet.
     unreplicated: Unreplicated,
+    /// The CASPaxos acceptor state of each hash slot. A slot is *undecided* while this node does not know the outcome of the
+    /// transactions that it has accepted.
     records: Records,
     message_queues: MessageQueues,
     ring: Arc<RingState>,
+    /// Chooses the actor for each write.
     actors: Actors,
     counters: Arc<Counters>,
+    /// The time of each database's last `FLUSHDB` or `FLUSHALL`.
     flushed: Arc<FlushTimes>,
+    /// The anti-entropy checksums, one for each *leaf*: a small range of tokens.
     leaves: Arc<Leaves>,
     grace_period: Arc<GracePeriod>,
     clock: Mutex<Clock>,
+    /// Received timestamps that were ahead of this node's wall clock.
     future_timestamps: FutureTimestamps,
     wall: WallClock,
     write_lifetime_ms: u64,
     siblings_max: usize,
     siblings_refused: AtomicU64,
+    /// The size limits of an object.
     bounds: ObjectBounds,
-    /// How long a read waits for a batch to be decided.
+    /// How long a read waits for an undecided transaction.
     undecided_timeout: Duration,
+    /// Number of obsolete version vector entries above which an object is pruned.
     obsolete_entries_max: usize,
     recently_pruned: RecentlyPruned,
 }
@@ -139,7 +150,8 @@ pub enum ReplicaError {
     /// A transaction that writes the key is in flight, and this node does not know its outcome.
     #[error("a transaction that writes the key is undecided until a majority of the replicas is reachable")]
     Undecided,
-    /// The write's timestamp was rejected. A timestamp just after the enclosed one would be accepted. Nothing was stored.
+    /// The write's timestamp was rejected. The field is a lower bound: a timestamp just after it would be accepted. Nothing was
+    /// stored.
     #[error("the write's timestamp is too old")]
     TimestampRejected(Hlc),
     /// A transaction has written the key, so this write must be executed as a transaction too. Nothing was stored.
@@ -180,7 +192,8 @@ pub struct ReplicaParts {
     pub wall: WallClock,
 }
 
-/// The overlays of pending writes, for the keyspaces that are updated under per-key locks.
+/// An overlay holds a keyspace's *pending* writes, which are readable but not committed yet. Each keyspace that is updated under
+/// per-key locks has one.
 #[derive(Clone)]
 pub struct Overlays {
     /// Pending objects.
@@ -192,10 +205,10 @@ pub struct Overlays {
 }
 
 impl Overlays {
-    /// The committer's callback. Clears the pending writes of a batch that was committed or has failed.
+    /// The committer's callback. Removes `changes` from the pending writes after their commit has succeeded or failed.
     pub fn committed(&self, changes: &[Change], is_committed: bool) {
-        // Transaction records come first, so that a rollback marks a slot as undecided before the decided writes disappear from
-        // the data.
+        // Transaction records come first. After a failed commit, the slot is then marked as undecided again before its
+        // transactions' writes disappear from `data`.
         for overlay in [&self.slots, &self.data, &self.hints] {
             overlay.committed(changes, is_committed);
         }
@@ -203,7 +216,8 @@ impl Overlays {
 }
 
 impl Replica {
-    /// Assembles a replica store and restores its counters from the checkpoint. Without a checkpoint, it scans all objects.
+    /// Assembles a replica store and restores its counters and anti-entropy checksums from the checkpoint on disk. Without a
+    /// checkpoint, it scans all objects.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -218,7 +232,9 @@ impl Replica {
         clock.advance_to(flushed.newest());
         let (counters, leaves) = (Arc::new(counters), Arc::new(leaves));
         recount::recount_on_rollback(&overlays.data, &engine, &counters, &leaves);
+        // The ledger updates the counters and the checksums on every change of an object.
         let ledger = Ledger { counters: counters.clone(), leaves: leaves.clone(), flushed: flushed.clone() };
+        // Actors contain the low 64 bits of the incarnation, which is the UUID of this node's data directory.
         let incarnation = ring.incarnation().as_u64_pair().1;
         let replica = Self {
             actors: Actors::new(incarnation, actor_ids, committer.clone()),
@@ -261,7 +277,7 @@ impl Replica {
         self.actors.enable_monotonic(self.now_ms())
     }
 
-    /// Returns the engine. Its reads block: see [`Replica::reader`].
+    /// Returns the storage engine. Its reads block the calling thread: see [`Replica::reader`].
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         self.reader().engine()
@@ -304,13 +320,13 @@ impl Replica {
         self.leaves.checksums(leaf(Token(first))..leaf(Token(last)) + 1).fold(0, u64::wrapping_add)
     }
 
-    /// Returns whether a hash slot's checksum equals another node's `sum`, and the slot has no undecided batch here, which the
-    /// other node might lack.
+    /// Returns whether a hash slot's checksum equals `other_checksum`, which another node has reported. Returns `false` if the slot is
+    /// undecided here, because the other node might lack the undecided transactions.
     #[must_use]
-    pub fn is_slot_in_sync(&self, slot: u16, sum: u64) -> bool {
+    pub fn is_slot_in_sync(&self, slot: u16, other_checksum: u64) -> bool {
         let is_undecided =
             self.records.may_be_undecided(slot) && !fault_injection::is_enabled("lease-ignores-undecided-batch");
-        !is_undecided && self.slot_checksum(slot) == sum
+        !is_undecided && self.slot_checksum(slot) == other_checksum
     }
 
     /// Returns the number of writes rejected for too many siblings since the node started.
@@ -331,7 +347,8 @@ impl Replica {
         self.committer().wait_for_rollbacks().await
     }
 
-    /// Registers an in-flight operation that copies objects. Grace periods wait until the guard is dropped.
+    /// Registers an in-flight operation that copies objects. Garbage collection of tombstones waits until the guard is dropped,
+    /// because the operation may have read an older value. This wait is the *grace period*.
     #[must_use]
     pub fn grace_period_guard(&self) -> OperationGuard {
         self.grace_period.enter()
@@ -349,9 +366,9 @@ impl Replica {
         millis((self.wall)())
     }
 
-    /// Returns a key's encoded object, provided that the sender's [placement epoch](dynamo::ring::RingView::placement_epoch)
-    /// matches this node's, so that both use the same preference lists. First [wait for any undecided
-    /// transaction](Replica::wait_until_readable) on the key.
+    /// Returns a key's encoded object. The sender's [placement epoch](dynamo::ring::RingView::placement_epoch) must match this
+    /// node's, so that both use the same preference lists. The caller must first [wait](Replica::wait_until_readable) for any
+    /// undecided transaction on the key.
     ///
     /// # Errors
     /// [`ReplicaError::RingChanged`], [`ReplicaError::RingBehind`], or an engine error.
@@ -382,8 +399,8 @@ impl Replica {
         Ok(with_storage_key(token, key, |key| self.objects.hash(key))?)
     }
 
-    /// Returns the newest object under a storage key, including a pending write. Does not check whether this node is a replica of
-    /// the key.
+    /// Returns the newest object under a storage key (the token followed by the key), including a pending write. Does not check
+    /// whether this node is a replica of the key.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -391,10 +408,11 @@ impl Replica {
         Ok(self.objects.read(storage_key)?.map(|hashed| hashed.value))
     }
 
-    /// Blocks until every change that was admitted under the previous ring is in the commit queue. See [`RingState::install`].
+    /// Called by [`RingState::install`] for a new ring. Applies the ring's data level, and blocks until every change that was
+    /// admitted under the previous ring is in the commit queue.
     pub fn fence_writers(&self) {
         match self.apply_data_level() {
-            // Objects that have not been written recently may have oversized version vectors too.
+            // Pruning has just been enabled. Scan all objects, because those that are not written again may need pruning too.
             Ok(true) => self.counters.schedule_full_scan(),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot reserve monotonic actor identifiers"),
@@ -408,14 +426,15 @@ impl Replica {
         self.ring.with_current(|installed| installed.view.ring().level).unwrap_or(DATA_LEVEL_1)
     }
 
+    /// Admits a request if its placement epoch for the token equals this node's.
     fn admit(&self, token: Token, placement_epoch: u64) -> Result<(), ReplicaError> {
         self.ring
             .with_current(|installed| admit(installed, token, placement_epoch))
             .unwrap_or(Err(ReplicaError::RingBehind))
     }
 
-    /// Returns a stopped copy of the clock, for timestamping a transaction's writes. It does not advance while the transaction
-    /// reads, so that a concurrent flush of the database hides both the values that were read and the results computed from them.
+    /// Returns a stopped copy of the clock, for timestamping a transaction's writes. The copy does not advance while the transaction
+    /// reads. A concurrent `FLUSHDB` that hides the values that were read therefore also hides the results computed from them.
     #[must_use]
     pub fn stopped_clock(&self) -> Clock {
         let mut clock = Clock::default();
@@ -432,10 +451,10 @@ impl Replica {
 
     /// Advances the hybrid logical clock past another node's timestamp, so that later local timestamps are higher.
     pub fn observe(&self, timestamp: Hlc) {
-        let wall =
+        let wall_ms =
             if fault_injection::is_enabled("clock-jump-accepted") { timestamp.millis() } else { self.now_ms() };
-        self.clock.lock().observe(timestamp, wall);
-        self.future_timestamps.record(timestamp, wall);
+        self.clock.lock().observe(timestamp, wall_ms);
+        self.future_timestamps.record(timestamp, wall_ms);
     }
 
     fn observe_object(&self, object: &Object) {

@@ -1,4 +1,4 @@
-//! The encoding of keys in the storage engine.
+//! The encoding of keys in the storage engine. A storage key starts with the key's *token*: its 64-bit position on the ring.
 
 use bytes::Bytes;
 use dynamo::token::Token;
@@ -21,19 +21,19 @@ pub fn storage_key(token: Token, key: &[u8]) -> Bytes {
 /// Calls `f` with a temporary storage key, which is built on the stack unless the key is unusually long.
 pub(super) fn with_storage_key<T>(token: Token, key: &[u8], f: impl FnOnce(&[u8]) -> T) -> T {
     let mut buffer = [0; TOKEN_BYTES + STACK_KEY_BYTES_MAX];
-    let bytes = TOKEN_BYTES + key.len();
-    match buffer.get_mut(..bytes) {
-        Some(short) => {
-            let (first, rest) = short.split_at_mut(TOKEN_BYTES);
-            first.copy_from_slice(&token.0.to_be_bytes());
-            rest.copy_from_slice(key);
-            f(short)
+    let length = TOKEN_BYTES + key.len();
+    match buffer.get_mut(..length) {
+        Some(on_stack) => {
+            let (token_part, key_part) = on_stack.split_at_mut(TOKEN_BYTES);
+            token_part.copy_from_slice(&token.0.to_be_bytes());
+            key_part.copy_from_slice(key);
+            f(on_stack)
         }
         None => f(&storage_key(token, key)),
     }
 }
 
-/// Splits a storage key into its token and its key. Returns `None` if it is too short.
+/// Splits a storage key into its token and its key. Returns `None` if `bytes` is shorter than a token.
 #[must_use]
 pub fn split_storage_key(bytes: &Bytes) -> Option<(Token, Bytes)> {
     let (token, _) = token_and_key(bytes)?;

@@ -1,4 +1,10 @@
 //! Assigns timestamps to plain writes and transactions from this node's clock. The rules are in `dynamo::timestamping`.
+//!
+//! The node that receives a plain write from a client *proposes* a timestamp, which a replica rejects if it has a later value. A
+//! *final* timestamp can no longer change, so a later value *supersedes* the write: it is acknowledged, but its value is not stored.
+//!
+//! A transaction's result is *backdated*: its timestamp is just after that of the value it read, not the time of its execution. A
+//! concurrent plain write that the transaction did not see is then ordered after the result, instead of being overwritten by it.
 
 use super::{Replica, ReplicaError};
 use crate::fault_injection;
@@ -9,12 +15,12 @@ use dynamo::ring::DATA_LEVEL_SINGLE_TIMESTAMP;
 use dynamo::timestamping::{StoredTimestamps, TimestampMode, Verdict};
 use std::time::Duration;
 
-/// Maximum age of a proposed timestamp by this node's clock, in milliseconds. If it is older, the sender's clock may be behind a
-/// write that this replica has missed.
+/// Maximum age of a proposed timestamp by this node's clock, in milliseconds. An older proposal is rejected: the sender's
+/// clock may be slow, and the timestamp may then be earlier than that of a write that this replica has missed.
 pub const PROPOSAL_AGE_MAX_MS: u64 = 250;
 
 impl Replica {
-    /// Returns whether a plain write keeps one timestamp across retries, and transactions are backdated.
+    /// Returns whether a plain write keeps one timestamp across retries. If so, transactions are also backdated.
     #[must_use]
     pub fn uses_single_timestamp(&self) -> bool {
         self.data_level() >= DATA_LEVEL_SINGLE_TIMESTAMP
@@ -29,27 +35,27 @@ impl Replica {
     /// Returns a timestamp for a plain write that is later than both `after` and this node's clock.
     #[must_use]
     pub fn write_timestamp(&self, after: Hlc) -> Hlc {
-        let wall = (self.wall)();
-        self.clock.lock().next_for_write(wall, after, self.member_number())
+        let wall_time = (self.wall)();
+        self.clock.lock().next_for_write(wall_time, after, self.member_number())
     }
 
-    /// Returns a new timestamp for a plain write after a replica has rejected the previous one and reported its `latest`. If this
-    /// node's clock is too far ahead of the replica's, the result is just after `latest` instead.
+    /// Returns a new timestamp for a plain write whose previous timestamp a replica has rejected. `latest` is the timestamp in the
+    /// rejection. The result comes from this node's clock, unless that clock is too far ahead: then the result is just after `latest`.
     #[must_use]
     pub fn write_timestamp_near(&self, latest: Hlc) -> Hlc {
-        let own = self.write_timestamp(latest);
-        if own <= latest.plus_ms(Clock::DRIFT_MAX_MS / 2) {
-            own
+        let from_own_clock = self.write_timestamp(latest);
+        if from_own_clock <= latest.plus_ms(Clock::DRIFT_MAX_MS / 2) {
+            from_own_clock
         } else {
             latest.next_for_member(self.member_number())
         }
     }
 
-    /// Returns the earliest timestamp to which a transaction's result may be backdated. Returns `None` if it is not backdated:
-    /// below data level 5, and for internal keys, on which no plain write races with it.
+    /// Returns the earliest timestamp to which a transaction's result may be backdated, or `None` if the result is not backdated.
+    /// There is no backdating below data level 5, nor for internal keys, where no plain write races with a transaction.
     ///
-    /// `started` must be taken before the transaction reads anything, so that a flush that happens while this node is stalled hides
-    /// the result too.
+    /// `started` is the transaction's start time, and must be taken before its first read. If this node then stalls and a `FLUSHDB`
+    /// hides the values that were read, the flush hides the result too.
     #[must_use]
     pub fn earliest_timestamp(&self, key: &[u8], started: Hlc) -> Option<Hlc> {
         let is_backdated = self.uses_single_timestamp()
@@ -60,7 +66,8 @@ impl Replica {
 
     /// Returns the timestamp for a plain write that this node coordinates, or `None` if the write is superseded.
     ///
-    /// `undecided` is the newest timestamp that an undecided transaction writes to the key.
+    /// `before` is the key's current object. `undecided` is the newest timestamp that a transaction with an unknown outcome writes to
+    /// the key.
     pub(super) fn timestamp_for_write(
         &self,
         key: &[u8],
@@ -72,6 +79,7 @@ impl Replica {
         if !matches!(mode, TimestampMode::Final(_)) {
             stored.newest = stored.newest.max(undecided.unwrap_or_default());
         }
+        // In the default mode, the sender leaves the choice of the timestamp to this replica.
         if mode == TimestampMode::default() {
             return Ok(Some(self.write_timestamp(stored.newest)));
         }
@@ -82,8 +90,8 @@ impl Replica {
         self.decide(mode, &mut self.clock.lock(), wall_ms, stored)
     }
 
-    /// Returns the timestamp for a change in a transaction, from a [stopped clock](Replica::stopped_clock). Returns `None` if the
-    /// change is a plain write that is superseded.
+    /// Returns the timestamp for a change in a transaction. `clock` is a [copy of the clock](Replica::stopped_clock) that does not
+    /// follow the wall time. Returns `None` if the change is a plain write that runs as a transaction, and is superseded.
     pub(super) fn timestamp_for_change(
         &self,
         key: &[u8],
@@ -91,9 +99,11 @@ impl Replica {
         clock: &mut Clock,
         mode: TimestampMode,
     ) -> Result<Option<Hlc>, ReplicaError> {
-        self.decide(mode, clock, 0, self.stored_timestamps(key, before))
+        let stopped_wall_ms = 0;
+        self.decide(mode, clock, stopped_wall_ms, self.stored_timestamps(key, before))
     }
 
+    /// Returns when the key was last replaced and last written. A flush of its database counts as both.
     fn stored_timestamps(&self, key: &[u8], object: &Object) -> StoredTimestamps {
         let flushed = self.flushed.time_of(key);
         let newest = object.max_timestamp().unwrap_or_default();
@@ -114,6 +124,7 @@ impl Replica {
         }
     }
 
+    /// Returns this node's index in the ring, which breaks ties between timestamps, or `u64::MAX` if the node is not a member.
     fn member_number(&self) -> u64 {
         self.ring.with_current(|installed| installed.me).flatten().map_or(u64::MAX, |me| me.0.into())
     }

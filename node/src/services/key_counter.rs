@@ -1,4 +1,5 @@
-//! `DBSIZE`: counts the keys of the cluster. The first reachable replica of each partition counts its keys.
+//! `DBSIZE`: counts the keys of the cluster. Each partition is counted by the first reachable member of its preference list.
+//! Normally that is the first member of the list, the partition's *owner*.
 
 use crate::config::Limits;
 use crate::coordinator::Coordinator;
@@ -23,7 +24,7 @@ pub(crate) struct KeyCounter {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    collector: Arc<Collector>,
+    tombstone_collector: Arc<Collector>,
     coordinator: Coordinator,
 }
 
@@ -34,38 +35,38 @@ impl KeyCounter {
             ring: parts.ring.clone(),
             replica: parts.replica.clone(),
             peers: parts.peers.clone(),
-            collector: parts.collector.clone(),
+            tombstone_collector: parts.collector.clone(),
             coordinator: parts.coordinator.clone(),
         }
     }
 
-    /// Sums the key counts from the owners of all partitions. If an owner does not respond, the next replica counts its
-    /// partitions.
+    /// Sums the key counts from the owners of all partitions. If a member does not respond, starts again with that member
+    /// marked as down, so that its partitions are counted by their next replicas.
     pub(crate) async fn count_keys(&self) -> Result<u64, RequestError> {
-        let installed = &self.ring.load().ok_or(RequestError::NoRing)?;
-        let (mut down, mut missing) = (BTreeSet::new(), Vec::new());
+        let installed_ring = &self.ring.load().ok_or(RequestError::NoRing)?;
+        let (mut down, mut failures) = (BTreeSet::new(), Vec::new());
         loop {
-            let placements = &installed.view.ring().partitions;
-            let counting: Option<BTreeSet<MemberIndex>> =
+            let placements = &installed_ring.view.ring().partitions;
+            let counting_members: Option<BTreeSet<MemberIndex>> =
                 placements.iter().map(|placement| counting_member(&placement.preference, &down)).collect();
-            let Some(counting) = counting else {
-                return Err(RequestError::Unavailable { got: 0, need: 1, missing: missing.join(", ") });
+            let Some(counting_members) = counting_members else {
+                return Err(RequestError::Unavailable { got: 0, need: 1, missing: failures.join(", ") });
             };
-            let counted = counting.into_iter().map(|member| {
+            let requests = counting_members.into_iter().map(|member| {
                 let down = &down;
-                async move { (member, self.count_keys_on(installed, member, down).await) }
+                async move { (member, self.count_keys_on(installed_ring, member, down).await) }
             });
-            let (mut sum, down_before) = (0, down.len());
-            for (member, keys) in join_all(counted).await {
+            let (mut sum, down_count_before) = (0, down.len());
+            for (member, keys) in join_all(requests).await {
                 match keys {
                     Ok(keys) => sum += keys,
                     Err(reason) => {
-                        missing.push(format!("{} ({reason})", installed.name(member)));
+                        failures.push(format!("{} ({reason})", installed_ring.name(member)));
                         down.insert(member);
                     }
                 }
             }
-            if down.len() == down_before {
+            if down.len() == down_count_before {
                 return Ok(sum);
             }
         }
@@ -74,19 +75,22 @@ impl KeyCounter {
     /// Returns a member's key count, given that the members in `down` are down. An error describes why there is no count.
     async fn count_keys_on(
         &self,
-        installed: &InstalledRing,
+        installed_ring: &InstalledRing,
         member: MemberIndex,
         down: &BTreeSet<MemberIndex>,
     ) -> Result<u64, String> {
-        if installed.me == Some(member) {
+        if installed_ring.me == Some(member) {
             return self.count_local_keys(down).await.map_err(|error| error.to_string());
         }
         let peer = self.peers.by_index(member).filter(|peer| peer.is_up()).ok_or("it is unreachable")?;
         let request = GetStatistics { unreachable: down.iter().map(|member| member.0.into()).collect() };
-        let response = peer.request(Bytes::new(), 0, Operation::GetStatistics(request));
+        // The request concerns no particular key or partition.
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let response = peer.request(no_key, no_placement_epoch, Operation::GetStatistics(request));
         let response =
             timeout(self.limits.replica_timeout, response).await.map_err(|elapsed| elapsed.to_string())?;
         match response.map_err(|error| error.to_string())? {
+            // This count includes the partitions that the peer counts in place of the members in `down`.
             reply::Result::Statistics(NodeStatistics { keys_including_unreachable: Some(keys), .. }) => Ok(keys),
             // Version 0.4.0 and earlier count only the partitions that they own.
             reply::Result::Statistics(statistics) if down.is_empty() => Ok(statistics.keys),
@@ -97,39 +101,43 @@ impl KeyCounter {
         }
     }
 
-    /// Returns the number of live keys of database 0 in the partitions that this node owns, including flushed keys that are not
-    /// yet removed.
+    /// Returns the number of live keys of database 0 in the partitions that this node owns, including keys that `FLUSHDB` has
+    /// hidden but that are not yet removed.
     pub(crate) fn keys_owned(&self) -> u64 {
-        let Some(installed) = self.ring.load() else { return 0 };
-        let partitions = partitions_counted_locally(&installed, &BTreeSet::new());
-        let sum = self.replica.counters().sum(installed.view.count(), |partition| partitions.contains(&partition));
+        let Some(installed_ring) = self.ring.load() else { return 0 };
+        let none_down = BTreeSet::new();
+        let partitions = partitions_counted_locally(&installed_ring, &none_down);
+        let sum =
+            self.replica.counters().sum(installed_ring.view.count(), |partition| partitions.contains(&partition));
         sum.live.saturating_sub(sum.live_other_dbs)
     }
 
     /// Counts the client-visible keys of database 0 in the partitions for which this node is the first replica that is not in
     /// `down`.
     pub(crate) async fn count_local_keys(&self, down: &BTreeSet<MemberIndex>) -> Result<u64, ReplicaError> {
-        let Some(installed) = self.ring.load() else { return Ok(0) };
-        self.coordinator.catch_up_on_flushes(&installed).await;
-        let partitions = partitions_counted_locally(&installed, down);
-        let count = installed.view.count();
-        let slots = partitions.iter().flat_map(|&partition| token::slots(partition, count));
+        let Some(installed_ring) = self.ring.load() else { return Ok(0) };
+        // Ask the peers for any `FLUSHDB` that this node has missed.
+        self.coordinator.catch_up_on_flushes(&installed_ring).await;
+        let partitions = partitions_counted_locally(&installed_ring, down);
+        let partition_count = installed_ring.view.count();
+        let slots = partitions.iter().flat_map(|&partition| token::slots(partition, partition_count));
         let visible = self.replica.count_visible_keys(slots).await?;
-        let is_counted = |slot| partitions.contains(&token::partition(slot_token(slot), count));
-        Ok(visible.saturating_sub(self.collector.expired_keys(is_counted)))
+        let is_counted = |slot| partitions.contains(&token::partition(slot_token(slot), partition_count));
+        // `visible` includes expired keys that cannot be removed yet.
+        Ok(visible.saturating_sub(self.tombstone_collector.expired_keys(is_counted)))
     }
 }
 
-fn partitions_counted_locally(installed: &InstalledRing, down: &BTreeSet<MemberIndex>) -> BTreeSet<u32> {
+fn partitions_counted_locally(installed_ring: &InstalledRing, down: &BTreeSet<MemberIndex>) -> BTreeSet<u32> {
     let is_counted = |partition: &u32| {
-        let placement = installed.view.placement(*partition);
-        installed.me.is_some()
-            && placement.and_then(|placement| counting_member(&placement.preference, down)) == installed.me
+        let placement = installed_ring.view.placement(*partition);
+        installed_ring.me.is_some()
+            && placement.and_then(|placement| counting_member(&placement.preference, down)) == installed_ring.me
     };
-    (0..installed.view.count().get()).filter(is_counted).collect()
+    (0..installed_ring.view.count().get()).filter(is_counted).collect()
 }
 
-/// Returns the member of a list that counts the keys of its partition.
-fn counting_member(list: &[MemberIndex], down: &BTreeSet<MemberIndex>) -> Option<MemberIndex> {
-    list.iter().copied().find(|member| !down.contains(member))
+/// Returns the member that counts the keys of a partition.
+fn counting_member(preference_list: &[MemberIndex], down: &BTreeSet<MemberIndex>) -> Option<MemberIndex> {
+    preference_list.iter().copied().find(|member| !down.contains(member))
 }

@@ -1,15 +1,15 @@
 //! Keeps the engine from running out of disk space, and reserves space for the operations that free it.
 //!
-//! An engine that runs out of space during a flush or compaction must be reopened, and then fails on the same full disk. So new
-//! data is rejected while a reserve is still free. Other kinds of writes may use part of the reserve:
+//! An engine that runs out of space during a flush or compaction must be reopened, and then fails again because the disk is still
+//! full. The disk therefore counts as *full* once only a reserve is left. Writes other than new data may use part of the reserve:
 //!
-//! | rejected when less than this fraction of the reserve is free | kind of write |
+//! | kind of write | rejected when the free space is below |
 //! |---|---|
-//! | all | new data |
-//! | 3/4 | data that was admitted before the disk became full |
-//! | 1/2 | rebalancing |
-//! | 3/8 | deletions, which write tombstones |
-//! | 1/4 | removals from the engine, and the node's own metadata |
+//! | new data | the whole reserve |
+//! | data that was already queued when the disk became full | 3/4 of the reserve |
+//! | rebalancing | 1/2 |
+//! | deletions, which write tombstones | 3/8 |
+//! | physical removal of entries (such as old tombstones), and the node's own metadata | 1/4 |
 
 use super::error::StorageError;
 use annulus_engine::{DiskSpace, Engine, EngineError};
@@ -18,21 +18,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// If this much is free above the reserve, the disk cannot fill up within `RECHECK_INTERVAL`, so the file system is not queried
-/// during that time.
+/// While this much is free above the reserve, the disk cannot fill up within `RECHECK_INTERVAL`.
 const AMPLE_BYTES: u64 = 1 << 30;
+/// How long the file system is not queried again after a query has found `AMPLE_BYTES` above the reserve.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A full disk admits data again when it has *headroom*: space for the write that filled it. The headroom is at most the
-/// reserve divided by this.
+/// A full disk admits data again only when it has *headroom* above the reserve: space for the write that did not fit. The
+/// headroom is capped at about `bytes_reserved / HEADROOM_DIVISOR`.
 const HEADROOM_DIVISOR: u64 = 8;
+
+/// The size to pass when only the current free space is checked.
+const NO_BYTES: u64 = 0;
 
 /// The purpose of a write. It matters only while the disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// New data.
     Data,
-    /// Data that a partition move needs: objects that a new replica lacks, and undecided transactions.
+    /// Data that is needed to move a partition: values that a new replica lacks, and transactions whose outcome is not yet known.
     Rebalancing,
     /// A change that does not add live data.
     Deletion,
@@ -55,24 +58,26 @@ impl DiskGuard {
             headroom_bytes: AtomicU64::new(0),
             skip_checks_until: Mutex::default(),
         };
-        let _ = guard.update(0);
+        let _ = guard.update(NO_BYTES);
         guard
     }
 
-    /// Admits a write to the queue. Costs one atomic load unless the disk is full.
+    /// Checks whether a write may enter the commit queue. Costs one atomic load unless the disk is full.
     pub(super) fn admit(&self, purpose: Purpose) -> Result<(), StorageError> {
-        let full = match self.headroom_bytes.load(Ordering::Relaxed) {
+        let fits = match self.headroom_bytes.load(Ordering::Relaxed) {
             0 => return Ok(()),
-            bytes => self.update(bytes),
+            headroom => self.update(headroom),
         };
-        full.or_else(|error| match purpose {
+        fits.or_else(|error| match purpose {
             Purpose::Data => Err(error),
-            Purpose::Rebalancing => require_free(self.engine.disk(), 0, self.bytes_reserved / 2),
-            Purpose::Deletion => require_free(self.engine.disk_for_deletions(), 0, self.bytes_reserved / 8 * 3),
+            Purpose::Rebalancing => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved / 2),
+            Purpose::Deletion => {
+                require_free(self.engine.disk_for_deletions(), NO_BYTES, self.bytes_reserved / 8 * 3)
+            }
         })
     }
 
-    /// Checks a batch before it is committed. `has_data` is set if it contains a write that was admitted as [`Purpose::Data`].
+    /// Checks a batch of queued writes before it is committed. `has_data` is set if any of them was admitted as [`Purpose::Data`].
     ///
     /// The batch that fills the disk is still committed, because rejecting it would fail every write that is queued behind it.
     pub(super) fn check(&self, has_data: bool, bytes: u64) -> Result<(), StorageError> {
@@ -82,7 +87,7 @@ impl DiskGuard {
         })
     }
 
-    /// Returns whether new data is rejected. Queries the disk, because no commit may have done so recently.
+    /// Returns whether new data is rejected. Refreshes the disk-full state first, because it is stale if nothing was written lately.
     pub(super) fn is_full(&self) -> bool {
         self.update(self.headroom_bytes.load(Ordering::Relaxed)).is_err()
     }
@@ -108,8 +113,8 @@ impl DiskGuard {
     }
 }
 
-/// Fails if writing `bytes` would leave less than `bytes_reserved` free. Succeeds if the free space is unknown, which leaves any
-/// error to the commit.
+/// Fails if writing `bytes` would leave less than `bytes_reserved` free. Succeeds if the free space cannot be determined: if the
+/// disk has a real problem, the commit reports it.
 fn require_free(
     disk: Result<DiskSpace, EngineError>,
     bytes: u64,
@@ -128,52 +133,60 @@ mod tests {
     use super::*;
     use crate::storage::MemoryEngine;
 
+    /// Values for the `has_data` parameter of `check`.
+    const WITH_DATA: bool = true;
+    const WITHOUT_DATA: bool = false;
+
     /// Returns a guard with a reserve of 1,000 bytes, and a function that sets the free bytes of its disk.
     fn guard(bytes_free: u64) -> (DiskGuard, impl Fn(u64)) {
         let engine = Arc::new(MemoryEngine::new());
-        let guarded = engine.clone();
-        let disk = move |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 8 << 30 });
-        disk(bytes_free);
-        (DiskGuard::new(guarded, 1000), disk)
+        let guarded_engine = engine.clone();
+        let set_free_bytes = move |bytes_free| engine.set_disk(DiskSpace { bytes_free, bytes_total: 8 << 30 });
+        set_free_bytes(bytes_free);
+        (DiskGuard::new(guarded_engine, 1000), set_free_bytes)
     }
 
     #[test]
     fn a_disk_with_plenty_of_space_is_not_queried_for_every_commit() {
-        let (guard, disk) = guard(4 << 30);
-        disk(10);
-        assert!(guard.check(true, 1).is_ok());
+        let (guard, set_free_bytes) = guard(4 << 30);
+        set_free_bytes(10);
+        assert!(guard.check(WITH_DATA, 1).is_ok());
         std::thread::sleep(RECHECK_INTERVAL);
-        assert!(guard.check(true, 1).is_err(), "it is queried periodically");
-        disk(1500);
-        assert!(guard.check(true, 1).is_ok());
-        disk(700);
-        assert!(guard.check(true, 1).is_err(), "and always when there is little space");
-        disk(1500);
+        assert!(guard.check(WITH_DATA, 1).is_err(), "the disk is queried periodically");
+        set_free_bytes(1500);
+        assert!(guard.check(WITH_DATA, 1).is_ok());
+        set_free_bytes(700);
+        assert!(
+            guard.check(WITH_DATA, 1).is_err(),
+            "the disk is queried for every commit when there is little space"
+        );
+        set_free_bytes(1500);
         assert!(!guard.is_full());
-        disk(900);
-        assert!(guard.is_full(), "also while nothing is written");
+        set_free_bytes(900);
+        assert!(guard.is_full(), "the disk is queried even if nothing is written");
     }
 
     /// Otherwise the node would report that it has space, and then reject the next write of that size.
     #[test]
     fn the_disk_stays_full_until_the_write_that_filled_it_would_fit() {
-        let (guard, disk) = guard(1050);
-        assert!(guard.admit(Purpose::Data).is_ok() && guard.check(true, 100).is_ok());
-        assert!(guard.check(false, 1).is_ok() && guard.admit(Purpose::Data).is_err() && guard.is_full());
-        disk(1100);
+        let (guard, set_free_bytes) = guard(1050);
+        assert!(guard.admit(Purpose::Data).is_ok() && guard.check(WITH_DATA, 100).is_ok());
+        assert!(guard.check(WITHOUT_DATA, 1).is_ok() && guard.admit(Purpose::Data).is_err() && guard.is_full());
+        set_free_bytes(1100);
         assert!(guard.admit(Purpose::Data).is_ok() && !guard.is_full());
     }
 
     #[test]
     fn rebalancing_stops_before_deletions_and_deletions_before_removals() {
-        let (guard, disk) = guard(999);
+        let (guard, set_free_bytes) = guard(999);
         for (bytes_free, accepted) in [(999, 4), (749, 3), (499, 2), (374, 1), (249, 0)] {
-            disk(bytes_free);
+            set_free_bytes(bytes_free);
+            // From the highest priority to the lowest. The first `accepted` of these writes must succeed.
             let outcomes = [
-                guard.check(false, 0),
+                guard.check(WITHOUT_DATA, 0),
                 guard.admit(Purpose::Deletion),
                 guard.admit(Purpose::Rebalancing),
-                guard.check(true, 0),
+                guard.check(WITH_DATA, 0),
                 guard.admit(Purpose::Data),
             ];
             assert_eq!(outcomes.map(|outcome| outcome.is_ok()), [0, 1, 2, 3, 4].map(|rank| rank < accepted));

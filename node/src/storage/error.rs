@@ -4,11 +4,11 @@ use annulus_engine::{EngineError, KEY_BYTES_MAX};
 
 /// The reason why a write failed. Each variant states whether the write may have been stored.
 ///
-/// A change may be computed from changes that were queued before it. So when a commit fails, all changes queued after it fail
-/// with the same error.
+/// Writes are queued and committed to disk in order. When a commit fails, all writes queued after it fail with the same error, because
+/// they may have been computed from the writes that failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// The free disk space is below the reserve. Nothing was written, and reads are unaffected.
+    /// The free disk space is below the reserve that the node keeps free. Nothing was written, and reads are unaffected.
     #[error("disk full: {bytes_free} bytes free, {bytes_reserved} reserved; writes resume when space is freed")]
     DiskFull {
         /// The space available for new writes.
@@ -29,7 +29,7 @@ pub enum StorageError {
     /// process restarts. The write may have been stored.
     #[error("storage has failed: {0}")]
     Fatal(String),
-    /// The committer has stopped. Nothing was written.
+    /// Storage has shut down, and no longer commits writes. Nothing was written.
     #[error("storage is closed")]
     Closed,
 }

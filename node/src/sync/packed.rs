@@ -1,11 +1,14 @@
-//! Packs the items of a page into one buffer. A 1 MiB page then needs one allocation and one checksum at each end, whereas a
-//! message for each item would cost more than the transfer itself.
+//! Packs a *page*, one chunk of the data that a node streams to a peer, into one buffer. A page consists of *items*: each is a key and
+//! its encoded value, the *object*.
+//!
+//! A 1 MiB page then needs only one allocation and one checksum on the sender and on the receiver. Encoding each item as its own
+//! message would cost more than the transfer itself.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size of an item's header, which holds the lengths of its key and object.
 const HEADER_BYTES: usize = 8;
-/// Maximum page size, in bytes of keys and objects. The last item may exceed it.
+/// Maximum page size, in bytes of keys and objects. The last item may take a page over this limit.
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 
 /// Builds the buffer of a page.
@@ -19,7 +22,8 @@ impl Packer {
     /// `requested_bytes` is the requested total size of keys and objects. It is capped at the maximum page size.
     pub(super) fn new(requested_bytes: u64) -> Self {
         let bytes_max = requested_bytes.clamp(1, PAGE_BYTES_MAX) as usize;
-        Self { packed: BytesMut::with_capacity(bytes_max + bytes_max / 64), items: 0, bytes_max }
+        let header_allowance = bytes_max / 64;
+        Self { packed: BytesMut::with_capacity(bytes_max + header_allowance), items: 0, bytes_max }
     }
 
     /// Whether the page is full.
@@ -60,11 +64,12 @@ pub(super) fn unpack(mut packed: Bytes, checksum: u32) -> Option<Vec<(Bytes, Byt
     }
     let mut items = Vec::new();
     while !packed.is_empty() {
-        let (key, object) = (packed.try_get_u32_le().ok()? as usize, packed.try_get_u32_le().ok()? as usize);
-        if key.checked_add(object)? > packed.len() {
+        let (key_length, object_length) =
+            (packed.try_get_u32_le().ok()? as usize, packed.try_get_u32_le().ok()? as usize);
+        if key_length.checked_add(object_length)? > packed.len() {
             return None;
         }
-        items.push((packed.split_to(key), packed.split_to(object)));
+        items.push((packed.split_to(key_length), packed.split_to(object_length)));
     }
     Some(items)
 }
@@ -106,13 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn pages_survive_anything() {
+    fn unpack_survives_corrupt_pages() {
         fuzz("pages of a partition", |rng| {
             let item = |rng: &mut annulus_fuzz::FuzzRng| (rng.bytes(9), rng.bytes(100));
             let (good, _) = pack(&[item(rng), item(rng), item(rng)]);
             let bytes = Bytes::from(mutate(rng, &good, &good[..20]));
             let checksum = crc32fast::hash(&bytes);
-            // An empty item takes 8 bytes in the page, but unpacks to two `Bytes` handles.
+            // The memory limit is a multiple of the page size, because an empty item takes only 8 bytes in the page, but unpacks to
+            // two 32-byte `Bytes` handles.
             if let Some(items) = with_memory_limit(1024 + 32 * bytes.len(), || unpack(bytes.clone(), checksum)) {
                 let items: Vec<_> =
                     items.into_iter().map(|(key, object)| (key.to_vec(), object.to_vec())).collect();

@@ -20,7 +20,7 @@ pub(super) type Handshake = BoxFuture<'static, io::Result<TlsStream<BoxedIo>>>;
 pub(super) struct ClientStream {
     state: State,
     tls: Arc<Tls>,
-    /// If TLS is required, the error that is sent to a plaintext client before it is disconnected.
+    /// The error that is sent to a plaintext client before it is disconnected. `None` if plaintext is allowed.
     refusal: Option<&'static [u8]>,
 }
 
@@ -37,8 +37,8 @@ impl ClientStream {
         Self { state: State::AwaitingFirstByte(io), tls, refusal }
     }
 
-    /// Returns the underlying stream once its protocol is known. Writes wait for this too, which is safe because the client sends
-    /// first in every protocol served here.
+    /// Returns the underlying stream once its protocol is known. Writes also wait until then. That cannot deadlock, because the
+    /// client sends first in both protocols served here, RESP and gRPC.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Io>>> {
         loop {
             match &mut self.state {
@@ -46,12 +46,13 @@ impl ClientStream {
                 State::Failed => return Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
                 State::Handshake(handshake) => {
                     let result = ready!(handshake.as_mut().poll(cx));
+                    // The state stays `Failed` if `result?` returns an error.
                     self.state = State::Failed;
                     self.state = State::Open(Box::new(result?));
                 }
                 State::AwaitingFirstByte(io) => {
-                    let mut first = [0];
-                    let mut read = ReadBuf::new(&mut first);
+                    let mut buffer = [0];
+                    let mut read = ReadBuf::new(&mut buffer);
                     ready!(Pin::new(io).poll_read(cx, &mut read))?;
                     let first = read.filled().first().copied();
                     self.choose_protocol(first, cx)?;
@@ -69,6 +70,7 @@ impl ClientStream {
         let State::AwaitingFirstByte(mut io) = std::mem::replace(&mut self.state, State::Failed) else {
             return Ok(());
         };
+        // Put the byte back, so that the chosen protocol reads it again.
         io.push_back(first.as_slice());
         self.state = match (first, self.refusal) {
             (Some(TLS_HANDSHAKE_BYTE), _) => State::Handshake(self.tls.accept_client(io)),

@@ -1,5 +1,9 @@
-//! Sweeps: transactions that delete unused pages and expired hash fields, and that finish moves between hash slots after a node
-//! has failed. They need a quorum of a slot's replicas, and run concurrently, like the client commands that create their work.
+//! Runs *sweeps*: the garbage collection work that needs transactions. The `Collector` finds this work by scanning hash slots.
+//!
+//! Collection sweeps delete expired hash fields and unused *pages*, the separately stored parts of a large collection. Transfer
+//! sweeps clean up after *transfers*, which move a value to another hash slot, as for `RENAME`.
+//!
+//! A sweep needs a quorum of its slot's replicas. Sweeps run concurrently, like the client commands that create their work.
 
 use super::collector::Collector;
 use super::sweep_queue::{STEP_BYTES_MAX, STEP_PAGES_MAX, Sweep, SweepQueue};
@@ -18,10 +22,11 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum numbers of concurrent sweeps. A move may hold a whole collection in memory.
+/// Maximum number of concurrent collection sweeps.
 const COLLECTIONS_IN_FLIGHT_MAX: usize = 64;
-const MOVES_IN_FLIGHT_MAX: usize = 4;
-/// Delay after a failed sweep of a collection, so that a full disk or a lost quorum does not cause a flood of retries.
+/// Maximum number of concurrent transfer sweeps. It is low, because each may hold a whole collection in memory.
+const TRANSFERS_IN_FLIGHT_MAX: usize = 4;
+/// Delay after a failed collection sweep, so that a full disk or a lost quorum does not cause a flood of retries.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Runs the collector's sweeps until `shutdown` is cancelled, and then waits for the transactions that it has started.
@@ -30,12 +35,12 @@ pub async fn run_sweeps(store: Arc<dyn KeyValue>, collector: Arc<Collector>, shu
         across_slots: CrossSlotExecutor::new(store.clone()),
         store,
         collector: collector.clone(),
-        read_bytes: Semaphore::new(STEP_BYTES_MAX),
+        read_budget: Semaphore::new(STEP_BYTES_MAX),
         shutdown,
     };
     tokio::join!(
         sweeper.run_all(&collector.collection_sweeps, COLLECTIONS_IN_FLIGHT_MAX),
-        sweeper.run_all(&collector.move_sweeps, MOVES_IN_FLIGHT_MAX)
+        sweeper.run_all(&collector.move_sweeps, TRANSFERS_IN_FLIGHT_MAX)
     );
 }
 
@@ -46,7 +51,7 @@ enum FollowUp {
     Nothing,
     /// The same sweep has to run again.
     Repeat,
-    /// A scan has to find the rest.
+    /// The collector has to scan the slot again to find the remaining work.
     Rescan,
 }
 
@@ -54,8 +59,8 @@ struct Sweeper {
     store: Arc<dyn KeyValue>,
     across_slots: Arc<CrossSlotExecutor>,
     collector: Arc<Collector>,
-    /// Bounds the bytes that concurrent sweeps of collections read.
-    read_bytes: Semaphore,
+    /// Bounds the bytes that concurrent collection sweeps read.
+    read_budget: Semaphore,
     shutdown: CancellationToken,
 }
 
@@ -89,21 +94,24 @@ impl Sweeper {
 
     async fn execute(&self, sweep: &Sweep) -> Result<FollowUp, SweepError> {
         match sweep {
+            // Delete the pages of a collection that no key references. Each step is one transaction.
             Sweep::Pages(orphans) => {
                 for (pages, bytes) in orphans.steps() {
-                    // Declaring all keys that the transaction reads saves two round trips.
+                    // The transaction also reads the collection's first page and its key. Declaring both saves two round trips.
                     let keys =
                         pages.iter().cloned().chain([orphans.first.stored_key()]).chain(orphans.key.clone());
                     self.transact(keys.collect(), sweep_program(pages), bytes + orphans.key_bytes).await?;
                 }
                 return Ok(if orphans.is_partial { FollowUp::Rescan } else { FollowUp::Nothing });
             }
+            // Delete the pages that a live collection no longer uses. The page `list` contains their numbers.
             Sweep::Unused { list, pages, read_bytes } => {
-                // If large pages need more steps, the scan that the new tombstones trigger finds the list again.
+                // Large pages may need more steps than this. The new tombstones trigger another scan, which finds the rest.
                 for _ in 0..pages.div_ceil(STEP_PAGES_MAX) {
                     self.transact(vec![list.clone()], sweep_program(vec![list.clone()]), *read_bytes).await?;
                 }
             }
+            // Delete some expired fields of a hash.
             Sweep::Fields { key, read_bytes } => {
                 let (started, program) =
                     (Instant::now(), expire_program(key.clone(), self.store.broker().events.has_subscribers()));
@@ -115,8 +123,11 @@ impl Sweeper {
                     return Ok(FollowUp::Repeat);
                 }
             }
+            // Finish a transfer that was interrupted, for example by a node failure.
             Sweep::Transfer(record) => self.across_slots.complete_transfer(record).await?,
+            // Delete finished transfers that were kept for backups, once those backups have ended.
             Sweep::RetainedMoves(records) => self.across_slots.delete_retained(records).await?,
+            // Find a backup number below which all backups have ended. If the disk lacks space, end all backups first.
             Sweep::Backups { has_space } => {
                 let number = BackupRegistry::ended_below(&*self.store, *has_space).await?;
                 self.collector.backups_ended_below.store(number, Relaxed);
@@ -125,9 +136,9 @@ impl Sweeper {
         Ok(FollowUp::Nothing)
     }
 
-    /// Runs a transaction that reads about `read_bytes`.
+    /// Runs a transaction that reads about `read_bytes`. `program` is its encoded body.
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, read_bytes: usize) -> Result<Bytes, SweepError> {
-        let _permit = self.read_bytes.acquire_many(read_bytes.min(STEP_BYTES_MAX) as u32).await?;
+        let _permit = self.read_budget.acquire_many(read_bytes.min(STEP_BYTES_MAX) as u32).await?;
         if self.shutdown.is_cancelled() {
             return Err("the node is stopping".into());
         }

@@ -1,4 +1,4 @@
-//! gRPC: siblings and contexts, statuses, health and reflection.
+//! Tests the gRPC server over an in-memory store: siblings and causal contexts, status codes, users, health and reflection.
 
 use super::memory::MemoryStore;
 use super::metrics;
@@ -25,6 +25,14 @@ use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+/// Number of partitions in the ring of a `MemoryStore`.
+const PARTITIONS: u32 = 64;
+const SLOTS_PER_PARTITION: u32 = 16_384 / PARTITIONS;
+/// Statuses of the gRPC health protocol.
+const SERVING: i32 = 1;
+const NOT_SERVING: i32 = 2;
+
+/// Starts a server that requires no authentication, and connects to it.
 async fn connect() -> (MemoryStore, Channel, Metrics) {
     connect_with(Acl::open(&RedisSettings::default())).await
 }
@@ -44,10 +52,17 @@ async fn connect_with(acl: Acl) -> (MemoryStore, Channel, Metrics) {
     (store, channel, metrics)
 }
 
-fn put(value: &'static str, context: &GetResponse) -> PutRequest {
-    PutRequest { key: "a".into(), value: value.into(), context: context.context.clone(), ..PutRequest::default() }
+/// Builds a put of the key `a`, with the causal context that `last_read` returned.
+fn put(value: &'static str, last_read: &GetResponse) -> PutRequest {
+    PutRequest {
+        key: "a".into(),
+        value: value.into(),
+        context: last_read.context.clone(),
+        ..PutRequest::default()
+    }
 }
 
+/// Builds a get of the key `a`.
 fn get() -> GetRequest {
     GetRequest { key: "a".into(), quorum: None }
 }
@@ -91,7 +106,9 @@ async fn keyspace_events_are_published_for_puts_and_deletes() {
     let (store, channel, _) = connect().await;
     let (mut client, mailbox) = (KeyValueClient::new(channel), Arc::new(Mailbox::new(10_000)));
     let broker = store.broker();
-    broker.events.set_classes(EventClasses::parse(b"EA").unwrap(), 1);
+    // As in `notify-keyspace-events`, `EA` enables all events on the `__keyevent` channels.
+    let set_at = 1;
+    broker.events.set_classes(EventClasses::parse(b"EA").unwrap(), set_at);
     broker.subscribe(Subscription::Pattern, "__key*".into(), &mailbox);
     store.announce_listeners().await;
     client.put(put("one", &GetResponse::default())).await.unwrap();
@@ -99,6 +116,7 @@ async fn keyspace_events_are_published_for_puts_and_deletes() {
         client.delete(DeleteRequest { key: "a".into(), ..DeleteRequest::default() }).await.unwrap();
     }
     let channels = std::iter::from_fn(|| mailbox.take()).map(|delivery| delivery.message.channel);
+    // `del` is published on both kinds of channel, regardless of the enabled classes. The second delete publishes nothing.
     assert!(channels.eq(["__keyevent@0__:set", "__keyspace@0__:a", "__keyevent@0__:del"]));
 }
 
@@ -179,7 +197,7 @@ async fn a_partition_is_scanned_page_by_page() {
     }
     let deleted = DeleteRequest { key: "{tag}7".into(), ..DeleteRequest::default() };
     client.delete(deleted).await.unwrap();
-    let partition = u32::from(dynamo::token::slot(b"{tag}")) / 256;
+    let partition = u32::from(dynamo::token::slot(b"{tag}")) / SLOTS_PER_PARTITION;
     let (mut after, mut keys, mut pages) = (bytes::Bytes::new(), std::collections::BTreeSet::new(), 0);
     loop {
         let request = ScanRequest { partition, after, items_max: 100, keys_only: pages == 0 };
@@ -199,14 +217,14 @@ async fn health_follows_readiness_and_reflection_lists_the_services() {
     let (store, channel, _) = connect().await;
     let mut health = HealthClient::new(channel.clone());
     let request = |service: &str| HealthCheckRequest { service: service.into() };
-    assert_eq!(health.check(request("")).await.unwrap().into_inner().status, 1);
-    assert_eq!(health.check(request("annulus.v1.KeyValue")).await.unwrap().into_inner().status, 1);
+    assert_eq!(health.check(request("")).await.unwrap().into_inner().status, SERVING);
+    assert_eq!(health.check(request("annulus.v1.KeyValue")).await.unwrap().into_inner().status, SERVING);
     assert_eq!(health.check(request("nobody")).await.unwrap_err().code(), Code::NotFound);
     let mut watch = health.watch(request("")).await.unwrap().into_inner();
-    assert_eq!(watch.message().await.unwrap().unwrap().status, 1);
+    assert_eq!(watch.message().await.unwrap().unwrap().status, SERVING);
     store.ring_missing.store(true, SeqCst);
-    assert_eq!(watch.message().await.unwrap().unwrap().status, 2);
-    assert_eq!(health.check(request("")).await.unwrap().into_inner().status, 2);
+    assert_eq!(watch.message().await.unwrap().unwrap().status, NOT_SERVING);
+    assert_eq!(health.check(request("")).await.unwrap().into_inner().status, NOT_SERVING);
 
     use tonic_reflection::pb::v1::ServerReflectionRequest;
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
@@ -229,16 +247,16 @@ async fn health_follows_readiness_and_reflection_lists_the_services() {
     assert_eq!(names, ["annulus.v1.KeyValue", "grpc.health.v1.Health"]);
 }
 
-/// Builds a request from `user`, or an unauthenticated one for `None`.
-fn as_user<T>(user: Option<&str>, message: T) -> Request<T> {
+/// Builds a request with `credentials` of the form `user:password`. With `None`, the request is unauthenticated.
+fn as_user<T>(credentials: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    let authorization = user.map(|user| format!("Basic {}", BASE64_STANDARD.encode(user)).parse().unwrap());
+    let authorization = credentials.map(|text| format!("Basic {}", BASE64_STANDARD.encode(text)).parse().unwrap());
     authorization.map(|value| request.metadata_mut().insert("authorization", value));
     request
 }
 
 #[tokio::test]
-async fn users_have_their_resp_permissions_and_unauthenticated_clients_none() {
+async fn acl_permissions_apply_and_unauthenticated_clients_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("users.acl");
     let users = "user default off\nuser app on >secret ~a* +@all\nuser reader on >look allkeys +get +scan\n\
@@ -247,13 +265,13 @@ async fn users_have_their_resp_permissions_and_unauthenticated_clients_none() {
     let settings = RedisSettings { acl_file: Some(path), ..RedisSettings::default() };
     let (store, channel, _) = connect_with(Acl::open(&settings)).await;
     let mut client = KeyValueClient::new(channel.clone());
-    let written = || put("x", &GetResponse::default());
-    let other = |key: &'static str| PutRequest { key: key.into(), ..written() };
+    let put_a = || put("x", &GetResponse::default());
+    let put_key = |key: &'static str| PutRequest { key: key.into(), ..put_a() };
     let scan = || ScanRequest { partition: 0, ..ScanRequest::default() };
 
     for credentials in [None, Some("app:wrong"), Some("default:"), Some("nobody:secret")] {
         let refused = [
-            client.put(as_user(credentials, written())).await.unwrap_err().code(),
+            client.put(as_user(credentials, put_a())).await.unwrap_err().code(),
             client.get(as_user(credentials, get())).await.unwrap_err().code(),
             client.delete(as_user(credentials, DeleteRequest::default())).await.unwrap_err().code(),
             client.batch(as_user(credentials, BatchRequest::default())).await.unwrap_err().code(),
@@ -264,15 +282,15 @@ async fn users_have_their_resp_permissions_and_unauthenticated_clients_none() {
     assert!(store.object(b"a").is_empty(), "nothing was written");
 
     let app = Some("app:secret");
-    client.put(as_user(app, written())).await.unwrap();
-    assert_eq!(client.put(as_user(app, other("b"))).await.unwrap_err().code(), Code::PermissionDenied);
+    client.put(as_user(app, put_a())).await.unwrap();
+    assert_eq!(client.put(as_user(app, put_key("b"))).await.unwrap_err().code(), Code::PermissionDenied);
     let writer = Some("writer:write");
-    client.put(as_user(writer, other("b"))).await.unwrap();
+    client.put(as_user(writer, put_key("b"))).await.unwrap();
     let reads = [client.get(as_user(writer, get())).await.err(), client.scan(as_user(writer, scan())).await.err()];
     assert_eq!(reads.map(|error| error.unwrap().code()), [Code::PermissionDenied; 2]);
     let reader = Some("reader:look");
     assert_eq!(values(&client.get(as_user(reader, get())).await.unwrap().into_inner()), [b"x"]);
-    assert_eq!(client.put(as_user(reader, written())).await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(client.put(as_user(reader, put_a())).await.unwrap_err().code(), Code::PermissionDenied);
     let operations = ["a", "b"]
         .map(|key| Operation { operation: Some(AnyOperation::Get(GetRequest { key: key.into(), quorum: None })) });
     let batch = BatchRequest { operations: operations.to_vec() };
@@ -285,7 +303,7 @@ async fn users_have_their_resp_permissions_and_unauthenticated_clients_none() {
     let mut found = Vec::new();
     for user in [app, reader] {
         let mut keys = Vec::new();
-        for partition in 0..64 {
+        for partition in 0..PARTITIONS {
             let page = client.scan(as_user(user, ScanRequest { partition, ..scan() })).await.unwrap().into_inner();
             keys.extend(page.items.into_iter().map(|item| item.key));
         }
@@ -296,7 +314,8 @@ async fn users_have_their_resp_permissions_and_unauthenticated_clients_none() {
     HealthClient::new(channel).check(HealthCheckRequest::default()).await.unwrap();
 }
 
-/// RESP databases, and the scripts that nodes store, use keys with a reserved prefix.
+/// Internally, a reserved key prefix marks stored scripts and Redis databases other than 0, and a reserved value prefix marks
+/// collections. A gRPC client that sends either prefix must get an ordinary key or string.
 #[tokio::test]
 async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
     use annulus_redis::database::Database;
@@ -308,21 +327,24 @@ async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
         client.put(PutRequest { key: key.clone(), ..put("x", &GetResponse::default()) }).await.unwrap();
         assert!(store.object(&stored).is_empty(), "written to {database:?}");
         assert_eq!(values(&client.get(GetRequest { key, quorum: None }).await.unwrap().into_inner()), [b"x"]);
-        let other = dynamo::object::Value {
+        let internal_value = dynamo::object::Value {
             timestamp: dynamo::hlc::Hlc::from_wall(1),
             expires_at_ms: None,
             payload: dynamo::object::Payload::Bytes("secret".into()),
         };
-        store.put_blind(&stored, other, 9);
+        // Write directly to the internal key. The scan below must not return this value.
+        let writer_id = 9;
+        store.put_blind(&stored, internal_value, writer_id);
     }
     let mut found = 0;
-    for partition in 0..64 {
+    for partition in 0..PARTITIONS {
         let page = client.scan(ScanRequest { partition, ..ScanRequest::default() }).await.unwrap().into_inner();
         assert!(page.items.iter().all(|item| item.siblings[0].value == "x"), "{page:?}");
         found += page.items.len();
     }
     assert_eq!(found, 2);
 
+    // `packed` returns the internal encoding of a list.
     let list = dynamo::object::packed(dynamo::object::Kind::List, b"x");
     client
         .put(PutRequest { value: list.clone(), overwrite: true, ..put("", &GetResponse::default()) })

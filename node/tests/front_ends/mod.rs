@@ -1,11 +1,12 @@
-//! Socket-level tests of the front ends, over an in-memory store. Tests of RESP alone are in the `redis` crate.
+//! Socket-level tests of a node's client-facing servers (gRPC, HTTP and RESP), over an in-memory store. Tests that involve only
+//! RESP are in the `redis` crate.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod grpc;
 mod http;
 #[path = "../../../crates/redis/tests/resp/memory.rs"]
-#[allow(dead_code, reason = "tests of RESP use the rest")]
+#[allow(dead_code, reason = "some of its helpers are used only by the `redis` crate's tests")]
 pub(crate) mod memory;
 mod users;
 
@@ -23,6 +24,7 @@ use uuid::Uuid;
 #[tonic::async_trait]
 impl ClusterStatistics for MemoryStore {
     async fn node_statistics(&self) -> Vec<NodeStatistics> {
+        // Report a single node. Its incarnation, the UUID of its data directory, is arbitrary.
         let incarnation = Bytes::copy_from_slice(Uuid::from_u128(1).as_bytes());
         vec![NodeStatistics { incarnation, keys: self.overview().keys, ..NodeStatistics::default() }]
     }

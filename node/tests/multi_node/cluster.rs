@@ -36,14 +36,19 @@ pub struct Cluster {
     pub clock_offset_ms: Arc<AtomicU64>,
     /// While this is set, nodes cannot send on the connections that they have opened.
     pub sends_blocked: Arc<AtomicBool>,
-    /// Two nodes between which all traffic is blocked.
+    /// Two nodes, in ascending order, between which all traffic is blocked.
     pub partitioned_pair: Arc<Mutex<Option<[usize; 2]>>>,
     /// If set, the nodes use TLS and accept only signed rings.
     pub keys: Option<OperatorKeys>,
     /// The RESP, gRPC, peer and HTTP ports of each node.
     ports: Vec<[u16; 4]>,
+    /// The shutdown token and the task of each node, or `None` if it is stopped.
     running: Vec<Option<(CancellationToken, JoinHandle<()>)>>,
 }
+
+/// Indexes into a node's `ports`.
+const RESP: usize = 0;
+const PEER: usize = 2;
 
 /// UID of all test clusters.
 pub const CLUSTER: &str = "00000000-0000-0000-0000-000000000007";
@@ -102,8 +107,9 @@ pub fn wall_ms() -> u64 {
     u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap()
 }
 
+/// Returns a node's incarnation: the UUID that identifies its data directory.
 pub fn incarnation(node: usize) -> Uuid {
-    // Set the bits of a real UUID, which distinguish plain writes from transactions.
+    // As in a real UUID, the low half must start with the bits 10. Version vectors use those bits to mark plain writes.
     Uuid::from_u128((1 << 63) + 100 + node as u128)
 }
 
@@ -119,8 +125,8 @@ impl Cluster {
         let members = (0..nodes).map(|node| DesiredMember {
             incarnation: incarnation(node),
             name: format!("node-{node}"),
-            peer_address: format!("127.0.0.1:{}", ports[node][2]),
-            client_address: format!("127.0.0.1:{}", ports[node][0]),
+            peer_address: format!("127.0.0.1:{}", ports[node][PEER]),
+            client_address: format!("127.0.0.1:{}", ports[node][RESP]),
             ..DesiredMember::default()
         });
         let desired = DesiredRing {
@@ -143,7 +149,7 @@ impl Cluster {
         }
     }
 
-    /// Writes objects directly to the disk of a stopped node.
+    /// Writes pairs of a key and its encoded object directly to the disk of a stopped node.
     pub fn preload(&self, node: usize, items: impl IntoIterator<Item = (Bytes, Bytes)>) {
         assert!(self.running[node].is_none());
         let put = |(key, value): (Bytes, Bytes)| Change::Put {
@@ -151,9 +157,9 @@ impl Cluster {
             key: self.storage_key(&key),
             value,
         };
-        // Without its checkpoint's header, the node recounts its objects.
-        let header = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
-        let changes: Vec<Change> = items.into_iter().map(put).chain([header]).collect();
+        // The node checkpoints its object counts. Without the checkpoint's header, it scans its disk and counts the new objects.
+        let remove_header = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
+        let changes: Vec<Change> = items.into_iter().map(put).chain([remove_header]).collect();
         self.engines[node].commit(&changes).unwrap();
     }
 
@@ -170,13 +176,13 @@ impl Cluster {
         self.start_on(node, self.engines[node].clone(), limits).await;
     }
 
-    /// Starts a node on `engine`, which wraps the node's own engine.
+    /// Starts a node on `engine`, which must be `self.engines[node]` or a wrapper around it.
     pub async fn start_on(&mut self, node: usize, engine: Arc<dyn Engine>, limits: Limits) {
         let tls = self.keys.as_ref().map(|keys| {
             let path = keys.directory.path();
-            let clients =
+            let for_clients =
                 CustomCertificate { directory: path.join("clients"), names: vec!["*.example.com".to_owned()] };
-            Tls::open(path.to_owned(), Some(clients), CLUSTER).unwrap()
+            Tls::open(path.to_owned(), Some(for_clients), CLUSTER).unwrap()
         });
         let resources = Resources::open(engine, &limits, tls).unwrap();
         let clock_offset_ms = self.clock_offset_ms.clone();
@@ -212,7 +218,7 @@ impl Cluster {
             (self.wire_bytes.clone(), self.sends_blocked.clone(), self.partitioned_pair.clone());
         Arc::new(move |address: String| {
             let port: u16 = address.rsplit_once(':').unwrap().1.parse().unwrap();
-            let other = ports.iter().position(|ports| ports[2] == port).unwrap_or(usize::MAX);
+            let other = ports.iter().position(|ports| ports[PEER] == port).unwrap_or(usize::MAX);
             let (wire_bytes, sends_blocked, partitioned_pair) =
                 (wire_bytes.clone(), sends_blocked.clone(), partitioned_pair.clone());
             let connecting = connect(address);
@@ -231,12 +237,12 @@ impl Cluster {
 
     /// Returns a node's RESP address, as `host:port`.
     pub fn client_address(&self, node: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[node][0])
+        format!("127.0.0.1:{}", self.ports[node][RESP])
     }
 
     /// Returns a node's peer address, as `host:port`.
     pub fn peer_address(&self, node: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[node][2])
+        format!("127.0.0.1:{}", self.ports[node][PEER])
     }
 
     /// Connects to a node's control API, as the operator does.
@@ -261,21 +267,21 @@ pub async fn wait_until(description: &str, timeout: Duration, mut condition: imp
     }
 }
 
-/// Returns `before` with a value written by `actor`.
-pub fn with_value(before: &Object, actor: u64, millis: u64, value: &[u8]) -> Object {
-    with_payload(before, actor, millis, None, Payload::Bytes(Bytes::copy_from_slice(value)))
+/// Returns `before`, overwritten with `value`. `actor` identifies the writer in the version vector.
+pub fn with_value(before: &Object, actor: u64, written_at_ms: u64, value: &[u8]) -> Object {
+    with_payload(before, actor, written_at_ms, None, Payload::Bytes(Bytes::copy_from_slice(value)))
 }
 
-/// Returns `before` with a payload written by `actor`, which may be a tombstone or have an expiry.
+/// Like `with_value`, but the write may be a tombstone or have an expiry.
 pub fn with_payload(
     before: &Object,
     actor: u64,
-    millis: u64,
+    written_at_ms: u64,
     expires_at_ms: Option<u64>,
     payload: Payload,
 ) -> Object {
     let actor = Actor { incarnation: actor, birth: 1 };
-    let timestamp = dynamo::hlc::Hlc::from_wall(millis);
+    let timestamp = dynamo::hlc::Hlc::from_wall(written_at_ms);
     let context: Context = before.context();
     before.put(actor, &context, Value { timestamp, expires_at_ms, payload })
 }
@@ -283,6 +289,7 @@ pub fn with_payload(
 /// A connection between two nodes that counts its bytes, and can be blocked.
 struct CountingIo {
     io: BoxedIo,
+    /// The two nodes, in ascending order.
     ends: [usize; 2],
     wire_bytes: Arc<AtomicU64>,
     sends_blocked: Arc<AtomicBool>,
@@ -294,7 +301,7 @@ impl CountingIo {
         self.wire_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    fn is_cut(&self) -> bool {
+    fn is_partitioned(&self) -> bool {
         *self.partitioned_pair.lock().unwrap() == Some(self.ends)
     }
 }
@@ -317,7 +324,7 @@ impl AsyncRead for CountingIo {
         cx: &mut TaskContext<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_cut() {
+        if self.is_partitioned() {
             return retry_later(cx);
         }
         let before = buf.filled().len();
@@ -329,7 +336,7 @@ impl AsyncRead for CountingIo {
 
 impl AsyncWrite for CountingIo {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.sends_blocked.load(Ordering::Relaxed) || self.is_cut() {
+        if self.sends_blocked.load(Ordering::Relaxed) || self.is_partitioned() {
             return retry_later(cx);
         }
         let polled = Pin::new(&mut self.io).poll_write(cx, buf);

@@ -11,13 +11,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 const NODES: usize = 3;
+const PARTITIONS: u32 = 64;
 const VALUE_BYTES: usize = 4000;
-/// How many values fit below the threshold, which is a tenth of the volume.
+/// How many values a node can store before it starts to evict. The volume is ten times as large, and the threshold is 10%.
 const CAPACITY: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Starts a cluster in which every node stores all keys, and connects to node 0.
 async fn start_cache(order: EvictionOrder) -> (Cluster, MultiplexedConnection) {
-    let mut cluster = Cluster::new(NODES, 64);
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
     let eviction =
         Eviction { order, threshold_percent: 10, volume_bytes: Some((CAPACITY * VALUE_BYTES * 10) as u64) };
     let policy = Policy { eviction: Some(eviction), ..Policy::default() };
@@ -26,17 +28,18 @@ async fn start_cache(order: EvictionOrder) -> (Cluster, MultiplexedConnection) {
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;
     }
-    let mut client = open_connection(&open(&cluster, 0)).await;
+    let mut client = open_connection(&client_for(&cluster, 0)).await;
     wait_until("the ring serves", TIMEOUT, async || redis::cmd("DBSIZE").exec_async(&mut client).await.is_ok())
         .await;
     (cluster, client)
 }
 
-fn open(cluster: &Cluster, node: usize) -> redis::Client {
+fn client_for(cluster: &Cluster, node: usize) -> redis::Client {
     redis::Client::open(format!("redis://{}", cluster.client_address(node))).unwrap()
 }
 
-async fn write(client: &mut MultiplexedConnection, numbers: Range<usize>, options: impl Fn(usize) -> String) {
+/// Sets `key:N` for each number. `options` returns the text to append to the `SET` command for a number.
+async fn write_keys(client: &mut MultiplexedConnection, numbers: Range<usize>, options: impl Fn(usize) -> String) {
     for number in numbers {
         let () = query(client, &format!("SET key:{number} {}{}", "v".repeat(VALUE_BYTES), options(number))).await;
     }
@@ -51,9 +54,9 @@ async fn count_existing(client: &mut MultiplexedConnection, numbers: Range<usize
 async fn the_least_recently_modified_keys_are_evicted_and_reported() {
     let (mut cluster, mut client) = start_cache(EvictionOrder::AllkeysLrm).await;
     let () = query(&mut client, "CONFIG SET notify-keyspace-events Ee").await;
-    let mut listener = open(&cluster, 1).get_async_pubsub().await.unwrap();
+    let mut listener = client_for(&cluster, 1).get_async_pubsub().await.unwrap();
     listener.subscribe("__keyevent@0__:evicted").await.unwrap();
-    write(&mut client, 0..2 * CAPACITY, |_| String::new()).await;
+    write_keys(&mut client, 0..2 * CAPACITY, |_| String::new()).await;
     wait_until("the oldest keys are evicted", TIMEOUT, async || {
         count_existing(&mut client, 0..CAPACITY / 2).await == 0
     })
@@ -68,7 +71,7 @@ async fn the_least_recently_modified_keys_are_evicted_and_reported() {
         let mut evicted = 0;
         for node in 0..NODES {
             let info: redis::InfoDict =
-                query(&mut open_connection(&open(&cluster, node)).await, "INFO stats").await;
+                query(&mut open_connection(&client_for(&cluster, node)).await, "INFO stats").await;
             evicted += info.get::<usize>("evicted_keys").unwrap();
         }
         evicted == 2 * CAPACITY - count_existing(&mut client, 0..2 * CAPACITY).await
@@ -81,16 +84,18 @@ async fn the_least_recently_modified_keys_are_evicted_and_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volatile_ttl_evicts_the_soonest_expiring_keys_and_no_persistent_keys() {
     let (mut cluster, mut client) = start_cache(EvictionOrder::VolatileTtl).await;
-    write(&mut client, 0..CAPACITY / 4, |_| String::new()).await;
-    // The oldest keys live longest.
-    write(&mut client, CAPACITY..3 * CAPACITY, |number| format!(" EX {}", (4 * CAPACITY - number) * 1000)).await;
+    write_keys(&mut client, 0..CAPACITY / 4, |_| String::new()).await;
+    // The earlier a key is written, the later it expires.
+    write_keys(&mut client, CAPACITY..3 * CAPACITY, |number| format!(" EX {}", (4 * CAPACITY - number) * 1000))
+        .await;
     wait_until("most keys are evicted", TIMEOUT, async || {
         count_existing(&mut client, 0..3 * CAPACITY).await <= CAPACITY
     })
     .await;
     assert_eq!(count_existing(&mut client, CAPACITY..CAPACITY + CAPACITY / 8).await, CAPACITY / 8);
 
-    write(&mut client, CAPACITY / 4..CAPACITY, |_| String::new()).await;
+    // Fill the cache with persistent keys, which must displace all the expiring keys.
+    write_keys(&mut client, CAPACITY / 4..CAPACITY, |_| String::new()).await;
     wait_until("no key has an expiry", TIMEOUT, async || {
         count_existing(&mut client, CAPACITY..3 * CAPACITY).await == 0
     })
@@ -104,14 +109,15 @@ async fn a_large_collection_is_evicted_entirely_and_newer_keys_remain() {
     let (mut cluster, mut client) = start_cache(EvictionOrder::AllkeysLrm).await;
     let elements = vec!["v".repeat(VALUE_BYTES / 10); 7 * CAPACITY];
     redis::cmd("RPUSH").arg("list").arg(&elements).exec_async(&mut client).await.unwrap();
-    write(&mut client, 0..CAPACITY / 2, |_| String::new()).await;
+    write_keys(&mut client, 0..CAPACITY / 2, |_| String::new()).await;
     wait_until("the list is evicted", TIMEOUT, async || {
         let length: usize = query(&mut client, "LLEN list").await;
         assert!(length == 0 || length == elements.len(), "{length} elements are left");
         length == 0
     })
     .await;
-    // Until its pages are deleted, the other nodes count them, and may evict the older half of the keys.
+    // Only the newest keys are certain to remain. A large list is stored in several parts, which are deleted some time after the
+    // list is evicted. Until then, other nodes count those parts as live data, and may evict the older half of the keys.
     assert_eq!(count_existing(&mut client, 3 * CAPACITY / 8..CAPACITY / 2).await, CAPACITY / 8);
     cluster.stop().await;
 }

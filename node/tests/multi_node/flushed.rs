@@ -1,4 +1,8 @@
-//! The effect on all nodes of a flush that is sent to one node.
+//! Tests that a flush (`FLUSHDB` or `FLUSHALL`) that is sent to one node takes effect on all nodes. A flush hides the keys at once,
+//! and garbage collection removes them from the disks later.
+//!
+//! A `Cluster` runs three nodes in real time. A `VirtualRing` runs its nodes on tokio's paused clock, and `isolated` names the one
+//! node that is cut off from the others. `query` sends a command line and returns the reply.
 
 use super::cluster::{Cluster, wait_until};
 use super::linearizable::start_cluster_with;
@@ -15,8 +19,12 @@ use tokio_util::sync::CancellationToken;
 
 const NODES: usize = 3;
 const KEYS: usize = 2000;
+const PARTITIONS: u32 = 16;
+/// Interval of garbage collection and of anti-entropy.
 const INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
+const DB_0: u8 = 0;
+const DB_5: u8 = 5;
 
 fn limits() -> Limits {
     Limits { disk_reserve_bytes: 0, gc_interval: INTERVAL, anti_entropy_interval: INTERVAL, ..Limits::default() }
@@ -27,7 +35,7 @@ async fn connect(cluster: &Cluster, node: usize, database: u8) -> MultiplexedCon
     open_connection(&client).await
 }
 
-/// Writes keys of several types, including a list of many pages.
+/// Writes `KEYS` strings and three more keys: a counter, a hash, and a list that is large enough to be split over internal keys.
 async fn fill(client: &mut MultiplexedConnection) {
     let mut writes = pipe();
     for number in 0..KEYS {
@@ -38,7 +46,7 @@ async fn fill(client: &mut MultiplexedConnection) {
 }
 
 /// Returns a node's `DBSIZE` and its keys, and checks that `KEYS` and `SCAN` agree.
-async fn keys(client: &mut MultiplexedConnection) -> (usize, Vec<String>) {
+async fn dbsize_and_keys(client: &mut MultiplexedConnection) -> (usize, Vec<String>) {
     let mut keys: Vec<String> = query(client, "KEYS *").await;
     let (mut scanned, mut cursor) = (Vec::new(), String::from("0"));
     loop {
@@ -59,13 +67,14 @@ async fn assert_empty(client: &mut MultiplexedConnection) {
     let read: (Option<String>, Option<String>, usize, usize) =
         pipe().get("key:1").get("count").llen("list").hlen("hash").query_async(client).await.unwrap();
     assert_eq!(read, (None, None, 0, 0));
-    assert_eq!(keys(client).await, (0, Vec::new()));
+    assert_eq!(dbsize_and_keys(client).await, (0, Vec::new()));
 }
 
 /// Returns the number of objects on a node's disk.
-fn stored(cluster: &Cluster, node: usize) -> usize {
+fn stored_object_count(cluster: &Cluster, node: usize) -> usize {
     let range = ScanRange::tokens(0, u64::MAX);
-    cluster.engines[node].scan(Keyspace::Data, &range, usize::MAX, usize::MAX).unwrap().items.len()
+    let no_limit = usize::MAX;
+    cluster.engines[node].scan(Keyspace::Data, &range, no_limit, no_limit).unwrap().items.len()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,18 +82,18 @@ async fn flushed_database_is_empty_on_all_nodes_and_accepts_new_keys() {
     let mut cluster = start_cluster_with(limits()).await;
     let mut nodes = Vec::new();
     for node in 0..NODES {
-        nodes.push(connect(&cluster, node, 0).await);
+        nodes.push(connect(&cluster, node, DB_0).await);
     }
-    let mut elsewhere = connect(&cluster, 1, 5).await;
+    let mut db_5_client = connect(&cluster, 1, DB_5).await;
     let () = query(&mut nodes[0], "FLUSHALL").await;
     fill(&mut nodes[0]).await;
-    let () = query(&mut elsewhere, "SET stays here").await;
-    assert_eq!(keys(&mut nodes[2]).await.0, KEYS + 3);
+    let () = query(&mut db_5_client, "SET stays here").await;
+    assert_eq!(dbsize_and_keys(&mut nodes[2]).await.0, KEYS + 3);
     let () = query(&mut nodes[1], "FLUSHDB").await;
     for node in &mut nodes {
         assert_empty(node).await;
     }
-    assert_eq!(keys(&mut elsewhere).await, (1, vec![String::from("stays")]));
+    assert_eq!(dbsize_and_keys(&mut db_5_client).await, (1, vec![String::from("stays")]));
     // Later writes start from empty keys, whether they are transactions or plain writes.
     assert_eq!(query::<usize>(&mut nodes[0], "DEL key:2").await, 0);
     let mut writes: Pipeline = pipe();
@@ -93,15 +102,15 @@ async fn flushed_database_is_empty_on_all_nodes_and_accepts_new_keys() {
     assert_eq!(written, (1, 1, 1));
     let expected = ["count", "hash", "key:1", "list"].map(String::from).to_vec();
     for node in &mut nodes {
-        assert_eq!(keys(node).await, (4, expected.clone()));
+        assert_eq!(dbsize_and_keys(node).await, (4, expected.clone()));
         assert_eq!(query::<Vec<String>>(node, "HGETALL hash").await, ["other", "y"]);
     }
     let () = query(&mut nodes[2], "FLUSHALL").await;
-    for client in nodes.iter_mut().chain([&mut elsewhere]) {
+    for client in nodes.iter_mut().chain([&mut db_5_client]) {
         assert_empty(client).await;
     }
     wait_until("nothing is left on the disks", TIMEOUT, async || {
-        (0..NODES).all(|node| stored(&cluster, node) == 0)
+        (0..NODES).all(|node| stored_object_count(&cluster, node) == 0)
     })
     .await;
     cluster.stop().await;
@@ -110,12 +119,12 @@ async fn flushed_database_is_empty_on_all_nodes_and_accepts_new_keys() {
 /// Clients keep incrementing while the flush reaches one node after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_increment_builds_on_a_value_from_before_a_flush() {
-    const BEFORE: usize = 1_000_000_000;
+    const COUNT_BEFORE_FLUSH: usize = 1_000_000_000;
     let mut cluster = start_cluster_with(limits()).await;
-    let (mut first, stop) = (connect(&cluster, 0, 0).await, CancellationToken::new());
+    let (mut first, stop) = (connect(&cluster, 0, DB_0).await, CancellationToken::new());
     let mut incrementers = Vec::new();
     for node in 0..NODES {
-        let (mut client, stop) = (connect(&cluster, node, 0).await, stop.clone());
+        let (mut client, stop) = (connect(&cluster, node, DB_0).await, stop.clone());
         incrementers.push(tokio::spawn(async move {
             while !stop.is_cancelled() {
                 let _: usize = query(&mut client, "INCR count").await;
@@ -125,12 +134,12 @@ async fn no_increment_builds_on_a_value_from_before_a_flush() {
     // Once a transaction has written the key, `SET` is ordered with the increments.
     wait_until("the counter is stored", TIMEOUT, async || cluster.stored(0, b"count").is_some()).await;
     for round in 0..50 {
-        let () = query(&mut first, &format!("SET count {BEFORE}")).await;
+        let () = query(&mut first, &format!("SET count {COUNT_BEFORE_FLUSH}")).await;
         let count: usize = query(&mut first, "INCR count").await;
-        assert!(count > BEFORE, "{count} in round {round}");
+        assert!(count > COUNT_BEFORE_FLUSH, "{count} in round {round}");
         let () = query(&mut first, "FLUSHDB").await;
         let count: usize = query(&mut first, "INCR count").await;
-        assert!(count < BEFORE, "{count}");
+        assert!(count < COUNT_BEFORE_FLUSH, "{count}");
     }
     stop.cancel();
     for incrementer in incrementers {
@@ -139,11 +148,11 @@ async fn no_increment_builds_on_a_value_from_before_a_flush() {
     cluster.stop().await;
 }
 
-/// A command across two hash slots reads and writes at different times.
+/// `COPY a b` spans two hash slots, so it reads `a` and writes `b` at different times. A flush in between must remove `b` too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_copied_from_before_a_flush() {
     let mut cluster = start_cluster_with(limits()).await;
-    let (mut first, mut second) = (connect(&cluster, 0, 0).await, connect(&cluster, 1, 0).await);
+    let (mut first, mut second) = (connect(&cluster, 0, DB_0).await, connect(&cluster, 1, DB_0).await);
     for round in 0..50 {
         let () = query(&mut first, "SET a old").await;
         let flush = async {
@@ -156,25 +165,26 @@ async fn nothing_is_copied_from_before_a_flush() {
     cluster.stop().await;
 }
 
-/// Garbage collection removes nothing while nodes cannot reach each other.
+/// Node 2 cannot reach node 0, which receives the flush. The flushed keys stay on the disks, because garbage collection removes
+/// nothing while nodes cannot reach each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_that_missed_a_flush_learns_of_it_before_replying() {
     let mut cluster = start_cluster_with(limits()).await;
-    let (mut first, mut last) = (connect(&cluster, 0, 0).await, connect(&cluster, 2, 0).await);
+    let (mut first, mut last) = (connect(&cluster, 0, DB_0).await, connect(&cluster, 2, DB_0).await);
     fill(&mut first).await;
     *cluster.partitioned_pair.lock().unwrap() = Some([0, 2]);
     let () = query(&mut first, "FLUSHDB").await;
     assert_eq!(query::<Option<String>>(&mut last, "GET key:1").await, None);
     assert_eq!(query::<usize>(&mut last, "INCR count").await, 1);
     assert_eq!(query::<usize>(&mut first, "INCR count").await, 2);
-    // The node persists the flush, and passes it on to others.
+    // Nodes persist the flush and pass it on, so it still applies after a restart without node 0.
     cluster.stop().await;
     *cluster.partitioned_pair.lock().unwrap() = None;
     for node in [2, 1] {
         cluster.start(node, limits()).await;
     }
-    let mut second = connect(&cluster, 1, 0).await;
-    wait_until("two of three serve", TIMEOUT, async || {
+    let mut second = connect(&cluster, 1, DB_0).await;
+    wait_until("two of the three nodes serve requests", TIMEOUT, async || {
         cmd("INCR").arg("count").exec_async(&mut second).await.is_ok()
     })
     .await;
@@ -184,7 +194,7 @@ async fn node_that_missed_a_flush_learns_of_it_before_replying() {
 
 /// Starts a ring with keys in databases 0 and 5.
 async fn start_filled_ring(nodes: usize) -> VirtualRing {
-    let mut ring = VirtualRing::with(nodes, 16);
+    let mut ring = VirtualRing::with(nodes, PARTITIONS);
     ring.start().await;
     let mut client = ring.client(0).await;
     for database in [5, 0] {
@@ -197,7 +207,7 @@ async fn start_filled_ring(nodes: usize) -> VirtualRing {
     ring
 }
 
-/// The request reaches the node before any message from its peers.
+/// Node 2 is isolated during the flush, and receives the client's request before any message from its peers.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_missed_a_flush_neither_counts_nor_lists_flushed_keys() {
     let empty_scan = Value::Array(vec![Value::BulkString(b"0".into()), Value::Array(Vec::new())]);
@@ -239,7 +249,7 @@ async fn dbsize_waits_for_a_hung_peer_only_once() {
     }
 }
 
-/// Flushed keys cannot be garbage-collected while a node is down.
+/// Node 2 is isolated so that the flushed keys stay on the disks: they cannot be garbage-collected while a node is down.
 #[tokio::test(start_paused = true)]
 async fn info_does_not_count_flushed_keys() {
     let mut ring = start_filled_ring(3).await;
@@ -263,7 +273,7 @@ async fn info_does_not_count_flushed_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn flushing_one_database_does_not_delay_scripts_on_another() {
-    // After an idle period, the leader reads each undeclared key from a quorum, so the script takes longer than a flush.
+    // This script takes longer than a flush: after an idle period, the slot's leader reads each undeclared key from a quorum.
     const SCRIPT: &str = "for i = 1, 8 do redis.call('INCR', KEYS[1] .. redis.call('INCR', KEYS[1] .. i)) end";
     let mut ring = start_filled_ring(3).await;
     ring.network.latency_ms.store(5, Relaxed);
@@ -288,7 +298,7 @@ async fn flushing_one_database_does_not_delay_scripts_on_another() {
     let took = run_scripts().await;
     assert!(!flushing.is_finished());
     flushing.abort();
-    // Allow some slowdown, because both share the connections and the disks.
+    // Allow some slowdown, because the scripts and the flushes share the connections and the disks.
     assert!(took < undisturbed * 3 / 2, "{took:?} instead of {undisturbed:?}");
     ring.stop().await;
 }

@@ -36,7 +36,8 @@ pub async fn start_cluster_with(limits: Limits) -> Cluster {
 }
 
 pub async fn start_cluster_at_level(limits: Limits, level: u32) -> Cluster {
-    let mut cluster = Cluster::new(NODES, 16);
+    let partitions = 16;
+    let mut cluster = Cluster::new(NODES, partitions);
     let mut ring = cluster.view.ring().clone();
     (ring.quorums, ring.level) = (Quorums { n: 3, r: 2, w: 2, sloppy: true }, level);
     cluster.view = RingView::new(ring).unwrap();
@@ -54,38 +55,40 @@ pub async fn start_cluster_at_level(limits: Limits, level: u32) -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_incr_and_sadd_are_linearizable() {
     let mut cluster = start_cluster().await;
+    // Nine clients increment 300 times each. Every value from 1 to 2700 must be returned exactly once.
     let mut incrementers = Vec::new();
     for number in 0..9 {
         let mut client = Client::connect(&cluster, number % NODES).await;
         incrementers.push(tokio::spawn(async move {
-            let mut numbers = Vec::new();
+            let mut replies = Vec::new();
             for _ in 0..300 {
-                numbers.push(client.query("INCR tickets").await);
+                replies.push(client.query("INCR tickets").await);
             }
-            numbers
+            replies
         }));
     }
-    let mut numbers = Vec::new();
+    let mut replies = Vec::new();
     for client in incrementers {
-        numbers.extend(client.await.unwrap());
+        replies.extend(client.await.unwrap());
     }
-    let numbers: BTreeSet<u32> = numbers.iter().map(|number| number[1..].parse().expect(number)).collect();
+    let numbers: BTreeSet<u32> = replies.iter().map(|reply| reply[1..].parse().expect(reply)).collect();
     assert_eq!(numbers, (1..=2700).collect());
+    // Six clients add the same 300 members. Each member must be reported as new exactly once.
     let mut adders = Vec::new();
     for number in 0..6 {
         let mut client = Client::connect(&cluster, number % NODES).await;
         adders.push(tokio::spawn(async move {
-            let mut new = 0;
+            let mut added = 0;
             for member in 0..300 {
-                new += usize::from(client.query(&format!("SADD guests {member}")).await == ":1");
+                added += usize::from(client.query(&format!("SADD members {member}")).await == ":1");
             }
-            new
+            added
         }));
     }
-    let mut new = 0;
+    let mut added = 0;
     for client in adders {
-        new += client.await.unwrap();
+        added += client.await.unwrap();
     }
-    assert_eq!(new, 300);
+    assert_eq!(added, 300);
     cluster.stop().await;
 }

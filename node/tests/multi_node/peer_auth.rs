@@ -1,4 +1,6 @@
-//! Authentication and authorization on the peer port.
+//! TLS, authentication and authorization, mainly on the peer port, which other nodes and the operator connect to.
+//!
+//! `OperatorKeys` holds a CA and the key that signs rings. A `Bundle` is a certificate with its private key and the CAs to trust.
 
 use super::cluster::{CLUSTER, Cluster, OperatorKeys, incarnation, wait_until};
 use super::sender::Sender;
@@ -25,10 +27,13 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// The first bytes of a peer stream, the non-gRPC connection over which nodes send each other requests.
+const PEER_STREAM_PREFACE: &[u8] = b"annulus\x02";
 
 /// Starts nodes with TLS credentials and a signed ring.
 async fn start_secured(nodes: usize, redis: RedisSettings) -> Cluster {
-    let mut cluster = Cluster::new(nodes, 16);
+    let partitions = 16;
+    let mut cluster = Cluster::new(nodes, partitions);
     cluster.keys = Some(OperatorKeys::new());
     for node in 0..nodes {
         cluster.start(node, Limits { disk_reserve_bytes: 0, redis: redis.clone(), ..Limits::default() }).await;
@@ -40,9 +45,9 @@ fn keys(cluster: &Cluster) -> &OperatorKeys {
     cluster.keys.as_ref().unwrap()
 }
 
-/// Returns a connector with credentials that are valid at `time`.
-fn connector(cluster: &str, bundle: &Bundle, time: UnixTime) -> Connector {
-    let client = Arc::new(Identity::new(cluster, bundle, time).unwrap().mtls_client_config().unwrap());
+/// Returns a connector that authenticates with `bundle`, which must be valid at `time`.
+fn connector(cluster_uid: &str, bundle: &Bundle, time: UnixTime) -> Connector {
+    let client = Arc::new(Identity::new(cluster_uid, bundle, time).unwrap().mtls_client_config().unwrap());
     tls::connector(move || client.clone(), net::tcp_connector())
 }
 
@@ -74,12 +79,12 @@ async fn only_certificates_of_this_cluster_are_accepted() {
 
     assert!(!is_accepted(&cluster, &net::tcp_connector()).await, "unencrypted");
     // The following clients trust the node's CA, so that any rejection comes from the node.
-    let trusting = |bundle: Bundle| Bundle {
+    let also_trusting_own = |bundle: Bundle| Bundle {
         authorities: format!("{}{}", own.authority.certificate(), bundle.authorities),
         ..bundle
     };
     let other = OperatorKeys::new();
-    let foreign = trusting(other.issue(Role::Operator));
+    let foreign = also_trusting_own(other.issue(Role::Operator));
     assert!(!is_accepted(&cluster, &connector(CLUSTER, &foreign, now)).await, "issued by another CA");
     let yesterday = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs() - 24 * 3600));
     let expired = own.issue_at(Role::Operator, yesterday);
@@ -97,6 +102,7 @@ async fn each_role_may_call_only_its_own_methods() {
     let mut control = ControlClient::new(node.clone());
     assert_eq!(control.install_ring(install.clone()).await.unwrap_err().code(), Code::PermissionDenied);
     assert!(control.get_ring(GetRingRequest {}).await.is_ok(), "members may fetch the ring from each other");
+    // `page` reads a page of stored keys for a scan. Nodes may call it, but the operator may not.
     let page = PeerClient::new(node).page(PageRequest::default()).await;
     assert_ne!(page.unwrap_err().code(), Code::PermissionDenied, "the request is invalid, but permitted");
 
@@ -108,7 +114,7 @@ async fn each_role_may_call_only_its_own_methods() {
 
     let as_operator = connector(CLUSTER, &keys(&cluster).issue(Role::Operator), UnixTime::now());
     let mut stream = as_operator(cluster.peer_address(0)).await.unwrap();
-    stream.write_all(b"annulus\x02").await.unwrap();
+    stream.write_all(PEER_STREAM_PREFACE).await.unwrap();
     let read = tokio::time::timeout(TIMEOUT, stream.read(&mut [0; 1])).await.unwrap();
     assert!(matches!(read, Ok(0) | Err(_)), "the operator may not open a peer stream");
     cluster.stop().await;
@@ -122,10 +128,11 @@ async fn only_rings_signed_by_the_operator_are_installed() {
     let forged = OperatorKeys::new().sign(&ring);
     let unsigned = SignedRing { signature: Vec::new().into(), ..good.clone() };
     let changed = SignedRing { signature: good.signature.clone(), ..keys(&cluster).sign(&next_ring(&ring)) };
-    let last = keys(&cluster).sign(&Ring { epoch: u64::MAX, ..ring.clone() });
+    // This ring is correctly signed, but would leave no epoch for any later ring.
+    let max_epoch = keys(&cluster).sign(&Ring { epoch: u64::MAX, ..ring.clone() });
 
     let mut control = ControlClient::new(connect_as(&cluster, Role::Operator).await);
-    for bad in [&forged, &unsigned, &changed, &last] {
+    for bad in [&forged, &unsigned, &changed, &max_epoch] {
         let refused = control.install_ring(InstallRingRequest { ring: Some(bad.clone()) }).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     }
@@ -133,6 +140,7 @@ async fn only_rings_signed_by_the_operator_are_installed() {
     // A member may forward a ring that the operator has signed, and no other.
     let as_node = connector(CLUSTER, &keys(&cluster).issue(Role::Node), UnixTime::now());
     let stream: BoxedIo = as_node(cluster.peer_address(0)).await.unwrap();
+    // Open a peer stream to node 0. `incarnation` returns the node's UUID, which the stream's handshake must name.
     let mut sender = Sender::over(stream, cluster.view.ring(), incarnation(0)).await;
     for bad in [forged, unsigned, changed] {
         sender.send(Frame { epoch: ring.epoch, ring: Some(bad), ..Frame::default() }).await;
@@ -147,7 +155,7 @@ async fn only_rings_signed_by_the_operator_are_installed() {
     cluster.stop().await;
 }
 
-/// Rotates the CA while the nodes serve: the new one is first trusted alongside the old one, and then used.
+/// Rotates the CA while the nodes serve: the nodes first trust both CAs, and then switch to a certificate from the new CA.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_change_without_a_restart() {
     let mut cluster = start_secured(2, RedisSettings::default()).await;
@@ -165,6 +173,7 @@ async fn credentials_change_without_a_restart() {
     let before = own.issue(Role::Node);
     let broken = Bundle { key: other.issue(Role::Node).key, ..before.clone() };
     broken.write(own.directory.path()).unwrap();
+    // Nodes reload their credentials every five seconds.
     tokio::time::sleep(Duration::from_secs(6)).await;
     let with_own = connector(CLUSTER, &own.issue(Role::Operator), UnixTime::now());
     assert!(is_accepted(&cluster, &with_own).await, "a mismatched private key is ignored");
@@ -191,7 +200,7 @@ async fn query(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + U
 }
 
 /// Returns a TLS client that trusts `authority`.
-fn trusting(authority: &Authority) -> TlsConnector {
+fn client_trusting(authority: &Authority) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_slice(authority.certificate().as_bytes()).unwrap();
     roots.add(authority).unwrap();
@@ -200,7 +209,8 @@ fn trusting(authority: &Authority) -> TlsConnector {
     TlsConnector::from(Arc::new(client.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// Clients can be given a certificate from a CA that they already trust. That does not affect connections between nodes.
+/// A node can present clients with a certificate from a CA that they already trust, here `company`. The test cluster loads it from
+/// the directory `clients`, and uses it for `*.example.com`. Connections between nodes are unaffected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn separate_certificate_is_presented_to_clients_once_it_is_valid() {
     let mut cluster =
@@ -208,7 +218,7 @@ async fn separate_certificate_is_presented_to_clients_once_it_is_valid() {
     let (company, address) = (OperatorKeys::new(), cluster.client_address(0));
     let is_presented_for = async |name: &'static str, authority: &Authority| {
         let stream = TcpStream::connect(&address).await.unwrap();
-        trusting(authority).connect(ServerName::try_from(name).unwrap(), stream).await.is_ok()
+        client_trusting(authority).connect(ServerName::try_from(name).unwrap(), stream).await.is_ok()
     };
     let is_presented = async |authority: &Authority| is_presented_for("store.example.com", authority).await;
     let mut operator = ControlClient::new(connect_as(&cluster, Role::Operator).await);
@@ -259,7 +269,7 @@ async fn invalid_acl_file_is_reported_to_the_operator() {
 async fn clients_use_tls_on_the_same_port() {
     for mode in [ClientTls::Optional, ClientTls::Required] {
         let mut cluster = start_secured(1, RedisSettings { tls: mode, ..RedisSettings::default() }).await;
-        let client = trusting(&keys(&cluster).authority);
+        let client = client_trusting(&keys(&cluster).authority);
         let connect = async || TcpStream::connect(cluster.client_address(0)).await.unwrap();
 
         let name = ServerName::try_from("localhost").unwrap();
@@ -276,16 +286,18 @@ async fn clients_use_tls_on_the_same_port() {
     }
 }
 
-/// The close of a connection is detected in both directions, even if unread data remains.
+/// A node notices that a blocked client has disconnected, even if it has not read all of the client's requests. A node that stops
+/// sends `close_notify` to its clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_connections_close_cleanly() {
     let mut cluster =
         start_secured(1, RedisSettings { tls: ClientTls::Optional, ..RedisSettings::default() }).await;
-    let (client, address) = (trusting(&keys(&cluster).authority), cluster.client_address(0));
+    let (client, address) = (client_trusting(&keys(&cluster).authority), cluster.client_address(0));
     let connect = async || {
         let stream = TcpStream::connect(&address).await.unwrap();
         client.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap()
     };
+    // 1100 commands exceed the limit of 1024 in flight on a connection.
     for (number, suffix) in ["", "QUIT\r\n", &"GET a\r\n".repeat(1100)].into_iter().enumerate() {
         let mut worker = connect().await;
         worker.write_all(format!("BRPOP q{number} 0\r\n{suffix}").as_bytes()).await.unwrap();
@@ -293,6 +305,7 @@ async fn tls_connections_close_cleanly() {
         drop(worker);
         assert_eq!(query(connect().await, &format!("LPUSH q{number} job")).await, ":1\r\n+OK\r\n");
         tokio::time::sleep(Duration::from_millis(300)).await;
+        // The disconnected worker must not have popped the job.
         assert_eq!(query(connect().await, &format!("LLEN q{number}")).await, ":1\r\n+OK\r\n", "{suffix:.20}");
     }
     let mut open_client = connect().await;
@@ -304,7 +317,7 @@ async fn tls_connections_close_cleanly() {
     assert_eq!(replies, b":1\r\n");
 }
 
-/// Otherwise, when many nodes start together, no handshake would finish in time.
+/// Without a limit on outgoing TLS handshakes, none would finish in time when many nodes start together.
 #[tokio::test(start_paused = true)]
 async fn member_limits_its_concurrent_handshakes() {
     const CONNECTIONS: usize = 40;
@@ -324,10 +337,11 @@ async fn member_limits_its_concurrent_handshakes() {
         // With the paused clock, this returns when all tasks are idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let connected = std::iter::from_fn(|| far_ends.try_recv().ok());
-        // Dropping these ends fails the started handshakes, which lets the next ones start. The other connections were closed
-        // without any data.
-        let first = connected.filter_map(|mut far| far.read_u8().now_or_never()).filter(Result::is_ok).count();
-        assert!((1..=CONNECTIONS / 4).contains(&first), "{first} concurrent handshakes");
-        started += first;
+        // Count the connections that have sent data: their handshakes have started. The connector closed the others to wait for
+        // its turn. Dropping the far ends fails the started handshakes, so that the next ones can start.
+        let in_progress =
+            connected.filter_map(|mut far| far.read_u8().now_or_never()).filter(Result::is_ok).count();
+        assert!((1..=CONNECTIONS / 4).contains(&in_progress), "{in_progress} concurrent handshakes");
+        started += in_progress;
     }
 }

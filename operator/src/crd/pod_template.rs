@@ -1,4 +1,6 @@
-//! The pod settings that users can customize. The operator controls ports, probes and the node's built-in volumes.
+//! The pod settings that users can customize. Ports, probes and the built-in volumes are not among them: the operator sets those.
+//!
+//! Unless it says "Kubernetes node", *node* means the Annulus server, which runs in the container named `node`.
 
 use k8s_openapi::api::core::v1::{
     Affinity, Container, EnvVar, HostAlias, LocalObjectReference, PodDNSConfig, PodSecurityContext,

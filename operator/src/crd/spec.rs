@@ -74,8 +74,8 @@ pub struct KeyValueClusterSpec {
     )]
     pub partitions: i32,
     /// Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
-    /// Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 adds records of in-flight
-    /// cross-slot commands, and bounded metadata for each key. Level 5 adds sharded storage, which can reclaim space on a full disk, as well as
+    /// Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 completes interrupted
+    /// cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds sharded storage, which can reclaim space on a full disk, as well as
     /// eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 5))]
@@ -280,7 +280,7 @@ pub struct Auth {
     #[serde(default = "default_users_key")]
     #[schemars(length(min = 1, max = 253))]
     pub key: String,
-    /// Additions to the Secret `NAME-user`, which exists unless `secretName` is set.
+    /// Extra labels, annotations and keys for the Secret `NAME-user`, which exists unless `secretName` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_template: Option<SecretTemplate>,
     /// Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, an optional `keyPrefix` such as `shop:`, which
@@ -309,8 +309,8 @@ pub struct UserNamespace {
             .message("spec.auth.namespaces[].keyPrefix must be a literal prefix, such as 'shop:', not a pattern; remove spaces, '*' and other glob characters")
     )]
     pub key_prefix: String,
-    /// The databases to which its users are limited, for applications that cannot prefix their keys. They may not run administrative
-    /// commands, `FLUSHALL`, `FUNCTION` and `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
+    /// Limits the namespace's users to these databases, for applications that cannot prefix their keys. Such users may not run administrative
+    /// commands, `FLUSHALL`, `FUNCTION` or `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), inner(range(min = 0, max = 15)))]
     pub databases: Vec<i32>,
@@ -393,8 +393,8 @@ pub struct Redis {
     pub cross_slot_transactions: Option<CrossSlotTransactions>,
 }
 
-/// How `EXEC` handles keys in several hash slots. `Atomic` executes it atomically, and requires data level 5. `Batch` executes it
-/// slot by slot, except that it is atomic after `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
+/// How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic, and requires data level 5. `Batch` executes
+/// the transaction slot by slot, unless it follows a `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
 /// also for scripts and commands such as `RENAME`. Default: `Atomic` if the cluster was created at level 5, otherwise `Batch`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrossSlotTransactions {

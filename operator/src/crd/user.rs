@@ -52,7 +52,7 @@ pub struct KeyValueUserSpec {
     /// within three minutes. Default: the operator generates a password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_from: Option<PasswordSource>,
-    /// Additions to the Secret `NAME-kvuser`.
+    /// Extra labels, annotations and keys for the Secret `NAME-kvuser`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_template: Option<SecretTemplate>,
 }

@@ -1,5 +1,9 @@
-//! Observes a cluster: its objects, its pods, and the status of each node. Decisions are based on live reads, not on watch
-//! caches.
+//! Observes a cluster: its objects, its pods, and the status of each node. The result is the input of the *planner*, which chooses
+//! the operator's next action. Objects are read from the API server, not from watch caches. Only the *stable objects*, which rarely
+//! change (Services, for example), may be reused for a few seconds.
+//!
+//! The *ring* is the signed document in a `ConfigMap` that assigns partitions to nodes, and its *epoch* is its version number. An
+//! *incarnation* is the ID of a node's data: a node that loses its volume gets a new one.
 
 mod jobs;
 mod node_status;
@@ -62,7 +66,7 @@ pub struct Snapshot {
     pub stateful_set: Option<StatefulSet>,
     /// The existing PVCs.
     pub claims: Vec<PersistentVolumeClaim>,
-    /// Problems of nodes that may still be responding, to report in the status.
+    /// Problems of pods and volumes, to report in the status. The affected nodes may still be responding.
     pub problems: Vec<Reason>,
     /// Size of the largest volume.
     pub volume_size: Option<Quantity>,
@@ -74,17 +78,19 @@ pub struct Snapshot {
     pub leftover: LeftoverVolumes,
     /// Whether a CA rotation is in progress.
     pub is_rotating_ca: bool,
-    /// The observations that later reconciliations may reuse.
+    /// The stable objects, which later reconciliations may reuse.
     pub stable: StableObjects,
-    /// Objects in which the operator's fields were edited, each with the editor's field manager.
+    /// Objects in which someone edited the operator's fields, as pairs of "KIND NAME" and the editor's field manager.
     pub edited: Vec<(String, String)>,
     /// Whether the default user's Secret has the right owners, so that it lasts as long as the volumes.
     has_user_secret_owners: bool,
 }
 
 impl Snapshot {
-    /// Returns the size in the `StatefulSet`'s claim template, which is immutable. If there is no `StatefulSet` yet, returns a
-    /// size only if the template must request less than the spec, to match reserved volumes. Those are expanded later.
+    /// Returns the size in the `StatefulSet`'s claim template, which is immutable.
+    ///
+    /// Before the `StatefulSet` exists, the result is usually `None`. However, `PersistentVolumes` that are smaller than the spec's
+    /// size may be reserved for its PVCs. The template must then request the returned size, and the volumes are expanded later.
     #[must_use]
     pub fn claim_size(&self) -> Option<Quantity> {
         let Some(stateful_set) = &self.stateful_set else { return self.leftover.reserved_size.clone() };
@@ -93,8 +99,8 @@ impl Snapshot {
         requests.get("storage").cloned()
     }
 
-    /// Compares the observed objects with the desired ones, ignoring those that the API server rejects. A `NetworkPolicy` that is
-    /// no longer desired also counts as a difference.
+    /// Compares the observed objects with the desired ones by fingerprint, and sets `observed.objects` and `edited`. Objects that the
+    /// API server rejects are ignored. A `NetworkPolicy` that is no longer desired also counts as a difference.
     pub fn compare(&mut self, desired_objects: &DesiredObjects, rejections: &Rejections) {
         let (mut desired, mut found) = (desired_objects.fingerprints(), self.stable.fingerprints());
         let fingerprint = |set: &StatefulSet| {
@@ -134,10 +140,12 @@ pub async fn observe(
         |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
     let predecessors = pods.extract_if(.., belongs_to_other_cluster).map(|pod| pod.name_any()).collect();
     stable.add_zones(client, cluster, &pods).await?;
+    // A `StatefulSet` that an earlier cluster with the same name left behind.
     let orphaned_workload = stateful_set.as_ref().filter(|found| ownership::is_leftover(cluster, &found.metadata));
     let orphaned_workload = orphaned_workload.map(|found| objects::orphaned_workload(found, &claims));
     let stateful_set = stateful_set.filter(|found| ownership::controls(cluster, &found.metadata));
 
+    // Pods of the `StatefulSet` that have lost the cluster's labels, and are therefore missing from `pods`.
     let unlabelled = unlabelled::unlabelled(client, cluster, stateful_set.as_ref(), &pods).await?;
     let stored = stored_ring(nodes, cluster, config_map.as_ref());
     let now = Timestamp::now();
@@ -152,13 +160,16 @@ pub async fn observe(
         None => None,
     };
     let mut problems = objects::pod_problems(&pods, &observed_pods, now);
-    let largest = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
-    problems.extend(claims.iter().filter_map(|claim| objects::expansion_reason(claim, largest)));
+    let size_max = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
+    problems.extend(claims.iter().filter_map(|claim| objects::expansion_reason(claim, size_max)));
     let (volumes, volumes_checked) = volumes(client, &name, &claims, &observed_pods).await;
+    // Retained `PersistentVolumes` whose PVCs were deleted.
     let released = released::released(client, cluster, &stored, &observed_pods, &claims).await?;
     let is_being_created = is_being_created(&stored, known_epoch, stateful_set.is_some(), &observed_pods);
+    // The last argument rechecks the leftover volumes that the status lists, whenever the stable objects are read again.
     let leftover = released::leftover(client, cluster, is_being_created, cached.is_none()).await?;
     let volumes_in_use = released::in_use(&pods, &observed_pods, &claims);
+    // `objects` and `published_recently` are placeholders, which are set later in the reconciliation.
     let observed = Observed {
         objects: ObjectsState::Outdated,
         workload,
@@ -214,9 +225,9 @@ async fn read_objects(client: &Client, cluster: &KeyValueCluster) -> Result<Foun
 }
 
 /// Converts the `StatefulSet` for the planner. If pods are missing, adds the reason why Kubernetes refuses to create them.
-async fn workload(client: &Client, found: &StatefulSet, pods: usize, now: Timestamp) -> Workload {
+async fn workload(client: &Client, found: &StatefulSet, pod_count: usize, now: Timestamp) -> Workload {
     let mut workload = objects::workload(found, now);
-    if pods < workload.replicas as usize {
+    if pod_count < workload.replicas as usize {
         match warnings::pod_creation_error(client, found).await {
             Ok(refused) => workload.refused = refused,
             Err(error) => tracing::warn!(%error, "cannot read why pods are missing"),
@@ -225,21 +236,22 @@ async fn workload(client: &Client, found: &StatefulSet, pods: usize, now: Timest
     workload
 }
 
-/// Returns the volumes in ordinal order, and whether the check for permanently unreachable volumes succeeded.
+/// Returns the volumes in ordinal order, and whether the check for *stranded* volumes succeeded: those that no host can ever
+/// reach again.
 async fn volumes(
     client: &Client,
-    cluster: &str,
+    cluster_name: &str,
     claims: &[PersistentVolumeClaim],
     pods: &[annulus_planner::Pod],
 ) -> (Vec<Volume>, bool) {
-    let mut volumes: Vec<_> = claims.iter().filter_map(|claim| objects::volume(cluster, claim)).collect();
+    let mut volumes: Vec<_> = claims.iter().filter_map(|claim| objects::volume(cluster_name, claim)).collect();
     volumes.sort_by_key(|volume| volume.ordinal);
     match stranded::volumes(client, claims, pods).await {
         Ok(mut stranded) => {
             volumes.iter_mut().for_each(|volume| volume.stranded = stranded.remove(&volume.name));
             (volumes, true)
         }
-        // Continue the reconciliation, without abandoning any volume.
+        // Continue the reconciliation. No volume is marked as stranded, so none is replaced for that reason.
         Err(error) => {
             tracing::warn!(%error, "cannot check whether volumes are lost");
             (volumes, false)
@@ -254,11 +266,11 @@ fn is_being_created(
     has_workload: bool,
     pods: &[annulus_planner::Pod],
 ) -> bool {
-    let is_empty = |pod: &annulus_planner::Pod| pod.serving().is_some_and(|answer| answer.status.epoch == 0);
+    let has_no_ring = |pod: &annulus_planner::Pod| pod.serving().is_some_and(|node| node.status.epoch == 0);
     match stored {
         _ if known_epoch > 0 => false,
-        StoredRing::Missing => !has_workload || pods.iter().all(is_empty),
-        // The operator crashed between creating the first ring and writing the status.
+        StoredRing::Missing => !has_workload || pods.iter().all(has_no_ring),
+        // Epoch 1 here means that the operator crashed between creating the first ring and writing the status.
         StoredRing::Valid { ring, .. } => ring.epoch == 1,
         StoredRing::Corrupt { .. } => false,
     }
@@ -278,7 +290,7 @@ fn last_backup(cluster: &KeyValueCluster) -> Option<LastBackup> {
     Some(LastBackup { name: name?, at, keys: keys.unwrap_or(0) })
 }
 
-/// Returns the epoch in the resource's status.
+/// Returns the ring epoch in the resource's status, or 0 if the status records no ring.
 fn known_epoch(cluster: &KeyValueCluster) -> u64 {
     let ring = cluster.status.as_ref().and_then(|status| status.ring.as_ref());
     ring.and_then(|ring| u64::try_from(ring.epoch).ok()).unwrap_or(0)
@@ -303,6 +315,7 @@ fn stored_ring(nodes: &NodeClient, cluster: &KeyValueCluster, config_map: Option
             Err(error) => error.to_string(),
         },
     };
+    // The `ConfigMap` is unusable. It counts as corrupt only if this cluster owns it.
     if !ownership::controls(cluster, &config_map.metadata) {
         return StoredRing::Missing;
     }

@@ -1,8 +1,8 @@
-//! Reads and caches the stable objects, which rarely change: the objects built from the spec, except the `StatefulSet`, and the
-//! zones of hosts.
+//! Reads and caches the Kubernetes objects that rarely change: a cluster's Services, `PodDisruptionBudget`, `NetworkPolicy` and
+//! default user's Secret, and the zones of its hosts (Kubernetes Nodes).
 //!
-//! During an operation, the cluster is reconciled every second, and these would be half of its reads. They are therefore cached
-//! for a few seconds. At worst, this delays reverting a manual edit, for example of a Service, by the same time.
+//! During an operation, the cluster is reconciled every second, and these objects would account for half of the API reads. They are
+//! therefore cached for a few seconds. At worst, a manual edit, for example of a Service, is reverted that much later.
 
 use super::{ObserveError, read_error};
 use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A cacheable snapshot of the observations that rarely change.
 #[derive(Clone, Debug, Default)]
 pub struct StableObjects {
-    /// Kind and metadata of each object, including its fingerprint and managed fields.
+    /// Kind and metadata of each object, including its annotations and managed fields.
     objects: Vec<(&'static str, ObjectMeta)>,
-    /// The label with a host's zone, or `None` if zones are not configured.
+    /// The name of the Node label that holds a host's zone, or `None` if zones are not configured.
     topology_key: Option<String>,
-    /// Zone of each host that runs a pod of the cluster, if it has one.
+    /// Zone of each host that runs a pod of the cluster. `None` for a host without a zone.
     zones: BTreeMap<String, Option<String>>,
 }
 
@@ -37,17 +37,18 @@ impl StableObjects {
         if let Some(cached) = cached {
             return Ok(cached.clone());
         }
-        Ok(Self { objects: own_objects(client, cluster).await?, ..Self::default() })
+        Ok(Self { objects: read_owned_objects(client, cluster).await?, ..Self::default() })
     }
 
-    /// Returns the fingerprint of each object, by kind and name.
+    /// Returns the fingerprint of each object, by kind and name. A fingerprint identifies the desired state that was last applied.
     pub(super) fn fingerprints(&self) -> BTreeMap<(&'static str, String), Option<String>> {
         let fingerprint = |object: &ObjectMeta| object.annotations.as_ref()?.get(FINGERPRINT_ANNOTATION).cloned();
         let name = |object: &ObjectMeta| object.name.clone().unwrap_or_default();
         self.objects.iter().map(|(kind, object)| ((*kind, name(object)), fingerprint(object))).collect()
     }
 
-    /// Returns the objects in which the operator's fields were edited, each with the editor's field manager.
+    /// Returns the objects in which someone else has changed a field that the operator applied. Each entry is the object's kind and
+    /// name, and the field manager that made the change.
     pub(super) fn edited(&self, desired_objects: &DesiredObjects) -> Vec<(String, String)> {
         let edited = self.objects.iter().filter_map(|(kind, object)| {
             let name = object.name.clone()?;
@@ -67,7 +68,7 @@ impl StableObjects {
         self.user_secret()?.owner_references.as_ref()
     }
 
-    /// Returns when the default user's password was regenerated, if it was.
+    /// Returns when the default user's Secret was recreated with a new password, or `None` if it never was.
     pub fn password_since(&self) -> Option<&str> {
         self.user_secret()?.annotations.as_ref()?.get(build::PASSWORD_SINCE_ANNOTATION).map(String::as_str)
     }
@@ -89,14 +90,14 @@ impl StableObjects {
         let hosts: BTreeSet<String> = pods.iter().filter_map(host).collect();
         self.zones.retain(|host, _| hosts.contains(host));
         let api: Api<Node> = Api::all(client.clone());
-        let unknown = hosts.into_iter().filter(|host| !self.zones.contains_key(host));
-        let read = unknown.map(|host| {
+        let uncached = hosts.into_iter().filter(|host| !self.zones.contains_key(host));
+        let requests = uncached.map(|host| {
             let api = &api;
             async move { api.get_metadata_opt(&host).await.map(|node| (host, node)) }
         });
-        let read = futures::future::try_join_all(read).await.map_err(read_error("Nodes"))?;
+        let nodes = futures::future::try_join_all(requests).await.map_err(read_error("Nodes"))?;
         let zone = |node: Option<PartialObjectMeta<Node>>| node?.labels().get(topology_key).cloned();
-        self.zones.extend(read.into_iter().map(|(host, node)| (host, zone(node))));
+        self.zones.extend(nodes.into_iter().map(|(host, node)| (host, zone(node))));
         Ok(())
     }
 
@@ -105,8 +106,8 @@ impl StableObjects {
     }
 }
 
-/// Reads the metadata of the objects that the cluster controls, and ignores other objects with the same names.
-async fn own_objects(
+/// Reads the metadata of the objects whose controlling owner is the cluster. Ignores other objects with the same names.
+async fn read_owned_objects(
     client: &Client,
     cluster: &KeyValueCluster,
 ) -> Result<Vec<(&'static str, ObjectMeta)>, ObserveError> {
@@ -116,15 +117,15 @@ async fn own_objects(
     let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), &namespace);
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &namespace);
     let name = cluster.name_any();
-    let nodes = format!("{name}-nodes");
-    let user = build::user_secret_name(cluster);
-    let (nodes, clients, budget, policy, user) = tokio::try_join!(
-        services.get_metadata_opt(&nodes),
+    let nodes_service_name = format!("{name}-nodes");
+    let secret_name = build::user_secret_name(cluster);
+    let (nodes_service, client_service, budget, policy, secret) = tokio::try_join!(
+        services.get_metadata_opt(&nodes_service_name),
         services.get_metadata_opt(&name),
         budgets.get_metadata_opt(&name),
         policies.get_metadata_opt(&name),
         async {
-            match &user {
+            match &secret_name {
                 Some(name) => secrets.get_metadata_opt(name).await,
                 None => Ok(None),
             }
@@ -132,12 +133,12 @@ async fn own_objects(
     )
     .map_err(read_error("Services, PodDisruptionBudget, NetworkPolicy and Secret"))?;
     let found = [
-        ("Service", nodes.map(|object| object.metadata)),
-        ("Service", clients.map(|object| object.metadata)),
+        ("Service", nodes_service.map(|object| object.metadata)),
+        ("Service", client_service.map(|object| object.metadata)),
         ("PodDisruptionBudget", budget.map(|object| object.metadata)),
         ("NetworkPolicy", policy.map(|object| object.metadata)),
-        ("Secret", user.map(|object| object.metadata)),
+        ("Secret", secret.map(|object| object.metadata)),
     ];
-    let own = found.into_iter().filter_map(|(kind, object)| Some((kind, object?)));
-    Ok(own.filter(|(_, object)| ownership::controls(cluster, object)).collect())
+    let existing = found.into_iter().filter_map(|(kind, object)| Some((kind, object?)));
+    Ok(existing.filter(|(_, object)| ownership::controls(cluster, object)).collect())
 }

@@ -1,4 +1,8 @@
-//! Computes the status conditions.
+//! Computes the status conditions of a `KeyValueCluster`.
+//!
+//! `input.plan` is this reconciliation's decision: at most one `action`, and the reasons why other work is `waiting`. `input.failed`
+//! is the error of that action, and `input.invalid` is the validation error of the spec. The *ring* is the document that assigns
+//! partitions to nodes. A *standby* is a cluster that *follows* another by restoring its backups, and accepts no clients.
 
 use super::{Health, StatusInput, responding};
 use crate::build;
@@ -63,8 +67,8 @@ fn ready(input: &StatusInput<'_>, phase: &'static str) -> ConditionValue {
             (true, phase, format!("{} nodes are serving and match the spec", responding(input.observed)))
         }
         (None, "Following") => (true, phase, standby_message(input)),
-        (None, "Restoring") if let Some(blocking_reason) = blocking_reason(input) => {
-            (false, blocking_reason.code(), blocking_reason.to_string())
+        (None, "Restoring") if let Some(reason) = clients_blocked_reason(input) => {
+            (false, reason.code(), reason.to_string())
         }
         (None, _) => (false, phase, progressing(input).message),
     };
@@ -76,13 +80,14 @@ fn standby_message(input: &StatusInput<'_>) -> String {
     let up_to = restore.and_then(|restore| restore.up_to.as_ref()).map(|up_to| up_to.0.to_string());
     let (from, up_to) = (restore.map(|restore| restore.from.as_str()), up_to.unwrap_or_default());
     format!(
-        "it is a standby of {} and contains all writes acknowledged before {up_to}; clients are accepted once spec.restore.follow is removed",
+        "this cluster is a standby of {} and contains all writes acknowledged before {up_to}; clients are accepted once spec.restore.follow is removed",
         from.unwrap_or_default()
     )
 }
 
-/// Returns why the client Service selects no pods, if that is the case.
-fn blocking_reason<'a>(input: &'a StatusInput<'_>) -> Option<&'a Reason> {
+/// Returns why clients are blocked, if they are: a restore has not completed, or a standby was promoted in place of this cluster
+/// (`TakenOver`). The client Service then selects no pods.
+fn clients_blocked_reason<'a>(input: &'a StatusInput<'_>) -> Option<&'a Reason> {
     let blocks_clients = |reason: &&Reason| {
         matches!(
             reason,
@@ -92,9 +97,10 @@ fn blocking_reason<'a>(input: &'a StatusInput<'_>) -> Option<&'a Reason> {
     input.plan.waiting.iter().find(blocks_clients)
 }
 
+/// The `Available` condition: clients can read and write all keys.
 fn available(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
     let (is_true, reason, message) = match input.ring {
-        None if nodes_serve(input) => {
+        None if are_enough_pods_ready(input) => {
             let message =
                 "nodes are serving with their installed ring, but the operator cannot use the ring's ConfigMap";
             (true, "NodesServe", message.to_owned())
@@ -109,9 +115,7 @@ fn available(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
                 ring.partitions.len()
             ),
         ),
-        Some(_) if let Some(blocking_reason) = blocking_reason(input) => {
-            (false, blocking_reason.code(), blocking_reason.to_string())
-        }
+        Some(_) if let Some(reason) = clients_blocked_reason(input) => (false, reason.code(), reason.to_string()),
         Some(_) if build::is_following(input.cluster) => (false, "Following", standby_message(input)),
         Some(ring) if ring.policy.read_only => {
             (false, "ReadOnly", "nodes refuse writes until the operator has published the next ring".to_owned())
@@ -125,9 +129,9 @@ fn available(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
     ConditionValue { type_: "Available", is_true, reason, message }
 }
 
-/// Returns whether enough pods are ready for all quorums. It relies on Kubernetes, because the operator may have lost its
-/// credentials for querying nodes.
-fn nodes_serve(input: &StatusInput<'_>) -> bool {
+/// Returns whether enough pods are ready for all quorums. It uses pod readiness instead of the nodes' responses, because
+/// the operator may have lost its credentials for querying nodes.
+fn are_enough_pods_ready(input: &StatusInput<'_>) -> bool {
     let had_ring = input.cluster.status.as_ref().is_some_and(|status| status.ring.is_some());
     let ready = input.observed.pods.iter().filter(|pod| pod.ready && !pod.terminating).count();
     let down = usize::try_from(input.cluster.spec.replicas).unwrap_or(0).saturating_sub(ready);
@@ -135,14 +139,17 @@ fn nodes_serve(input: &StatusInput<'_>) -> bool {
     had_ring && quorums(input.cluster).is_ok_and(|quorums| down <= tolerated_failures(quorums))
 }
 
+/// The `Progressing` condition: the operator is changing the cluster, or waiting for something that needs no manual action.
 fn progressing(input: &StatusInput<'_>) -> ConditionValue {
     let plan = input.plan;
-    let manual_reason = plan.waiting.iter().find(|reason| reason.needs_help());
-    let (is_true, reason, message) = match (input.failed, manual_reason, &plan.action, plan.waiting.first()) {
+    let manual_action_reason = plan.waiting.iter().find(|reason| reason.needs_help());
+    let (is_true, reason, message) = match (input.failed, manual_action_reason, &plan.action, plan.waiting.first())
+    {
         (Some(error), ..) => (false, error.code(), error.to_string()),
         (None, Some(reason), ..) => (false, reason.code(), reason.to_string()),
         (None, None, Some(action), _) if input.makes_changes() => {
-            (true, action.code().split('/').next().unwrap_or_default(), format!("completed {}", action.code()))
+            // For a code such as `ScaleWorkload/Grow`, the reason is the part before the slash.
+            (true, action.code().split('/').next().unwrap_or_default(), format!("last step: {}", action.code()))
         }
         (None, None, _, Some(reason)) => (true, reason.code(), reason.to_string()),
         (None, None, _, None) if let Some(invalid) = input.invalid => (false, "SpecRefused", invalid.to_string()),
@@ -151,10 +158,11 @@ fn progressing(input: &StatusInput<'_>) -> ConditionValue {
     ConditionValue { type_: "Progressing", is_true, reason, message }
 }
 
+/// The `Degraded` condition: nodes do not respond, manual action is needed, the spec is invalid, or there is no usable ring.
 fn degraded(input: &StatusInput<'_>, health: &Health, phase: &str) -> ConditionValue {
-    let manual_reason = input.plan.waiting.iter().find(|reason| reason.needs_help());
+    let manual_action_reason = input.plan.waiting.iter().find(|reason| reason.needs_help());
     let (is_true, reason, message) = match (health.unresponsive.as_slice(), &health.restarting) {
-        ([], _) if let Some(reason) = manual_reason => (true, reason.code(), reason.to_string()),
+        ([], _) if let Some(reason) = manual_action_reason => (true, reason.code(), reason.to_string()),
         ([], _) if let Some(invalid) = input.invalid => (true, "SpecRefused", invalid.to_string()),
         ([], _) if phase == "Degraded" => (true, "NoRing", "there is no usable ring".to_owned()),
         ([], None) => (false, "AllAnswer", format!("{} nodes are reachable", responding(input.observed))),
@@ -177,7 +185,7 @@ fn rebalancing(rebalance: Option<&RebalanceStatus>) -> ConditionValue {
     ConditionValue { type_: "Rebalancing", is_true, reason, message }
 }
 
-/// The `DataLost` condition: all replicas of some data were lost, and no administrator has confirmed it.
+/// The `DataLost` condition: all replicas of some data were lost, and no administrator has confirmed the loss.
 fn data_lost(input: &StatusInput<'_>) -> ConditionValue {
     let (is_true, reason, message) = match input.plan.loss(input.observed) {
         None => (false, "NoneLost", "no partition has lost all its replicas".to_owned()),
@@ -190,7 +198,7 @@ fn data_lost(input: &StatusInput<'_>) -> ConditionValue {
     ConditionValue { type_: DATA_LOST, is_true, reason, message }
 }
 
-/// The `VolumesLeft` condition: the cluster started empty, although an earlier one with its name left volumes behind.
+/// The `VolumesLeft` condition: the cluster started empty, although an earlier cluster with the same name left volumes behind.
 fn volumes_left(input: &StatusInput<'_>) -> ConditionValue {
     let (is_true, reason, message) = match input.left_volumes {
         [] => {
@@ -219,10 +227,11 @@ fn auth_required(input: &StatusInput<'_>) -> ConditionValue {
             (true, "UsersDeclared", format!("clients log in as the users in Secret {secret}"))
         }
         AuthMode::Required => {
-            let changed = input.password_since.map(|at| {
+            let password_notice = input.password_since.map(|at| {
                 format!(". It was deleted, and has had a new password since {at}: restart applications that use the old one")
             });
-            let message = format!("clients log in as the user in Secret {secret}{}", changed.unwrap_or_default());
+            let message =
+                format!("clients log in as the user in Secret {secret}{}", password_notice.unwrap_or_default());
             (true, "UserCreated", message)
         }
         AuthMode::None => (

@@ -1,5 +1,10 @@
-//! Runs the planner in a closed loop with an in-memory cluster. Each test is a short scenario, and the last one generates random
-//! scenarios. `World` checks the invariants at each action.
+//! Runs the planner, which decides the operator's next action, in a closed loop with an in-memory cluster. Each test is a short
+//! scenario, and the last test generates random scenarios.
+//!
+//! `World::new(nodes, seed)` creates the in-memory cluster, which checks the invariants at each action. `tick` runs one reconcile and
+//! returns its plan, and `converge` ticks until the cluster matches `desired`, the spec. `config_map` holds the published ring, whose
+//! `target` is set during a rebalance. `workload` is the `StatefulSet`. `recreate` deletes and recreates the `KeyValueCluster`, so
+//! that only the volumes remain. An *incarnation* is the ID of the data on one volume, and a `silent` pod does not respond.
 
 use crate::world::World;
 use annulus_planner::Reason;
@@ -67,10 +72,10 @@ fn reverted_scale_in_reinstates_leaving_members() {
         world.tick();
     }
     assert!(world.ring().unwrap().target.is_some());
-    let before = world.actions.len();
+    let actions_before = world.actions.len();
     world.desired.replicas = 5;
     world.converge();
-    assert!(!world.actions[before..].contains(&"ScaleWorkload/Shrink"));
+    assert!(!world.actions[actions_before..].contains(&"ScaleWorkload/Shrink"));
 }
 
 #[test]
@@ -81,6 +86,7 @@ fn data_level_is_raised_once_every_member_supports_it() {
     world.desired.level = Some(2);
     for ordinal in 0..3 {
         let plan = world.tick();
+        // This reason means that a member cannot read the requested level.
         assert_eq!(plan.waiting[0].code(), "LevelUnread");
         assert_eq!(world.ring().unwrap().level, 1);
         world.volumes.get_mut(&ordinal).unwrap().node.level = 2;
@@ -132,6 +138,7 @@ fn ring_deleted_during_a_rebalance_is_restored() {
         world.tick();
     }
     for round in 0..3 {
+        // The ring is deleted, then corrupted, then deleted again.
         world.config_map = if round == 1 { Some(Err(())) } else { None };
         for _ in 0..5 {
             world.tick();
@@ -188,6 +195,7 @@ fn manual_scaling_of_the_stateful_set_is_reverted() {
     world.converge();
     world.workload.as_mut().unwrap().replicas = 2;
     let plan = world.tick();
+    // `PutBack` restores the replica count that the operator had set.
     assert_eq!(plan.action.unwrap().code(), "ScaleWorkload/PutBack");
     world.converge();
     world.workload.as_mut().unwrap().replicas = 6;
@@ -201,7 +209,7 @@ fn recreated_cluster_adopts_its_volumes() {
     world.converge();
     let before = world.ring().unwrap().clone();
     world.recreate();
-    // The manifest may still have the original number of nodes.
+    // The manifest may predate a scale-out, and so ask for fewer nodes than there are volumes.
     world.desired.replicas = 3;
     let actions_before = world.actions.len();
     world.converge();
@@ -270,6 +278,7 @@ fn recreated_cluster_that_may_lack_writes_requires_confirmation() {
     let missing = plan.waiting.iter().find(|reason| reason.code() == "VolumesMissing").unwrap();
     let advice = format!("annotate this resource with annulus.dev/give-up={},{}", lost[0], lost[1]);
     assert!(plan.action.is_none() && missing.to_string().ends_with(&advice), "{missing}");
+    // `given_up` holds the incarnations in that annotation.
     world.given_up.insert(lost[0]);
     assert!(world.tick().action.is_none(), "both incarnations must be listed");
     world.given_up.insert(lost[1]);
@@ -283,7 +292,7 @@ fn adoption_handles_volumes_bound_to_different_pods() {
     world.recreate();
     let mut volumes: Vec<_> = std::mem::take(&mut world.volumes).into_values().collect();
     volumes.rotate_left(1);
-    // The last pod's old volume is lost, and a different pod gets an empty one.
+    // Each volume moves to another pod. The former volume of pod 3 is lost, and pod 2 gets an empty one.
     let lost = volumes.remove(2).node.incarnation;
     world.destroyed.insert(lost);
     world.volumes = [0, 1, 3].into_iter().zip(volumes).collect();
@@ -340,9 +349,9 @@ fn scale_in_waits_for_enough_disk_space() {
     world.desired.replicas = 3;
     for _ in 0..20 {
         let plan = world.tick();
-        let small = plan.waiting.iter().find(|reason| reason.code() == "DiskTooSmall");
+        let too_small = plan.waiting.iter().find(|reason| reason.code() == "DiskTooSmall");
         let advice = "raise spec.storage.size or spec.replicas, or lower spec.replicationFactor";
-        assert!(small.is_some_and(|small| small.to_string().ends_with(advice)), "{:?}", plan.waiting);
+        assert!(too_small.is_some_and(|too_small| too_small.to_string().ends_with(advice)), "{:?}", plan.waiting);
         assert!(world.ring().unwrap().target.is_none(), "nothing is moved that does not fit");
     }
     world.disk_bytes = 100_000;
@@ -360,18 +369,20 @@ fn drains_are_blocked_while_a_pod_uses_a_deleted_pvc() {
     assert!(world.observe().must_block_evictions());
 }
 
-/// The volumes keep their current size, which is sufficient.
+/// The volumes keep their current size, which is sufficient for the data on three nodes.
 #[test]
 fn volumes_that_cannot_expand_do_not_block_scale_in() {
     let mut world = World::new(5, 21);
     world.converge();
     world.disk_bytes = 100_000;
+    // 0 leaves the size of the volumes unchanged.
     world.desired.volume_bytes = 0;
     world.desired.replicas = 3;
     world.converge();
     assert_eq!(world.pods.len(), 3);
 }
 
+/// A spec change raises the `revision` of the pod template, and makes the applied Kubernetes objects outdated (`objects_current`).
 #[test]
 fn a_new_template_restarts_every_pod_once() {
     let mut world = World::new(3, 13);
@@ -419,6 +430,7 @@ fn paused_cluster_plans_no_action() {
     world.desired.replicas = 5;
     world.config_map = None;
     let plan = world.tick();
+    // `lagging` lists the pods to which the operator would send the ring.
     assert!(plan.action.is_none() && plan.lagging.is_empty());
 }
 
@@ -436,14 +448,14 @@ enum Event {
     NewTemplate,
     LoseVolume(u32),
     LoseHost(u32),
-    ReplicationFactor(u8),
-    Split,
-    Hints(u32),
-    OnScaleIn(bool),
+    SetReplicationFactor(u8),
+    DoublePartitions,
+    AddHints(u32),
+    DeleteVolumesOnScaleIn(bool),
     Recreate,
 }
 
-/// Excludes `Recreate`, which can require an administrator's decision and has its own tests.
+/// Generates a random event. Excludes `Recreate`, which can require an administrator's decision and has its own tests.
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         4 => (3u32..8).prop_map(Event::Scale),
@@ -457,14 +469,15 @@ fn event() -> impl Strategy<Value = Event> {
         1 => Just(Event::NewTemplate),
         1 => (0u32..8).prop_map(Event::LoseVolume),
         1 => (0u32..8).prop_map(Event::LoseHost),
-        2 => prop_oneof![Just(3u8), Just(5)].prop_map(Event::ReplicationFactor),
-        1 => Just(Event::Split),
-        1 => (0u32..8).prop_map(Event::Hints),
-        1 => any::<bool>().prop_map(Event::OnScaleIn),
+        2 => prop_oneof![Just(3u8), Just(5)].prop_map(Event::SetReplicationFactor),
+        1 => Just(Event::DoublePartitions),
+        1 => (0u32..8).prop_map(Event::AddHints),
+        1 => any::<bool>().prop_map(Event::DeleteVolumesOnScaleIn),
     ]
 }
 
-fn apply_event(world: &mut World, event: &Event, lost: &mut u32) {
+/// Applies an event. `losses` counts the volumes and hosts that the scenario has lost so far.
+fn apply_event(world: &mut World, event: &Event, losses: &mut u32) {
     match event {
         Event::Scale(replicas) => {
             world.desired.replicas = (*replicas).max(world.desired.quorums.n.into());
@@ -490,32 +503,32 @@ fn apply_event(world: &mut World, event: &Event, lost: &mut u32) {
             world.objects_current = false;
         }
         // At most one loss: with n = 3 and r = w = 2, a second one may legitimately lose data.
-        Event::LoseVolume(ordinal) if *lost == 0 && world.volumes.contains_key(ordinal) => {
+        Event::LoseVolume(ordinal) if *losses == 0 && world.volumes.contains_key(ordinal) => {
             world.lose_volume(*ordinal);
-            *lost += 1;
+            *losses += 1;
         }
-        Event::LoseHost(ordinal) if *lost == 0 && world.volumes.contains_key(ordinal) => {
+        Event::LoseHost(ordinal) if *losses == 0 && world.volumes.contains_key(ordinal) => {
             world.lose_host(*ordinal);
-            *lost += 1;
+            *losses += 1;
         }
         Event::LoseVolume(_) | Event::LoseHost(_) => {}
-        Event::ReplicationFactor(n) if u32::from(*n) <= world.desired.replicas => {
+        Event::SetReplicationFactor(n) if u32::from(*n) <= world.desired.replicas => {
             let majority = n / 2 + 1;
             world.desired.quorums = Quorums { n: *n, r: majority, w: majority, sloppy: true };
         }
-        Event::ReplicationFactor(_) => {}
-        Event::Split => {
+        Event::SetReplicationFactor(_) => {}
+        Event::DoublePartitions => {
             let doubled = (world.desired.partitions.get() * 2).min(256);
             world.desired.partitions = PartitionCount::new(doubled).unwrap();
         }
-        Event::Hints(ordinal) => {
+        Event::AddHints(ordinal) => {
             if let Some(volume) = world.volumes.get_mut(ordinal)
                 && world.config_map.is_some()
             {
                 volume.node.hints = 3;
             }
         }
-        Event::OnScaleIn(delete) => world.desired.delete_on_scale_in = *delete,
+        Event::DeleteVolumesOnScaleIn(delete) => world.desired.delete_on_scale_in = *delete,
         Event::Recreate => world.recreate(),
     }
 }
@@ -527,8 +540,10 @@ fn leftover_pvc_on_a_lost_host_must_be_deleted_manually() {
     let scenario =
         [Event::ScaleStatefulSet(5), Event::Ticks(1), Event::LoseHost(3), Event::Recreate, Event::Scale(4)];
     for event in &scenario {
-        apply_event(&mut world, event, &mut 0);
+        let mut losses = 0;
+        apply_event(&mut world, event, &mut losses);
     }
+    // `converge` also acts as the administrator, who deletes the PVC.
     world.converge();
 }
 
@@ -539,10 +554,10 @@ proptest! {
     #[test]
     fn any_scenario_converges(seed in any::<u64>(), scenario in prop::collection::vec(event(), 1..25)) {
         let mut world = World::new(3, seed);
-        let mut lost = 0;
+        let mut losses = 0;
         world.converge();
         for event in &scenario {
-            apply_event(&mut world, event, &mut lost);
+            apply_event(&mut world, event, &mut losses);
         }
         world.restore_responses();
         world.converge();

@@ -1,4 +1,8 @@
-//! Tests the backup and restore Jobs that are built from a spec.
+//! Tests the backup and restore Jobs that are built from a spec. Their pods are *guests*: peers of the nodes that are not members of
+//! the ring.
+//!
+//! `cluster(spec)` returns a `KeyValueCluster` named `demo` in the namespace `shop`, and `defaults()` returns the operator's settings.
+//! `job` builds the cluster's Job for a purpose, and `arguments` returns the command line of a pod template.
 
 use crate::backups::{UID, arguments, cluster, defaults, job};
 use annulus_operator::build::{JobPurpose, build, cron_job};
@@ -11,10 +15,11 @@ use std::collections::BTreeMap;
 
 const EXAMPLE: &str = include_str!("../../../examples/backup.yaml");
 
-fn schedule(spec: &Value) -> CronJobSpec {
+fn cron_job_spec(spec: &Value) -> CronJobSpec {
     cron_job(&cluster(spec), &defaults()).unwrap().spec.unwrap()
 }
 
+/// Returns the status of a cluster that has a ring, and no restore in progress.
 fn bootstrapped_cluster_status() -> KeyValueClusterStatus {
     let ring = RingStatus { epoch: 1, partitions: 64, members: 3 };
     KeyValueClusterStatus { ring: Some(ring), ..KeyValueClusterStatus::default() }
@@ -22,8 +27,8 @@ fn bootstrapped_cluster_status() -> KeyValueClusterStatus {
 
 #[test]
 fn backup_example_builds_a_cron_job() {
-    let (first, _secret) = EXAMPLE.split_once("\n---\n").unwrap();
-    let mut cluster: KeyValueCluster = serde_saphyr::from_str(first).unwrap();
+    let (cluster_yaml, _secret_yaml) = EXAMPLE.split_once("\n---\n").unwrap();
+    let mut cluster: KeyValueCluster = serde_saphyr::from_str(cluster_yaml).unwrap();
     cluster.metadata.uid = Some(UID.to_owned());
     assert_eq!(check_backups(&cluster), Ok(()));
     let cron_job = cron_job(&cluster, &defaults()).unwrap();
@@ -36,25 +41,26 @@ fn backup_example_builds_a_cron_job() {
     assert!(arguments(&job.template).contains(&"--keep=14".to_owned()));
 }
 
-/// Selectors for nodes must not match guests: those of the Services, the StatefulSet, the disruption budget, and users' spread
-/// constraints.
+/// A guest must not match the selectors that are meant for the nodes' pods. The Services, the StatefulSet, the disruption budget and
+/// users' spread constraints have such selectors.
 #[test]
 fn guest_pod_has_the_guest_label_and_matches_no_node_selector() {
     let spec = json!({
         "backup": {"to": "s3://backups/demo", "secretName": "keys", "schedule": "0 3 * * *"},
         "podTemplate": {"labels": {"team": "shop", "annulus.dev/cluster": "x"}},
     });
-    let template = schedule(&spec).job_template.spec.unwrap().template;
+    let template = cron_job_spec(&spec).job_template.spec.unwrap().template;
     let labels = template.metadata.unwrap().labels.unwrap();
     assert_eq!((labels["annulus.dev/guest-of"].as_str(), labels["team"].as_str()), ("demo", "shop"));
-    let built = build(&cluster(&spec), &defaults(), None);
-    let selects = |selector: Option<BTreeMap<String, String>>| {
+    let claim_size = None;
+    let built = build(&cluster(&spec), &defaults(), claim_size);
+    let selects_guest = |selector: Option<BTreeMap<String, String>>| {
         selector.unwrap().iter().all(|(label, value)| labels.get(label) == Some(value))
     };
-    assert!(!selects(built.client_service.spec.unwrap().selector));
-    assert!(!selects(built.nodes_service.spec.unwrap().selector));
-    assert!(!selects(built.stateful_set.spec.unwrap().selector.match_labels));
-    assert!(!selects(built.pod_disruption_budget.spec.unwrap().selector.unwrap().match_labels));
+    assert!(!selects_guest(built.client_service.spec.unwrap().selector));
+    assert!(!selects_guest(built.nodes_service.spec.unwrap().selector));
+    assert!(!selects_guest(built.stateful_set.spec.unwrap().selector.match_labels));
+    assert!(!selects_guest(built.pod_disruption_budget.spec.unwrap().selector.unwrap().match_labels));
     assert!(!labels.contains_key("annulus.dev/cluster"));
 }
 
@@ -77,7 +83,7 @@ fn guest_pod_inherits_the_pod_template() {
             "sidecars": [{"name": "proxy", "image": "x"}], "initContainers": [{"name": "first", "image": "x"}],
         },
     });
-    let pod = schedule(&spec).job_template.spec.unwrap().template.spec.unwrap();
+    let pod = cron_job_spec(&spec).job_template.spec.unwrap().template.spec.unwrap();
     assert_eq!(pod.image_pull_secrets.unwrap()[0].name, "registry");
     assert_eq!(
         (pod.service_account_name.as_deref(), pod.priority_class_name.as_deref()),
@@ -85,7 +91,10 @@ fn guest_pod_inherits_the_pod_template() {
     );
     assert_eq!((pod.node_selector.unwrap()["disk"].as_str(), pod.tolerations.unwrap().len()), ("fast", 1));
     let affinity = pod.affinity.unwrap();
-    assert!(affinity.node_affinity.is_some() && affinity.pod_anti_affinity.is_none(), "it may run beside a node");
+    assert!(
+        affinity.node_affinity.is_some() && affinity.pod_anti_affinity.is_none(),
+        "a guest may share a host with a node"
+    );
     let security = pod.security_context.unwrap();
     assert_eq!((security.run_as_user, security.run_as_non_root), (Some(1000), Some(true)));
     assert_eq!(
@@ -99,7 +108,11 @@ fn guest_pod_inherits_the_pod_template() {
     assert_eq!(guest.env_from.as_ref().unwrap()[0].secret_ref.as_ref().unwrap().name, "keys");
     assert_eq!(guest.security_context.as_ref().unwrap().read_only_root_filesystem, Some(true));
     let resources = serde_json::to_value(&guest.resources).unwrap();
-    assert_eq!(resources["requests"], json!({"cpu": "50m", "memory": "256Mi"}), "no more than the limits");
+    assert_eq!(
+        resources["requests"],
+        json!({"cpu": "50m", "memory": "256Mi"}),
+        "requests must not exceed the limits"
+    );
     let mounts = guest.volume_mounts.iter().flatten().map(|mount| mount.mount_path.as_str());
     assert_eq!(mounts.collect::<Vec<_>>(), ["/trust", "/etc/annulus/tls", "/backup"]);
     let volumes = serde_json::to_value(pod.volumes).unwrap();
@@ -126,8 +139,9 @@ fn job_arguments_include_the_location_and_seed_nodes() {
     assert_eq!((owner.uid.as_str(), owner.controller), (UID, Some(true)));
     let template = backup.spec.unwrap().template;
     let check_common_arguments = |arguments: &[String]| {
-        let nodes = arguments.iter().filter(|argument| argument.starts_with("--node=")).count();
-        assert_eq!(nodes, 5);
+        // At most five of the seven nodes are passed as seeds.
+        let seed_nodes = arguments.iter().filter(|argument| argument.starts_with("--node=")).count();
+        assert_eq!(seed_nodes, 5);
         assert!(arguments.contains(&"--node=demo-4.demo-nodes.shop.svc:7400".to_owned()));
         assert!(arguments.contains(&format!("--cluster={UID}")));
         assert!(arguments.contains(&"--peer-tls=/etc/annulus/tls".to_owned()));
@@ -148,10 +162,10 @@ fn restore_from_a_redis_url_runs_a_live_migration() {
     let template = job.spec.unwrap().template;
     assert_eq!(arguments(&template)[..2], ["copy", "--from=redis://me@old"]);
     let environment = template.spec.unwrap().containers[0].env_from.clone().unwrap();
-    assert_eq!(environment[0].secret_ref.as_ref().unwrap().name, "old", "it has the password");
-    // Rejected for a cluster that already serves clients, because their writes would be deleted.
-    let mut open = cluster;
-    open.status = Some(bootstrapped_cluster_status());
-    assert!(DesiredJobs::of(&open, &defaults()).jobs.is_empty());
-    assert!(check_backups(&open).unwrap_err().to_string().contains("into a new cluster"));
+    assert_eq!(environment[0].secret_ref.as_ref().unwrap().name, "old", "this Secret holds the password");
+    // A live migration is rejected if the cluster already serves clients, because it would delete their writes.
+    let mut serving = cluster;
+    serving.status = Some(bootstrapped_cluster_status());
+    assert!(DesiredJobs::of(&serving, &defaults()).jobs.is_empty());
+    assert!(check_backups(&serving).unwrap_err().to_string().contains("into a new cluster"));
 }

@@ -1,4 +1,11 @@
 //! Tests the loss of volumes, hosts and data: nodes are replaced without further loss, and lost data is reported.
+//!
+//! `World::new(nodes, random_seed)` simulates a cluster. `tick` runs one reconciliation and returns its plan: an action, and the
+//! reasons for waiting. `converge` ticks until nothing is left to do, and panics if that takes too long. Pods and volumes are
+//! indexed by ordinal, and a `silent` pod does not respond.
+//!
+//! An *incarnation* is the ID of a node's data directory. `world.destroyed` holds the incarnations whose data no longer exists, and
+//! `world.given_up` holds the ones that an administrator has abandoned with `GIVE_UP_ANNOTATION`.
 
 use crate::world::node::PARTS;
 use crate::world::{PARTITIONS, World};
@@ -17,13 +24,13 @@ fn a_lost_volume_is_replaced() {
     assert_eq!(member.incarnation, world.volumes[&1].node.incarnation);
 }
 
-/// Ticks until all nodes match the spec, and returns the remaining wait reasons.
+/// Ticks until the ring matches the spec and each member has its volume. Returns the remaining reasons for waiting.
 fn tick_until_serving(world: &mut World) -> Vec<Reason> {
     for _ in 0..200 {
         let plan = world.tick();
-        let serves =
+        let has_volume =
             |member: &Member| world.volumes.values().any(|volume| volume.node.incarnation == member.incarnation);
-        if plan.action.is_none() && world.is_converged() && world.ring().unwrap().members.iter().all(serves) {
+        if plan.action.is_none() && world.is_converged() && world.ring().unwrap().members.iter().all(has_volume) {
             return plan.waiting;
         }
     }
@@ -51,8 +58,8 @@ fn total_data_loss_is_reported_until_confirmed() {
             "{message}"
         );
         assert!(message.contains("monday of 2026-01-05T03:00:00Z with 907 keys"), "{message}");
-        let (_, named) = message.split_once(&format!("{GIVE_UP_ANNOTATION}=")).unwrap();
-        assert_eq!(named.split(',').count(), 3, "{message}");
+        let (_, incarnations) = message.split_once(&format!("{GIVE_UP_ANNOTATION}=")).unwrap();
+        assert_eq!(incarnations.split(',').count(), 3, "{message}");
     }
     world.desired.paused = true;
     assert!(world.tick().waiting.iter().any(|reason| reason.code() == "DataLost"));
@@ -67,16 +74,16 @@ fn partitions_that_lost_all_replicas_are_counted() {
     let mut world = World::new(6, 32);
     world.converge();
     let ring = world.ring().unwrap().clone();
-    let lost = |ordinals: &[u32]| {
+    let partitions_lost_with = |ordinals: &[u32]| {
         let names: Vec<String> = ordinals.iter().map(|ordinal| format!("demo-{ordinal}")).collect();
         let is_lost = |index| names.contains(&ring.member(index).unwrap().name);
         ring.partitions.iter().filter(|placement| placement.preference.iter().all(|index| is_lost(*index))).count()
     };
-    let all = (0..6).flat_map(|a| (0..a).flat_map(move |b| (0..b).map(move |c| [a, b, c])));
-    let three = all.max_by_key(|three| lost(three)).unwrap();
-    three.into_iter().for_each(|ordinal| world.lose_volume(ordinal));
+    let triples = (0..6).flat_map(|a| (0..a).flat_map(move |b| (0..b).map(move |c| [a, b, c])));
+    let worst_triple = triples.max_by_key(|triple| partitions_lost_with(triple)).unwrap();
+    worst_triple.into_iter().for_each(|ordinal| world.lose_volume(ordinal));
     tick_until_serving(&mut world);
-    assert_eq!(world.loss.as_ref().map(|loss| loss.partitions), Some(lost(&three)));
+    assert_eq!(world.loss.as_ref().map(|loss| loss.partitions), Some(partitions_lost_with(&worst_triple)));
     // Losing two of three replicas is not reported as data loss.
     let mut other = World::new(3, 33);
     other.converge();
@@ -89,13 +96,14 @@ fn copied_data_is_not_lost_when_its_sources_are() {
     let mut world = World::new(3, 44);
     world.converge();
     world.lose_volume(0);
-    // Wait until the new node has copied all partitions, but does not serve some of them yet.
+    // Wait until the new node has copied all data, which the simulation tracks in `PARTS` ranges. Some partitions are then still
+    // `Filling`: the new node does not serve them yet.
     while world.volumes.get(&0).is_none_or(|volume| volume.node.stored_parts.len() < PARTS as usize) {
         world.tick();
     }
-    let fills =
-        |placement: &Placement| placement.pending.as_ref().is_some_and(|other| other.phase == Phase::Filling);
-    assert!(world.ring().unwrap().partitions.iter().any(fills));
+    let is_filling =
+        |placement: &Placement| placement.pending.as_ref().is_some_and(|pending| pending.phase == Phase::Filling);
+    assert!(world.ring().unwrap().partitions.iter().any(is_filling));
     [1, 2].into_iter().for_each(|ordinal| world.lose_volume(ordinal));
     world.converge();
     assert_eq!(world.loss, None);
@@ -103,13 +111,14 @@ fn copied_data_is_not_lost_when_its_sources_are() {
 
 #[test]
 fn operator_waits_for_released_volumes_to_be_rebound() {
-    // Whatever w is, a transaction's writes may be on only two of the three replicas.
+    // The operator must wait even with a write quorum of 3, because a transaction's writes may be on only two of the three replicas.
     [2, 3].into_iter().for_each(check_waits_for_volumes);
 }
 
-fn check_waits_for_volumes(w: u8) {
+/// A volume is *released* if its PVC was deleted, but the volume itself was retained.
+fn check_waits_for_volumes(write_quorum: u8) {
     let mut world = World::new(3, 34);
-    world.desired.quorums.w = w;
+    world.desired.quorums.w = write_quorum;
     world.converge();
     world.release_volumes();
     let epoch = world.ring().unwrap().epoch;
@@ -125,7 +134,7 @@ fn check_waits_for_volumes(w: u8) {
     assert_eq!(world.ring().unwrap().epoch, epoch);
     world.rebind_volume(0);
     (0..10).for_each(|_| drop(world.tick()));
-    assert_eq!(world.ring().unwrap().epoch, epoch, "the other two may have a write that this one lacks");
+    assert_eq!(world.ring().unwrap().epoch, epoch, "volumes 1 and 2 may have a write that volume 0 lacks");
     [1, 2].into_iter().for_each(|ordinal| world.rebind_volume(ordinal));
     world.converge();
     assert_eq!(
@@ -141,6 +150,7 @@ fn recreated_cluster_missing_two_of_three_volumes_requires_confirmation() {
         let mut world = World::new(3, 43);
         world.desired.quorums.w = w;
         world.converge();
+        // Delete and recreate the KeyValueCluster. Only the volumes remain.
         world.recreate();
         [0, 1].into_iter().for_each(|ordinal| world.lose_volume(ordinal));
         world.tick();
@@ -171,12 +181,12 @@ fn delete_claims(world: &mut World) -> Vec<Uuid> {
 fn nodes_with_deleted_pvcs_move_to_new_volumes_one_at_a_time() {
     let mut world = World::new(4, 36);
     world.converge();
-    let before = delete_claims(&mut world);
+    let old_incarnations = delete_claims(&mut world);
     let waiting = world.tick().waiting;
     assert!(waiting.iter().filter(|reason| reason.code() == "ClaimDeleted").count() >= 3, "{waiting:?}");
     world.converge();
     assert_eq!(world.loss, None);
-    assert!(world.volumes.values().all(|volume| !before.contains(&volume.node.incarnation)));
+    assert!(world.volumes.values().all(|volume| !old_incarnations.contains(&volume.node.incarnation)));
 }
 
 #[test]
@@ -185,11 +195,12 @@ fn no_deleted_pvc_is_replaced_while_a_node_is_unresponsive() {
     world.converge();
     delete_claims(&mut world);
     world.pods.get_mut(&1).unwrap().silent = true;
+    // Change the pod template, which would normally restart the pods.
     (world.revision, world.objects_current) = (2, false);
     for _ in 0..60 {
         world.tick();
     }
-    assert_eq!(world.destroyed.len(), 0, "not even for a new template");
+    assert_eq!(world.destroyed.len(), 0, "no volume may be destroyed, even to roll out a new template");
     world.restore_responses();
     world.converge();
 }
@@ -240,7 +251,7 @@ fn possible_last_copy_is_never_abandoned_automatically() {
     let mut world = World::new(3, 18);
     world.converge();
     world.lose_host(1);
-    (0..3).filter(|o| *o != 1).for_each(|ordinal| world.pods.get_mut(&ordinal).unwrap().silent = true);
+    (0..3).filter(|ordinal| *ordinal != 1).for_each(|ordinal| world.pods.get_mut(&ordinal).unwrap().silent = true);
     for _ in 0..60 {
         world.tick();
     }
@@ -293,7 +304,8 @@ fn data_loss_is_reported_even_if_one_replica_was_abandoned_earlier() {
     world.converge();
     world.lose_volume(0);
     world.given_up = world.destroyed.clone();
-    // The other replicas are lost after the first is replaced, but before its replacement has copied the data.
+    // Lose volumes 1 and 2 after the ring has marked node 0's data as destroyed (`gone`), but before its replacement has copied the
+    // data.
     while !world.ring().unwrap().members.iter().any(|member| member.gone) {
         world.tick();
     }
@@ -310,6 +322,7 @@ fn ready_node_is_not_abandoned_after_one_missed_response() {
     world.pods.get_mut(&1).unwrap().silent = true;
     let mut observed = world.observe();
     observed.pods.iter_mut().for_each(|pod| pod.ready = true);
-    let plan = annulus_planner::plan(&world.desired, &observed, dynamo::token::HashKey([0; 16]));
+    let any_hash_key = dynamo::token::HashKey([0; 16]);
+    let plan = annulus_planner::plan(&world.desired, &observed, any_hash_key);
     assert!(plan.action.is_none(), "{:?}", plan.action);
 }

@@ -1,4 +1,11 @@
 //! Tests standby clusters across reconciliations: which Job may write, and when clients are admitted.
+//!
+//! A *standby* cluster *follows* another cluster: a Job keeps restoring that cluster's newest backup. Its *recovery point*, `up_to`,
+//! is the time up to which it has the data. Unsetting `spec.restore.follow` *promotes* the standby, which admits clients after a
+//! final restore.
+//!
+//! `JobsWorld` simulates a cluster's Jobs, and `reconcile` returns the Jobs to create and delete. A restore starts only once the
+//! status has a ring. `observed.restoring` names the Jobs whose pods may still write, and `names()` returns the names of all Jobs.
 
 use crate::backups::{JobsWorld, arguments, at, defaults, job};
 use crate::fake_api::ApiServer;
@@ -20,13 +27,14 @@ fn standby_admits_clients_only_after_promotion() {
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
     let follower = world.reconcile().create.remove(0);
     assert!(arguments(&follower.spec.clone().unwrap().template).contains(&"--follow".to_owned()));
-    let mut other = world.cluster.clone();
-    other.spec.image = Some("node:2".to_owned());
+    let mut changed = world.cluster.clone();
+    changed.spec.image = Some("node:2".to_owned());
     assert_ne!(
-        job(&other, JobPurpose::Restore).name_any(),
+        job(&changed, JobPurpose::Restore).name_any(),
         follower.name_any(),
         "a spec change must replace the long-running Job"
     );
+    // Sets the Job's status, reconciles, and returns the reason why the cluster is waiting, if any.
     let report_progress = |world: &mut JobsWorld, phase, up_to: Option<i64>| {
         let up_to = up_to.map(|second| Time(at(second)));
         let message = Some("a node does not answer".to_owned());
@@ -41,23 +49,24 @@ fn standby_admits_clients_only_after_promotion() {
     assert!(is_following(&world.cluster) && is_awaiting_restore(&world.cluster));
     // The pod may be gone for a while, and the recovery point that it reported remains valid.
     assert_eq!(report_progress(&mut world, JobPhase::Waiting, None), Some("NotFollowing"));
-    let known = world.status().restore.clone().unwrap();
-    assert_eq!(known.up_to, Some(Time(at(7))));
+    let restore_status = world.status().restore.clone().unwrap();
+    assert_eq!(restore_status.up_to, Some(Time(at(7))));
     assert!(
-        serde_json::to_value(&known).unwrap()["job"].get("upTo").is_none(),
-        "the recovery point is reported only once"
+        serde_json::to_value(&restore_status).unwrap()["job"].get("upTo").is_none(),
+        "the recovery point is not repeated in the Job's status"
     );
 
+    // Promote the standby.
     world.cluster.spec.restore.as_mut().unwrap().follow = false;
     world.observed.restoring = world.names();
     let plan = world.reconcile();
     assert_eq!((plan.create.len(), plan.delete.len()), (0, 1), "two Jobs would write concurrently");
     world.observed.restoring.clear();
-    let last = world.reconcile().create.remove(0);
-    assert!(!arguments(&last.spec.unwrap().template).contains(&"--follow".to_owned()));
+    let final_restore = world.reconcile().create.remove(0);
+    assert!(!arguments(&final_restore.spec.unwrap().template).contains(&"--follow".to_owned()));
     assert!(
         is_awaiting_restore(&world.cluster) && !is_following(&world.cluster),
-        "the newest backup is not complete"
+        "the newest backup is not completely restored yet"
     );
     assert!(is_closed_to_clients(&world.cluster), "direct writes to a node would be deleted");
     world.finish_jobs(JobPhase::Succeeded, "");
@@ -87,20 +96,20 @@ fn clients_stay_blocked_while_the_pod_of_a_cancelled_restore_runs() {
 /// The pod may keep writing while its host is unreachable, even if its Job was deleted or recreated with the same name.
 #[tokio::test]
 async fn pod_of_a_deleted_job_blocks_clients_and_new_restores() {
-    let (server, pods) = (ApiServer::default(), "/api/v1/namespaces/shop/pods");
+    let (server, pods_path) = (ApiServer::default(), "/api/v1/namespaces/shop/pods");
     let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo", "follow": true}}));
     world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
-    let first = world.reconcile().create.remove(0);
-    let mut labels = first.spec.clone().unwrap().template.metadata.unwrap().labels.unwrap();
-    labels.insert("batch.kubernetes.io/job-name".to_owned(), first.name_any());
+    let deleted_job = world.reconcile().create.remove(0);
+    let mut labels = deleted_job.spec.clone().unwrap().template.metadata.unwrap().labels.unwrap();
+    labels.insert("batch.kubernetes.io/job-name".to_owned(), deleted_job.name_any());
     labels.insert("batch.kubernetes.io/controller-uid".to_owned(), "deleted".to_owned());
-    for (follow, phase, created) in [(true, "Running", 0), (false, "Running", 0), (false, "Failed", 1)] {
+    for (follow, phase, jobs_created) in [(true, "Running", 0), (false, "Running", 0), (false, "Failed", 1)] {
         let pod = json!({"metadata": {"name": "old", "labels": labels}, "status": {"phase": phase}});
-        server.insert(pods, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [pod]}));
+        server.insert(pods_path, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [pod]}));
         world.cluster.spec.restore.as_mut().unwrap().follow = follow;
         world.observed = observe::jobs(&server.client(), &world.cluster, Duration::from_secs(1)).await.unwrap();
-        assert_eq!(world.reconcile().create.len(), created, "its pod is {phase}, follow: {follow}");
+        assert_eq!(world.reconcile().create.len(), jobs_created, "its pod is {phase}, follow: {follow}");
         assert!(is_awaiting_restore(&world.cluster));
     }
 }
@@ -114,13 +123,14 @@ fn standby_with_unreadable_progress_blocks_clients_until_promoted() {
         world.reconcile();
         (world.observed.jobs[0].is_reachable, world.observed.jobs[0].status.message) = (Some(false), None);
         world.reconcile();
-        let message = JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap();
-        assert!(message.to_string().contains("network policies"), "{message}");
+        let reason = JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap();
+        assert!(reason.to_string().contains("network policies"), "{reason}");
         world.cluster.spec.restore = serde_json::from_value(restore).unwrap();
         for _ in 0..3 {
             world.reconcile();
             assert!(is_awaiting_restore(&world.cluster) && is_closed_to_clients(&world.cluster));
-            assert!(validate(&world.cluster, Some("node:1")).unwrap().policy.read_only);
+            let default_image = Some("node:1");
+            assert!(validate(&world.cluster, default_image).unwrap().policy.read_only);
         }
     }
 }
@@ -128,7 +138,14 @@ fn standby_with_unreadable_progress_blocks_clients_until_promoted() {
 #[test]
 fn network_policy_lets_operator_reach_job_pods() {
     let world = JobsWorld::with_ring(&json!({"restore": {"from": "s3://backups/demo"}}));
-    let planned = plan(&world.cluster, &DesiredJobs::of(&world.cluster, &defaults()), &world.observed, true, true);
+    let (has_ring, is_resync_due) = (true, true);
+    let planned = plan(
+        &world.cluster,
+        &DesiredJobs::of(&world.cluster, &defaults()),
+        &world.observed,
+        has_ring,
+        is_resync_due,
+    );
     let policy = planned.network_policy.flatten().unwrap().spec.unwrap();
     let pod = planned.create[0].spec.clone().unwrap().template;
     let (selected, labels) =
@@ -158,9 +175,9 @@ fn standby_stays_closed_if_restore_is_removed_before_promotion() {
                 && world.observed.jobs.is_empty()
         );
     }
-    let message = JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap();
-    assert!(message.needs_help() && message.to_string().contains("add it back without follow"), "{message}");
-    assert!(!message.to_string().contains("or remove spec.restore"), "{message}");
+    let reason = JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap();
+    assert!(reason.needs_help() && reason.to_string().contains("add it back without follow"), "{reason}");
+    assert!(!reason.to_string().contains("or remove spec.restore"), "{reason}");
     world.cluster.spec.restore = restore;
     world.cluster.spec.restore.as_mut().unwrap().follow = false;
     assert_eq!(world.reconcile().create.len(), 1);
@@ -169,27 +186,33 @@ fn standby_stays_closed_if_restore_is_removed_before_promotion() {
     assert!(!is_awaiting_restore(&world.cluster));
 }
 
+/// A promoted standby leaves a failover marker in the backup location. A cluster whose backup finds the marker is *fenced*: it blocks
+/// its clients.
 #[test]
 fn old_primary_is_fenced_while_its_backups_find_a_failover_marker() {
     let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
-    let message = |world: &JobsWorld| {
-        let built = build(&world.cluster, &defaults(), None);
+    // The number of labels in the client Service's selector, the number of ingress rules, and whether the pods are marked as closed.
+    // Fencing adds a label that no pod has, and removes the ingress rule for clients.
+    let (open, fenced) = ((3, 3, false), (4, 2, true));
+    let client_access = |world: &JobsWorld| {
+        let claim_size = None;
+        let built = build(&world.cluster, &defaults(), claim_size);
         let template = serde_json::to_value(&built.stateful_set.spec.unwrap().template).unwrap();
         let rules = built.network_policy.unwrap().spec.unwrap().ingress.unwrap().len();
         let closed = template["metadata"]["annotations"].get("annulus.dev/closed").is_some();
         (built.client_service.spec.unwrap().selector.unwrap().len(), rules, closed)
     };
-    let backup = |world: &mut JobsWorld, name: &str, taken_over: Option<&str>| {
+    let run_backup = |world: &mut JobsWorld, name: &str, failover_marker: Option<&str>| {
         world.cluster.spec.backup.as_mut().unwrap().now = Some(name.to_owned());
         world.reconcile();
         world.finish_jobs(JobPhase::Succeeded, "");
-        world.observed.jobs.last_mut().unwrap().status.taken_over = taken_over.map(str::to_owned);
+        world.observed.jobs.last_mut().unwrap().status.taken_over = failover_marker.map(str::to_owned);
         world.reconcile();
     };
-    backup(&mut world, "one", None);
-    assert_eq!(message(&world), (3, 3, false));
-    backup(&mut world, "two", Some("cluster 7 has taken over"));
-    assert_eq!(message(&world), (4, 2, true));
-    backup(&mut world, "three", None);
-    assert_eq!(message(&world), (3, 3, false));
+    run_backup(&mut world, "one", None);
+    assert_eq!(client_access(&world), open);
+    run_backup(&mut world, "two", Some("cluster 7 has taken over"));
+    assert_eq!(client_access(&world), fenced);
+    run_backup(&mut world, "three", None);
+    assert_eq!(client_access(&world), open);
 }

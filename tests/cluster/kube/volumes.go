@@ -17,23 +17,25 @@ import (
 
 const provisionerName = "annulus.dev/folder"
 
-// folders makes volumes of node K as folders in ROOT/node-K/volumes: all nodes are of this host.
-type folders struct{ root string }
+// directoryProvisioner creates each volume as a directory in root/NODE/volumes, where NODE is a Kubernetes node's name.
+// It can do so for every node, because all nodes of the test cluster run on this machine.
+type directoryProvisioner struct{ root string }
 
-// Provision makes a folder for the node that the claim's first pod was scheduled to. As a "local" volume it belongs to
-// root until the kubelet gives it to the pod's fsGroup: a pod that forgets to ask for one fails as it does on a disk.
-func (f folders) Provision(_ context.Context, options controller.ProvisionOptions) (
+// Provision creates a directory for the node that the claim's first pod was scheduled to. It is a "local" volume, so
+// the root user owns it until the kubelet assigns it to the pod's fsGroup. A pod without an fsGroup therefore fails,
+// as it would on a real disk.
+func (p directoryProvisioner) Provision(_ context.Context, options controller.ProvisionOptions) (
 	*v1.PersistentVolume, controller.ProvisioningState, error,
 ) {
 	node := options.SelectedNodeName
 	if node == "" {
 		return nil, controller.ProvisioningFinished, fmt.Errorf("the class must have volumeBindingMode: WaitForFirstConsumer")
 	}
-	path := filepath.Join(f.root, node, "volumes", options.PVName+"_"+options.PVC.Namespace+"_"+options.PVC.Name)
+	path := filepath.Join(p.root, node, "volumes", options.PVName+"_"+options.PVC.Namespace+"_"+options.PVC.Name)
 	if err := os.Mkdir(path, 0o755); err != nil && !os.IsExist(err) {
 		return nil, controller.ProvisioningFinished, err
 	}
-	onThatNode := v1.NodeSelectorRequirement{
+	onSelectedNode := v1.NodeSelectorRequirement{
 		Key: v1.LabelHostname, Operator: v1.NodeSelectorOpIn, Values: []string{node},
 	}
 	return &v1.PersistentVolume{
@@ -46,33 +48,35 @@ func (f folders) Provision(_ context.Context, options controller.ProvisionOption
 			},
 			PersistentVolumeSource: v1.PersistentVolumeSource{Local: &v1.LocalVolumeSource{Path: path}},
 			NodeAffinity: &v1.VolumeNodeAffinity{Required: &v1.NodeSelector{NodeSelectorTerms: []v1.NodeSelectorTerm{
-				{MatchExpressions: []v1.NodeSelectorRequirement{onThatNode}},
+				{MatchExpressions: []v1.NodeSelectorRequirement{onSelectedNode}},
 			}}},
 		},
 	}, controller.ProvisioningFinished, nil
 }
 
-// Delete removes a volume with what is in it.
-func (f folders) Delete(_ context.Context, volume *v1.PersistentVolume) error {
+// Delete removes a volume's directory and its contents.
+func (p directoryProvisioner) Delete(_ context.Context, volume *v1.PersistentVolume) error {
 	local := volume.Spec.Local
-	if local == nil || filepath.Dir(filepath.Dir(filepath.Dir(local.Path))) != f.root {
-		return fmt.Errorf("volume %s is not in %s", volume.Name, f.root)
+	if local == nil || filepath.Dir(filepath.Dir(filepath.Dir(local.Path))) != p.root {
+		return fmt.Errorf("volume %s is not in %s", volume.Name, p.root)
 	}
 	return os.RemoveAll(local.Path)
 }
 
+// runVolumes runs the provisioner until the process is killed.
 func runVolumes() {
 	flags := flag.NewFlagSet("volumes", flag.ExitOnError)
-	root := flags.String("root", "", "folder of the nodes' folders")
-	config := flags.String("kubeconfig", "", "how to reach the API server")
+	root := flags.String("root", "", "parent of the nodes' directories")
+	kubeconfig := flags.String("kubeconfig", "", "how to reach the API server")
 	if err := flags.Parse(os.Args[1:]); err != nil {
 		klog.Fatal(err)
 	}
-	rest, err := clientcmd.BuildConfigFromFlags("", *config)
+	restConfig, err := clientcmd.BuildConfigFromFlags("", *kubeconfig)
 	if err != nil {
 		klog.Fatal(err)
 	}
-	client := kubernetes.NewForConfigOrDie(rest)
-	controller.NewProvisionController(context.Background(), client, provisionerName, folders{filepath.Clean(*root)},
+	client := kubernetes.NewForConfigOrDie(restConfig)
+	provisioner := directoryProvisioner{filepath.Clean(*root)}
+	controller.NewProvisionController(context.Background(), client, provisionerName, provisioner,
 		controller.LeaderElection(false)).Run(context.Background())
 }

@@ -1,8 +1,12 @@
 # shellcheck shell=bash
-# The network namespace, which contains all of the cluster's addresses and has no route to the outside.
+# Creates and removes the network namespace of the test Kubernetes cluster. The namespace contains all of the cluster's addresses,
+# and has no route to the outside.
+#
+# From settings.sh: $cluster is the name of the cluster and of the namespace, $netns is the namespace's path, $run is the cluster's
+# state directory, and $node_network is the first three octets of the node addresses. in_netns runs a command in the namespace.
 
 # The only interface besides lo is a bridge without ports, because some kernels lack dummy devices. kubelet and kube-proxy need a
-# default route, so one points at the node itself, where packets for other destinations are dropped.
+# default route. It points at the namespace's own address, so packets for outside destinations are dropped.
 make_network() {
   ip netns add "$cluster"
   in_netns ip link set lo up
@@ -11,7 +15,7 @@ make_network() {
   in_netns ip link set eth0 up
   in_netns ip route add default via "$node_network.1" dev eth0
   in_netns sysctl -qw net.ipv4.ip_forward=1
-  # DNS settings for commands run by in-cluster.sh. Pods get theirs from the kubelet.
+  # DNS settings for commands that in-cluster.sh runs in the namespace. Pods get their DNS settings from the kubelet.
   cat >"$run/resolv.conf" <<EOF
 nameserver $node_network.1
 search default.svc.cluster.local svc.cluster.local cluster.local
@@ -19,10 +23,11 @@ options ndots:5
 EOF
 }
 
+# Adds the address of the node with the number $1.
 add_node_address() { in_netns ip addr replace "$node_network.$1/24" dev eth0; }
 
-# CNI keeps a record in /var/lib/cni until a pod is removed cleanly. Records are named NETWORK-POD-DEVICE, and the network is
-# named after the cluster, so those left by a crash can be found.
+# Removes the network namespaces and CNI records that pods left behind in a crash. CNI keeps a record in /var/lib/cni until a pod is
+# removed cleanly. Records are named NETWORK-POD-DEVICE, and this cluster's NETWORK names start with its cgroup name, $cgroup.
 remove_pod_networks() {
   local record pod pod_netns
   for record in /var/lib/cni/results/"$cgroup"-*; do

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2034
-# The local cluster's paths and addresses, and a few shared functions. Sourced by all cluster scripts.
+# The paths and addresses of the local Kubernetes cluster, and a few shared functions. Sourced by all cluster scripts.
 #
 # Settings from the environment:
 #   ANNULUS_CLUSTER_NAME  default annulus; clusters with different names can run side by side
@@ -21,7 +21,7 @@ cgroup=annulus-cluster-$cluster
 lock=/run/lock/annulus-cluster-$cluster
 
 # These addresses exist only inside the network namespace, so they cannot conflict with the host's.
-# Node K has the address node_network.K and the pod subnet pod_network.K.0/24.
+# Kubernetes node number K has the address $node_network.K and the pod subnet $pod_network.K.0/24.
 node_network=192.168.77
 pod_network=10.244
 service_network=10.96.0.0/16
@@ -30,9 +30,9 @@ dns_service_ip=10.96.0.10
 api_url=https://$node_network.1:6443
 nodes_max=9
 
-# CPU shares; see weigh in processes.sh. A node's pods get the share that a kubelet gives them on a host with two CPUs. The
-# control plane, which normally has its own hosts, gets a lower priority.
+# The cgroup CPU shares of a Kubernetes node's pods: the value that a kubelet sets on a host with two CPUs.
 pods_shares=2048
+# The control plane normally has its own hosts. Here it shares the CPUs with the pods, at a lower priority.
 control_plane_shares=256
 
 [[ $cluster =~ ^[a-z]([a-z0-9-]{0,20}[a-z0-9])?$ ]] || {
@@ -40,12 +40,13 @@ control_plane_shares=256
   exit 2
 }
 
-SECONDS_AT_START=$EPOCHREALTIME
+started_at=$EPOCHREALTIME
 
 # Prints a progress line, with the seconds since the script started.
 say() {
   local now=$EPOCHREALTIME
-  local tenths=$(((${now/[.,]/} - ${SECONDS_AT_START/[.,]/}) / 100000))
+  # Without its decimal separator, $EPOCHREALTIME is in microseconds.
+  local tenths=$(((${now/[.,]/} - ${started_at/[.,]/}) / 100000))
   printf '%5d.%ds  %s\n' $((tenths / 10)) $((tenths % 10)) "$*" >&2
 }
 

@@ -1,4 +1,7 @@
-// go-redis against a ring: one connection and the cluster client, while the ring changes and nodes die.
+// Tests the standalone and cluster clients of go-redis against Annulus, also while the ring is resized and nodes are killed.
+//
+// run.sh provides each disruption as a shell command in an environment variable: ANNULUS_RESIZE scales the ring out and in,
+// ANNULUS_KILL kills a node, and ANNULUS_TROUBLE kills nodes while it scales.
 package main
 
 import (
@@ -14,6 +17,9 @@ import (
 
 var ctx = context.Background()
 
+const noExpiry = 0
+
+// must(got, err)(want) panics unless err is nil and got equals want.
 func must[T comparable](got T, err error) func(T) {
 	return func(want T) {
 		if err != nil || got != want {
@@ -22,15 +28,16 @@ func must[T comparable](got T, err error) func(T) {
 	}
 }
 
-func check(name string, client redis.UniversalClient) {
-	key := func(end string) string { return name + ":" + end }
-	for _, end := range []string{"a", "n", "s", "h", "l"} {
-		client.Del(ctx, key(end))
+// checkCommands tests common commands, a pipeline and concurrent increments, on keys that are prefixed with name.
+func checkCommands(name string, client redis.UniversalClient) {
+	key := func(suffix string) string { return name + ":" + suffix }
+	for _, suffix := range []string{"a", "n", "s", "h", "l"} {
+		client.Del(ctx, key(suffix))
 	}
 	must(client.Set(ctx, key("a"), "x", time.Minute).Result())("OK")
 	must(client.Get(ctx, key("a")).Result())("x")
-	must(client.SetNX(ctx, key("l"), "1", 0).Result())(true)
-	must(client.SetNX(ctx, key("l"), "2", 0).Result())(false)
+	must(client.SetNX(ctx, key("l"), "1", noExpiry).Result())(true)
+	must(client.SetNX(ctx, key("l"), "2", noExpiry).Result())(false)
 	must(client.IncrBy(ctx, key("n"), 5).Result())(5)
 	must(client.Decr(ctx, key("n")).Result())(4)
 	must(client.SAdd(ctx, key("s"), "a", "b").Result())(2)
@@ -50,23 +57,23 @@ func check(name string, client redis.UniversalClient) {
 		panic(fmt.Sprint("no nil: ", err))
 	}
 	replies, err := client.Pipelined(ctx, func(pipe redis.Pipeliner) error {
-		for at := 0; at < 300; at++ {
-			pipe.Set(ctx, key(fmt.Sprint("p", at)), at, 0)
-			pipe.Get(ctx, key(fmt.Sprint("p", at)))
+		for i := 0; i < 300; i++ {
+			pipe.Set(ctx, key(fmt.Sprint("p", i)), i, noExpiry)
+			pipe.Get(ctx, key(fmt.Sprint("p", i)))
 		}
 		return nil
 	})
 	if err != nil {
 		panic(err)
 	}
-	for at := 0; at < 300; at++ {
-		must(replies[2*at+1].(*redis.StringCmd).Result())(fmt.Sprint(at))
+	for i := 0; i < 300; i++ {
+		must(replies[2*i+1].(*redis.StringCmd).Result())(fmt.Sprint(i))
 	}
 	client.Del(ctx, key("total"))
 	var workers sync.WaitGroup
 	for worker := 0; worker < 8; worker++ {
 		workers.Go(func() {
-			for at := 0; at < 100; at++ {
+			for i := 0; i < 100; i++ {
 				if err := client.Incr(ctx, key("total")).Err(); err != nil {
 					panic(err)
 				}
@@ -78,28 +85,29 @@ func check(name string, client redis.UniversalClient) {
 	fmt.Println("go-redis:", name)
 }
 
-// Writes number after number while the script ANNULUS_<what> runs. What was acknowledged has to be there after.
-func through(name, what string, client redis.UniversalClient) {
-	key := func(number int) string { return fmt.Sprint(name, ":", what, ":", number) }
+// writeDuring writes numbered keys while the command in ANNULUS_<disruption> runs, and for at least six seconds. It then checks that
+// every acknowledged write can be read.
+func writeDuring(name, disruption string, client redis.UniversalClient) {
+	key := func(number int) string { return fmt.Sprint(name, ":", disruption, ":", number) }
 	var written []int
-	failed, pause := 0, time.Duration(0)
-	script := exec.Command("sh", "-c", os.Getenv("ANNULUS_"+what))
+	failed, longestPause := 0, time.Duration(0)
+	script := exec.Command("sh", "-c", os.Getenv("ANNULUS_"+disruption))
 	script.Stdout, script.Stderr = os.Stdout, os.Stderr
 	done := make(chan error, 1)
 	go func() { done <- script.Run() }()
-	began, last, running := time.Now(), time.Now(), true
-	for number := 1; running || time.Since(began) < 6*time.Second; number++ {
+	started, lastWrite, running := time.Now(), time.Now(), true
+	for number := 1; running || time.Since(started) < 6*time.Second; number++ {
 		select {
 		case err := <-done:
 			if err != nil {
-				panic(fmt.Sprint("the script ", what, " failed: ", err))
+				panic(fmt.Sprint("the script ", disruption, " failed: ", err))
 			}
 			running = false
 		default:
 		}
-		if err := client.Set(ctx, key(number), number, 0).Err(); err == nil {
+		if err := client.Set(ctx, key(number), number, noExpiry).Err(); err == nil {
 			written = append(written, number)
-			pause, last = max(pause, time.Since(last)), time.Now()
+			longestPause, lastWrite = max(longestPause, time.Since(lastWrite)), time.Now()
 		} else {
 			failed++
 			fmt.Printf("go-redis %s: %v\n", name, err)
@@ -118,9 +126,9 @@ func through(name, what string, client redis.UniversalClient) {
 			time.Sleep(100 * time.Millisecond)
 		}
 	}
-	fmt.Printf("go-redis %s, %s: %d written, %d failed, longest pause %.1fs\n", name, what, len(written), failed, pause.Seconds())
-	if len(written) < 60 || (what == "RESIZE" && failed > 0) {
-		panic("too few, or failures while nobody died")
+	fmt.Printf("go-redis %s, %s: %d written, %d failed, longest pause %.1fs\n", name, disruption, len(written), failed, longestPause.Seconds())
+	if len(written) < 60 || (disruption == "RESIZE" && failed > 0) {
+		panic("too few writes succeeded, or writes failed although no node was killed")
 	}
 }
 
@@ -132,7 +140,7 @@ func main() {
 	}
 	for _, protocol := range []int{2, 3} {
 		options.Protocol = protocol
-		check(fmt.Sprint("plain", protocol), redis.NewClient(options))
+		checkCommands(fmt.Sprint("plain", protocol), redis.NewClient(options))
 	}
 	clusterOptions, err := redis.ParseClusterURL(url)
 	if err != nil {
@@ -140,9 +148,9 @@ func main() {
 	}
 	clusterOptions.RouteRandomly = true
 	cluster := redis.NewClusterClient(clusterOptions)
-	check("cluster", cluster)
-	through("cluster", "RESIZE", cluster)
-	through("cluster", "TROUBLE", cluster)
+	checkCommands("cluster", cluster)
+	writeDuring("cluster", "RESIZE", cluster)
+	writeDuring("cluster", "TROUBLE", cluster)
 	options.MaxRetries = 10
-	through("plain", "KILL", redis.NewClient(options))
+	writeDuring("plain", "KILL", redis.NewClient(options))
 }

@@ -1,4 +1,6 @@
 //! Clients that write and read during faults, and the check that acknowledged writes are not lost.
+//!
+//! The clients record their writes in a *ledger*, against which the values that are read back are checked.
 
 use crate::cluster::Cluster;
 use annulus_tests::ledger::{Ledger, Verdict};
@@ -9,6 +11,7 @@ use redis::{AsyncConnectionConfig, RedisResult};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+/// The size of the workload.
 const SHAPE: Shape = Shape { writers: 8, keys: 800, value_bytes: 600 };
 const THINK_TIME: Duration = Duration::from_millis(3);
 /// Maximum time for replicas to converge after the last fault.
@@ -25,15 +28,16 @@ pub struct Load {
 pub struct Outcome {
     /// Successful requests.
     pub requests: u64,
-    /// Requests that failed in every attempt. Most come from clients of the faulty nodes.
+    /// Requests that failed despite retries. Most come from clients that are connected to the faulty nodes.
     pub failed: u64,
-    /// Maximum latency of a request, including retries and backoff, in milliseconds.
+    /// Maximum latency of a request, including retries and backoff, in milliseconds. Covers only the time since the last call of
+    /// `Load::take_latency_max_ms`, if there was one.
     pub latency_max_ms: f64,
     /// Keys with an acknowledged write.
     pub acknowledged: u64,
-    /// Keys whose last acknowledged write is missing on any node.
+    /// Keys whose last acknowledged write is missing on at least one node.
     pub lost: u64,
-    /// Keys that have a value that was never written, on any node.
+    /// Keys for which at least one node returns a value that was never written.
     pub invented: u64,
     /// Reads during the faults that missed an acknowledged write. With r + w > n, this is possible only if fallbacks substituted
     /// for replicas.
@@ -41,7 +45,7 @@ pub struct Outcome {
 }
 
 impl Load {
-    /// Writes every key once, and then starts the clients.
+    /// Writes every key once, and then starts clients that connect to `target_nodes`.
     ///
     /// # Errors
     /// Fails if the ring does not respond.
@@ -63,8 +67,8 @@ impl Load {
         self.workload.counters.take_latencies().quantile_ms(1.0)
     }
 
-    /// Stops the clients, waits until the ring has recovered, and reads all keys back: first with a quorum, then from each node
-    /// individually.
+    /// Stops the clients, waits until the ring has recovered, and reads all keys back with a quorum. In a ring of three nodes, where
+    /// every node stores every key, it then checks each node's own copies.
     ///
     /// # Errors
     /// Fails if the ring does not recover, or the keys cannot be read.
@@ -110,9 +114,9 @@ async fn wait_until_converged(cluster: &Cluster, ledger: &Ledger) -> anyhow::Res
     loop {
         let (mut lost, mut invented) = (0, 0);
         for address in cluster.addresses(&[0, 1, 2]) {
-            let read = verify_locally(&address, ledger).await?;
-            lost += read.0;
-            invented += read.1;
+            let (node_lost, node_invented) = verify_locally(&address, ledger).await?;
+            lost += node_lost;
+            invented += node_invented;
         }
         if (lost, invented) == (0, 0) || started.elapsed() > CONVERGENCE_TIMEOUT {
             return Ok((lost, invented));
@@ -125,7 +129,8 @@ async fn wait_until_converged(cluster: &Cluster, ledger: &Ledger) -> anyhow::Res
 async fn verify_locally(address: &str, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
     let mut connection = connect(address).await?;
     let mut consistency = redis::cmd("ANNULUS");
-    consistency.arg("CONSISTENCY").arg(1).arg(2).arg("SLOPPY");
+    let (r, w) = (1, 2);
+    consistency.arg("CONSISTENCY").arg(r).arg(w).arg("SLOPPY");
     consistency.query_async::<()>(&mut connection).await.context("setting r = 1")?;
     let (mut lost, mut invented) = (0, 0);
     let keys: Vec<&str> = ledger.keys().collect();

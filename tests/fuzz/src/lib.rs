@@ -1,7 +1,8 @@
 //! Helpers for the fuzz tests of all crates. Only tests depend on this crate.
 //!
 //! A fuzz test generates valid bytes, corrupts them, and passes them to a decoder. Each round has its own seed, which a failing
-//! test prints. `FUZZ_SEED` starts with that round, and `FUZZ_SECONDS` sets the duration of each test (default: 1).
+//! test prints. To replay that round, set the environment variable `FUZZ_SEED` to its seed. `FUZZ_SECONDS` sets the duration of each
+//! test (default: 1).
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ impl FuzzRng {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// Returns a number of random magnitude: small numbers are as likely as large ones.
+    /// Returns a number of random magnitude: each bit length is about equally likely.
     pub fn number(&mut self) -> u64 {
         let bits = self.below(64);
         self.any() >> bits
@@ -57,15 +58,16 @@ impl FuzzRng {
 
 /// Runs `round` repeatedly, each time with a new seed, until the time is up.
 pub fn fuzz(name: &str, mut round: impl FnMut(&mut FuzzRng)) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let mut seed = number("FUZZ_SEED")
+    let mut seed = env_number("FUZZ_SEED")
         .unwrap_or_else(|| clock.map_or(1, |since| u64::try_from(since.as_nanos()).unwrap_or(1)));
-    let end = Instant::now() + Duration::from_secs(number("FUZZ_SECONDS").unwrap_or(1));
+    let end = Instant::now() + Duration::from_secs(env_number("FUZZ_SECONDS").unwrap_or(1));
     let mut rounds = 0u64;
     while rounds == 0 || Instant::now() < end {
         let printer = SeedPrinter(seed);
         round(&mut FuzzRng::new(seed));
+        // The round passed, so do not print its seed.
         std::mem::forget(printer);
         seed = seed.wrapping_add(1);
         rounds += 1;
@@ -73,7 +75,7 @@ pub fn fuzz(name: &str, mut round: impl FnMut(&mut FuzzRng)) {
     println!("{name}: {rounds} rounds");
 }
 
-/// Prints the seed of the round when a test panics.
+/// Prints the seed of a round when dropped, which happens only if the round panics.
 struct SeedPrinter(u64);
 
 impl Drop for SeedPrinter {
@@ -82,8 +84,8 @@ impl Drop for SeedPrinter {
     }
 }
 
-/// Returns `good` with random corruption: bytes are changed, deleted, inserted or duplicated, or a suffix of `other` is appended.
-/// Sometimes nothing is changed.
+/// Returns `good` with random corruption: bytes are changed, deleted, inserted or duplicated, or a suffix of `other` (a second
+/// input) is appended. Sometimes nothing is changed.
 pub fn mutate(rng: &mut FuzzRng, good: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = good.to_vec();
     for _ in 0..rng.below(5) {
@@ -107,7 +109,8 @@ pub fn mutate(rng: &mut FuzzRng, good: &[u8], other: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Corrupts text as `mutate` does, and also replaces digits with other digits and number syntax. The result is valid UTF-8.
+/// Corrupts text as `mutate` does, and also replaces digits with other digits or characters such as `-`, `.` and `e`.
+/// The result is valid UTF-8.
 pub fn mutate_text(rng: &mut FuzzRng, good: &str, other: &str) -> String {
     let mut bytes = mutate(rng, good.as_bytes(), other.as_bytes());
     for _ in 0..rng.below(3) {

@@ -16,8 +16,8 @@ pub const RESP_PORT: u16 = 6379;
 pub const GRPC_PORT: u16 = 7379;
 /// Port for the other nodes and the operator.
 pub const PEER_PORT: u16 = 7400;
-/// Number of version vector entries above which an object's entries are garbage-collected. It is low, because a run is too short
-/// to accumulate many.
+/// An object's obsolete version vector entries are garbage-collected once it has more than this many. The limit is low, because a
+/// run is too short to accumulate many entries.
 pub const VECTOR_ENTRIES_MAX: usize = 2;
 
 /// Host name of a node.
@@ -26,8 +26,7 @@ pub fn name(node: usize) -> String {
     format!("n-{node}")
 }
 
-/// Runs a node until it is shut down or its host crashes. A node also exits if its storage fails, and is then
-/// restarted.
+/// Runs a node until it is shut down, its host crashes or its storage fails. After a storage failure, the simulation restarts it.
 pub async fn run(shared: Arc<Shared>, node: usize) {
     let volume = shared.volume_for_start(node);
     let shutdown = CancellationToken::new();
@@ -38,6 +37,7 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
     }
     let engine: Arc<dyn Engine> = volume.disk.clone();
     let limits = limits(&shared.scenario);
+    // Overlays hold the pending writes in memory. The committer writes them to the disk, and then notifies the overlays.
     let overlays = node::overlays(&limits);
     let committer = {
         let overlays = overlays.clone();
@@ -45,6 +45,7 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
             overlays.committed(changes, stored.is_ok());
         })
     };
+    // `ActorIds` allocates the IDs under which this node appears in version vectors.
     let random = u32::try_from(shared.random() & u128::from(u32::MAX)).unwrap_or(0);
     let actor_ids = match ActorIds::open(engine.clone(), random) {
         Ok(actor_ids) => actor_ids,
@@ -59,6 +60,7 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
         Arc::new(move || Duration::from_millis(shared.wall_ms(node)))
     };
     let resources = Resources { engine, committer, overlays, actor_ids, wall, tls: None };
+    // The incarnation is the UUID of the volume's data. An empty volume gets a new one.
     let identity = Identity { cluster: shared.cluster, incarnation: volume.incarnation, name: name(node) };
     let listeners = Listeners {
         resp: sockets::incoming(&shared, node, RESP_PORT),
@@ -68,7 +70,8 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
         http: Box::pin(futures::stream::pending()),
     };
     let connector = sockets::connector(&shared, node);
-    let exit = node::run(identity, limits, listeners, connector, resources, None, shutdown).await;
+    let initial_ring = None;
+    let exit = node::run(identity, limits, listeners, connector, resources, initial_ring, shutdown).await;
     shared.trace.log(|| format!("{} has ended: {exit:?}", name(node)));
 }
 

@@ -1,7 +1,9 @@
-//! Runs the process of each host on a tokio runtime of its own, whose clock advances only when the scheduler says so.
+//! Runs the process of each simulated host on a tokio runtime of its own, whose clock advances only when the scheduler says so.
 //!
-//! That lets each monotonic clock run at its own rate, and lets a process be frozen as by `SIGSTOP`: no task runs and no timer fires,
-//! and when the process resumes its clock shows all the time that has passed.
+//! Each monotonic clock can therefore run at its own rate. A process can also be frozen, as by `SIGSTOP`: no task runs and no timer
+//! fires. When the process resumes, its clock jumps forward by the time for which it was frozen.
+//!
+//! The simulation's own time, which all hosts share, is `trace::now()`.
 
 use crate::links::HOSTS;
 use crate::trace;
@@ -14,7 +16,7 @@ use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, advance, sleep_until};
 
-/// The rate of a clock: the milliseconds that it advances in a second.
+/// The rate of a clock: the milliseconds that it advances in one second of simulated time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockRate(pub u32);
 
@@ -22,14 +24,14 @@ impl ClockRate {
     /// The rate of the simulation's own time.
     pub const EXACT: Self = Self(1000);
 
-    /// The milliseconds that the clock advances in this time.
+    /// Returns the milliseconds that the clock advances during `time` of simulated time.
     #[must_use]
     pub fn millis_in(self, time: Duration) -> u64 {
         u64::try_from(time.as_millis()).unwrap_or(u64::MAX).saturating_mul(u64::from(self.0)) / 1000
     }
 }
 
-/// The processes, by the numbers of their hosts.
+/// Runs at most one process for each host. Hosts are identified by their index.
 pub struct Scheduler {
     processes: [Option<Process>; HOSTS],
     rng: StdRng,
@@ -114,10 +116,13 @@ impl Scheduler {
 }
 
 impl Process {
+    /// Runs the process for the interval from `from` to `until`, both in simulated time.
     fn run(&self, from: Duration, until: Duration) {
-        let (started, origin) = self.started;
+        let (started, clock_at_start) = self.started;
+        // Convert the interval to the process's own clock.
         let [from, until] =
-            [from, until].map(|time| origin + Duration::from_millis(self.rate.millis_in(time - started)));
+            [from, until].map(|time| clock_at_start + Duration::from_millis(self.rate.millis_in(time - started)));
+        // While the process runs, `trace::now()` advances with its clock.
         trace::follow_clock(Some(from));
         self.runtime.block_on(async {
             let frozen_for = from.saturating_duration_since(Instant::now());
@@ -140,9 +145,10 @@ mod tests {
     /// When a process woke up, in milliseconds of the simulation and of its own clock.
     type Wakeups = Rc<RefCell<Vec<(u128, u128)>>>;
 
-    /// Starts a process that repeatedly sleeps for a second.
+    /// Starts a process on host 0 that repeatedly sleeps for a second.
     fn sleeper(rate: ClockRate) -> (Scheduler, Wakeups) {
-        let (mut scheduler, wakeups) = (Scheduler::new(rng_stream(1, 1)), Wakeups::default());
+        let (seed, stream_number) = (1, 1);
+        let (mut scheduler, wakeups) = (Scheduler::new(rng_stream(seed, stream_number)), Wakeups::default());
         let recorded = wakeups.clone();
         let main = async move {
             let origin = Instant::now();

@@ -2,6 +2,11 @@
 //! rarely, and the usual checkers judge the result.
 //!
 //! Anti-entropy is off and hints are delivered late, so neither can restore a copy that a ring change has lost.
+//!
+//! A partition moves from an old to a new preference *list* in two phases. While it is *filling*, the new replicas copy its data
+//! and the old list serves reads. While it is *retiring*, the new list serves reads, and writes still go to both lists.
+//! In a transaction across hash slots, a slot prepares by storing its writes as an *intent*, and the leader of the home slot (the
+//! *home node*) decides the outcome. A backup's *cut* is the set of snapshots that it takes on all nodes.
 
 use crate::check;
 use crate::client::Client;
@@ -18,7 +23,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Context, Object, Payload, Value};
-use dynamo::ring::{MemberState, Phase as Move, Quorums, Ring, from_json};
+use dynamo::ring::{MemberState, Phase as MovePhase, Quorums, Ring, from_json};
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,17 +34,20 @@ const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 const D: usize = 3;
-/// Fault IDs for scripted scenarios. The nemesis uses low numbers.
+/// IDs by which scripted scenarios add and remove network faults. Random faults use low numbers.
 pub(crate) const NETWORK_PARTITION: FaultId = FaultId::MAX;
 const OPERATOR_HELD: FaultId = FaultId::MAX - 1;
 pub(crate) const SLOW_LINKS: FaultId = FaultId::MAX - 2;
-/// Enough keys for every partition to have some, and enough for a copy to take several pages.
+/// Enough keys for every partition to have some.
 const FEW_KEYS: usize = 64;
+/// Enough keys that copying a partition takes several requests.
 const MANY_KEYS: usize = 400;
 /// Maximum wait for a condition.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for the nodes to finish all work that a ring requires.
+/// Time for the nodes to finish all work that their current ring requires.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// For requests that carry no causal context from an earlier read.
+const NO_CONTEXT: Option<Context> = None;
 
 /// A script for the clients and the faults of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, clap::ValueEnum)]
@@ -87,7 +95,8 @@ pub enum ScriptedScenario {
 }
 
 impl ScriptedScenario {
-    /// Returns the parameters of the run. The seed determines tokens, latencies, clock rates and the order of processes.
+    /// Returns the parameters of the run. The seed determines the keys' ring positions, latencies, clock rates and the order of
+    /// processes.
     #[must_use]
     pub fn scenario(self, seed: u64) -> Scenario {
         let nodes = match self {
@@ -100,6 +109,7 @@ impl ScriptedScenario {
             scripted: Some(self),
             nodes,
             quorums: Quorums { sloppy: false, ..Quorums::default() },
+            // Use the newest data level.
             level: None,
             tick: Duration::from_millis(5),
             latency_max: Duration::from_millis(3),
@@ -127,7 +137,7 @@ impl ScriptedScenario {
         Scenario { request_timeout, replica_timeout, client_timeout: request_timeout * 2, ..scenario }
     }
 
-    /// Whether the scripted scenario is implemented in `transactions/scripted.rs`. Those are the last variants.
+    /// Whether the scripted scenario is implemented in `transactions/scripted.rs`. Such scenarios are the last variants of the enum.
     fn is_about_transactions(self) -> bool {
         self >= Self::OppositeLockOrder
     }
@@ -137,6 +147,7 @@ impl ScriptedScenario {
     /// # Errors
     /// Fails if the intended situation did not arise.
     pub async fn run(self, shared: &Arc<Shared>) -> Result<()> {
+        // A client's number, here 0, only selects its stream of random numbers.
         let mut harness = Harness { shared: shared.clone(), client: Client::new(shared, 0) };
         sleep(SETTLE_TIME).await;
         match self {
@@ -178,7 +189,7 @@ pub(crate) struct Harness {
 impl Harness {
     async fn stale_replica(&mut self) -> Result<()> {
         self.write_without_c(MANY_KEYS).await?;
-        // Each new node starts its copy at another replica.
+        // Each of the three new nodes starts copying from a different replica.
         self.scale_to(6);
         self.wait_until_rebalanced(6).await
     }
@@ -186,12 +197,13 @@ impl Harness {
     async fn failed_commit_during_copy(&mut self) -> Result<()> {
         self.write_without_c(MANY_KEYS).await?;
         self.scale_to(6);
-        let mut waiting = vec![D, D + 1, D + 2];
-        self.wait_until("each new node has copied a page", || {
-            for node in waiting.extract_if(.., |node| self.object_count(*node) > 0) {
-                self.shared.volume(node).disk.fail_commits(1, false);
+        let mut empty_nodes = vec![D, D + 1, D + 2];
+        let (commits, is_written_anyway) = (1, false);
+        self.wait_until("each new node has copied some keys", || {
+            for node in empty_nodes.extract_if(.., |node| self.object_count(*node) > 0) {
+                self.shared.volume(node).disk.fail_commits(commits, is_written_anyway);
             }
-            waiting.is_empty()
+            empty_nodes.is_empty()
         })
         .await?;
         self.wait_until_rebalanced(6).await
@@ -199,7 +211,7 @@ impl Harness {
 
     async fn write_during_copy(&mut self) -> Result<()> {
         self.scale_to(4);
-        self.hold_operator_at(|ring| has_move(ring, Move::Filling)).await?;
+        self.hold_operator_at(|ring| has_partition_in(ring, MovePhase::Filling)).await?;
         sleep(SETTLE_TIME).await;
         self.write_without_c(FEW_KEYS).await?;
         self.remove_fault(OPERATOR_HELD);
@@ -209,7 +221,10 @@ impl Harness {
     async fn retiring_list(&mut self) -> Result<()> {
         self.write_without_c(FEW_KEYS).await?;
         self.scale_to(4);
-        self.hold_operator_at(|ring| has_move(ring, Move::Retiring) && !has_move(ring, Move::Filling)).await?;
+        self.hold_operator_at(|ring| {
+            has_partition_in(ring, MovePhase::Retiring) && !has_partition_in(ring, MovePhase::Filling)
+        })
+        .await?;
         sleep(SETTLE_TIME).await;
         check::lists_hold_writes(&self.shared);
         Ok(())
@@ -217,19 +232,23 @@ impl Harness {
 
     async fn old_list_misses_ring_change(&mut self) -> Result<()> {
         self.scale_to(6);
-        self.hold_operator_at(|ring| has_move(ring, Move::Filling)).await?;
+        self.hold_operator_at(|ring| has_partition_in(ring, MovePhase::Filling)).await?;
         sleep(SETTLE_TIME).await;
+        // The hosts that are numbered below `CLIENTS` are the nodes and the operator.
         let others: Vec<usize> = hosts_below(CLIENTS).into_iter().filter(|host| ![B, C].contains(host)).collect();
         self.partition(&[B, C], &others);
         self.remove_fault(OPERATOR_HELD);
-        self.wait_until("new lists serve", || self.ring_matches(|ring| has_move(ring, Move::Retiring))).await?;
+        self.wait_until("new lists serve", || {
+            self.ring_matches(|ring| has_partition_in(ring, MovePhase::Retiring))
+        })
+        .await?;
         sleep(SETTLE_TIME * 2).await;
-        // These writes fail if they still need the old list. Every acknowledged one must be visible to the read.
+        // A write at D fails if it still needs a quorum of the old list. If D acknowledges it, the read at B must not miss it.
         let shared = &self.shared;
         join_all(keys(FEW_KEYS).map(async |key| {
             let mut client = Client::new(shared, 0);
-            client.request(D, Kind::Overwrite, &key, None).await;
-            client.request(B, Kind::Get, &key, None).await;
+            client.request(D, Kind::Overwrite, &key, NO_CONTEXT).await;
+            client.request(B, Kind::Get, &key, NO_CONTEXT).await;
         }))
         .await;
         Ok(())
@@ -251,7 +270,7 @@ impl Harness {
 
     async fn returning_volume(&mut self) -> Result<()> {
         for key in keys(FEW_KEYS) {
-            self.write(A, Kind::Overwrite, &key, None).await?;
+            self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await?;
         }
         self.scale_to(3);
         self.wait_until_rebalanced(3).await?;
@@ -262,46 +281,49 @@ impl Harness {
 
     async fn write_lost_by_coordinator(&mut self) -> Result<()> {
         let key = key(0);
-        self.write(A, Kind::Overwrite, &key, None).await?;
+        self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await?;
         sleep(SETTLE_TIME).await;
         let mut client = Client::new(&self.shared, 1);
         let power_loss = async {
             sleep(self.shared.scenario.commit_time / 2).await;
             self.power_cycle(A).await
         };
-        tokio::join!(client.request(A, Kind::Overwrite, &key, None), power_loss).1?;
+        tokio::join!(client.request(A, Kind::Overwrite, &key, NO_CONTEXT), power_loss).1?;
         let copies = check::replica_copies(&self.shared, &key);
         ensure!(copies.iter().any(|(_, copy)| *copy != copies[0].1), "the coordinator has not lost the write");
+        // A new client has no connection from before the power loss.
         self.client = Client::new(&self.shared, 2);
-        self.write(A, Kind::Overwrite, &key, None).await
+        self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await
     }
 
     async fn context_from_before_gc(&mut self) -> Result<()> {
         let key = key(0);
-        self.write(A, Kind::Overwrite, &key, None).await?;
-        let old = self.context_of(&key).await?;
-        self.write(A, Kind::Overwrite, &key, None).await?;
+        self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await?;
+        let old_context = self.context_of(&key).await?;
+        self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await?;
         self.delete_and_collect(1).await?;
-        self.write(B, Kind::Put, &key, Some(old)).await?;
+        self.write(B, Kind::Put, &key, Some(old_context)).await?;
         sleep(SETTLE_TIME).await;
-        self.write(A, Kind::Overwrite, &key, None).await
+        self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await
     }
 
     async fn superseded_write(&mut self) -> Result<()> {
         let key = key(0);
-        let list: Vec<usize> = check::replica_copies(&self.shared, &key).iter().map(|copy| copy.0).collect();
+        let list: Vec<usize> = check::replica_copies(&self.shared, &key).iter().map(|(node, _)| *node).collect();
         let forwarder = [A, B, C, D].into_iter().find(|node| !list.contains(node)).context("all are replicas")?;
+        // The first replica coordinates the write, but cannot replicate it.
         self.partition(&list[..1], &list[1..]);
         let mut client = Client::new(&self.shared, 1);
         let later_write = async {
             self.wait_until("the coordinator has the write", || self.object_count(list[0]) > 0).await?;
-            self.write(list[1], Kind::Overwrite, &key, None).await?;
-            let later = check::replica_copies(&self.shared, &key).split_off(1);
-            self.power_cycle(list[0]).await.map(|()| later)
+            self.write(list[1], Kind::Overwrite, &key, NO_CONTEXT).await?;
+            let later_copies = check::replica_copies(&self.shared, &key).split_off(1);
+            self.power_cycle(list[0]).await.map(|()| later_copies)
         };
-        let (outcome, later) = tokio::join!(client.request(forwarder, Kind::Overwrite, &key, None), later_write);
+        let (outcome, later_copies) =
+            tokio::join!(client.request(forwarder, Kind::Overwrite, &key, NO_CONTEXT), later_write);
         ensure!(outcome == Outcome::Written, "the repeated write: {outcome:?}");
-        ensure!(later? == check::replica_copies(&self.shared, &key)[1..], "the write was not superseded");
+        ensure!(later_copies? == check::replica_copies(&self.shared, &key)[1..], "the write was not superseded");
         Ok(())
     }
 }
@@ -315,7 +337,7 @@ impl Harness {
     }
 
     async fn context_of(&mut self, key: &Bytes) -> Result<Context> {
-        match self.client.request(A, Kind::Get, key, None).await {
+        match self.client.request(A, Kind::Get, key, NO_CONTEXT).await {
             Outcome::Read { context: Some(context), .. } => Ok(context),
             outcome => bail!("read of {key:?}: {outcome:?}"),
         }
@@ -325,12 +347,13 @@ impl Harness {
     async fn write_without_c(&mut self, count: usize) -> Result<()> {
         self.partition(&[C], &[A, B]);
         for key in keys(count) {
-            self.write(A, Kind::Overwrite, &key, None).await?;
+            self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await?;
         }
         ensure!(self.object_count(C) == 0, "n-{C} has received writes");
         Ok(())
     }
 
+    /// Deletes the first `count` keys, and waits until their tombstones have been garbage-collected.
     async fn delete_and_collect(&mut self, count: usize) -> Result<()> {
         for key in keys(count) {
             let context = self.context_of(&key).await?;
@@ -353,8 +376,9 @@ impl Harness {
         let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()) };
         let value = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value).encode();
         let copy = Change::Put { space: Keyspace::Data, key: storage_key(view.token(&key), &key), value };
-        // Without the header of its checkpoint, the node counts its objects again.
-        volume.disk.commit(&[copy, Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }])?;
+        // The node checkpoints its object counts. Without the checkpoint's header, it scans its disk and counts the copy too.
+        let remove_header = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
+        volume.disk.commit(&[copy, remove_header])?;
         self.power_cycle(node).await?;
         Ok(key)
     }
@@ -395,6 +419,7 @@ impl Harness {
         let nodes = || self.shared.processes.lock().count as usize;
         self.wait_until("all nodes have the ring", || self.ring_matches(&condition) && (0..nodes()).all(has_ring))
             .await?;
+        // Delay the operator's messages to all nodes until the fault is removed.
         self.shared.network.lock().links.add_one_way(
             OPERATOR_HELD,
             Effect::Hold,
@@ -437,7 +462,7 @@ impl Harness {
     }
 }
 
-fn has_move(ring: &Ring, phase: Move) -> bool {
+fn has_partition_in(ring: &Ring, phase: MovePhase) -> bool {
     ring.partitions
         .iter()
         .any(|placement| placement.pending.as_ref().is_some_and(|pending| pending.phase == phase))

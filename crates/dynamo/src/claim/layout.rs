@@ -1,23 +1,32 @@
-//! An assignment of owners whose derived state is updated incrementally, so that evaluating a change is cheap.
+//! A candidate assignment of the ring's `q` partitions to owners. Its cost is updated incrementally, so that trying a change is cheap.
+//!
+//! The preference list of partition `p` comes from a clockwise *walk* that starts at `p` and collects n owners. The walk skips an
+//! owner that is already in the list, or whose zone has its share of the list. A walk that has to skip is a *spacing violation*.
+//! A partition has *headroom* if the partition n places later has a different owner, which preserves the spacing when a member leaves.
 
 use super::crowding::Crowding;
 use super::problem::Problem;
 use crate::preference::DenseId;
 
-/// An arrangement of owners, with the preference lists that the clockwise walk derives from it.
+/// The owner of each partition, with the resulting preference lists and the terms of the cost.
 #[derive(Clone)]
 pub(super) struct Layout<'a> {
+    /// The current ring and the desired members.
     pub(super) problem: &'a Problem,
+    /// The owner of each partition, as an index into `problem.members`.
     owners: Vec<DenseId>,
     lists: Vec<Vec<DenseId>>,
     /// Number of partitions that the walk visits for each list.
     walk_len: Vec<usize>,
+    /// Number of lists that contain each member.
     load: Vec<usize>,
     replica_moves: usize,
-    /// Sum of the squared distances by which the members' loads lie outside their bounds.
+    /// Sum over all members of the squared distance between the member's load and its fair range.
     imbalance: usize,
+    /// The partitions whose walk is a spacing violation.
     violated: PartitionSet,
     no_headroom: PartitionSet,
+    /// Counts pairs of zones that are neighbours so often that one could not take over its share of the other's partitions.
     crowding: Crowding,
     /// Total number of partitions visited by walks: a machine-independent measure of work.
     work: usize,
@@ -41,8 +50,8 @@ impl<'a> Layout<'a> {
         };
         layout.imbalance = (0..layout.load.len()).map(|member| layout.member_imbalance(member)).sum();
         for p in 0..q {
-            layout.add(p);
-            layout.check_headroom(p);
+            layout.add_list(p);
+            layout.update_headroom(p);
             layout.crowding.add(&layout.owners, p);
         }
         layout
@@ -52,18 +61,17 @@ impl<'a> Layout<'a> {
         &self.owners
     }
 
-    /// Returns the weighted sum of the arrangement's defects. Zero is perfect.
+    /// Returns the weighted sum of the layout's defects. Zero is perfect.
     pub(super) fn cost(&self) -> usize {
         // Spacing violations beyond the unavoidable minimum.
         let violations = self.violated.items.len().saturating_sub(self.problem.violations_min);
-        // Obstacles to the next change: crowding, and partitions whose n-th successor has the same owner, so that n + 1
-        // consecutive owners are not distinct.
+        // Defects that would make it harder for a member to leave later.
         let obstacles = self.no_headroom.items.len() + self.crowding.excess();
         let replica_moves = self.replica_moves.saturating_sub(self.problem.replica_moves_min);
         24 * violations + obstacles + 32 * replica_moves + self.imbalance
     }
 
-    /// Returns the number of members added to the current lists, which is the number of replica moves.
+    /// Returns the number of replica moves: the entries of this layout's lists that are not in the current ring's lists.
     pub(super) fn replica_moves(&self) -> usize {
         self.replica_moves
     }
@@ -77,7 +85,7 @@ impl<'a> Layout<'a> {
         &self.violated.items
     }
 
-    /// Returns the partitions whose n-th successor has the same owner.
+    /// Returns the partitions without headroom. Empty unless `problem.wants_headroom` is set.
     pub(super) fn no_headroom(&self) -> &[usize] {
         &self.no_headroom.items
     }
@@ -87,31 +95,32 @@ impl<'a> Layout<'a> {
         self.walk_len[p]
     }
 
-    /// Changes the owner of partition `p`, and updates the lists whose walk reaches `p`. A partition's walk never ends after its
-    /// successor's, so the affected lists are a contiguous run that ends at `p`.
+    /// Changes the owner of partition `p`, and updates the lists whose walk reaches `p`. A walk that starts earlier never ends later,
+    /// so the affected lists are those of `p` and of the partitions just before it.
     pub(super) fn set(&mut self, p: usize, owner: DenseId) {
         let q = self.owners.len();
-        let mut first = 0;
-        while first + 1 < q && self.walk_len[(p + q - first - 1) % q] > first + 1 {
-            first += 1;
+        let mut affected_before = 0;
+        while affected_before + 1 < q && self.walk_len[(p + q - affected_before - 1) % q] > affected_before + 1 {
+            affected_before += 1;
         }
-        for back in 0..=first {
-            self.subtract((p + q - back) % q);
+        for back in 0..=affected_before {
+            self.subtract_list((p + q - back) % q);
         }
         let n = self.problem.rule.n;
+        // Crowding changes for the partitions within distance n - 1 of `p`.
         let around = (0..2 * n - 1).map(|step| (p + q + step - (n - 1)) % q);
         around.clone().for_each(|p| self.crowding.subtract(&self.owners, p));
         self.owners[p] = owner;
         around.for_each(|p| self.crowding.add(&self.owners, p));
-        for back in 0..=first {
-            self.add((p + q - back) % q);
+        for back in 0..=affected_before {
+            self.add_list((p + q - back) % q);
         }
-        self.check_headroom(p);
-        self.check_headroom((p + q - self.problem.rule.n % q) % q);
+        self.update_headroom(p);
+        self.update_headroom((p + q - self.problem.rule.n % q) % q);
     }
 
     /// Subtracts the list of `p` from the totals.
-    fn subtract(&mut self, p: usize) {
+    fn subtract_list(&mut self, p: usize) {
         let list = std::mem::take(&mut self.lists[p]);
         for &member in &list {
             self.imbalance -= self.member_imbalance(member as usize);
@@ -123,7 +132,7 @@ impl<'a> Layout<'a> {
     }
 
     /// Recomputes the list of `p` and adds it to the totals.
-    fn add(&mut self, p: usize) {
+    fn add_list(&mut self, p: usize) {
         let mut list = std::mem::take(&mut self.lists[p]);
         let walk_len = self.problem.rule.walk(&self.owners, p, &mut list);
         self.work += walk_len;
@@ -138,7 +147,7 @@ impl<'a> Layout<'a> {
         self.violated.set_present(p, walk_len > self.problem.rule.n);
     }
 
-    fn check_headroom(&mut self, p: usize) {
+    fn update_headroom(&mut self, p: usize) {
         let q = self.owners.len();
         let successor = self.owners[(p + self.problem.rule.n) % q];
         self.no_headroom.set_present(p, self.problem.wants_headroom && successor == self.owners[p]);
@@ -147,8 +156,8 @@ impl<'a> Layout<'a> {
     fn member_imbalance(&self, member: usize) -> usize {
         let load = self.load[member];
         let fair = &self.problem.fair;
-        let off = load.saturating_sub(fair.load_max(member)) + fair.load_min(member).saturating_sub(load);
-        off * off
+        let distance = load.saturating_sub(fair.load_max(member)) + fair.load_min(member).saturating_sub(load);
+        distance * distance
     }
 }
 
@@ -156,13 +165,13 @@ impl<'a> Layout<'a> {
 #[derive(Clone)]
 pub(super) struct PartitionSet {
     items: Vec<usize>,
-    /// Position of each partition in `items`, or `usize::MAX`.
-    at: Vec<usize>,
+    /// Position of each partition in `items`, or `usize::MAX` if it is not in the set.
+    positions: Vec<usize>,
 }
 
 impl PartitionSet {
     pub(super) fn new(q: usize) -> Self {
-        Self { items: Vec::new(), at: vec![usize::MAX; q] }
+        Self { items: Vec::new(), positions: vec![usize::MAX; q] }
     }
 
     pub(super) fn items(&self) -> &[usize] {
@@ -170,23 +179,23 @@ impl PartitionSet {
     }
 
     pub(super) fn contains(&self, p: usize) -> bool {
-        self.at[p] != usize::MAX
+        self.positions[p] != usize::MAX
     }
 
-    /// Inserts the partition if `inside` is true, and removes it otherwise.
-    pub(super) fn set_present(&mut self, p: usize, inside: bool) {
-        if inside == self.contains(p) {
+    /// Inserts the partition if `is_present` is true, and removes it otherwise.
+    pub(super) fn set_present(&mut self, p: usize, is_present: bool) {
+        if is_present == self.contains(p) {
             return;
         }
-        if inside {
-            self.at[p] = self.items.len();
+        if is_present {
+            self.positions[p] = self.items.len();
             self.items.push(p);
             return;
         }
-        let at = std::mem::replace(&mut self.at[p], usize::MAX);
+        let at = std::mem::replace(&mut self.positions[p], usize::MAX);
         self.items.swap_remove(at);
         if let Some(&moved) = self.items.get(at) {
-            self.at[moved] = at;
+            self.positions[moved] = at;
         }
     }
 }

@@ -4,12 +4,12 @@
 
 use super::{Clock, Hlc};
 
-/// The range of timestamps that one attempt of a write may get.
+/// The range of hybrid logical clock timestamps that one attempt of a write may get.
 ///
-/// A node that has not responded to a write may still execute it at any time, for example when it resumes after a pause. It must
-/// not overwrite writes that were acknowledged in the meantime. Each attempt therefore carries an upper bound for its timestamp,
-/// and the next attempt uses a later span. A node that would assign a timestamp outside the span writes nothing, and replies with
-/// that timestamp.
+/// An *attempt* is one request that asks a node to timestamp and store the write. A node that has not responded may still execute
+/// the attempt at any time, for example when the node resumes after a pause. Such a late attempt must not overwrite writes that were
+/// acknowledged in the meantime. Each attempt therefore carries an upper bound for its timestamp, and the next attempt uses a later
+/// span. If a node's timestamp would exceed the upper bound, the node writes nothing and replies with that timestamp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {
     /// Exclusive lower bound.
@@ -19,22 +19,24 @@ pub struct Span {
 }
 
 impl Span {
-    /// Returns the first part of the span, for a request with a timeout of `timeout_ms` milliseconds. If the span is bounded, its last
-    /// `reserved_ms` milliseconds are reserved for the next attempt.
+    /// Returns the first part of the span, for an attempt with a timeout of `timeout_ms` milliseconds. If the span has an upper bound,
+    /// the result excludes the span's last `reserved_ms` milliseconds, which are left for the next attempt.
     #[must_use]
     pub fn for_attempt(self, now: Hlc, timeout_ms: u64, reserved_ms: u64) -> Self {
-        // An existing lower bound takes precedence over `now`, because it may come from another node's clock.
+        // Start from `after` if it is set, because it may come from another node's clock, and this node's `now` may be wrong.
         let from = if self.after == Hlc::default() { now } else { self.after };
+        // Stay well below `DRIFT_MAX_MS`, because `next_within` refuses a span that ends further ahead than that.
         let until = from.plus_ms(timeout_ms.min(Clock::DRIFT_MAX_MS / 2));
         Self { until: Some(self.until.map_or(until, |last| until.min(last.minus_ms(reserved_ms)))), ..self }
     }
 
-    /// Returns the remaining span after a node has refused the write because it would have assigned the timestamp `assigned`.
+    /// Returns the remaining span after a node has refused an attempt. `assigned` is the timestamp that the node would have assigned.
     #[must_use]
     pub fn after_refusal(self, assigned: Hlc) -> Self {
-        // No node executes an attempt whose span ends that far in the future, so such a lower bound can be dropped.
-        let is_near = self.after <= assigned.plus_ms(Clock::DRIFT_MAX_MS);
-        Self { after: if is_near { self.after.max(assigned) } else { assigned }, ..self }
+        // `after` may be the upper bound of an earlier attempt. If it is more than `DRIFT_MAX_MS` ahead of `assigned`, nodes refuse
+        // that attempt anyway, so `after` can be dropped.
+        let is_plausible = self.after <= assigned.plus_ms(Clock::DRIFT_MAX_MS);
+        Self { after: if is_plausible { self.after.max(assigned) } else { assigned }, ..self }
     }
 }
 
@@ -42,8 +44,8 @@ impl Clock {
     /// Returns a timestamp within `span`. `replaced` is the timestamp of the value that is being replaced, if any.
     ///
     /// # Errors
-    /// Fails with the timestamp that the value would get if the span has ended, or if it ends so far in the future that it must
-    /// come from a wrong clock.
+    /// Fails if the span has ended, or if it ends more than `DRIFT_MAX_MS` in the future, which indicates a wrong clock. The error is
+    /// the timestamp that this clock would have assigned.
     pub fn next_within(&mut self, wall_ms: u64, replaced: Option<Hlc>, span: Span) -> Result<Hlc, Hlc> {
         let next = match replaced {
             Some(replaced) => self.next_after(wall_ms, replaced),
@@ -64,6 +66,9 @@ mod tests {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     const NOON_MS: u64 = 1_750_000_000_000;
     const TIMEOUT_MS: u64 = 2000;
+    const NO_RESERVE_MS: u64 = 0;
+    /// The `replaced` argument for a key that has no value yet.
+    const NEW_KEY: Option<Hlc> = None;
 
     fn after_noon(ms: u64) -> Option<Hlc> {
         Some(Hlc::from_wall(NOON_MS + ms))
@@ -71,40 +76,46 @@ mod tests {
 
     #[test]
     fn late_attempt_is_refused_or_timestamped_before_its_retry() {
-        let sent = Span::default().for_attempt(Hlc::from_wall(NOON_MS), TIMEOUT_MS, 0);
+        let sent = Span::default().for_attempt(Hlc::from_wall(NOON_MS), TIMEOUT_MS, NO_RESERVE_MS);
         assert_eq!(sent, Span { after: Hlc::default(), until: after_noon(TIMEOUT_MS) });
         // The sender abandons the attempt after a second.
         let remaining = Span { after: sent.until.unwrap(), ..Span::default() };
-        let retry = remaining.for_attempt(Hlc::from_wall(NOON_MS + 1000), TIMEOUT_MS, 0);
-        let repeated = Clock::default().next_within(NOON_MS + 1000, None, retry).unwrap();
-        assert!(Some(repeated) > sent.until && Some(repeated) <= retry.until);
-        // The first node resumes.
-        let mut late = Clock::default();
-        assert!(late.next_within(NOON_MS + 1500, None, sent).unwrap() < repeated);
-        assert!(late.next_within(NOON_MS + 1500, Some(repeated), sent).unwrap_err() > repeated);
-        assert!(Clock::default().next_within(NOON_MS + 2001, None, sent).is_err());
+        let retry = remaining.for_attempt(Hlc::from_wall(NOON_MS + 1000), TIMEOUT_MS, NO_RESERVE_MS);
+        let retry_timestamp = Clock::default().next_within(NOON_MS + 1000, NEW_KEY, retry).unwrap();
+        assert!(Some(retry_timestamp) > sent.until && Some(retry_timestamp) <= retry.until);
+        // The node that received the first attempt resumes.
+        let mut resumed_clock = Clock::default();
+        assert!(resumed_clock.next_within(NOON_MS + 1500, NEW_KEY, sent).unwrap() < retry_timestamp);
+        assert!(
+            resumed_clock.next_within(NOON_MS + 1500, Some(retry_timestamp), sent).unwrap_err() > retry_timestamp
+        );
+        assert!(Clock::default().next_within(NOON_MS + 2001, NEW_KEY, sent).is_err());
     }
 
     #[test]
-    fn nested_attempt_reserves_end_of_span_for_retry() {
+    fn attempt_in_bounded_span_reserves_its_end_for_a_retry() {
         let whole = Span { after: Hlc::default(), until: after_noon(2000) };
-        assert_eq!(whole.for_attempt(Hlc::from_wall(NOON_MS), 1500, 500).until, after_noon(1500));
-        assert_eq!(whole.for_attempt(Hlc::from_wall(NOON_MS + 300), 1500, 500).until, after_noon(1500));
+        let (timeout_ms, reserved_ms) = (1500, 500);
+        assert_eq!(whole.for_attempt(Hlc::from_wall(NOON_MS), timeout_ms, reserved_ms).until, after_noon(1500));
+        assert_eq!(
+            whole.for_attempt(Hlc::from_wall(NOON_MS + 300), timeout_ms, reserved_ms).until,
+            after_noon(1500)
+        );
     }
 
     #[test]
     fn wrong_clock_costs_one_retry_and_its_time_is_not_adopted() {
         for wrong_ms in [NOON_MS - DAY_MS, NOON_MS + DAY_MS] {
             let now = Hlc::from_wall(wrong_ms);
-            let sent = Span::default().for_attempt(now, TIMEOUT_MS, 0);
-            // The attempt is either refused immediately, or follows an attempt that was lost on another node.
+            let sent = Span::default().for_attempt(now, TIMEOUT_MS, NO_RESERVE_MS);
+            // Two cases: the refused attempt is the first one, or it follows `sent`, to which another node never responded.
             for remaining in [Span::default(), Span { after: sent.until.unwrap(), ..Span::default() }] {
                 let mut correct_clock = Clock::default();
                 let assigned = correct_clock
-                    .next_within(NOON_MS, None, remaining.for_attempt(now, TIMEOUT_MS, 0))
+                    .next_within(NOON_MS, NEW_KEY, remaining.for_attempt(now, TIMEOUT_MS, NO_RESERVE_MS))
                     .unwrap_err();
-                let retry = remaining.after_refusal(assigned).for_attempt(now, TIMEOUT_MS, 0);
-                assert_eq!(correct_clock.next_within(NOON_MS + 1, None, retry).unwrap().millis(), NOON_MS + 1);
+                let retry = remaining.after_refusal(assigned).for_attempt(now, TIMEOUT_MS, NO_RESERVE_MS);
+                assert_eq!(correct_clock.next_within(NOON_MS + 1, NEW_KEY, retry).unwrap().millis(), NOON_MS + 1);
             }
         }
     }
@@ -113,8 +124,13 @@ mod tests {
     fn key_with_future_timestamp_can_be_overwritten() {
         let (now, tomorrow) = (Hlc::from_wall(NOON_MS), Hlc::from_wall(NOON_MS + DAY_MS));
         let mut clock = Clock::default();
-        let assigned = clock.next_within(NOON_MS, Some(tomorrow), Span::default().for_attempt(now, TIMEOUT_MS, 0));
-        let retry = Span::default().after_refusal(assigned.unwrap_err()).for_attempt(now, TIMEOUT_MS, 0);
+        let assigned = clock.next_within(
+            NOON_MS,
+            Some(tomorrow),
+            Span::default().for_attempt(now, TIMEOUT_MS, NO_RESERVE_MS),
+        );
+        let retry =
+            Span::default().after_refusal(assigned.unwrap_err()).for_attempt(now, TIMEOUT_MS, NO_RESERVE_MS);
         assert!(clock.next_within(NOON_MS, Some(tomorrow), retry).unwrap() > tomorrow);
     }
 }

@@ -1,23 +1,25 @@
-//! Proof that a node can be removed: its own report, at the current epoch, that nothing depends on it any more.
+//! Decides whether a node can be removed from the ring. The node itself must report, at the current ring epoch, that it has no
+//! partitions and no hints left.
 
 use crate::ring::Ring;
 use uuid::Uuid;
 
-/// The report of a node that is to be removed. It exists only if the node has responded: an error, a timeout or an unreachable
-/// node proves nothing.
+/// The report of a node that is to be removed. There is a report only if the node has responded, so an error or a timeout
+/// never allows a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemovalReport {
     /// The cluster that the node belongs to.
     pub cluster: Uuid,
-    /// Identity of its data directory.
+    /// The ID of the node's data directory.
     pub incarnation: Uuid,
-    /// The epoch that the node has installed.
+    /// The epoch of the ring that the node has installed.
     pub epoch: u64,
-    /// Number of partitions that have the node in either list, at that epoch.
+    /// Number of partitions that *list* the node at that epoch. A partition lists its replicas and, while it moves, both its old and
+    /// its new replicas.
     pub listed_partitions: u32,
     /// Number of hints that the node stores for other members.
     pub hints: u64,
-    /// Number of partitions for which the node has data without being in a list. It must still hand them off.
+    /// Number of partitions that do not list the node, but whose data it must still hand off.
     pub leftover_partitions: u32,
 }
 
@@ -41,7 +43,7 @@ pub enum RemovalBlocker {
         /// The current epoch.
         current: u64,
     },
-    /// The node is still in preference lists.
+    /// Some partitions still list the node.
     #[error("{partitions} partitions are still assigned to it")]
     Listed {
         /// Number of partitions that list the node.
@@ -61,7 +63,7 @@ pub enum RemovalBlocker {
     },
 }
 
-/// Checks whether `report` proves that the member of `ring` with this incarnation can be removed.
+/// Checks whether `report` proves that the member of `ring` whose data directory has the ID `incarnation` can be removed.
 ///
 /// # Errors
 /// Fails with the first reason why it cannot be removed.

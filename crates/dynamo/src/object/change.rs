@@ -1,8 +1,9 @@
 //! Read-modify-write operations, each executed as a transaction on a single key.
 //!
-//! Incrementing a counter, adding to a set and similar operations also commute. Nodes at data level 1 execute them on any
-//! replica, and their updates must not be lost in a merge with a concurrent transaction. A transaction therefore updates the
-//! object in the same mergeable way, instead of overwriting it.
+//! Nodes at data level 1 execute commutative operations, such as increments and additions to a set, on any replica and without a
+//! transaction. Their updates must survive a merge with a concurrent transaction, so a transaction uses the same CRDTs instead of
+//! overwriting the object: *tallies* hold each writer's increments of a counter, and *cells* hold set members and hash fields.
+//! From data level 4, counters are overwritten like other strings.
 
 use super::legacy::cells::CellKind;
 use super::siblings::{CollectionExpiry, Object};
@@ -49,7 +50,7 @@ pub enum Change {
         /// The new value.
         value: Bytes,
     },
-    /// Changes the key's expiry. Returns 1 if it was changed, or the string if `read` is set.
+    /// Changes the key's expiry. If `read` is set, returns the key's string. Otherwise, returns 1 if the expiry was changed.
     Expire {
         /// The new expiry, in milliseconds since 1970; `None` means never. A time in the past deletes the key.
         at_ms: Option<u64>,
@@ -129,7 +130,7 @@ pub enum ExpiryCondition {
 pub enum Outcome {
     /// A number whose meaning depends on the change.
     Number(i64),
-    /// The result of a replacement.
+    /// The result of `Change::Replace`, or of `Change::Expire` with `read` set.
     Replaced {
         /// Whether anything was written.
         done: bool,
@@ -170,7 +171,7 @@ pub enum Refusal {
 /// The context of a write: its actor, its time and the data level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteContext {
-    /// See [`Object::put`].
+    /// The writer's identity in the object's version vector. See [`Object::put`].
     pub actor: Actor,
     /// Later than [`Object::max_timestamp`], and not before `now_ms`.
     pub timestamp: Hlc,
@@ -181,8 +182,7 @@ pub struct WriteContext {
 }
 
 impl Change {
-    /// Returns the size of the payload or, for `SetRange`, the end offset. The change fits only if values of this size are
-    /// allowed.
+    /// Returns the size to check against the limit for values: the end offset for `SetRange`, and otherwise the size of the payload.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -212,68 +212,68 @@ impl Change {
 }
 
 impl Object {
-    /// Applies a change. Returns the new object, or `None` if there is nothing to store, and the outcome.
+    /// Applies a change, and returns the new object and the outcome. The object is `None` if there is nothing to store.
     ///
-    /// As with [`put`](Object::put), only the actor's own node may call this, and only on the newest state.
+    /// As with [`put`](Object::put), only the node of `write.actor` may call this, and only on the newest version of the object.
     #[must_use]
-    pub fn change(&self, change: &Change, by: WriteContext) -> (Option<Self>, Outcome) {
-        match self.try_change(change, by) {
+    pub fn change(&self, change: &Change, write: WriteContext) -> (Option<Self>, Outcome) {
+        match self.try_change(change, write) {
             Ok(changed) => changed,
             Err(refusal) => (None, Outcome::Refused(refusal)),
         }
     }
 
-    fn try_change(&self, change: &Change, by: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
+    fn try_change(&self, change: &Change, write: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
         match change {
-            Change::Increment { by: delta } => self.increment(*delta, by),
+            Change::Increment { by: delta } => self.increment(*delta, write),
             Change::AddMembers(members) => {
                 let cells = members.iter().map(|member| (member, Bytes::new()));
-                self.put_cells(Kind::Set, cells.collect(), by)
+                self.put_cells(Kind::Set, cells.collect(), write)
             }
             Change::SetFields(fields) => {
                 let cells = fields.iter().map(|(field, value)| (field, value.clone()));
-                self.put_cells(Kind::Hash, cells.collect(), by)
+                self.put_cells(Kind::Hash, cells.collect(), write)
             }
-            Change::RemoveMembers(members) => self.remove_cells(Kind::Set, members, by),
+            Change::RemoveMembers(members) => self.remove_cells(Kind::Set, members, write),
             Change::TakeMembers(members) => {
-                let set = self.visible_as(Kind::Set, by.now_ms)?;
+                let set = self.visible_as(Kind::Set, write.now_ms)?;
                 if !set.is_some_and(|set| members.iter().all(|member| set.has_member(member))) {
                     return Ok((None, Outcome::Number(0)));
                 }
-                self.remove_cells(Kind::Set, members, by)
+                self.remove_cells(Kind::Set, members, write)
             }
             Change::TakeFields(fields) => {
-                let hash = self.visible_as(Kind::Hash, by.now_ms)?;
+                let hash = self.visible_as(Kind::Hash, write.now_ms)?;
                 if fields.iter().any(|(field, value)| hash.and_then(|hash| hash.field(field)) != *value) {
                     return Ok((None, Outcome::Number(0)));
                 }
                 let names: Vec<Bytes> = fields.iter().map(|(field, _)| field.clone()).collect();
-                let (changed, _) = self.remove_cells(Kind::Hash, &names, by)?;
+                let (changed, _) = self.remove_cells(Kind::Hash, &names, write)?;
                 Ok((changed, Outcome::Number(1)))
             }
-            Change::RemoveFields(fields) => self.remove_cells(Kind::Hash, fields, by),
-            Change::IncrementField { field, by: delta } => self.increment_field(field, *delta, by),
+            Change::RemoveFields(fields) => self.remove_cells(Kind::Hash, fields, write),
+            Change::IncrementField { field, by: delta } => self.increment_field(field, *delta, write),
             Change::ReplaceField { field, expected, value } => {
-                let hash = self.visible_as(Kind::Hash, by.now_ms)?;
+                let hash = self.visible_as(Kind::Hash, write.now_ms)?;
                 if hash.and_then(|hash| hash.field(field)) != *expected {
                     return Ok((None, Outcome::Number(0)));
                 }
-                let (changed, _) = self.put_cells(Kind::Hash, vec![(field, value.clone())], by)?;
+                let (changed, _) = self.put_cells(Kind::Hash, vec![(field, value.clone())], write)?;
                 Ok((changed, Outcome::Number(1)))
             }
-            Change::Expire { at_ms, only, read } => self.expire(*at_ms, *only, *read, by),
+            Change::Expire { at_ms, only, read } => self.expire(*at_ms, *only, *read, write),
             Change::Replace { bytes, expiry, only, read } => {
-                self.replace(bytes.as_ref(), *expiry, only, *read, by)
+                self.replace(bytes.as_ref(), *expiry, only, *read, write)
             }
             Change::Append(bytes) => {
-                let before = self.current_string(by.now_ms)?;
+                let before = self.current_string(write.now_ms)?;
                 if bytes.is_empty() {
                     return Ok((None, Outcome::Number(length(&before))));
                 }
-                self.overwrite_string([&before[..], bytes].concat(), by)
+                self.overwrite_string([&before[..], bytes].concat(), write)
             }
             Change::SetRange { offset, bytes } => {
-                let before = self.current_string(by.now_ms)?;
+                let before = self.current_string(write.now_ms)?;
                 if bytes.is_empty() {
                     return Ok((None, Outcome::Number(length(&before))));
                 }
@@ -284,17 +284,17 @@ impl Object {
                     after.resize(end, 0);
                 }
                 after[start..end].copy_from_slice(bytes);
-                self.overwrite_string(after.to_vec(), by)
+                self.overwrite_string(after.to_vec(), write)
             }
         }
     }
 
     /// Returns the visible value, if any. Fails if it has another type.
     pub(super) fn visible_as(&self, kind: Kind, now_ms: u64) -> Result<Option<Visible<'_>>, Refusal> {
-        let in_cells = matches!(kind, Kind::Set | Kind::Hash);
+        let needs_cells = matches!(kind, Kind::Set | Kind::Hash);
         match self.visible(now_ms) {
-            // A set or hash that is stored as a tree has no cells, and adding cells would hide the tree.
-            Some(visible) if visible.kind != kind || visible.is_single_value == in_cells => {
+            // Also refuse a set or hash that is stored as a single value, such as the root of a B-tree: new cells would hide it.
+            Some(visible) if visible.kind != kind || visible.is_single_value == needs_cells => {
                 Err(Refusal::WrongKind)
             }
             visible => Ok(visible),
@@ -306,19 +306,20 @@ impl Object {
     }
 
     /// Overwrites the string, keeping its expiry.
-    fn overwrite_string(&self, bytes: Vec<u8>, by: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
-        let expires_at_ms = self.visible(by.now_ms).and_then(|visible| visible.expires_at_ms);
+    fn overwrite_string(&self, bytes: Vec<u8>, write: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
+        let expires_at_ms = self.visible(write.now_ms).and_then(|visible| visible.expires_at_ms);
         let bytes = Bytes::from(bytes);
         let after = length(&bytes);
         let payload = Payload::Bytes(escape_string(bytes));
-        let value = Value { timestamp: by.timestamp, expires_at_ms, payload };
-        Ok((Some(self.overwrite(by.actor, value)), Outcome::Number(after)))
+        let value = Value { timestamp: write.timestamp, expires_at_ms, payload };
+        Ok((Some(self.overwrite(write.actor, value)), Outcome::Number(after)))
     }
 
-    /// Returns a copy of the object that is ready for an update of this type, without expired data and hidden data of other
-    /// types.
+    /// Returns a copy of the object that is ready for an update of type `kind`. Expired data is removed, and so is the data of other
+    /// types, which concurrent writes may have left.
     pub(super) fn prepare_update(&self, kind: Kind, now_ms: u64) -> Self {
         let mut object = self.clone();
+        // `winner` is the sibling with the latest timestamp. Each `*_expired` is a write timestamp and its expiry, if that has passed.
         let winner = self.winner();
         let string_expired = winner
             .filter(|value| value.payload != Payload::Tombstone && !value.is_live_at(now_ms))
@@ -336,14 +337,15 @@ impl Object {
             }
         }
         object.cells.remove_all(|cell| {
-            let own = match kind {
+            let is_of_kind = match kind {
                 Kind::String | Kind::List | Kind::SortedSet | Kind::Stream => false,
                 Kind::Set => cell.kind == CellKind::Member,
                 Kind::Hash => cell.kind == CellKind::Field,
             };
-            !own || cells_expired.is_some()
+            !is_of_kind || cells_expired.is_some()
         });
-        // Every replica derives the same timestamp from the same expiry, so their concurrent updates are not discarded.
+        // Discard the data from before the expiry, rather than from before now. Every replica derives the same timestamp from the
+        // expiry, so no replica discards an update that another has made since.
         for (timestamp, at_ms) in [string_expired, cells_expired].into_iter().flatten() {
             object.discard_before(timestamp.max(Hlc::from_wall(at_ms)));
         }
@@ -353,31 +355,32 @@ impl Object {
         object
     }
 
-    fn increment(&self, delta: i64, by: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
-        let before = self.visible_as(Kind::String, by.now_ms)?;
+    fn increment(&self, delta: i64, write: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
+        let before = self.visible_as(Kind::String, write.now_ms)?;
         let before =
             before.map_or(Some(0), |visible| parse_decimal(&visible.string())).ok_or(Refusal::NotInteger)?;
         let after = before.checked_add(delta).ok_or(Refusal::Overflow)?;
-        if by.level >= DATA_LEVEL_4 {
-            let (object, _) = self.overwrite_string(after.to_string().into_bytes(), by)?;
+        if write.level >= DATA_LEVEL_4 {
+            let (object, _) = self.overwrite_string(after.to_string().into_bytes(), write)?;
             return Ok((object, Outcome::Number(after)));
         }
         // Use a tally, so that concurrent increments by nodes at data level 1 are not lost.
-        let mut object = self.prepare_update(Kind::String, by.now_ms);
+        let mut object = self.prepare_update(Kind::String, write.now_ms);
         let replaced_at = object.replaced_at;
-        object.tallies.add(by.actor, by.timestamp, delta, replaced_at);
+        object.tallies.add(write.actor, write.timestamp, delta, replaced_at);
         Ok((Some(object), Outcome::Number(after)))
     }
 
     fn expire(
         &self,
         at_ms: Option<u64>,
-        only: ExpiryCondition,
-        read: bool,
-        by: WriteContext,
+        condition: ExpiryCondition,
+        returns_string: bool,
+        write: WriteContext,
     ) -> Result<(Option<Self>, Outcome), Refusal> {
-        let visible = if read { self.visible_as(Kind::String, by.now_ms)? } else { self.visible(by.now_ms) };
-        let outcome = |changed: bool| match (read, &visible) {
+        let visible =
+            if returns_string { self.visible_as(Kind::String, write.now_ms)? } else { self.visible(write.now_ms) };
+        let outcome = |changed: bool| match (returns_string, &visible) {
             (false, _) => Outcome::Number(i64::from(changed)),
             (true, visible) => Outcome::Replaced {
                 done: changed,
@@ -387,21 +390,23 @@ impl Object {
         };
         let Some(visible) = visible else { return Ok((None, outcome(false))) };
         let is_unchanged = at_ms.is_none() && visible.expires_at_ms.is_none();
-        if is_unchanged || !only.allows(visible.expires_at_ms, at_ms) {
+        if is_unchanged || !condition.allows(visible.expires_at_ms, at_ms) {
             return Ok((None, outcome(false)));
         }
-        if at_ms.is_some_and(|at_ms| at_ms <= by.now_ms) {
-            let value = Value { timestamp: by.timestamp, expires_at_ms: None, payload: Payload::Tombstone };
-            return Ok((Some(self.overwrite(by.actor, value)), outcome(true)));
+        if at_ms.is_some_and(|at_ms| at_ms <= write.now_ms) {
+            let value = Value { timestamp: write.timestamp, expires_at_ms: None, payload: Payload::Tombstone };
+            return Ok((Some(self.overwrite(write.actor, value)), outcome(true)));
         }
+        // A collection that is stored as a single value keeps its expiry in that value, as a string does.
         let kind = if visible.is_single_value { Kind::String } else { visible.kind };
-        let mut object = self.prepare_update(kind, by.now_ms);
+        let mut object = self.prepare_update(kind, write.now_ms);
         if kind == Kind::String {
-            // Rewrite the value with its original timestamp, so that a concurrent write is later and wins. The value's increments
-            // still apply.
-            let base = self.winner().filter(|value| value.is_live_at(by.now_ms));
+            // Keep the value's original timestamp, so that a concurrent write is later and wins. The tallies that were added to the
+            // value still apply.
+            let base = self.winner().filter(|value| value.is_live_at(write.now_ms));
             let value = match base {
                 Some(base) => Value { expires_at_ms: at_ms, ..base.clone() },
+                // The counter consists only of tallies. Add a zero value to carry the expiry.
                 None => Value {
                     timestamp: object.replaced_at,
                     expires_at_ms: at_ms,
@@ -411,10 +416,11 @@ impl Object {
             for entry in &mut object.entries {
                 entry.values.clear();
             }
-            object.record_event(by.actor, by.timestamp).values.insert(0, value);
+            // Advance the actor's version vector entry, and make the value its only sibling.
+            object.record_event(write.actor, write.timestamp).values.insert(0, value);
         } else {
-            object.record_event(by.actor, by.timestamp);
-            object.collection_expiry = Some(CollectionExpiry { timestamp: by.timestamp, at_ms });
+            object.record_event(write.actor, write.timestamp);
+            object.collection_expiry = Some(CollectionExpiry { timestamp: write.timestamp, at_ms });
         }
         Ok((Some(object), outcome(true)))
     }
@@ -423,24 +429,25 @@ impl Object {
         &self,
         bytes: Option<&Bytes>,
         expiry: Expiry,
-        only: &Condition,
-        read: bool,
-        by: WriteContext,
+        condition: &Condition,
+        returns_string: bool,
+        write: WriteContext,
     ) -> Result<(Option<Self>, Outcome), Refusal> {
-        let needs_string = read || matches!(only, Condition::Equal(_) | Condition::Different(_));
+        let needs_string = returns_string || matches!(condition, Condition::Equal(_) | Condition::Different(_));
         let visible =
-            if needs_string { self.visible_as(Kind::String, by.now_ms)? } else { self.visible(by.now_ms) };
+            if needs_string { self.visible_as(Kind::String, write.now_ms)? } else { self.visible(write.now_ms) };
         let before = visible.filter(|visible| visible.kind == Kind::String).map(|visible| visible.string());
-        let done = match only {
-            // A delete that returns no value always writes a tombstone, because an unreachable replica may have a value.
-            Condition::Always => bytes.is_some() || visible.is_some() || !read,
+        let done = match condition {
+            // A plain delete writes a tombstone even if the key is missing, because an unreachable replica may have a value.
+            // Only a delete that returns the previous string skips a missing key.
+            Condition::Always => bytes.is_some() || visible.is_some() || !returns_string,
             Condition::Absent => visible.is_none(),
             Condition::Present => visible.is_some(),
             Condition::Equal(expected) => before.as_ref() == Some(expected),
             Condition::Different(rejected) => before.as_ref() != Some(rejected),
         };
         let existed = visible.is_some();
-        let outcome = Outcome::Replaced { done, existed, before: before.filter(|_| read) };
+        let outcome = Outcome::Replaced { done, existed, before: before.filter(|_| returns_string) };
         if !done {
             return Ok((None, outcome));
         }
@@ -450,13 +457,13 @@ impl Object {
         };
         let value = match bytes {
             Some(bytes) => Value {
-                timestamp: by.timestamp,
+                timestamp: write.timestamp,
                 expires_at_ms,
                 payload: Payload::Bytes(escape_string(bytes.clone())),
             },
-            None => Value { timestamp: by.timestamp, expires_at_ms: None, payload: Payload::Tombstone },
+            None => Value { timestamp: write.timestamp, expires_at_ms: None, payload: Payload::Tombstone },
         };
-        Ok((Some(self.overwrite(by.actor, value)), outcome))
+        Ok((Some(self.overwrite(write.actor, value)), outcome))
     }
 }
 

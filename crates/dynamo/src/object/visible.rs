@@ -1,9 +1,12 @@
 //! The client's view of a key: a string, a set, a hash, another type, or nothing.
 //!
-//! A collection is stored as a string that starts with a marker, so it is written, merged and expired like a string: the later of
-//! two concurrent writes wins. Only transactions write collections, and they are serialised. If a client's string happens to
-//! start with the marker, it is escaped with another marker. Data level 1 stores lists, sorted sets and streams as single values
-//! in their own encoding, and sets and hashes in [cells](super::legacy::cells).
+//! A collection is stored as a *single value*: a string that starts with `MARKER` and a type byte. It is therefore written, merged
+//! and expired like a string: the later of two concurrent writes wins. Only transactions write collections, and they are serialized.
+//! If a client's string happens to start with the marker, it is escaped with another marker.
+//!
+//! The value holds the root of a *tree* of *pages*: chunks of elements, which a large collection stores under hidden keys. Data
+//! level 1 has no trees. It *packs* a whole list, sorted set or stream into the value, and stores sets and hashes in
+//! [cells](super::legacy::cells), one CRDT for each element. Up to level 3, a counter is a base value plus *tallies* of increments.
 
 use super::legacy::cells::{Cell, CellKind};
 use super::legacy::tally::Tallies;
@@ -45,39 +48,43 @@ impl Object {
     /// Like [`visible`](Self::visible), but a value that has expired still counts as existing.
     #[must_use]
     pub fn visible_ignoring_expiry(&self) -> Option<Visible<'_>> {
-        self.visible(0)
+        let before_any_expiry_ms = 0;
+        self.visible(before_any_expiry_ms)
     }
 
-    /// Returns the client's view at this time, or `None` if the key does not exist.
+    /// Returns the client's view at `now_ms`, or `None` if the key does not exist.
     ///
     /// After concurrent writes of different types, an object can hold several types. The one with the latest timestamp is
-    /// visible; on a tie, the hash wins, then the set. A `put` removes the data that it replaced and all older data, so only a
-    /// later update can hide a string.
+    /// visible; on a tie, the hash wins, then the set. Writing a string removes all older cells, so only a later write to a set or
+    /// hash can hide the string.
     #[must_use]
     pub fn visible(&self, now_ms: u64) -> Option<Visible<'_>> {
-        let string = self.string_at(now_ms);
+        let string_timestamp = self.string_timestamp(now_ms);
+        // A plain object has no cells and no tallies.
         let (newest, kind) = if self.is_plain() {
-            (string?, Kind::String)
+            (string_timestamp?, Kind::String)
         } else {
             let expired = self
                 .collection_expiry
                 .and_then(|collection_expiry| collection_expiry.at_ms)
                 .is_some_and(|at_ms| at_ms <= now_ms);
-            let cells = |kind| if expired { None } else { self.cells.newest(kind, self.replaced_at) };
+            let cells_timestamp = |kind| if expired { None } else { self.cells.newest(kind, self.replaced_at) };
             let kinds = [
-                (string, Kind::String),
-                (cells(CellKind::Member), Kind::Set),
-                (cells(CellKind::Field), Kind::Hash),
+                (string_timestamp, Kind::String),
+                (cells_timestamp(CellKind::Member), Kind::Set),
+                (cells_timestamp(CellKind::Field), Kind::Hash),
             ];
             kinds.into_iter().filter_map(|(newest, kind)| newest.map(|newest| (newest, kind))).max()?
         };
         debug_assert!(newest >= Hlc::default());
+        // The `winner` is the sibling with the latest timestamp.
         let expires_at_ms = match kind {
             Kind::String => {
                 self.winner().filter(|value| value.is_live_at(now_ms)).and_then(|value| value.expires_at_ms)
             }
             _ => self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms),
         };
+        // Up to here, `Kind::String` stands for any single value. Its type byte determines the type that clients see.
         let is_single_value = kind == Kind::String;
         let kind = match (kind, self.winner()) {
             (Kind::String, Some(Value { payload: Payload::Bytes(bytes), .. })) => kind_of(bytes),
@@ -86,14 +93,15 @@ impl Object {
         Some(Visible { object: self, is_single_value, kind, expires_at_ms })
     }
 
-    /// Returns the timestamp of the last write or increment of the string, if a string is readable at this time.
-    fn string_at(&self, now_ms: u64) -> Option<Hlc> {
+    /// Returns the timestamp of the last write or increment of the string, if a string is readable at `now_ms`.
+    fn string_timestamp(&self, now_ms: u64) -> Option<Hlc> {
         let winner = self.winner();
         let written = winner.filter(|value| value.is_live_at(now_ms)).map(|value| value.timestamp);
         // A value's increments expire with the value.
         let expired = written.is_none() && winner.is_some_and(|value| value.payload != Payload::Tombstone);
-        let added = self.tallies.total(self.replaced_at).filter(|_| !expired).map(|total| total.newest);
-        written.max(added)
+        // Increments from before `replaced_at`, the last overwrite of the whole key, do not count.
+        let incremented = self.tallies.total(self.replaced_at).filter(|_| !expired).map(|total| total.newest);
+        written.max(incremented)
     }
 }
 
@@ -104,7 +112,7 @@ impl<'a> Visible<'a> {
         if self.kind != Kind::String {
             return Bytes::new();
         }
-        // An expired winner would have hidden the increments, so any winner here is their base value.
+        // The winning sibling is the base value for the increments. It has not expired: otherwise the string would not be visible.
         let base = match self.object.winner() {
             Some(Value { payload: Payload::Bytes(bytes), .. }) => Some(strip_marker(bytes)),
             Some(Value { payload: Payload::Tombstone, .. }) | None => None,
@@ -146,11 +154,11 @@ impl<'a> Visible<'a> {
     /// Returns the members of a set that is stored in cells, in ascending order. Empty for any other key.
     pub fn members(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let cells = self.object.cells.of(CellKind::Member).filter(|cell| !cell.values.is_empty());
-        let set = self.kind == Kind::Set && !self.is_single_value;
-        cells.map(|cell| &cell.name).filter(move |_| set)
+        let is_set_in_cells = self.kind == Kind::Set && !self.is_single_value;
+        cells.map(|cell| &cell.name).filter(move |_| is_set_in_cells)
     }
 
-    /// Whether the set has this member.
+    /// Whether the key is a set that is stored in cells, and has this member.
     #[must_use]
     pub fn has_member(&self, member: &[u8]) -> bool {
         self.kind == Kind::Set
@@ -160,16 +168,16 @@ impl<'a> Visible<'a> {
 
     /// Returns the fields and values of a hash that is stored in cells, in ascending order. Empty for any other key.
     pub fn fields(&self) -> impl Iterator<Item = (&'a Bytes, Bytes)> + use<'a> {
-        let (object, hash) = (self.object, self.kind == Kind::Hash && !self.is_single_value);
-        let cells = object.cells.of(CellKind::Field).filter(move |_| hash);
+        let (object, is_hash_in_cells) = (self.object, self.kind == Kind::Hash && !self.is_single_value);
+        let cells = object.cells.of(CellKind::Field).filter(move |_| is_hash_in_cells);
         cells.filter_map(|cell| field_value(cell, object.replaced_at).map(|value| (&cell.name, value)))
     }
 
-    /// The value of a field of the hash.
+    /// Returns the value of a field of a hash that is stored in cells.
     #[must_use]
     pub fn field(&self, name: &[u8]) -> Option<Bytes> {
-        let has_fields = self.kind == Kind::Hash && !self.is_single_value;
-        let cell = self.object.cells.get(CellKind::Field, name).filter(|_| has_fields)?;
+        let is_hash_in_cells = self.kind == Kind::Hash && !self.is_single_value;
+        let cell = self.object.cells.get(CellKind::Field, name).filter(|_| is_hash_in_cells)?;
         field_value(cell, self.object.replaced_at)
     }
 }
@@ -180,8 +188,8 @@ fn field_value(cell: &Cell, replaced_at: Hlc) -> Option<Bytes> {
     Some(apply_increments(cell.winner().map(|value| &value.bytes), &cell.tallies, replaced_at))
 }
 
-/// Adds the increments to the base value. If the base is not a number, it was written concurrently with the increments, and they
-/// are ignored.
+/// Adds the increments to the base value. Ignores the increments if the base is not a number, which happens if the base was
+/// written concurrently with them.
 fn apply_increments(base: Option<&Bytes>, tallies: &Tallies, replaced_at: Hlc) -> Bytes {
     let Some(total) = tallies.total(replaced_at) else { return base.cloned().unwrap_or_default() };
     let Some(number) = base.map_or(Some(0), |bytes| parse_decimal(bytes)) else {
@@ -195,12 +203,12 @@ fn apply_increments(base: Option<&Bytes>, tallies: &Tallies, replaced_at: Hlc) -
 /// Parses a canonical decimal integer: no sign except `-`, no leading zeros, no spaces.
 pub(super) fn parse_decimal(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
-    let plain = match digits {
+    let is_canonical = match digits {
         [b'0'] => digits.len() == text.len(),
         [b'1'..=b'9', rest @ ..] => rest.iter().all(u8::is_ascii_digit),
         _ => false,
     };
-    if plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
+    if is_canonical { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
 /// The marker at the start of a stored collection. It is followed by a type byte.
@@ -208,6 +216,7 @@ const MARKER: [u8; 4] = [0xff, 0xdb, 0x00, 0x4b];
 
 /// The type byte of a hash with expiring fields. It is followed by the earliest and the latest expiry, and then the tree.
 const EXPIRING_HASH: u8 = b'E';
+/// Size of the two expiry times that follow `EXPIRING_HASH`.
 const FIELD_EXPIRY_BYTES: usize = 16;
 
 /// The expiry times of a hash's fields, in milliseconds since 1970.
@@ -232,7 +241,7 @@ impl FieldExpiry {
     }
 }
 
-/// Returns the type byte of a collection that is stored whole, or of an escaped string.
+/// Returns the type byte of a packed collection, or of an escaped string.
 fn type_byte(kind: Kind) -> u8 {
     match kind {
         Kind::List => b'l',
@@ -259,7 +268,7 @@ fn with_marker(type_byte: u8, data: &[u8]) -> Bytes {
     value.freeze()
 }
 
-/// Builds the stored value for a collection that is stored whole.
+/// Builds the stored value for a packed collection.
 #[must_use]
 pub fn packed(kind: Kind, data: &[u8]) -> Bytes {
     with_marker(type_byte(kind), data)
@@ -283,7 +292,7 @@ fn is_tree(value: &[u8]) -> bool {
     value.strip_prefix(&MARKER).and_then(<[u8]>::first).is_some_and(u8::is_ascii_uppercase)
 }
 
-/// Returns the content of a stored value that is a tree of pages. Also works for siblings that are hidden by others.
+/// Returns the content of a stored value that is a tree of pages. The value need not be the winning sibling.
 #[must_use]
 pub fn unpack_tree(value: &Bytes) -> Option<Bytes> {
     let tree = is_tree(value).then(|| strip_marker(value))?;

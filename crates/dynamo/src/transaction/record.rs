@@ -1,4 +1,9 @@
 //! The `CASPaxos` acceptor: a replica's state for the transactions of one slot, and its responses to a leader.
+//!
+//! A leader proposes *batches* of writes, one at a time. Each write is an [`Item`]: a key and its whole encoded value, the *object*.
+//! An accepted batch is kept apart from the replica's key-value data, and is merged into that data once it is known to be decided.
+//! A replica remembers only its last accepted batch, so accepting a proposal *displaces* the batch before it.
+//! An *intent* is this slot's part of a cross-slot transaction: a batch that is decided only if that transaction commits.
 
 use super::{BallotNumber, BatchId, CommitCondition, Item, Proposal};
 use bytes::Bytes;
@@ -8,15 +13,15 @@ use bytes::Bytes;
 pub enum Rejection {
     /// A higher ballot was promised.
     Promised(BallotNumber),
-    /// The last accepted batch may have been decided, and accepting the proposal would discard it. The proposal [must
-    /// include](Record::missing_keys) the result of a quorum read of these keys.
+    /// Accepting the proposal would displace a batch that may have been decided. The caller must read these keys from a quorum,
+    /// and add them to the proposal: see [`Record::missing_keys`].
     MissingKeys(Vec<Bytes>),
 }
 
 /// A replica's acceptor state: the highest ballot that it has promised, and the last batch that it has accepted.
 ///
-/// Every change must be durable before the replica responds to the leader, and must be in the same commit as the items that are
-/// merged into the data. Only the effects of [`decide`](Record::decide) may be lost in a crash.
+/// The caller must store each change in the same disk commit as the items that the change returns for merging. The commit must be
+/// durable before the replica responds to the leader, except after [`decide`](Record::decide), whose effects may be lost in a crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub(super) promised: BallotNumber,
@@ -51,10 +56,11 @@ impl Record {
         if ballot < self.promised { Err(self.promised) } else { Ok(()) }
     }
 
-    /// Returns the keys that must be read before this proposal can be accepted: those of an accepted batch that the proposal
-    /// would displace while its outcome is unknown here. If that batch was decided, a quorum merged it into its data before the
-    /// proposal was made. A quorum read of these keys in the proposal's ballot, added to [`Proposal::previous_writes`], therefore
-    /// contains all its writes.
+    /// Returns the keys that the caller must read from a quorum, in the proposal's ballot, and add to
+    /// [`Proposal::previous_writes`] before this proposal can be accepted.
+    ///
+    /// They are the keys of the accepted batch, if the proposal would displace that batch and this replica does not know its outcome.
+    /// The read recovers the batch's writes: if the batch was decided, a quorum had merged it before the proposal was made.
     #[must_use]
     pub fn missing_keys(&self, proposal: &Proposal) -> Vec<Bytes> {
         let Some(accepted) = self.accepted.as_ref().filter(|_| !self.decided) else { return Vec::new() };
@@ -67,8 +73,8 @@ impl Record {
         accepted.items.iter().map(|item| &item.key).filter(|key| !is_included(key)).cloned().collect()
     }
 
-    /// Returns whether this replica has accepted the proposal's previous batch, in the same ballot. The leader knows this only
-    /// for the replicas that responded first, and sends that batch's objects to all others.
+    /// Returns whether this replica has accepted the proposal's previous batch, in the same ballot. If so, it does not need
+    /// the objects in [`Proposal::previous_writes`]. The leader still sends them if it has not seen that acceptance.
     #[must_use]
     pub fn has_previous(&self, proposal: &Proposal) -> bool {
         self.accepted.as_ref().is_some_and(|accepted| {
@@ -76,7 +82,7 @@ impl Record {
         })
     }
 
-    /// Accepts a batch. Returns the previously decided items, which the caller must merge into the data in the same commit.
+    /// Accepts a batch. Returns the writes of earlier, decided batches, which the caller must merge into the data in the same commit.
     ///
     /// # Errors
     /// Fails with a [`Rejection`] if a higher ballot was promised, or if the proposal lacks the keys of a displaced batch.
@@ -90,28 +96,29 @@ impl Record {
         if !missing.is_empty() {
             return Err(Rejection::MissingKeys(missing));
         }
-        let accepted = self
+        let implicitly_decided = self
             .accepted
             .as_ref()
             .filter(|accepted| accepted.is_decided_by(&proposal))
             .map(|accepted| accepted.id);
-        let mut merged = accepted.map(|accepted| self.decide(accepted)).unwrap_or_default();
+        let mut to_merge = implicitly_decided.map(|id| self.decide(id)).unwrap_or_default();
+        // The record keeps only the keys of the previous batch.
         let keys = proposal.previous_writes.iter().map(Item::without_object).collect();
-        let mut sent = std::mem::replace(&mut proposal.previous_writes, keys);
+        let mut received = std::mem::replace(&mut proposal.previous_writes, keys);
         if self.has_previous(&proposal) {
-            sent.clear();
+            received.clear();
         }
-        // If the leader has sent an object for a key, that object is the newer state.
-        merged.retain(|item| sent.iter().all(|sent| sent.key != item.key || sent.object.is_empty()));
-        merged.extend(sent.into_iter().filter(|item| !item.object.is_empty()));
+        // An object that came with the proposal supersedes this replica's item for the same key. An empty object means that none came.
+        to_merge.retain(|own| received.iter().all(|item| item.key != own.key || item.object.is_empty()));
+        to_merge.extend(received.into_iter().filter(|item| !item.object.is_empty()));
         self.promised = proposal.ballot;
         self.decided = false;
         self.accepted = Some(proposal);
-        Ok(merged)
+        Ok(to_merge)
     }
 
     /// Marks a batch as decided, and returns the items to merge into the data. Returns nothing if the batch is not the last
-    /// accepted one, or was already applied.
+    /// accepted one, or was already marked as decided.
     pub fn decide(&mut self, id: BatchId) -> Vec<Item> {
         let Some(accepted) = self.accepted.as_mut().filter(|accepted| accepted.id == id && !self.decided) else {
             return Vec::new();
@@ -122,7 +129,8 @@ impl Record {
         std::mem::replace(&mut accepted.items, keys)
     }
 
-    /// Returns the last accepted batch, for a leader that is taking over. `load_object` returns the current object of a key.
+    /// Returns the last accepted batch, for a leader that is taking over. Where the record keeps only a key, `load_object`
+    /// supplies the current object from the data.
     ///
     /// # Errors
     /// Fails if `load_object` fails.
@@ -138,31 +146,33 @@ impl Record {
         Ok(Some(found))
     }
 
-    /// Returns the accepted batch if it is not known to be decided, and has writes or is an intent.
+    /// Returns the accepted batch if it is not known to be decided. Ignores a batch without writes, unless it is an intent.
     #[must_use]
     pub fn undecided(&self) -> Option<BatchId> {
-        let matters = |accepted: &&Proposal| !accepted.items.is_empty() || accepted.condition.is_some();
-        self.accepted.as_ref().filter(|_| !self.decided).filter(matters).map(|accepted| accepted.id)
+        let has_effect = |accepted: &&Proposal| !accepted.items.is_empty() || accepted.condition.is_some();
+        self.accepted.as_ref().filter(|_| !self.decided).filter(has_effect).map(|accepted| accepted.id)
     }
 
-    /// The condition of the undecided batch, if that is an intent.
+    /// If the undecided batch is an intent, returns the condition under which it commits.
     #[must_use]
     pub fn condition(&self) -> Option<CommitCondition> {
         self.accepted.as_ref()?.condition
     }
 
-    /// Returns the undecided batch that writes a key, and its item for that key. A read of the key must wait for this batch,
-    /// because it may already have been acknowledged to a client. Once it is no longer the [undecided](Record::undecided) batch,
-    /// its writes, if decided, are in the data. The read need not wait for later batches, because none of them was acknowledged
-    /// before it started.
+    /// Returns the undecided batch that writes a key, and its item for that key.
+    ///
+    /// A read of the key must wait for this batch, because a client may already have received its acknowledgement. The wait ends when
+    /// [`undecided`](Record::undecided) no longer returns the batch: by then, if the batch was decided, its writes are in the data.
+    /// The read need not wait for later batches, because none of them was acknowledged before the read started.
     #[must_use]
     pub fn undecided_item(&self, key: &[u8]) -> Option<(BatchId, &Item)> {
         let batch = self.accepted.as_ref().filter(|_| !self.decided)?;
         Some((batch.id, batch.items.iter().find(|item| item.key == key)?))
     }
 
-    /// Returns whether the slot is ready for the next step of a partition move: this replica has never accepted a batch, or its
-    /// last batch was decided by the lists of this placement epoch.
+    /// Returns whether the slot is ready for the next step of a partition move. `placement_epoch` identifies the partition's current
+    /// replicas, both old and new. The slot is ready if its last batch was accepted in that epoch and is decided, or if this replica
+    /// has never accepted a batch.
     #[must_use]
     pub fn is_decided_since(&self, placement_epoch: u64) -> bool {
         self.accepted.as_ref().is_none_or(|accepted| self.decided && accepted.placement_epoch == placement_epoch)
@@ -175,8 +185,8 @@ impl Proposal {
         (self.ballot, self.number)
     }
 
-    /// Returns whether a later proposal implies that this one was decided. It does if it names this batch as its predecessor, or
-    /// if it has the same ballot, because a leader proposes a batch only after its previous one is decided.
+    /// Returns whether the existence of `later` implies that this batch was decided. That is so if `later` names this batch as its
+    /// predecessor. It is also so if both have the same ballot, because a leader proposes a batch only after its last one is decided.
     fn is_decided_by(&self, later: &Self) -> bool {
         later.previous_batch == Some(self.id) || later.ballot == self.ballot
     }

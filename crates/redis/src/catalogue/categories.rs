@@ -1,5 +1,7 @@
 //! ACL categories of commands and subcommands. They match Redis 7, so `-@dangerous` denies the same commands as it does there. A
-//! test compares them with those of a Redis server.
+//! test compares the categories with those of a Redis server.
+//!
+//! As in Redis, a *container* is a command that has subcommands, and a subcommand is named `container|subcommand`.
 
 use super::subcommands;
 use super::table::{Access, Id, Spec};
@@ -44,15 +46,16 @@ const ADMIN: &str = "lastsave monitor role acl|deluser acl|dryrun acl|getuser ac
 /// Dangerous commands that are not administrative.
 const DANGEROUS: &str = "flushall flushdb info keys restore restore-asking sort sort_ro";
 
-/// Subcommands that read or write data.
+/// Subcommands that read data.
 const READ: &str = "annulus|get memory|usage object|encoding object|freq object|idletime object|refcount \
                     xinfo|consumers xinfo|groups xinfo|stream";
+/// Subcommands that write data.
 const WRITE: &str = "function|delete function|flush function|load function|restore xgroup|create \
                      xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid";
 
-/// Returns the name of a command, with its subcommand, if it belongs in the audit log: it changes node-wide state, closes
-/// connections, deletes everything, or reveals information about users. Commands that monitoring polls every few seconds are not
-/// logged.
+/// Returns the name under which a command appears in the audit log, or `None` if it is not audited. A command is audited if it changes
+/// node-wide state, closes connections, deletes everything, or reveals information about users. Commands that monitoring tools poll
+/// every few seconds are not audited.
 pub(crate) fn audit_name(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     let audited: &[&str] = match spec.id {
         Id::Flushall | Id::Flushdb | Id::Monitor => return Some(spec.name.to_owned()),
@@ -67,13 +70,14 @@ pub(crate) fn audit_name(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     audited.contains(&subcommand).then(|| format!("{}|{subcommand}", spec.name))
 }
 
-/// Whether a command may change keys or functions. A script counts unless it is called as read-only.
+/// Whether a command may change keys or functions. A script may, unless it is run by a read-only command such as `EVAL_RO`.
 pub(crate) fn may_write(spec: &Spec, arguments: &[Bytes]) -> bool {
     match spec.id {
         Id::Function => {
             let subcommand = arguments.get(1).and_then(|word| subcommands::find(spec.name, word));
             subcommand.is_some_and(|(_, name)| matches!(name, "delete" | "flush" | "load" | "restore"))
         }
+        // `WATCH` is declared as `Access::Write`, but changes nothing.
         Id::Watch => false,
         _ => spec.is_flush() || (spec.access == Access::Write && !spec.keys.is_empty()),
     }
@@ -89,6 +93,7 @@ pub(crate) fn categories(spec: &Spec, subcommand: Option<&str>) -> Vec<&'static 
         _ if is_container && is_listed_in(WRITE) => Some("write"),
         Access::None => None,
         _ if is_container || matches!(spec.group, "pubsub" | "scripting" | "transactions") => None,
+        // `All` means that the command accesses keys that are not among its arguments.
         Access::All if spec.is_flush() => Some("write"),
         Access::Read | Access::All => Some("read"),
         Access::Write => Some("write"),

@@ -1,4 +1,4 @@
-//! Statistics of commands for INFO and LATENCY, since the start or the last reset.
+//! Statistics of commands for INFO and LATENCY, since the node started or the statistics were last reset.
 
 /// Upper bounds of the duration buckets, in microseconds.
 pub const BUCKET_MICROS: [u64; 14] =
@@ -9,7 +9,7 @@ pub const BUCKET_MICROS: [u64; 14] =
 pub struct Totals {
     /// Connections accepted.
     pub accepted: u64,
-    /// Connections rejected.
+    /// Connections rejected because of the connection limit.
     pub rejected_connections: u64,
     /// Bytes read.
     pub bytes_in: u64,
@@ -45,11 +45,12 @@ pub struct CommandStats {
     pub rejected: u64,
     /// Calls that failed.
     pub errors: u64,
-    /// Number of calls by duration: see [`BUCKET_MICROS`].
+    /// Number of calls in each bucket of [`BUCKET_MICROS`]. The extra last bucket counts the calls that exceed all bounds.
     pub buckets: [u64; BUCKET_MICROS.len() + 1],
 }
 
 impl Totals {
+    /// Returns how much each counter has increased since the snapshot `before`.
     pub(super) fn since(self, before: Self) -> Self {
         Self {
             accepted: self.accepted.saturating_sub(before.accepted),

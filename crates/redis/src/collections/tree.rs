@@ -1,6 +1,8 @@
-//! A counted B+tree: ordered entries that can be looked up by key or by index, by reading only a few pages.
+//! A counted B+tree, which holds the entries of a Redis collection. Entries can be looked up by key or by index, by reading only a
+//! few *pages*: tree nodes that are stored separately. The tree performs no I/O. An operation that needs a page that is not in
+//! memory fails with [`MissingPages`]; the caller then fetches the pages, [supplies](Tree::supply) them, and retries.
 //!
-//! A page references each child by number and content hash, so a copy of a page from any source can be verified. Pages are split
+//! A page references each child by number and content hash, so a copy of a page from any replica can be verified. Pages are split
 //! when full and deleted when empty, but never merged or rebalanced. (Bayer and McCreight, "Organization and Maintenance of Large
 //! Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
 
@@ -24,9 +26,11 @@ pub(crate) struct Changes {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree {
     root: Node,
+    /// Pages that the caller has supplied, but that are not attached to their parents yet.
     supplied: SuppliedPages,
+    /// Numbers of the pages that were removed since the last `take_changes`.
     unused: Vec<u64>,
-    /// Whether the tree stays a single page regardless of its size.
+    /// Whether the tree stays a single page regardless of its size. Data level 1 requires this.
     is_flat: bool,
 }
 
@@ -74,7 +78,7 @@ impl Tree {
         self.root.count()
     }
 
-    /// Whether the tree is a single page.
+    /// Whether the tree is currently a single page.
     pub(crate) fn is_leaf(&self) -> bool {
         self.root.is_leaf()
     }
@@ -122,15 +126,18 @@ impl Tree {
 
     /// Inserts an entry at an index. The caller must keep the keys in order.
     pub(crate) fn insert(&mut self, index: u64, entry: &Entry) -> Result<(), MissingPages> {
-        self.put(index, entry, false)
+        let replaces = false;
+        self.put(index, entry, replaces)
     }
 
     /// Replaces the entry at an index with one that has the same key.
     pub(crate) fn replace(&mut self, index: u64, entry: &Entry) -> Result<(), MissingPages> {
-        self.put(index, entry, true)
+        let replaces = true;
+        self.put(index, entry, replaces)
     }
 
     fn put(&mut self, index: u64, entry: &Entry, replaces: bool) -> Result<(), MissingPages> {
+        // The position in the root of the item that was added or grew. It determines where the root is split.
         let grown_position = self.root.put(index, entry, replaces, &mut self.supplied)?;
         if !self.is_flat {
             let bytes_max = if self.is_leaf() { ROOT_BYTES_MAX } else { SMALL_PAGE_BYTES_MAX };
@@ -150,11 +157,11 @@ impl Tree {
         if !exists {
             return self.insert(index, entry).map(|()| None);
         }
-        let before = self.get(index)?;
-        if before.as_ref() != Some(entry) {
+        let previous = self.get(index)?;
+        if previous.as_ref() != Some(entry) {
             self.replace(index, entry)?;
         }
-        Ok(before)
+        Ok(previous)
     }
 
     /// Removes and returns the entry with this key.
@@ -173,8 +180,11 @@ impl Tree {
         if range.is_empty() {
             return Ok(());
         }
-        self.load_pages(&range, false)?;
+        // Leaves that lie entirely within the range are removed without being read.
+        let includes_covered_leaves = false;
+        self.load_pages(&range, includes_covered_leaves)?;
         self.root.remove(range, &mut self.unused);
+        // Remove levels at the top that have only one child left.
         self.root.collapse(&mut self.unused);
         Ok(())
     }
@@ -189,7 +199,8 @@ impl Tree {
 
     /// Ensures that the pages for a range of indexes are in memory.
     pub(crate) fn load(&mut self, range: &Range<u64>) -> Result<(), MissingPages> {
-        self.load_pages(range, true)
+        let includes_covered_leaves = true;
+        self.load_pages(range, includes_covered_leaves)
     }
 
     fn load_pages(&mut self, range: &Range<u64>, includes_covered_leaves: bool) -> Result<(), MissingPages> {
@@ -214,7 +225,8 @@ mod tests {
     }
 
     impl PageStore {
-        fn with<T>(&mut self, mut operation: impl FnMut(&mut Tree) -> Result<T, MissingPages>) -> T {
+        /// Runs an operation, supplies the pages that it lacks until it succeeds, and stores the changes.
+        fn run<T>(&mut self, mut operation: impl FnMut(&mut Tree) -> Result<T, MissingPages>) -> T {
             let mut tree = self.root.clone().map_or_else(Tree::default, |root| Tree::decode(root).unwrap());
             let result = loop {
                 match operation(&mut tree) {
@@ -262,32 +274,36 @@ mod tests {
 
     const VALUE_BYTES_MAX: usize = 1500;
 
-    fn entry(key: &[u8], value: usize, length: usize) -> Entry {
-        let mut value = value.to_string().into_bytes();
-        value.resize(value.len() + length, b'.');
+    /// Creates an entry whose value is `number` in decimal, followed by `padding` bytes.
+    fn entry(key: &[u8], number: usize, padding: usize) -> Entry {
+        let mut value = number.to_string().into_bytes();
+        value.resize(value.len() + padding, b'.');
         Entry { key: Bytes::copy_from_slice(key), value: value.into() }
     }
 
     #[test]
-    fn appended_pages_are_large_and_stay_whole_when_updated_in_order() {
+    fn appended_pages_are_large_and_are_not_split_by_updates() {
         let mut store = PageStore::default();
-        store.with(|tree| (0..10_000).try_for_each(|number| tree.push(&entry(b"", number, 20))));
+        store.run(|tree| (0..10_000).try_for_each(|number| tree.push(&entry(b"", number, 20))));
         let appended = store.pages.len();
+        // An entry takes about 26 bytes, and the pages must average more than 3,500 bytes.
         assert!(appended < 10_000 * 26 / 3500, "{appended} pages");
         // Skip the first page: it was the root, so it is larger than the limit that applies after an update.
         for number in 1000..10_000 {
-            store.with(|tree| tree.replace(number as u64, &entry(b"", number, 20)));
+            store.run(|tree| tree.replace(number as u64, &entry(b"", number, 20)));
         }
         assert_eq!(store.pages.len(), appended);
     }
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// Position in thousandths of the length, number of insertions, and value length.
+        /// Position in thousandths of the number of entries, number of insertions, and value length.
         Insert(u64, usize, usize),
+        /// Position in thousandths of the number of entries, and value length.
         Replace(u64, usize),
         /// Start and length of the range, in thousandths of the number of entries.
         Remove(u64, u64),
+        /// Start and length of the range, as for `Remove`.
         Read(u64, u64),
     }
 
@@ -302,6 +318,10 @@ mod tests {
         proptest::collection::vec(step, 1..60)
     }
 
+    /// Operation codes in `operations_by_key_match_a_map`. Every other code sets the key.
+    const TAKE: u8 = 0;
+    const FIND: u8 = 1;
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(100))]
 
@@ -314,25 +334,25 @@ mod tests {
                     Step::Insert(permille, count, length) => {
                         for _ in 0..count {
                             let (index, new) = (permille * expected.len() as u64 / 1000, entry(b"", number, length));
-                            store.with(|tree| tree.insert(index, &new));
+                            store.run(|tree| tree.insert(index, &new));
                             expected.insert(index as usize, new);
                             number += 1;
                         }
                     }
                     Step::Replace(permille, length) if !expected.is_empty() => {
                         let (index, new) = (to_index(permille).min(expected.len() as u64 - 1), entry(b"", number, length));
-                        store.with(|tree| tree.replace(index, &new));
+                        store.run(|tree| tree.replace(index, &new));
                         expected[index as usize] = new;
                     }
                     Step::Replace(..) => {}
                     Step::Remove(start, span) => {
                         let range = to_index(start)..to_index((start + span).min(1000));
-                        store.with(|tree| tree.remove(range.clone()));
+                        store.run(|tree| tree.remove(range.clone()));
                         expected.drain(range.start as usize..range.end as usize);
                     }
                     Step::Read(start, span) => {
                         let range = to_index(start)..to_index((start + span).min(1000));
-                        let found = store.with(|tree| tree.range(range.clone()));
+                        let found = store.run(|tree| tree.range(range.clone()));
                         prop_assert_eq!(&found[..], &expected[range.start as usize..range.end as usize]);
                     }
                 }
@@ -349,17 +369,17 @@ mod tests {
             for (number, (key, operation, length)) in steps.into_iter().enumerate() {
                 let key = Bytes::from([&vec![b'k'; prefix_length][..], key.to_string().as_bytes()].concat());
                 let new = entry(&key, number, length);
-                let before = match operation {
-                    0 => store.with(|tree| tree.take(&key)),
-                    1 => store.with(|tree| tree.find(&key)),
-                    _ => store.with(|tree| tree.set(&new)),
+                let previous = match operation {
+                    TAKE => store.run(|tree| tree.take(&key)),
+                    FIND => store.run(|tree| tree.find(&key)),
+                    _ => store.run(|tree| tree.set(&new)),
                 };
-                prop_assert_eq!(&before, &expected.get(&key).cloned());
+                prop_assert_eq!(&previous, &expected.get(&key).cloned());
                 match operation {
-                    0 => drop(expected.remove(&key)),
-                    1 => {
-                        let rank = (expected.range(..key.clone()).count() as u64, before.is_some());
-                        prop_assert_eq!(store.with(|tree| tree.rank(&key)), rank);
+                    TAKE => drop(expected.remove(&key)),
+                    FIND => {
+                        let rank = (expected.range(..key.clone()).count() as u64, previous.is_some());
+                        prop_assert_eq!(store.run(|tree| tree.rank(&key)), rank);
                     }
                     _ => drop(expected.insert(key, new)),
                 }
@@ -397,7 +417,9 @@ mod tests {
         let key = |number: usize| format!("{}{number:06}", "p".repeat(4100)).into_bytes();
         let mut tree = Tree::default();
         (0..1000).for_each(|number| tree.push(&entry(&key(number), number, 0)).unwrap());
-        tree.take_changes(&mut 1);
+        let mut next_number = 1;
+        tree.take_changes(&mut next_number);
+        // The first byte of an encoded page is its height above the leaves.
         assert!(tree.encode()[0] < 10, "{} levels", tree.encode()[0]);
         assert_eq!(tree.rank(&key(700)), Ok((700, true)));
     }

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-/// Maximum number of concurrent reads for one command. Each read retains its local copy, which can be large, while it waits for
-/// another replica.
+/// Maximum number of concurrent reads for one command. While a read waits for another replica, it keeps this node's copy of
+/// the value in memory, and that copy can be large.
 const READS_MAX: usize = 64;
-/// The initial number of concurrent reads, and the initial estimate of a value's size in bytes.
+/// The initial number of concurrent reads.
 const READS_INITIAL: usize = 4;
+/// The initial estimate of a value's size, in bytes.
 const INITIAL_VALUE_BYTES: usize = 1 << 20;
 
 /// An adaptive limit on the concurrent reads of a command. It decreases as the values get larger.
@@ -18,7 +19,7 @@ pub(super) struct ConcurrencyLimit {
     /// Maximum total size of the values being read, in bytes.
     bytes_max: usize,
     /// Estimated size of each of the next values, in bytes.
-    bytes: usize,
+    value_bytes: usize,
     /// The current number of keys to read concurrently.
     pub(super) keys: usize,
 }
@@ -26,14 +27,15 @@ pub(super) struct ConcurrencyLimit {
 impl ConcurrencyLimit {
     pub(super) fn new(store: &Store<'_>) -> Self {
         let bytes_max = store.limits().connection_reply_bytes_max;
-        Self { bytes_max, bytes: INITIAL_VALUE_BYTES, keys: READS_INITIAL }
+        Self { bytes_max, value_bytes: INITIAL_VALUE_BYTES, keys: READS_INITIAL }
     }
 
     /// Adjusts the limit after a key has been read.
     pub(super) fn observe(&mut self, found: &ReadResult) {
-        self.bytes = found.object().encoded_len().max(self.bytes - self.bytes / 4);
-        let reads_in_budget = self.bytes_max / self.bytes.max(1);
-        // Grow by only one for each read, so that many large values after a small one are detected in time.
+        // The estimate rises to the size of a larger value immediately, but falls by at most a quarter with each read.
+        self.value_bytes = found.object().encoded_len().max(self.value_bytes - self.value_bytes / 4);
+        let reads_in_budget = self.bytes_max / self.value_bytes.max(1);
+        // Raise the limit by only one for each read. Otherwise, a few small values could start many reads of large values.
         self.keys = (self.keys + 1).max(READS_INITIAL).min(reads_in_budget.clamp(1, READS_MAX));
     }
 }

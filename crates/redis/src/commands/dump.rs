@@ -24,6 +24,7 @@ pub(crate) async fn dump(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comman
 /// `RESTORE key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, options) = (&arguments[1], Options::parse(&arguments[4..])?);
+    // `visible` returns the value that clients see, or `None` if the key does not exist or has expired.
     if !options.replace && store.read(key).await?.visible().is_some() {
         return Err(BUSY);
     }
@@ -37,16 +38,18 @@ pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     if value.is_empty_collection() {
         return Err(BAD_DATA);
     }
+    // Below data level 3, the fields of a hash cannot expire individually.
     if value.has_expiring_fields() && store.level() < DATA_LEVEL_3 {
-        let what = String::from("restore of expiring fields");
-        return Err(CommandError::Unsupported { command: what, reason: unsupported::EXPIRING_FIELDS });
+        let command = String::from("restore of expiring fields");
+        return Err(CommandError::Unsupported { command, reason: unsupported::EXPIRING_FIELDS });
     }
     let now_ms = store.now_ms();
     let expires_at_ms = match ttl {
         0 => None,
-        ttl if options.absolute => Some(ttl),
+        ttl if options.is_ttl_absolute => Some(ttl),
         ttl => Some(now_ms.saturating_add(ttl)),
     };
+    // `write` requires that the key does not exist.
     store.delete(key.clone()).await?;
     if expires_at_ms.is_none_or(|at_ms| at_ms > now_ms) {
         write(store, key, value, expires_at_ms).await?;
@@ -57,7 +60,7 @@ pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 #[derive(Default)]
 struct Options {
     replace: bool,
-    absolute: bool,
+    is_ttl_absolute: bool,
 }
 
 impl Options {
@@ -70,10 +73,10 @@ impl Options {
                     rest
                 }
                 (b"absttl", rest) => {
-                    options.absolute = true;
+                    options.is_ttl_absolute = true;
                     rest
                 }
-                // Redis uses IDLETIME and FREQ for eviction. The policies of Annulus use neither, so it only validates them.
+                // IDLETIME and FREQ are validated and then ignored. Redis uses them for eviction, but Annulus does not.
                 (b"idletime", [seconds, rest @ ..]) => {
                     let seconds = integer(seconds).ok_or(CommandError::NotInteger)?;
                     if seconds < 0 {

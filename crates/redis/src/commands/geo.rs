@@ -26,7 +26,7 @@ fn parse_point(longitude: &Bytes, latitude: &Bytes) -> Result<Point, CommandErro
     })
 }
 
-/// Returns the length of a unit in metres.
+/// Parses the name of a unit, and returns the unit's length in metres.
 fn parse_unit(name: &Bytes) -> Result<f64, CommandError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
@@ -40,18 +40,18 @@ fn parse_unit(name: &Bytes) -> Result<f64, CommandError> {
 /// Returns the ZADD that is equivalent to a GEOADD.
 pub(super) fn to_zadd(arguments: &[Bytes]) -> Result<Vec<Bytes>, CommandError> {
     let is_option = |word: &&Bytes| [&b"nx"[..], b"xx", b"ch"].contains(&word.to_ascii_lowercase().as_slice());
-    let options = arguments[2..].iter().take_while(is_option).count();
-    let (options, points) = arguments[2..].split_at(options);
+    let option_count = arguments[2..].iter().take_while(is_option).count();
+    let (options, points) = arguments[2..].split_at(option_count);
     let has = |name: &[u8]| options.iter().any(|option| option.eq_ignore_ascii_case(name));
     if !points.len().is_multiple_of(3) || (has(b"nx") && has(b"xx")) {
         return Err(CommandError::Syntax);
     }
-    let mut words = vec![Bytes::from_static(b"zadd"), arguments[1].clone()];
-    words.extend_from_slice(options);
+    let mut zadd_arguments = vec![Bytes::from_static(b"zadd"), arguments[1].clone()];
+    zadd_arguments.extend_from_slice(options);
     for [longitude, latitude, member] in points.as_chunks::<3>().0 {
-        words.extend([parse_point(longitude, latitude)?.score().to_string().into(), member.clone()]);
+        zadd_arguments.extend([parse_point(longitude, latitude)?.score().to_string().into(), member.clone()]);
     }
-    Ok(words)
+    Ok(zadd_arguments)
 }
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member [longitude latitude member …]`
@@ -59,20 +59,20 @@ pub(crate) async fn geoadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     zadd(store, &to_zadd(arguments)?).await
 }
 
-/// Returns the locations of members.
+/// Returns the location of each member, or `None` for a member that does not exist.
 async fn points(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<Vec<Option<Point>>, CommandError> {
     let scores = SortedSet::open(store, key).await?.scores(members).await?;
     Ok(scores.into_iter().map(|score| score.map(Point::from_score)).collect())
 }
 
-fn coordinates(point: Point) -> Reply {
+fn coordinates_reply(point: Point) -> Reply {
     Reply::Array(vec![Reply::Double(point.longitude), Reply::Double(point.latitude)])
 }
 
 /// `GEOPOS key [member …]`
 pub(crate) async fn geopos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let points = points(store, &arguments[1], &arguments[2..]).await?.into_iter();
-    Ok(Reply::Array(points.map(|point| point.map_or(Reply::NullArray, coordinates)).collect()))
+    Ok(Reply::Array(points.map(|point| point.map_or(Reply::NullArray, coordinates_reply)).collect()))
 }
 
 /// `GEOHASH key [member …]`
@@ -85,7 +85,7 @@ pub(crate) async fn geohash(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
 pub(crate) async fn geodist(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let unit_metres = match &arguments[4..] {
         [] => 1.0,
-        [name] => parse_unit(name)?,
+        [unit] => parse_unit(unit)?,
         _ => return Err(CommandError::Syntax),
     };
     Ok(match points(store, &arguments[1], &arguments[2..4]).await?[..] {
@@ -115,28 +115,30 @@ struct Search<'a> {
     with_distance: bool,
     with_hash: bool,
     with_coordinates: bool,
+    /// The key in which to store the matches, instead of returning them.
     destination: Option<&'a Bytes>,
+    /// Whether the stored scores are distances (STOREDIST) instead of geohashes.
     stores_distances: bool,
 }
 
 impl<'a> Search<'a> {
-    fn set_circle(&mut self, radius: &Bytes, name: &Bytes) -> Result<(), CommandError> {
+    fn set_circle(&mut self, radius: &Bytes, unit: &Bytes) -> Result<(), CommandError> {
         let radius = parse_number(radius, "ERR need numeric radius")?;
         if radius < 0.0 {
             return Err(CommandError::Fixed("ERR radius cannot be negative"));
         }
-        self.unit_metres = parse_unit(name)?;
+        self.unit_metres = parse_unit(unit)?;
         self.area = Some(Area::Circle { radius: radius * self.unit_metres });
         Ok(())
     }
 
-    fn set_box(&mut self, width: &Bytes, height: &Bytes, name: &Bytes) -> Result<(), CommandError> {
+    fn set_box(&mut self, width: &Bytes, height: &Bytes, unit: &Bytes) -> Result<(), CommandError> {
         let width = parse_number(width, "ERR need numeric width")?;
         let height = parse_number(height, "ERR need numeric height")?;
         if width < 0.0 || height < 0.0 {
             return Err(CommandError::Fixed("ERR height or width cannot be negative"));
         }
-        self.unit_metres = parse_unit(name)?;
+        self.unit_metres = parse_unit(unit)?;
         self.area = Some(Area::Box { width: width * self.unit_metres, height: height * self.unit_metres });
         Ok(())
     }
@@ -149,7 +151,8 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Parses the options of all search commands. Only GEOSEARCH and GEOSEARCHSTORE accept those that define the search area.
+    /// Parses the options of all search commands. `id` identifies the command. Only GEOSEARCH and GEOSEARCHSTORE accept the
+    /// options that define the centre and the area.
     async fn parse(
         &mut self,
         set: &mut SortedSet<'_>,
@@ -189,12 +192,12 @@ impl<'a> Search<'a> {
                     self.centre = Some(parse_point(longitude, latitude)?);
                     options = rest;
                 }
-                (b"byradius", [radius, name, rest @ ..]) if is_geosearch && !has_box => {
-                    self.set_circle(radius, name)?;
+                (b"byradius", [radius, unit, rest @ ..]) if is_geosearch && !has_box => {
+                    self.set_circle(radius, unit)?;
                     (has_radius, options) = (true, rest);
                 }
-                (b"bybox", [width, height, name, rest @ ..]) if is_geosearch && !has_radius => {
-                    self.set_box(width, height, name)?;
+                (b"bybox", [width, height, unit, rest @ ..]) if is_geosearch && !has_radius => {
+                    self.set_box(width, height, unit)?;
                     (has_box, options) = (true, rest);
                 }
                 _ => return Err(CommandError::Syntax),
@@ -204,19 +207,21 @@ impl<'a> Search<'a> {
     }
 
     /// Fails if required options are missing or options conflict.
-    fn check(&self, id: Id, name: &Bytes) -> Result<(), CommandError> {
+    fn check(&self, id: Id, command_name: &Bytes) -> Result<(), CommandError> {
         let error = |text: String| Err(CommandError::Other(format!("ERR {text}")));
         if self.destination.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
             let form = if id == Id::Geosearchstore { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
             return error(format!("{form} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"));
         }
         if matches!(id, Id::Geosearch | Id::Geosearchstore) {
-            let name = excerpt(Some(name));
+            let command_name = excerpt(Some(command_name));
             if self.centre.is_none() && !self.from_member {
-                return error(format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}"));
+                return error(format!(
+                    "exactly one of FROMMEMBER or FROMLONLAT can be specified for {command_name}"
+                ));
             }
             if self.area.is_none() {
-                return error(format!("exactly one of BYRADIUS and BYBOX can be specified for {name}"));
+                return error(format!("exactly one of BYRADIUS and BYBOX can be specified for {command_name}"));
             }
         }
         if self.any && self.count.is_none() {
@@ -230,6 +235,7 @@ impl<'a> Search<'a> {
         let (Some(centre), Some(area)) = (self.centre, self.area) else { return Ok(Vec::new()) };
         let matches_max = self.count.filter(|_| self.any).unwrap_or(usize::MAX);
         let (mut results, mut bytes) = (Vec::new(), 0);
+        // Returns whether to continue the search. `area.distance` is `None` for a point outside the area.
         let visit = |member: Bytes, score: f64| {
             let point = Point::from_score(score);
             if let Some(distance) = area.distance(centre, point) {
@@ -260,7 +266,7 @@ impl<'a> Search<'a> {
         let details = [
             self.with_distance.then(|| distance_reply(distance / self.unit_metres)),
             self.with_hash.then_some(Reply::Integer(score as i64)),
-            self.with_coordinates.then(|| coordinates(point)),
+            self.with_coordinates.then(|| coordinates_reply(point)),
         ];
         if details.iter().all(Option::is_none) {
             return member;
@@ -278,17 +284,22 @@ struct Match {
     distance: f64,
 }
 
-/// `GEOSEARCH key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius unit | BYBOX width height unit [ASC | DESC]
-/// [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`, `GEOSEARCHSTORE destination key … [STOREDIST]`,
-/// `GEORADIUS key longitude latitude radius unit … [STORE key | STOREDIST key]` and `GEORADIUSBYMEMBER key member radius unit …`
+/// Executes one of these commands, which `id` identifies:
+///
+/// * `GEOSEARCH key <FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius unit | BYBOX width height unit> [ASC | DESC]
+///   [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
+/// * `GEOSEARCHSTORE destination key … [STOREDIST]`
+/// * `GEORADIUS key longitude latitude radius unit … [STORE key | STOREDIST key]`, and `GEORADIUS_RO`
+/// * `GEORADIUSBYMEMBER key member radius unit …`, and `GEORADIUSBYMEMBER_RO`
 pub(crate) async fn search(store: &Store<'_>, id: Id, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (source, options) = match id {
+    let (key_index, first_option_index) = match id {
         Id::Geosearch => (1, 2),
         Id::Geosearchstore => (2, 3),
         Id::Georadius | Id::GeoradiusRo => (1, 6),
+        // GEORADIUSBYMEMBER and its read-only variant.
         _ => (1, 5),
     };
-    let mut set = SortedSet::open(store, &arguments[source]).await?;
+    let mut set = SortedSet::open(store, &arguments[key_index]).await?;
     let mut search = Search::default();
     match id {
         Id::Geosearch => {}
@@ -299,12 +310,13 @@ pub(crate) async fn search(store: &Store<'_>, id: Id, arguments: &[Bytes]) -> Re
         }
         _ => {
             search.set_centre_member(&mut set, &arguments[2]).await?;
+            // As in Redis, the radius and the unit are not validated if the key does not exist.
             if set.len() > 0 {
                 search.set_circle(&arguments[3], &arguments[4])?;
             }
         }
     }
-    search.parse(&mut set, id, &arguments[options..]).await?;
+    search.parse(&mut set, id, &arguments[first_option_index..]).await?;
     search.check(id, &arguments[0])?;
     let found = search.find(&mut set, store.limits().connection_reply_bytes_max).await?;
     let Some(destination) = search.destination else {

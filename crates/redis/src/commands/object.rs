@@ -13,14 +13,18 @@ use dynamo::object::Kind;
 
 /// Maximum number of members in a Redis intset.
 const INTSET_MEMBERS_MAX: u64 = 512;
-/// Maximum number of members or fields in a Redis listpack, and the maximum length of each in bytes.
+/// Maximum number of members of a set or sorted set that Redis stores as a listpack.
 const LISTPACK_MEMBERS_MAX: u64 = 128;
+/// Maximum number of fields of a hash that Redis stores as a listpack.
 const LISTPACK_FIELDS_MAX: u64 = 512;
-const LISTPACK_BYTES_MAX: usize = 64;
+/// Maximum length in bytes of each member, field name or field value in a listpack.
+const LISTPACK_ELEMENT_BYTES_MAX: usize = 64;
 /// Maximum size in bytes of a list that Redis stores as a single listpack.
 const LISTPACK_LIST_BYTES_MAX: usize = 8 << 10;
 /// Maximum length in bytes of a string that Redis embeds in its object header.
 const EMBEDDED_BYTES_MAX: usize = 44;
+/// A collection consists of one or more B+trees. The tree with this index has one entry for each element.
+const ELEMENTS_TREE: usize = 0;
 
 /// `OBJECT ENCODING | REFCOUNT | FREQ key`
 pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -61,6 +65,7 @@ fn string_encoding(string: &Bytes) -> &'static str {
     }
 }
 
+/// Returns the encoding that Redis would choose for a list, set, sorted set or hash by default.
 async fn collection_encoding(mut collection: Collection<'_>, kind: Kind) -> Result<&'static str, CommandError> {
     let large_encoding = match kind {
         Kind::List => "quicklist",
@@ -69,22 +74,25 @@ async fn collection_encoding(mut collection: Collection<'_>, kind: Kind) -> Resu
     };
     let has_expiring_fields = collection.field_expiry.is_some();
     let length = collection.len();
+    // No compact encoding holds more elements than an intset. Lists are limited by size instead.
     if kind != Kind::List && length > INTSET_MEMBERS_MAX {
         return Ok(large_encoding);
     }
-    let (mut bytes, mut longest, mut all_integers) = (0, 0, kind == Kind::Set);
+    let (mut list_bytes, mut longest_bytes, mut all_integers) = (0, 0, kind == Kind::Set);
+    // Returns whether to continue with the next element.
     let visit = |_, entry: Entry| {
         let name = if kind == Kind::SortedSet { sorted_set::decode_member(&entry).0 } else { name_of(&entry.key) };
-        bytes += entry.value.len() + 1;
-        longest = longest.max(name.len()).max(entry.value.len());
+        list_bytes += entry.value.len() + 1;
+        longest_bytes = longest_bytes.max(name.len()).max(entry.value.len());
         all_integers &= integer(&name).is_some();
-        Ok(kind != Kind::List || bytes <= LISTPACK_LIST_BYTES_MAX)
+        Ok(kind != Kind::List || list_bytes <= LISTPACK_LIST_BYTES_MAX)
     };
-    collection.walk(0, 0..length, false, visit).await?;
+    let backwards = false;
+    collection.walk(ELEMENTS_TREE, 0..length, backwards, visit).await?;
     let is_small = match kind {
-        Kind::List => bytes <= LISTPACK_LIST_BYTES_MAX,
-        Kind::Hash => length <= LISTPACK_FIELDS_MAX && longest <= LISTPACK_BYTES_MAX,
-        _ => length <= LISTPACK_MEMBERS_MAX && longest <= LISTPACK_BYTES_MAX,
+        Kind::List => list_bytes <= LISTPACK_LIST_BYTES_MAX,
+        Kind::Hash => length <= LISTPACK_FIELDS_MAX && longest_bytes <= LISTPACK_ELEMENT_BYTES_MAX,
+        _ => length <= LISTPACK_MEMBERS_MAX && longest_bytes <= LISTPACK_ELEMENT_BYTES_MAX,
     };
     Ok(if all_integers {
         "intset"

@@ -1,9 +1,11 @@
-//! SCAN, KEYS and RANDOMKEY, which walk the ring in token order.
+//! SCAN, KEYS, RANDOMKEY and the fallback for FLUSHALL, which walk the ring in token order.
 //!
-//! A cursor is a position on the ring: the number of the block of 2^11 tokens at which to resume. It contains the scan's entire
-//! state, so any node can resume the scan at any time, even after partitions have moved. It is below 2^53, so clients that parse
-//! numbers as floating point preserve it exactly. A page always ends on a block boundary. Every key that exists throughout the
-//! scan is returned at least once, if the user may read it.
+//! The ring is divided into *blocks* of 2^11 tokens. A cursor is the number of the block at which to resume, so every SCAN call ends
+//! on a block boundary. The cursor is the scan's entire state, so any node can resume the scan at any time, even after partitions
+//! have moved. A cursor is below 2^53, so clients that parse numbers as floating point preserve it exactly. Every key that exists
+//! throughout the scan is returned at least once, if the user may read it.
+//!
+//! The *stored form* of a key also encodes its database. A key is *live* if it is neither deleted nor expired.
 
 use crate::database::Database;
 use crate::glob;
@@ -19,20 +21,21 @@ use dynamo::ring::RingView;
 use dynamo::token::{Token, first_token, slots};
 use futures::stream::{self, StreamExt, TryStreamExt};
 
-/// The base-2 logarithm of the number of tokens in a block. A block never spans partitions: even a hash slot has 2^50 tokens.
+/// The base-2 logarithm of the number of tokens in a block. A block never spans partitions: a partition is at least one
+/// hash slot, which has 2^50 tokens.
 const BLOCK_BITS: u32 = 11;
 /// The base-2 logarithm of the number of hash slots.
 const SLOT_BITS: u32 = 14;
 /// The number of blocks, and so the exclusive upper bound of cursors.
-const BLOCK_END: u64 = 1 << (64 - BLOCK_BITS);
+const BLOCK_COUNT: u64 = 1 << (64 - BLOCK_BITS);
 /// The default COUNT of SCAN, as in Redis.
 const COUNT_DEFAULT: usize = 10;
 /// The maximum COUNT of SCAN.
 pub(crate) const COUNT_MAX: usize = 10_000;
-/// After examining this many keys, SCAN returns even if it has fewer results than COUNT, as when most keys are deleted or do not
-/// match.
+/// After examining this many keys, SCAN returns even if it has fewer results than COUNT. This happens when most keys are
+/// deleted or do not match.
 const EXAMINED_KEYS_MAX: usize = 1000;
-/// Maximum number of partitions that one SCAN visits. Only a nearly empty cluster reaches this limit.
+/// Maximum number of partitions that one call of [`walk`] visits. Only a nearly empty cluster reaches this limit.
 const PARTITIONS_MAX: u32 = 512;
 /// Maximum number of partitions to scan concurrently.
 const CONCURRENCY_MAX: u32 = 32;
@@ -48,7 +51,7 @@ pub(crate) async fn scan(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
 
 pub(crate) fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
     let cursor = std::str::from_utf8(argument).ok().and_then(|cursor| cursor.parse::<u64>().ok());
-    cursor.filter(|&cursor| cursor < BLOCK_END).ok_or(CommandError::Cursor)
+    cursor.filter(|&cursor| cursor < BLOCK_COUNT).ok_or(CommandError::Cursor)
 }
 
 /// Builds the reply to a SCAN.
@@ -85,7 +88,8 @@ pub(crate) async fn scan_page(
 
 /// `KEYS pattern`
 pub(crate) async fn keys(store: &Store<'_>, pattern: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::Array(matching_keys(store, pattern, 0).await?.into_iter().map(Reply::Bulk).collect()))
+    let start_cursor = 0;
+    Ok(Reply::Array(matching_keys(store, pattern, start_cursor).await?.into_iter().map(Reply::Bulk).collect()))
 }
 
 /// Returns all keys that match a pattern, starting at `cursor`. Fails if they exceed the maximum reply size.
@@ -99,7 +103,8 @@ pub(crate) async fn matching_keys(
     let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(cursor));
     while let Some(from) = block {
         let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
-        let keys = page.live_keys(store.user, Some(pattern), None);
+        let any_kind = None;
+        let keys = page.live_keys(store.user, Some(pattern), any_kind);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
@@ -125,16 +130,17 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
 /// `RANDOMKEY`: returns the first key after a random position on the ring, so keys that follow a large gap are more likely.
 pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError> {
     let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
-    let (start, mut count) = (rand::random_range(0..BLOCK_END), 1);
+    let (start, mut count) = (rand::random_range(0..BLOCK_COUNT), 1);
     // Scan from that position to the end of the ring, then wrap around.
     for first in [start, 0] {
         let mut block = Some(first);
         while let Some(from) = block {
             let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
-            if let Some(key) = page.live_keys(store.user, None, None).into_iter().next() {
+            let (any_pattern, any_kind) = (None, None);
+            if let Some(key) = page.live_keys(store.user, any_pattern, any_kind).into_iter().next() {
                 return Ok(Reply::Bulk(key));
             }
-            // Most keys may be deleted, or belong to other users.
+            // Enlarge the next page, because most keys may be deleted, or unreadable for this user.
             count = (count * 4).min(EXAMINED_KEYS_MAX);
             block = page.next;
         }
@@ -142,8 +148,10 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
     Ok(Reply::Null)
 }
 
-/// `FLUSHALL [ASYNC | SYNC]`: hides all keys of one database, or of all databases. If the nodes cannot do that, scans the ring
-/// once and deletes each key, in which case concurrently written keys may remain.
+/// `FLUSHDB` and `FLUSHALL [ASYNC | SYNC]`: removes all keys of `database`, or of all databases if it is `None`.
+///
+/// Normally `store.flush` makes all nodes hide the keys at once. If it returns `false`, this function scans the ring once and deletes
+/// each key. Concurrently written keys may then remain.
 pub(crate) async fn flush(
     store: &Store<'_>,
     database: Option<Database>,
@@ -201,7 +209,7 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// One page of scan results.
+/// The result of one [`walk`]. It includes keys that are not live.
 pub(crate) struct Page {
     pub(crate) items: Vec<Item>,
     /// The block at which to resume, or `None` at the end of the ring.
@@ -210,7 +218,7 @@ pub(crate) struct Page {
 
 /// A scanned key. Its value is dropped, because it can be large.
 pub(crate) struct Item {
-    /// The stored key.
+    /// The key in its stored form.
     pub(crate) key: Bytes,
     /// The data type, or `None` if the key is deleted, has expired or belongs to another database.
     kind: Option<Kind>,
@@ -222,7 +230,7 @@ impl Page {
         self.items.iter().filter(|item| item.kind.is_some()).map(|item| &item.key)
     }
 
-    /// Returns the page's live keys that the user may read and that match the pattern and type.
+    /// Returns the page's live keys, as clients name them. Omits keys that `user` may not read, or that do not match the filters.
     pub(crate) fn live_keys(
         &self,
         user: Option<&User>,
@@ -241,12 +249,12 @@ impl Page {
     }
 }
 
-/// Scans from `block` until it has found about `count` keys or visited `partitions_max` partitions. Keys of other databases are
-/// treated as deleted. If `database` is `None`, includes all client databases and the internal database for transfers between
-/// hash slots.
+/// Scans from `block` until it has found about `count` keys or visited `partitions_max` partitions. Keys outside `database` are
+/// treated as deleted. `None` selects all client databases and `Database::TRANSFERS`, the internal database for values that are being
+/// moved between hash slots.
 ///
-/// While partitions are nearly empty, the number scanned concurrently doubles with each batch. Partitions known to be empty are
-/// skipped.
+/// Partitions are scanned in concurrent batches. The batch size doubles while the batches return little data. Partitions known to be
+/// empty are skipped.
 pub(crate) async fn walk(
     store: &dyn KeyValue,
     database: Option<Database>,
@@ -257,6 +265,7 @@ pub(crate) async fn walk(
 ) -> Result<Page, RequestError> {
     let (mut items, mut visited, mut concurrency, mut occupied) = (Vec::new(), 0, 1, None);
     while visited < partitions_max {
+        // Ask which slots have keys only once, and only if the first partition did not fill the page.
         if visited == 1 {
             occupied = store.occupied_slots().await;
         }
@@ -265,24 +274,25 @@ pub(crate) async fn walk(
             return Ok(Page { items, next: None });
         }
         let (remaining, from, mut bytes) = (count - items.len(), block, 0);
-        let parts = stream::iter(partitions.clone());
-        let mut parts = parts
+        let partition_pages = stream::iter(partitions.clone());
+        let mut partition_pages = partition_pages
             .map(|partition| {
                 scan_partition(store, database, view, partition, from.max(first_block(view, partition)), remaining)
             })
             .buffered(concurrency as usize);
         for partition in &partitions {
-            let Some(part) = parts.try_next().await? else { break };
-            items.extend(part.items);
-            bytes += part.bytes;
-            let following = partition + 1;
-            let next =
-                part.next.or_else(|| (following < view.count().get()).then(|| first_block(view, following)));
+            let Some(partition_page) = partition_pages.try_next().await? else { break };
+            items.extend(partition_page.items);
+            bytes += partition_page.bytes;
+            let next_partition = partition + 1;
+            let next = partition_page
+                .next
+                .or_else(|| (next_partition < view.count().get()).then(|| first_block(view, next_partition)));
             match next {
                 None => return Ok(Page { items, next: None }),
                 Some(next) => block = next,
             }
-            if part.next.is_some() || items.len() >= count {
+            if partition_page.next.is_some() || items.len() >= count {
                 return Ok(Page { items, next });
             }
         }
@@ -324,7 +334,7 @@ async fn scan_partition(
     let mut after = (from > first_block(view, partition)).then(|| key_before_block(from));
     let (mut items, mut bytes) = (Vec::new(), 0);
     loop {
-        // Request one extra key: the last block of a page may continue on the next page, so it is deferred to that page.
+        // Request one extra key, because the keys of the last block are dropped below: that block may be incomplete.
         let page = store.scan(partition, after, count + 1).await?;
         let now_ms = store.now_ms();
         bytes += page.items.iter().map(|(key, object)| key.len() + object.encoded_len()).sum::<usize>();
@@ -338,12 +348,13 @@ async fn scan_partition(
             Item { key: Bytes::copy_from_slice(key), kind: visible.map(|visible| visible.kind) }
         }));
         let Some(next) = page.next else { return Ok(PartitionPage { items, bytes, next: None }) };
+        // End before the last block. If all keys are in that block, read on.
         if let Some(last) = items.last() {
-            let last = block_of(&last.key);
-            let complete = items.partition_point(|item| block_of(&item.key) < last);
-            if complete > 0 {
-                items.truncate(complete);
-                return Ok(PartitionPage { items, bytes, next: Some(last) });
+            let last_block = block_of(&last.key);
+            let kept_count = items.partition_point(|item| block_of(&item.key) < last_block);
+            if kept_count > 0 {
+                items.truncate(kept_count);
+                return Ok(PartitionPage { items, bytes, next: Some(last_block) });
             }
         }
         after = Some(next);
@@ -359,8 +370,8 @@ fn first_block(view: &RingView, partition: u32) -> u64 {
     first_token(partition, view.count()).0 >> BLOCK_BITS
 }
 
-/// Returns a storage key that sorts after almost all keys of earlier blocks: the last token before `block`, followed by 0xff
-/// bytes. The caller filters out any keys of the previous block that sort after it.
+/// Returns a position just before `block` in the storage engine, which sorts by token and then by key. The position is the last token
+/// before `block`, followed by 0xff bytes. A key of that token can still sort after the position, so the caller filters by block.
 fn key_before_block(block: u64) -> Bytes {
     let mut storage_key = BytesMut::with_capacity(24);
     storage_key.put_u64((block << BLOCK_BITS).saturating_sub(1));

@@ -1,4 +1,4 @@
-//! PING, TIME, and INFO in a script, which do not access the store.
+//! Commands that do not access the store: PING, TIME, and the reduced INFO that scripts get.
 
 use crate::protocol::REDIS_VERSION;
 use crate::protocol::error::CommandError;
@@ -20,8 +20,8 @@ pub(crate) fn time(now_us: u64) -> Reply {
     Reply::Array(parts.map(|part| Reply::Text(part.to_string())).into())
 }
 
-/// `INFO [section …]` in a script. A script runs on whichever node leads its hash slot, and may run again on another one, so it gets only
-/// the fields that are the same on all nodes.
+/// `INFO [section …]` in a script. Returns only the fields that are the same on all nodes, because a script runs on whichever node
+/// leads its hash slot, and may be retried on another node.
 pub(crate) fn script_info(requested: &[Bytes]) -> Reply {
     let server = format!("redis_version:{REDIS_VERSION}\r\nserver_name:annulus\r\nredis_mode:standalone");
     let sections = [
@@ -30,10 +30,9 @@ pub(crate) fn script_info(requested: &[Bytes]) -> Reply {
         ("Replication", "role:master\r\nconnected_slaves:0"),
         ("Cluster", "cluster_enabled:1"),
     ];
-    let is_requested =
-        |name: &str| requested.iter().any(|requested| requested.eq_ignore_ascii_case(name.as_bytes()));
-    let all = requested.is_empty() || ["all", "default", "everything"].into_iter().any(is_requested);
-    let chosen = sections.iter().filter(|(name, _)| all || is_requested(name));
+    let is_requested = |name: &str| requested.iter().any(|section| section.eq_ignore_ascii_case(name.as_bytes()));
+    let wants_all = requested.is_empty() || ["all", "default", "everything"].into_iter().any(is_requested);
+    let chosen = sections.iter().filter(|(name, _)| wants_all || is_requested(name));
     Reply::verbatim(
         chosen.map(|(name, fields)| format!("# {name}\r\n{fields}\r\n")).collect::<Vec<_>>().join("\r\n"),
     )

@@ -1,7 +1,11 @@
 //! A connection's memory accounting, which decides whether it may start another command.
 //!
-//! The size of a reply is unknown until it arrives, so an estimate can only pace the connection. The actual bounds are the window
-//! of commands in flight, the connection's share of the memory in use, and [eviction](crate::clients::eviction).
+//! The size of a reply is unknown until it arrives, so an estimated size is reserved for it. The estimate can be too low, so three
+//! other mechanisms bound the memory:
+//!
+//! * The *window* limits how many commands that return data are in flight on the connection.
+//! * The connection may hold only a share of the server's free client memory.
+//! * [Eviction](crate::clients::eviction) closes connections that *pin* too much memory: memory that only their client can release.
 
 use super::Connection;
 use crate::clients::ClientIo;
@@ -20,14 +24,15 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// Maximum number of commands in flight on one connection.
 const COMMANDS_MAX: usize = 1024;
-/// The initial window of a connection: how many commands that return data may be in flight.
-const WINDOW_MIN: usize = 1;
+/// The initial window of a connection.
+const WINDOW_INITIAL: usize = 1;
 /// Maximum size of unread replies before a login, in bytes.
 const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a waiting command checks for free memory.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// A command waits for memory for the request timeout divided by this, or for the full timeout if stalled clients hold the
-/// memory. The wait is short because all waiting commands eventually execute, which is wasted work while other nodes are down.
+/// A command waits for memory for at most the request timeout divided by this. The wait is short because every command that keeps
+/// waiting is eventually executed, which is wasted work while other nodes are down. However, if stalled clients pin the memory, the
+/// command waits for the full request timeout, because evicting them will release it.
 pub(super) const MEMORY_WAIT_DIVISOR: u32 = 5;
 
 const CLIENT_MEMORY_FULL: RequestError =
@@ -37,13 +42,15 @@ const CLIENT_MEMORY_FULL: RequestError =
 pub(super) struct Budget {
     /// The bytes that this connection has added to the server's total.
     pub(super) counted_bytes: usize,
-    /// Size of the incomplete request when it was last admitted.
+    /// Size of the incomplete request when `admit_incomplete_request` last checked it.
     admitted_bytes: usize,
     /// Size of a large recent reply, used as the estimate for each command in flight. `None` before the first reply.
     typical_bytes: Option<usize>,
     /// How many commands that return data may be in flight. It grows by one with each reply, as in TCP's slow start.
     window: usize,
+    /// Set while the next command waits for memory.
     pub(super) waiting: Option<MemoryWait>,
+    /// This connection's registration as a candidate for eviction.
     pub(super) candidate: Candidate,
 }
 
@@ -57,7 +64,7 @@ pub(super) struct MemoryWait {
 
 impl Budget {
     pub(super) fn new(memory: &Memory) -> Self {
-        let (window, candidate) = (WINDOW_MIN, memory.evictor.register());
+        let (window, candidate) = (WINDOW_INITIAL, memory.evictor.register());
         Self { counted_bytes: 0, admitted_bytes: 0, typical_bytes: None, window, waiting: None, candidate }
     }
 }
@@ -83,7 +90,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.replies.bytes() + self.scheduler.data_commands * self.reservation_bytes()
     }
 
-    /// Bytes reserved for one reply.
+    /// Bytes reserved for one reply: its estimated size, times the number of replicas whose copies may be in memory at once.
     fn reservation_bytes(&self) -> usize {
         self.budget.typical_bytes.unwrap_or_else(|| self.server.memory.expected_reply_bytes()) * REPLY_COPIES
     }
@@ -93,13 +100,14 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.session.transaction.held_bytes() + self.session.subscriptions.bytes()
     }
 
-    /// Updates the estimate and the window after a command that returns data. An error says nothing about the size of the data.
+    /// Updates the window and the reply size estimate after a command that returns data. An error reply does not affect the estimate.
     pub(super) fn observe_reply(&mut self, reply: &Reply) {
         self.budget.window = (self.budget.window + 1).min(self.server.memory.window_max());
         if reply.is_error() {
             return;
         }
         let (bytes, typical_bytes) = (reply.bytes(), self.budget.typical_bytes.unwrap_or(0));
+        // The estimate rises to the size of a larger reply immediately, but falls by at most 1/64 with each reply.
         self.budget.typical_bytes = Some(bytes.max(typical_bytes - typical_bytes / 64));
         self.server.memory.record_reply_size(bytes);
     }
@@ -121,13 +129,14 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.scheduler.commands == 0 && self.replies.count() == 0 && self.replies.output.bytes() == 0
     }
 
-    /// Ready when there is memory for the command that waits for it, or when that command has timed out and is refused. The rest
-    /// of its pipeline shares its deadline.
+    /// Waits until there is memory for the reply of `deferred_command`, the next command to start. Rejects the command if the wait
+    /// times out. Later commands of the same pipeline share the deadline, instead of each waiting for a new timeout.
     pub(super) fn poll_reply_memory(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let request_timeout = self.server.store.limits().request_timeout;
         while let Some(command) = &self.deferred_command
             && !self.has_memory_for_reply(command)
         {
+            // Evict stalled clients, if there are any.
             self.server.memory.evictor.reclaim();
             let MemoryWait { since, timeout, retry } = self.budget.waiting.get_or_insert_with(|| MemoryWait {
                 since: Instant::now(),
@@ -148,8 +157,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Poll::Ready(())
     }
 
-    /// Checks that there is memory for the incomplete request, with the length that it has announced. Otherwise the parser
-    /// discards the request as it arrives, and this returns `false`.
+    /// Returns whether there is memory for the partly received request, at the length that its headers announce. If there is not,
+    /// the parser discards the request as it arrives.
     pub(super) fn admit_incomplete_request(&mut self) -> bool {
         let bytes = self.input.parser.held_bytes();
         let is_admitted = bytes <= std::mem::replace(&mut self.budget.admitted_bytes, bytes)
@@ -160,8 +169,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         is_admitted
     }
 
-    /// Called when the parser has completed a request. A client that sends one large request after another is not stalled, so its
-    /// eviction grace period restarts.
+    /// Called when the parser has completed a request. A client that sends one large request after another is not stalled. After a
+    /// large request, report that nothing is pinned, which restarts the grace period before the client can be evicted.
     pub(super) fn finish_request(&mut self) {
         let was_large = std::mem::take(&mut self.budget.admitted_bytes) > EXEMPT_BYTES_MAX;
         if was_large
@@ -182,34 +191,38 @@ impl<IO: ClientIo> Connection<'_, IO> {
         Err(Reply::Error(Oversize::OutOfMemory { bytes }.to_string()))
     }
 
-    /// Adds what this connection holds to the server's total, and updates the statistics of `CLIENT LIST`.
+    /// Updates this connection's part of the server's total memory, and its statistics for `CLIENT LIST`.
     pub(super) fn update_accounting(&mut self) {
-        let changed_keys = self.session.tracking.changed_keys.as_ref().map_or(0, |mailbox| mailbox.bytes());
-        let message_bytes = self.client.mailbox.bytes() + changed_keys;
+        let invalidation_bytes = self.session.tracking.changed_keys.as_ref().map_or(0, |mailbox| mailbox.bytes());
+        let message_bytes = self.client.mailbox.bytes() + invalidation_bytes;
         let request_bytes =
             self.scheduler.request_bytes + self.deferred_command.as_ref().map_or(0, |command| command.bytes);
         let own_bytes = request_bytes + self.input.held_bytes() + self.session_bytes();
         let counted_bytes = own_bytes + self.reply_bytes() + message_bytes;
         self.server.memory.update_usage(self.budget.counted_bytes, counted_bytes);
         self.budget.counted_bytes = counted_bytes;
+        // The pipeline has ended, so the next command that waits for memory gets a new deadline.
         if self.deferred_command.is_none() && self.input.needs_more {
             self.budget.waiting = None;
         }
-        // Before a write is attempted, it is unknown whether the client reads.
+        // Replies count as pinned only after an attempt to write them to the socket, which shows whether the client is reading.
         if !self.replies.is_write_deferred {
             self.report_pinned(own_bytes, message_bytes);
         }
         self.publish_statistics();
     }
 
-    /// Reports the memory that only the client can release. `own_bytes` covers everything except replies and messages.
+    /// Reports the pinned memory to the evictor. `message_bytes` covers queued pub/sub and invalidation messages. `own_bytes` covers
+    /// everything except those messages and the replies.
     fn report_pinned(&self, own_bytes: usize, message_bytes: usize) {
         let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
         let transferred_bytes = self.input.received_bytes + self.replies.sent_bytes;
         let subscription_bytes = self.session.subscriptions.bytes();
+        // `private_bytes` is the part of `bytes` that is not shared with other connections, as a published message is.
         let pin = |bytes, private_bytes| {
             candidate.pin(Pinned { bytes, private_bytes, subscription_bytes, transferred_bytes });
         };
+        // A blocking command, such as BLPOP, runs exclusively: no other command of the connection is in flight.
         let is_blocked = self.scheduler.is_exclusive && self.client.is_blocked();
         if self.replies.output.bytes() > 0 || is_blocked {
             let (own_bytes, reply_bytes) = (own_bytes - subscription_bytes, self.replies.bytes());
@@ -222,16 +235,16 @@ impl<IO: ClientIo> Connection<'_, IO> {
             bytes += incomplete_bytes;
         }
         pin(bytes, bytes);
-        // This client reads its replies, but the memory that other clients pin has shrunk its share.
+        // This client reads its replies, but is slowed down because little memory is free. Evict stalled clients to free some.
         if memory.is_nearly_full() && self.is_backpressured() {
             memory.evictor.reclaim();
         }
     }
 
     fn publish_statistics(&self) {
-        let (stats, ahead_bytes) = (&self.client.stats, self.input.read_ahead.held_bytes());
-        stats.input_bytes.store(self.input.unparsed.len() + ahead_bytes, Relaxed);
-        stats.input_capacity_bytes.store(self.input.unparsed.capacity() + ahead_bytes, Relaxed);
+        let (stats, read_ahead_bytes) = (&self.client.stats, self.input.read_ahead.held_bytes());
+        stats.input_bytes.store(self.input.unparsed.len() + read_ahead_bytes, Relaxed);
+        stats.input_capacity_bytes.store(self.input.unparsed.capacity() + read_ahead_bytes, Relaxed);
         stats.request_bytes.store(self.scheduler.request_bytes, Relaxed);
         stats.session_bytes.store(self.session_bytes(), Relaxed);
         stats.output_bytes.store(self.replies.bytes(), Relaxed);

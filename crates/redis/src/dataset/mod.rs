@@ -1,5 +1,10 @@
 //! Exports and imports the keys and function libraries of a store as [RDB items](crate::rdb::Item), for backups, restores and
 //! live migration.
+//!
+//! * `keys` converts between keys and RDB items, in both directions.
+//! * `current` reads, lists and deletes the current keys, for tools that synchronize the store with another server.
+//! * `large` splits the write of a large value into several transactions.
+//! * `legacy` handles values that moved between hash slots during a backup, at data level 4 and below.
 
 mod current;
 mod keys;

@@ -1,5 +1,8 @@
-//! Programs for garbage collection. They delete the pages of collections that were deleted, replaced or have expired, and the
-//! expired fields of hashes.
+//! Transactions for garbage collection. They delete the expired fields of hashes, and the pages that are no longer needed.
+//!
+//! A large collection is a tree of *pages*, each stored under its own key. Page zero contains the name of the collection's key. A
+//! *free list* is a page that lists the numbers of pages that the tree no longer uses. A *program* is the encoded body of a
+//! transaction. If a program needs a key that is not in its snapshot, it returns `NeedsKeys` and is run again with that key.
 
 use crate::broker::events::KeyEvent;
 use crate::collections::{PageKey, referenced_collections};
@@ -16,49 +19,53 @@ use bytes::Bytes;
 use dynamo::object::{Object, Payload, Value, WriteContext};
 use prost::Message;
 
-/// Maximum number and total size in bytes of the pages that one transaction deletes from a free list.
+/// Maximum number of pages that one transaction deletes from a free list.
 const FREE_PAGES_MAX: usize = 512;
+/// Maximum total size of those pages, unless the first page alone is larger.
 const FREE_PAGE_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
 
-/// Builds the program that deletes pages of one collection, unless a key still references it. Page zero must be the last of the
-/// collection's pages to be deleted.
+/// Builds the program that deletes pages of one collection, unless its key still references the collection. The caller must delete
+/// page zero last, because the program finds the key through that page.
 ///
-/// If the only page is a [free list](PageKey::is_free_list), the program unconditionally deletes the pages that it lists.
+/// If `pages` consists of one [free list](PageKey::is_free_list), the program unconditionally deletes the pages in that list.
 #[must_use]
 pub fn sweep_program(pages: Vec<Bytes>) -> Bytes {
     Program { pages_to_sweep: pages, ..Program::default() }.encode_to_vec().into()
 }
 
-/// Executes a sweep. The collection's key is read from a quorum and rewritten in the same transaction, so that no older version
-/// that references the pages can reappear.
+/// Executes a `sweep_program`. The collection's key is read from a quorum and rewritten in the same transaction. Otherwise, an
+/// older version of the key that references the deleted pages could reappear.
 pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
     let done = |writes| ProgramOutcome::Done { reply: ProgramResult::default().encode_to_vec().into(), writes };
     let Some(page) = pages.first().and_then(PageKey::from_stored) else { return done(Vec::new()) };
     if page.is_free_list() && pages.len() == 1 {
         return delete_free_pages(page, snapshot);
     }
-    let owner = PageKey { number: 0, ..page }.stored_key();
-    let mut objects = match snapshot.read(pages.iter().chain([&owner])) {
+    let page_zero = PageKey { number: 0, ..page }.stored_key();
+    let mut objects = match snapshot.read(pages.iter().chain([&page_zero])) {
         Ok(objects) => objects,
         Err(missing) => return ProgramOutcome::NeedsKeys(missing),
     };
     let (mut write_context, mut writes) = (snapshot.write_context, Vec::new());
-    let mut deleted = |object: &Object| overwrite(object, Payload::Tombstone, &mut write_context);
+    let mut tombstone_over = |object: &Object| overwrite(object, Payload::Tombstone, &mut write_context);
     let now_ms = snapshot.write_context.now_ms;
-    if let Some(key) = objects.pop().and_then(|owner| Some(owner.visible(now_ms)?.string())) {
+    if let Some(key) = objects.pop().and_then(|page_zero| Some(page_zero.visible(now_ms)?.string())) {
         let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
         let is_referenced = referenced_collections(&object).any(|tree| tree == page.tree);
-        // A single node's clock must not decide that the key has expired. It must first be deleted like any other expired key.
-        match (object.visible_ignoring_expiry().is_some(), is_referenced) {
+        // Ignore the expiry, because one node's clock must not decide it. An expired key keeps its pages until the key is deleted.
+        let key_exists = object.visible_ignoring_expiry().is_some();
+        match (key_exists, is_referenced) {
             (true, true) => return done(Vec::new()),
-            // A concurrent deletion won, but a sibling still references the pages.
-            (false, true) => writes.push((key, deleted(&object))),
+            // A concurrent deletion won, but a losing sibling still references the pages. Replace both with one tombstone.
+            (false, true) => writes.push((key, tombstone_over(&object))),
+            // The key does not reference the pages. Rewrite it unchanged, unless it has never been written.
             _ if !object.is_empty() => writes.push((key, object)),
             _ => {}
         }
     }
     let live = pages.iter().zip(&objects).filter(|(_, page)| page.is_live_at(now_ms));
-    writes.extend(live.map(|(page, object)| (page.clone(), deleted(object))));
+    writes.extend(live.map(|(page, object)| (page.clone(), tombstone_over(object))));
+    // `backdated` gives the writes the earliest timestamps that the store allows.
     done(snapshot.backdated(writes))
 }
 
@@ -80,6 +87,7 @@ fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
         };
     };
     let (mut write_context, mut writes, mut bytes) = (snapshot.write_context, Vec::new(), 0);
+    // The list consists of big-endian page numbers, eight bytes each.
     for &number in numbers.as_chunks::<8>().0.iter().take(FREE_PAGES_MAX) {
         let page = PageKey { number: u64::from_be_bytes(number), ..list }.stored_key();
         let object = snapshot.objects.get(&page);
@@ -109,22 +117,24 @@ pub fn expire_program(key: Bytes, returns_events: bool) -> Bytes {
 /// Returns the keyspace events in the reply of an `expire_program`.
 #[must_use]
 pub fn expiry_events(reply: Bytes) -> Vec<KeyEvent> {
-    ProgramResult::parse(reply).map(|answer| answer.events).unwrap_or_default()
+    ProgramResult::parse(reply).map(|result| result.events).unwrap_or_default()
 }
 
 /// Whether expired fields remain, according to the reply of an `expire_program`.
 #[must_use]
 pub fn has_more_expired_fields(reply: Bytes) -> bool {
-    let replies = ProgramResult::parse(reply).map(|answer| answer.replies).unwrap_or_default();
+    let replies = ProgramResult::parse(reply).map(|result| result.replies).unwrap_or_default();
+    // The reply is a RESP integer: the number of expired fields that remain.
     replies.first().is_some_and(|remaining| remaining.starts_with(b":") && remaining != ":0\r\n")
 }
 
-/// Deletes a batch of expired fields. If pages are missing, they are requested and the program is retried.
+/// Executes an `expire_program`. If the snapshot lacks some of the hash's pages, they are read and the program is run again.
 pub(super) fn remove_fields(store: &SnapshotStore, key: &Bytes) -> Result<Reply, CommandError> {
     let (database, name) = Database::decode_key(key);
     let keyspace = Store::for_database(store, database);
     let remaining = store.atomically(|| block_on(remove_expired(&keyspace, &name)))?;
     store.record_events(|exists| {
+        // `exists` returns `None` if the program did not write the key.
         let names = match exists(key) {
             Some(true) => &["hexpired"][..],
             Some(false) => &["hexpired", "del"],
@@ -143,9 +153,10 @@ mod tests {
     use std::collections::HashMap;
     use std::sync::Arc;
 
+    /// ID of the collection whose page is swept.
     const TREE: u64 = 7;
 
-    fn object(at_ms: u64, payload: Payload, expires_at_ms: Option<u64>) -> Object {
+    fn written_at(at_ms: u64, payload: Payload, expires_at_ms: Option<u64>) -> Object {
         let value = Value { timestamp: Hlc::from_wall(at_ms), expires_at_ms, payload };
         Object::default().overwrite(Actor { incarnation: 1, birth: at_ms }, value)
     }
@@ -155,14 +166,14 @@ mod tests {
         Payload::Bytes(pack_tree(Kind::List, &head.encode_to_vec()))
     }
 
-    /// Sweeps a page whose collection's key has this object. Returns whether the page was deleted, and the key's resulting
-    /// object.
-    fn sweep_page(key: Object) -> (bool, Object) {
-        let (name, number) =
+    /// Sweeps page 3 of `TREE` at 1000 ms, while the collection's key holds `key_object`. Returns whether the page was deleted, and
+    /// the key's object afterwards.
+    fn sweep_page(key_object: Object) -> (bool, Object) {
+        let (name, page_key) =
             (Bytes::from_static(b"key"), |number| PageKey { slot: 1, tree: TREE, number }.stored_key());
-        let page = object(1, Payload::Bytes(Bytes::from_static(b"\0")), None);
-        let owner = object(1, Payload::Bytes(name.clone()), None);
-        let mut objects = HashMap::from([(number(0), owner), (number(3), page)]);
+        let page = written_at(1, Payload::Bytes(Bytes::from_static(b"\0")), None);
+        let page_zero = written_at(1, Payload::Bytes(name.clone()), None);
+        let mut objects = HashMap::from([(page_key(0), page_zero), (page_key(3), page)]);
         let (actor, timestamp) = (Actor { incarnation: 2, birth: 2 }, Hlc::from_wall(1000));
         let write_context = WriteContext { actor, timestamp, now_ms: 1000, level: dynamo::ring::DATA_LEVEL_MAX };
         let snapshot_of = |objects: &HashMap<Bytes, Object>| Snapshot {
@@ -170,35 +181,38 @@ mod tests {
             slot: Some(1),
             write_context,
         };
-        assert_eq!(run(&[number(3)], &snapshot_of(&objects)), ProgramOutcome::NeedsKeys(vec![name.clone()]));
-        objects.insert(name.clone(), key.clone());
-        let ProgramOutcome::Done { writes, .. } = run(&[number(3)], &snapshot_of(&objects)) else {
+        assert_eq!(run(&[page_key(3)], &snapshot_of(&objects)), ProgramOutcome::NeedsKeys(vec![name.clone()]));
+        objects.insert(name.clone(), key_object.clone());
+        let ProgramOutcome::Done { writes, .. } = run(&[page_key(3)], &snapshot_of(&objects)) else {
             panic!("the program requested more keys")
         };
         let writes: HashMap<Bytes, Object> = writes.into_iter().collect();
-        let is_deleted = writes.get(&number(3)).is_some_and(|page| !page.is_live_at(1000));
-        (is_deleted, writes.get(&name).unwrap_or(&key).clone())
+        let is_deleted = writes.get(&page_key(3)).is_some_and(|page| !page.is_live_at(1000));
+        (is_deleted, writes.get(&name).unwrap_or(&key_object).clone())
     }
 
     #[test]
     fn pages_referenced_by_any_sibling_are_not_swept() {
-        assert!(!sweep_page(object(5, collection(TREE), None)).0);
-        let with_sibling =
-            object(5, collection(TREE), None).merge(&object(9, Payload::Bytes(Bytes::from_static(b"x")), None));
+        assert!(!sweep_page(written_at(5, collection(TREE), None)).0);
+        let with_sibling = written_at(5, collection(TREE), None).merge(&written_at(
+            9,
+            Payload::Bytes(Bytes::from_static(b"x")),
+            None,
+        ));
         assert!(!sweep_page(with_sibling).0);
         assert!(
-            !sweep_page(object(5, collection(TREE), Some(900))).0,
+            !sweep_page(written_at(5, collection(TREE), Some(900))).0,
             "one node's clock must not decide that the key has expired"
         );
         assert!(sweep_page(Object::default()).0);
-        assert!(sweep_page(object(5, collection(TREE + 1), None)).0);
-        assert!(sweep_page(object(5, Payload::Bytes(Bytes::from_static(b"x")), None)).0);
+        assert!(sweep_page(written_at(5, collection(TREE + 1), None)).0);
+        assert!(sweep_page(written_at(5, Payload::Bytes(Bytes::from_static(b"x")), None)).0);
     }
 
     #[test]
     fn swept_collection_cannot_reappear() {
         let (is_deleted, after) =
-            sweep_page(object(5, collection(TREE), None).merge(&object(9, Payload::Tombstone, None)));
+            sweep_page(written_at(5, collection(TREE), None).merge(&written_at(9, Payload::Tombstone, None)));
         assert!(
             is_deleted
                 && referenced_collections(&after).next().is_none()

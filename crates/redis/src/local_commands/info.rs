@@ -13,13 +13,13 @@ use std::fmt::Write as _;
 
 /// `INFO [section …]`
 pub(crate) fn answer(server: &Server, wanted: &[Bytes]) -> Reply {
-    let all = |wanted: &Bytes| {
+    let selects_defaults = |wanted: &Bytes| {
         [&b"all"[..], b"default", b"everything"].iter().any(|name| wanted.eq_ignore_ascii_case(name))
     };
-    let wants_defaults = wanted.is_empty() || wanted.iter().any(all);
+    let wants_defaults = wanted.is_empty() || wanted.iter().any(selects_defaults);
     let overview = server.store.overview();
     let mut text = String::new();
-    let mut section = |name: &str, lines: String| {
+    let mut append_section = |name: &str, lines: String| {
         let separator = if text.is_empty() { "" } else { "\r\n" };
         // Writing to a string cannot fail.
         let _ = write!(text, "{separator}# {name}\r\n{lines}");
@@ -29,18 +29,18 @@ pub(crate) fn answer(server: &Server, wanted: &[Bytes]) -> Reply {
     };
     for (name, fields) in sections(server, &overview) {
         if wants_defaults || is_requested(&[name]) {
-            section(name, fields.iter().map(|(field, value)| format!("{field}:{value}\r\n")).collect());
+            append_section(name, fields.iter().map(|(field, value)| format!("{field}:{value}\r\n")).collect());
         }
     }
     if wants_defaults || is_requested(&["keyspace"]) {
-        section("Keyspace", keyspace(&overview));
+        append_section("Keyspace", keyspace(&overview));
     }
     if wants_defaults || is_requested(&["errorstats"]) {
-        section("Errorstats", server.errors.info_lines());
+        append_section("Errorstats", server.errors.info_lines());
     }
     // Redis omits this section by default, because it is long.
     if is_requested(&["all", "everything", "commandstats"]) {
-        section(
+        append_section(
             "Commandstats",
             server.metrics.command_stats().iter().map(CommandStats::info_line).collect::<String>(),
         );
@@ -72,12 +72,13 @@ fn identity(server: &Server, overview: &Overview) -> Fields {
         ("server_name", String::from("annulus")),
         ("annulus_version", env!("CARGO_PKG_VERSION").to_owned()),
         ("annulus_commit", annulus_version::commit().to_owned()),
-        // Some clients disable databases and cross-slot commands based on this field, which is unnecessary here. Clients that
-        // detect a cluster use CLUSTER or `cluster_enabled`.
+        // With "cluster" here, some clients would needlessly disable databases and cross-slot commands. Cluster-aware clients
+        // detect the cluster by `CLUSTER` or `cluster_enabled` instead.
         ("redis_mode", String::from("standalone")),
         ("os", std::env::consts::OS.to_owned()),
         ("arch_bits", usize::BITS.to_string()),
         ("process_id", std::process::id().to_string()),
+        // The incarnation is the UUID of the node's data directory.
         ("run_id", node_id(overview.incarnation)),
         ("tcp_port", port(server, overview).to_string()),
         ("server_time_usec", (server.store.now_ms() * 1000).to_string()),
@@ -95,6 +96,7 @@ fn clients(server: &Server) -> Fields {
         ("connected_clients", server.clients.count().to_string()),
         ("maxclients", server.store.limits().connections_max.to_string()),
         ("blocked_clients", server.clients.blocked_count().to_string()),
+        // `redirect` is set for every client that has tracking enabled, even without `REDIRECT`.
         ("tracking_clients", count(|summary| summary.redirect.is_some())),
         ("pubsub_clients", count(|summary| summary.is_subscribed())),
     ]
@@ -117,7 +119,7 @@ fn memory(server: &Server) -> Fields {
         // `used_memory` is the resident set size, so the ratio is always 1.
         ("mem_fragmentation_ratio", String::from("1.00")),
         ("mem_clients_normal", server.memory.held_bytes().to_string()),
-        // The data is on disk, and eviction depends on disk use. Tools would compare a limit here with the memory of the process.
+        // Report no limit, because tools would compare it with `used_memory`, whereas eviction depends on disk use.
         ("maxmemory", String::from("0")),
         ("maxmemory_human", format_human(0)),
         ("maxmemory_policy", eviction_policy(&*server.store).to_owned()),
@@ -200,8 +202,8 @@ fn annulus(overview: &Overview) -> Fields {
     ]
 }
 
-/// Reports the number of keys in each database that this node stores, as a replica or as an owner. As in Redis Cluster, this
-/// covers only this node, whereas `DBSIZE` counts the whole cluster. Keys with an expiry are not counted separately.
+/// Reports how many keys of each database this node stores. As in Redis Cluster, the counts cover only this node, whereas `DBSIZE`
+/// counts the whole cluster. `expires` is always 0, because keys with an expiry are not counted separately.
 fn keyspace(overview: &Overview) -> String {
     let databases = overview.databases.iter().enumerate().filter(|(_, keys)| **keys > 0);
     databases.map(|(number, keys)| format!("db{number}:keys={keys},expires=0,avg_ttl=0\r\n")).collect()
@@ -236,7 +238,7 @@ fn format_human(bytes: u64) -> String {
 fn cpu_seconds() -> Fields {
     const TICKS_PER_SECOND: f64 = 100.0;
     let Ok(status) = std::fs::read_to_string("/proc/self/stat") else { return Vec::new() };
-    // The second field is a name in parentheses that may contain spaces. The CPU times are fields 14 and 15.
+    // Field 2 is a name in parentheses that may contain spaces, so start at field 3. The CPU times are fields 14 and 15.
     let Some((_, fields)) = status.rsplit_once(") ") else { return Vec::new() };
     let ticks: Vec<f64> = fields.split(' ').skip(11).take(2).filter_map(|field| field.parse().ok()).collect();
     let [user, system] = ticks[..] else { return Vec::new() };

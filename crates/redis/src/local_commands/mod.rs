@@ -1,4 +1,4 @@
-//! Commands that a node answers without the store: those about the connection, the ring and the server.
+//! Commands that a node answers without reading or writing keys: those about the connection, the ring and the server.
 
 pub(crate) mod acl;
 pub(crate) mod annulus;
@@ -25,7 +25,9 @@ use crate::state::subscriptions::{changes_subscriptions, update_subscriptions};
 use crate::users::acl::Login;
 use bytes::Bytes;
 
-/// Answers a command that touches no key.
+/// Answers a command that touches no key. `spec` is its entry in the command table, and `arguments` starts with its name.
+///
+/// `client` is the part of the connection's state that other connections can see, and `session` is the private part.
 pub(crate) fn answer(
     server: &Server,
     client: &Client,
@@ -85,16 +87,16 @@ fn hello(
             None => return Err(CommandError::Fixed("ERR Protocol version is not an integer or out of range")),
         },
     };
-    let (mut name, mut login) = (None, client.login());
+    let (mut client_name, mut login) = (None, client.login());
     let mut options = arguments.get(2..).unwrap_or_default();
     while let [option, rest @ ..] = options {
         options = match (option.to_ascii_lowercase().as_slice(), rest) {
-            (b"auth", [name, password, rest @ ..]) => {
-                login = Some(authenticate(server, client, name, password)?);
+            (b"auth", [user, password, rest @ ..]) => {
+                login = Some(authenticate(server, client, user, password)?);
                 rest
             }
-            (b"setname", [wanted, rest @ ..]) => {
-                name = Some(client::checked_name(wanted)?);
+            (b"setname", [name, rest @ ..]) => {
+                client_name = Some(client::checked_name(name)?);
                 rest
             }
             _ => {
@@ -111,7 +113,7 @@ fn hello(
         ));
     }
     session.log_in(login, client);
-    if let Some(name) = name {
+    if let Some(name) = client_name {
         client.names.lock().name = name;
     }
     session.set_protocol(protocol, client);
@@ -134,7 +136,8 @@ fn authenticate(server: &Server, client: &Client, user: &Bytes, password: &Bytes
     })
 }
 
-/// `AUTH [user] password`. A password is rejected if none is configured, so that the client does not assume that it is protected.
+/// `AUTH [user] password`. If no users are configured, `AUTH password` fails, so that the client does not wrongly assume that a
+/// password protects the server.
 fn auth(
     server: &Server,
     client: &Client,
@@ -195,23 +198,26 @@ fn reset(server: &Server, client: &Client, session: &mut Session) -> Reply {
     }
     session.subscriptions.clear(&server.broker, client);
     *session = Session::default();
+    // Return to the login that a new connection has, if any.
     session.log_in(server.acl.anonymous(), client);
     client.names.lock().name.clear();
     Reply::Status("RESET")
 }
 
-/// `WAITAOF local replicas timeout`. Returns immediately, because a write is acknowledged only once w nodes have it on disk. This
-/// node may be one of them.
+/// `WAITAOF local replicas timeout`. Returns 1 and w − 1 immediately, because a write is acknowledged only once the write quorum of w
+/// nodes has it on disk. The 1 stands for one of those nodes, which is not necessarily this node.
 fn waitaof(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let local = integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
     if !(0..=1).contains(&local) {
         return Err(CommandError::Fixed("ERR value is out of range, must be positive"));
     }
-    let others = wait(server, &arguments[1..])?;
-    Ok(Reply::Array(vec![Reply::Integer(1), others]))
+    // Skip one argument, so that `replicas` and `timeout` are at the positions that they have in WAIT.
+    let replica_count = wait(server, &arguments[1..])?;
+    Ok(Reply::Array(vec![Reply::Integer(1), replica_count]))
 }
 
-/// `WAIT replicas timeout`. Returns w − 1 immediately, because a write is acknowledged only once it is durable on w nodes.
+/// `WAIT replicas timeout`. Returns w − 1 immediately, because a write is acknowledged only once the write quorum of w nodes
+/// has it on disk.
 fn wait(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
     parse_timeout_ms(&arguments[2])?;

@@ -11,7 +11,7 @@ use std::io::{Read, Write};
 pub struct ConversionStats {
     /// Number of keys that the commands restore.
     pub keys: u64,
-    /// Number of restored keys with fields or members that lost their own expiry times.
+    /// Number of restored keys in which some fields or members had their own TTL, which Annulus cannot store for that type.
     pub lost_expiries: u64,
     /// Number of keys that were skipped because they had expired.
     pub expired: u64,
@@ -21,8 +21,8 @@ pub struct ConversionStats {
     pub libraries: usize,
 }
 
-/// Writes a RESTORE command for each key of an RDB file, followed by commands that load its function libraries. Calls `report_loss` for
-/// each key that cannot be converted completely. Unless `replace` is set, the commands do not overwrite existing keys or
+/// Writes a RESTORE command for each key of an RDB file, followed by commands that load its function libraries. Calls `report_loss`
+/// for each key that cannot be converted completely. Unless `replace` is set, the commands do not overwrite existing keys or
 /// libraries.
 ///
 /// # Errors
@@ -34,22 +34,23 @@ pub fn convert(
     now_ms: u64,
     mut report_loss: impl FnMut(&[u8], &str),
 ) -> Result<ConversionStats, RdbError> {
+    // `as_of` omits the fields and members that have already expired.
     let mut file = File::open(input)?.as_of(now_ms);
-    let (mut converted, mut database) = (ConversionStats::default(), 0);
+    let (mut stats, mut selected_database) = (ConversionStats::default(), 0);
     while let Some(item) = file.next_item()? {
         let value = match item.value {
             _ if item.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) => {
-                converted.expired += 1;
+                stats.expired += 1;
                 continue;
             }
-            Err(description) => {
-                converted.unsupported += 1;
-                report_loss(&item.key, &format!("skipped: {description} cannot be stored in Annulus"));
+            Err(unsupported_type) => {
+                stats.unsupported += 1;
+                report_loss(&item.key, &format!("skipped: {unsupported_type} cannot be stored in Annulus"));
                 continue;
             }
             Ok(value) => value,
         };
-        converted.lost_expiries += u64::from(file.lost_expiries() > 0);
+        stats.lost_expiries += u64::from(file.lost_expiries() > 0);
         match file.lost_expiries() {
             0 => {}
             1 => report_loss(&item.key, "one field or member lost its TTL and will not expire"),
@@ -57,30 +58,31 @@ pub fn convert(
                 report_loss(&item.key, &format!("{count} fields or members lost their TTL and will not expire"))
             }
         }
-        if item.database != database {
-            database = item.database;
-            write_request(&mut output, &[Bytes::from("SELECT"), database.to_string().into()])?;
+        if item.database != selected_database {
+            selected_database = item.database;
+            write_request(&mut output, &[Bytes::from("SELECT"), selected_database.to_string().into()])?;
         }
         write_request(&mut output, &restore_command(&item.key, &value, item.expires_at_ms, replace))?;
-        converted.keys += 1;
+        stats.keys += 1;
     }
     for code in file.libraries() {
         let words = ["FUNCTION", "LOAD"].into_iter().chain(replace.then_some("REPLACE")).map(Bytes::from);
         write_request(&mut output, &words.chain([code.clone()]).collect::<Vec<_>>())?;
     }
     output.flush()?;
-    Ok(ConversionStats { libraries: file.libraries().len(), ..converted })
+    Ok(ConversionStats { libraries: file.libraries().len(), ..stats })
 }
 
-/// Builds the RESTORE command for a value. It overwrites an existing key only if `replaces` is set.
+/// Builds the RESTORE command for a value. It overwrites an existing key only if `replace` is set.
 pub(crate) fn restore_command(
     key: &Bytes,
     value: &Value,
     expires_at_ms: Option<u64>,
-    replaces: bool,
+    replace: bool,
 ) -> Vec<Bytes> {
+    // To RESTORE, 0 means no expiry.
     let expiry = Bytes::from(expires_at_ms.unwrap_or(0).to_string());
     let mut command = vec![Bytes::from("RESTORE"), key.clone(), expiry, dump(value), Bytes::from("ABSTTL")];
-    command.extend(replaces.then(|| Bytes::from("REPLACE")));
+    command.extend(replace.then(|| Bytes::from("REPLACE")));
     command
 }

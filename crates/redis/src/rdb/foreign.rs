@@ -1,20 +1,34 @@
 //! Identifies and skips values of types that only other servers can store.
+//!
+//! A *length* is RDB's variable-length integer, which encodes all kinds of numbers, not only lengths.
 
 use super::RdbError;
 use super::reader::Reader;
 use std::io::Read;
 
-/// Skips a value and returns a description of its type. `version` is the file's RDB version, which is needed because servers use
-/// the same type number for different types.
+// RDB type bytes.
+const MODULE: u8 = 7;
+const DRAGONFLY_JSON: u8 = 30;
+const DRAGONFLY_BLOOM: u8 = 33;
+const DRAGONFLY_BLOOM_CHUNKED: u8 = 34;
+const DRAGONFLY_COUNT_MIN: u8 = 35;
+const DRAGONFLY_TOP_K: u8 = 36;
+const DRAGONFLY_CUCKOO: u8 = 37;
+const KEYDB_CRON_JOB: u8 = 64;
+
+/// Skips a value whose type byte is `kind`, and returns a description of its type. `version` is the file's RDB version, which is
+/// needed because servers use the same type byte for different types.
 ///
 /// # Errors
 /// Fails with [`RdbError::UnknownType`] if the type is unknown, because the value's end then cannot be found.
 pub(super) fn skip_value<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<String, RdbError> {
     let description = match kind {
-        7 => return Ok(format!("data of the module {}", skip_module(input)?)),
-        30..=37 if version <= super::DRAGONFLY_VERSION_MAX => skip_dragonfly_value(input, kind)?,
-        64 => {
-            // A KeyDB cron job: its script, start time, interval, keys and arguments.
+        MODULE => return Ok(format!("data of the module {}", skip_module(input)?)),
+        DRAGONFLY_JSON..=DRAGONFLY_CUCKOO if version <= super::DRAGONFLY_VERSION_MAX => {
+            skip_dragonfly_value(input, kind)?
+        }
+        KEYDB_CRON_JOB => {
+            // The script, the start time and interval (8 bytes each), the list of keys, and the list of arguments.
             input.string()?;
             input.skip(16)?;
             input.repeated(|input| input.string().map(drop))?;
@@ -30,25 +44,26 @@ fn skip_lengths<R: Read>(input: &mut Reader<R>, count: u64) -> Result<(), RdbErr
     (0..count).try_for_each(|_| input.length().map(drop))
 }
 
+/// Skips a value in Dragonfly's layout for `kind`, and returns a description of its type. Only counts and sizes are interpreted.
 fn skip_dragonfly_value<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<&'static str, RdbError> {
     match kind {
-        30 => input.string().map(|_| "a JSON document"),
-        33 | 34 => {
+        DRAGONFLY_JSON => input.string().map(|_| "a JSON document"),
+        DRAGONFLY_BLOOM | DRAGONFLY_BLOOM_CHUNKED => {
             skip_lengths(input, 1)?;
             input.skip(16)?;
             skip_lengths(input, 3)?;
             for _ in 0..input.length()? {
                 skip_lengths(input, 1)?;
-                if kind == 33 { drop(input.string()?) } else { skip_chunks(input)? }
+                if kind == DRAGONFLY_BLOOM { drop(input.string()?) } else { skip_chunks(input)? }
             }
             Ok("a Bloom filter")
         }
-        35 => {
+        DRAGONFLY_COUNT_MIN => {
             let counters = input.length()?.saturating_mul(input.length()?);
             skip_lengths(input, 1)?;
             input.skip(counters.saturating_mul(8)).map(|()| "a Count-Min sketch")
         }
-        36 => {
+        DRAGONFLY_TOP_K => {
             skip_lengths(input, 4)?;
             input.skip(8)?;
             for _ in 0..input.length()? {
@@ -57,7 +72,7 @@ fn skip_dragonfly_value<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<&'st
             }
             input.string().map(|_| "a Top-K list")
         }
-        37 => {
+        DRAGONFLY_CUCKOO => {
             skip_lengths(input, 6)?;
             let filters = input.length()?;
             (0..filters).try_for_each(|_| skip_chunks(input)).map(|()| "a cuckoo filter")
@@ -68,12 +83,12 @@ fn skip_dragonfly_value<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<&'st
 
 /// Skips a total length followed by that many bytes in length-prefixed chunks.
 fn skip_chunks<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
-    let mut left = input.length()?;
-    while left > 0 {
-        let chunk = input.length()?;
-        let after = left.checked_sub(chunk).filter(|_| chunk > 0);
-        left = after.ok_or(RdbError::Corrupt("a filter's chunks exceed its total length"))?;
-        input.skip(chunk)?;
+    let mut bytes_left = input.length()?;
+    while bytes_left > 0 {
+        let chunk_bytes = input.length()?;
+        let remainder = bytes_left.checked_sub(chunk_bytes).filter(|_| chunk_bytes > 0);
+        bytes_left = remainder.ok_or(RdbError::Corrupt("a filter's chunks exceed its total length"))?;
+        input.skip(chunk_bytes)?;
     }
     Ok(())
 }
@@ -98,14 +113,15 @@ pub(super) fn skip_metadata<R: Read>(input: &mut Reader<R>) -> Result<(), RdbErr
     Ok(())
 }
 
+/// Skips the fields that a module has saved. Each starts with an opcode for its type.
 fn skip_module_fields<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
     loop {
         match input.length()? {
-            0 => return Ok(()),
-            1 | 2 => drop(input.length()?),
-            3 => input.skip(4)?,
-            4 => input.skip(8)?,
-            5 => drop(input.string()?),
+            0 => return Ok(()),             // End of the fields.
+            1 | 2 => drop(input.length()?), // Signed or unsigned integer.
+            3 => input.skip(4)?,            // Float.
+            4 => input.skip(8)?,            // Double.
+            5 => drop(input.string()?),     // String.
             _ => return Err(RdbError::Corrupt("module data cannot be skipped")),
         }
     }

@@ -1,4 +1,5 @@
-//! Reads values in any of Redis's current or past encodings, and writes them in the plain ones.
+//! Values in Redis's RDB format. Reads every current or past encoding. Writes only the *plain* encodings, which list the elements
+//! one by one, and the oldest stream encoding.
 
 use super::compact::{intset, listpack, ziplist, zipmap};
 use super::expiring::{self, Decoded};
@@ -10,30 +11,54 @@ use crate::types::value::{Field, Value};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::io::Read;
 
+// Type bytes, named after the `RDB_TYPE_*` constants in Redis's `rdb.h`.
+const STRING: u8 = 0;
+const LIST: u8 = 1;
+const SET: u8 = 2;
+const ZSET: u8 = 3;
+const HASH: u8 = 4;
+const ZSET_2: u8 = 5;
+const HASH_ZIPMAP: u8 = 9;
+const LIST_ZIPLIST: u8 = 10;
+const SET_INTSET: u8 = 11;
+const ZSET_ZIPLIST: u8 = 12;
+const HASH_ZIPLIST: u8 = 13;
+const LIST_QUICKLIST: u8 = 14;
+const STREAM_LISTPACKS: u8 = 15;
+const HASH_LISTPACK: u8 = 16;
+const ZSET_LISTPACK: u8 = 17;
+const LIST_QUICKLIST_2: u8 = 18;
+const SET_LISTPACK: u8 = 20;
+
 /// Reads a value with the type byte `kind`, interpreted according to the RDB `version`.
 ///
 /// # Errors
 /// After [`RdbError::Unsupported`], the value has been skipped and reading can continue.
 pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<Decoded, RdbError> {
     let value = match kind {
-        0 => Value::String(from_redis_format(input.string()?)),
-        1 => Value::List(input.repeated(Reader::string)?),
-        2 => Value::Set(input.repeated(Reader::string)?),
-        3 => Value::SortedSet(input.repeated(|input| Ok((input.string()?, legacy_score(input)?)))?),
-        4 => hash(input.repeated(|input| Ok((input.string()?, input.string()?)))?),
-        5 => Value::SortedSet(input.repeated(|input| Ok((input.string()?, f64::from_le_bytes(input.array()?))))?),
-        9 => hash(pairs(zipmap(input.string()?)?)?),
-        10 => Value::List(ziplist(input.string()?)?),
-        11 => Value::Set(intset(input.string()?)?),
-        12 => Value::SortedSet(scores(ziplist(input.string()?)?)?),
-        13 => hash(pairs(ziplist(input.string()?)?)?),
-        14 => Value::List(input.repeated(|input| ziplist(input.string()?))?.concat()),
-        16 => hash(pairs(listpack(input.string()?)?)?),
-        17 => Value::SortedSet(scores(listpack(input.string()?)?)?),
-        18 => Value::List(input.repeated(quicklist_node)?.concat()),
-        20 => Value::Set(listpack(input.string()?)?),
-        15 | 19 | 21 | 26 | 27 => Value::Stream(stream::read(input, kind)?),
+        // Only a HyperLogLog is converted, because Annulus has its own format for it.
+        STRING => Value::String(from_redis_format(input.string()?)),
+        LIST => Value::List(input.repeated(Reader::string)?),
+        SET => Value::Set(input.repeated(Reader::string)?),
+        ZSET => Value::SortedSet(input.repeated(|input| Ok((input.string()?, legacy_score(input)?)))?),
+        HASH => hash(input.repeated(|input| Ok((input.string()?, input.string()?)))?),
+        ZSET_2 => {
+            Value::SortedSet(input.repeated(|input| Ok((input.string()?, f64::from_le_bytes(input.array()?))))?)
+        }
+        HASH_ZIPMAP => hash(pairs(zipmap(input.string()?)?)?),
+        LIST_ZIPLIST => Value::List(ziplist(input.string()?)?),
+        SET_INTSET => Value::Set(intset(input.string()?)?),
+        ZSET_ZIPLIST => Value::SortedSet(scores(ziplist(input.string()?)?)?),
+        HASH_ZIPLIST => hash(pairs(ziplist(input.string()?)?)?),
+        LIST_QUICKLIST => Value::List(input.repeated(|input| ziplist(input.string()?))?.concat()),
+        HASH_LISTPACK => hash(pairs(listpack(input.string()?)?)?),
+        ZSET_LISTPACK => Value::SortedSet(scores(listpack(input.string()?)?)?),
+        LIST_QUICKLIST_2 => Value::List(input.repeated(quicklist_node)?.concat()),
+        SET_LISTPACK => Value::Set(listpack(input.string()?)?),
+        // The numbers are later versions of the stream encoding.
+        STREAM_LISTPACKS | 19 | 21 | 26 | 27 => Value::Stream(stream::read(input, kind)?),
         _ => {
+            // Either a hash or set with expiring elements, or a foreign type: one that only other servers can store.
             return match expiring::read(input, kind, version)? {
                 Some(decoded) => Ok(decoded),
                 None => Err(RdbError::Unsupported(foreign::skip_value(input, kind, version)?)),
@@ -48,6 +73,7 @@ pub(super) fn hash(fields: Vec<(Bytes, Bytes)>) -> Value {
     Value::Hash(fields.into_iter().map(Field::from).collect())
 }
 
+/// Groups alternating names and values into pairs.
 fn pairs(elements: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, RdbError> {
     if !elements.len().is_multiple_of(2) {
         return Err(RdbError::Corrupt("a field or member has no value"));
@@ -56,11 +82,12 @@ fn pairs(elements: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, RdbError> {
     Ok(std::iter::from_fn(|| elements.next().zip(elements.next())).collect())
 }
 
+/// Groups alternating members and scores into pairs.
 fn scores(elements: Vec<Bytes>) -> Result<Vec<(Bytes, f64)>, RdbError> {
-    pairs(elements)?.into_iter().map(|(member, score)| Ok((member, parse(&score)?))).collect()
+    pairs(elements)?.into_iter().map(|(member, score)| Ok((member, parse_score(&score)?))).collect()
 }
 
-fn parse(score: &[u8]) -> Result<f64, RdbError> {
+fn parse_score(score: &[u8]) -> Result<f64, RdbError> {
     let score = std::str::from_utf8(score).ok().and_then(|score| score.parse().ok());
     score.filter(|score: &f64| !score.is_nan()).ok_or(RdbError::Corrupt("a score is not a number"))
 }
@@ -71,31 +98,34 @@ fn legacy_score<R: Read>(input: &mut Reader<R>) -> Result<f64, RdbError> {
         253 => Err(RdbError::Corrupt("a score is not a number")),
         254 => Ok(f64::INFINITY),
         255 => Ok(f64::NEG_INFINITY),
-        length => parse(&input.bytes(length.into())?),
+        length => parse_score(&input.bytes(length.into())?),
     }
 }
 
 /// Reads a quicklist node: either one large element or a listpack of several.
 fn quicklist_node<R: Read>(input: &mut Reader<R>) -> Result<Vec<Bytes>, RdbError> {
+    const PLAIN: u64 = 1;
+    const PACKED: u64 = 2;
     match input.length()? {
-        1 => Ok(vec![input.string()?]),
-        2 => listpack(input.string()?),
+        PLAIN => Ok(vec![input.string()?]),
+        PACKED => listpack(input.string()?),
         _ => Err(RdbError::Corrupt("unknown type of quicklist node")),
     }
 }
 
-/// Writes a value in the plain encodings that Redis 5 and later can read. Hashes with expiring fields require Redis 7.4.
+/// Writes a value in an encoding that Redis 5 and later can read. Hashes with expiring fields require Redis 7.4.
 pub(super) fn put_value(output: &mut BytesMut, value: &Value) {
     match value {
         Value::String(string) => {
-            output.put_u8(0);
+            output.put_u8(STRING);
+            // Only a HyperLogLog is converted.
             put_string(output, &to_redis_format(string));
         }
-        Value::List(elements) => put_strings(output, 1, elements),
-        Value::Set(members) => put_strings(output, 2, members),
+        Value::List(elements) => put_strings(output, LIST, elements),
+        Value::Set(members) => put_strings(output, SET, members),
         Value::Hash(fields) if value.has_expiring_fields() => expiring::put(output, fields),
         Value::Hash(fields) => {
-            output.put_u8(4);
+            output.put_u8(HASH);
             put_length(output, fields.len());
             for field in fields {
                 put_string(output, &field.name);
@@ -103,7 +133,7 @@ pub(super) fn put_value(output: &mut BytesMut, value: &Value) {
             }
         }
         Value::SortedSet(members) => {
-            output.put_u8(5);
+            output.put_u8(ZSET_2);
             put_length(output, members.len());
             for (member, score) in members {
                 put_string(output, member);
@@ -111,7 +141,7 @@ pub(super) fn put_value(output: &mut BytesMut, value: &Value) {
             }
         }
         Value::Stream(stream) => {
-            output.put_u8(15);
+            output.put_u8(STREAM_LISTPACKS);
             stream::put(output, stream);
         }
     }

@@ -1,7 +1,8 @@
-//! SCRIPT, and the storage of scripts for EVALSHA. Function libraries are stored in the same database.
+//! The SCRIPT command, and the storage of scripts for EVALSHA.
 //!
-//! SCRIPT LOAD stores a script as a key in an internal database, so every node can find it, even after a restart. A script that
-//! was only run with EVAL is cached on the receiving node until it is evicted, and clients must send it again to other nodes.
+//! SCRIPT LOAD stores a script as a key in an internal database, so every node can find it, even after a restart. That database also
+//! holds the libraries of FUNCTION LOAD. A script that was only run with EVAL is not stored: the node that received it caches it,
+//! and EVALSHA fails with NOSCRIPT on other nodes.
 
 use super::functions::Functions;
 use super::lua::sha1_hex;
@@ -22,12 +23,16 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum total size of a node's script cache, in bytes.
-const BYTES_MAX: usize = 8 << 20;
-/// How long a node uses a cached script before checking that it is still stored. Another node may have received a SCRIPT FLUSH.
+/// Maximum total size of a node's script cache, in bytes. When a new script would exceed it, the whole cache is cleared.
+const CACHE_BYTES_MAX: usize = 8 << 20;
+/// How long a node uses a cached script before checking that it is still stored. The check detects a SCRIPT FLUSH on another node.
 const REVALIDATE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// This node's cache of scripts, by SHA-1.
+/// Values for the `is_stored` parameter of `Scripts::insert`.
+const STORED: bool = true;
+const NOT_STORED: bool = false;
+
+/// This node's caches of function libraries and of scripts.
 #[derive(Debug, Default)]
 pub(crate) struct Scripts {
     functions: Functions,
@@ -36,6 +41,7 @@ pub(crate) struct Scripts {
 
 #[derive(Debug, Default)]
 struct ScriptCache {
+    /// The scripts, by SHA-1.
     scripts: HashMap<String, Script>,
     bytes: usize,
 }
@@ -50,7 +56,7 @@ struct Script {
 impl Scripts {
     /// Caches a script that was run with EVAL.
     pub(crate) fn cache_evaluated(&self, text: &Bytes) {
-        self.insert(sha1_hex(text), text, false);
+        self.insert(sha1_hex(text), text, NOT_STORED);
     }
 
     fn insert(&self, sha: String, text: &Bytes, is_stored: bool) {
@@ -58,7 +64,7 @@ impl Scripts {
         if !is_stored && cache.scripts.contains_key(&sha) {
             return;
         }
-        if cache.bytes + text.len() > BYTES_MAX {
+        if cache.bytes + text.len() > CACHE_BYTES_MAX {
             *cache = ScriptCache::default();
         }
         // Copy the script, because a slice would retain the client's whole request buffer.
@@ -78,7 +84,7 @@ impl Scripts {
         }
         let text = scripts_database(store).read_string(&Bytes::from(sha.clone())).await?;
         match &text {
-            Some(text) => self.insert(sha, text, true),
+            Some(text) => self.insert(sha, text, STORED),
             None => self.remove(&sha),
         }
         Ok(text)
@@ -97,13 +103,14 @@ pub(crate) fn scripts_database(store: &dyn KeyValue) -> Store<'_> {
     Store::for_database(store, Database::SCRIPTS)
 }
 
-/// Returns the key of the set that lists a loaded script. There are 256 sets, chosen by the prefix of the SHA-1, because at data
-/// level 1 a set holds only about 15,000 members.
-fn loaded_set(name: &str) -> Bytes {
-    Bytes::from(format!("loaded:{name:.2}"))
+/// Returns the key of the set that lists this SHA-1 for SCRIPT FLUSH. The first two hexadecimal digits select one of 256 sets.
+/// A single set would be too small, because at data level 1 a set holds only about 15,000 members.
+fn index_key(sha: &str) -> Bytes {
+    Bytes::from(format!("loaded:{sha:.2}"))
 }
 
-/// Translates EVALSHA and FCALL to the equivalent EVAL, and GEOADD to ZADD. Returns other commands unchanged.
+/// Translates EVALSHA and FCALL to the equivalent EVAL, and GEOADD to ZADD, which nodes of every release support. Returns other
+/// commands unchanged. For EVAL, also caches the script.
 pub(crate) async fn translate(
     scripts: &Scripts,
     store: &dyn KeyValue,
@@ -127,7 +134,7 @@ pub(crate) async fn translate(
     Ok(arguments)
 }
 
-/// `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL | HELP`, and FUNCTION
+/// Executes `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL | HELP`. Delegates FUNCTION commands to `Functions`.
 pub(crate) async fn execute(
     scripts: &Scripts,
     store: &dyn KeyValue,
@@ -139,19 +146,21 @@ pub(crate) async fn execute(
     let subcommand = arguments[1].to_ascii_lowercase();
     match (subcommand.as_slice(), &arguments[2..]) {
         (b"load", [text]) => {
+            // Reject a script that does not compile.
             super::lua::check(text)?;
             let sha = sha1_hex(text);
             let store = scripts_database(store);
             // Add the SHA-1 to its set first, so that SCRIPT FLUSH can find every stored script.
-            store.change(&loaded_set(&sha), Change::AddMembers(vec![Bytes::from(sha.clone())])).await?;
-            store.overwrite(Bytes::from(sha.clone()), text.clone(), None).await?;
-            scripts.insert(sha.clone(), text, true);
+            store.change(&index_key(&sha), Change::AddMembers(vec![Bytes::from(sha.clone())])).await?;
+            let expires_at_ms = None;
+            store.overwrite(Bytes::from(sha.clone()), text.clone(), expires_at_ms).await?;
+            scripts.insert(sha.clone(), text, STORED);
             Ok(Reply::Text(sha))
         }
-        (b"exists", names @ [_, ..]) => {
-            let mut found = Vec::with_capacity(names.len());
-            for name in names {
-                found.push(Reply::Integer(i64::from(scripts.find(store, name).await?.is_some())));
+        (b"exists", shas @ [_, ..]) => {
+            let mut found = Vec::with_capacity(shas.len());
+            for sha in shas {
+                found.push(Reply::Integer(i64::from(scripts.find(store, sha).await?.is_some())));
             }
             Ok(Reply::Array(found))
         }
@@ -162,9 +171,10 @@ pub(crate) async fn execute(
                 return Err(CommandError::Fixed("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
             let store = scripts_database(store);
-            let sets: Vec<Bytes> = (0..=u8::MAX).map(|first| loaded_set(&format!("{first:02x}"))).collect();
+            let sets: Vec<Bytes> = (0..=u8::MAX).map(|first| index_key(&format!("{first:02x}"))).collect();
             let mut keys = Vec::new();
             read_each(&store, sets.iter(), |index, set| {
+                // `visible` is `None` if the set does not exist.
                 if let Some(set) = set.visible() {
                     keys.extend(set.members().cloned());
                     keys.push(sets[index].clone());
@@ -194,7 +204,7 @@ mod tests {
     #[test]
     fn rerunning_a_cached_script_evicts_no_other() {
         let scripts = Scripts::default();
-        let [long, short] = [BYTES_MAX - 10, 9].map(|bytes| Bytes::from(vec![b' '; bytes]));
+        let [long, short] = [CACHE_BYTES_MAX - 10, 9].map(|bytes| Bytes::from(vec![b' '; bytes]));
         for text in [&long, &short, &short] {
             scripts.cache_evaluated(text);
         }

@@ -1,4 +1,6 @@
 //! The state of a command between its request and its reply.
+//!
+//! A *local* command (`Plan::Local`), such as `SELECT`, is answered by the connection without accessing the store.
 
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::database::Database;
@@ -17,6 +19,7 @@ use std::sync::Arc;
 pub(crate) struct Command {
     /// Its sequence number on the connection.
     pub(crate) number: u64,
+    /// The command's static properties, from the command table.
     pub(crate) spec: &'static Spec,
     /// The arguments, starting with the command name.
     pub(crate) arguments: Vec<Bytes>,
@@ -24,13 +27,13 @@ pub(crate) struct Command {
     pub(crate) bytes: usize,
     /// How it is executed.
     pub(crate) plan: Plan,
-    /// The connection's settings that apply to it.
+    /// The connection's settings that apply to it, such as the selected database.
     pub(crate) scope: Scope,
-    /// The user who sent it, if it runs a script or lists keys or channels.
+    /// The user who sent it. Set only if the command runs a script, or lists keys or channels.
     pub(crate) user: Option<Arc<User>>,
     /// The transaction state, for EXEC and WATCH only.
     pub(crate) transaction: Option<Box<Transaction>>,
-    /// The keys on which later commands of the connection wait while it is in flight.
+    /// The keys that it touches. While it is in flight, later commands of the connection that conflict on these keys wait.
     pub(crate) footprint: KeyFootprint,
     /// Its result, or `None` until it has been executed.
     pub(crate) outcome: Option<Result<Reply, CommandError>>,
@@ -43,11 +46,11 @@ pub(crate) enum KeyFootprint {
     Empty,
     /// One key, as for most commands.
     One(u64),
-    /// A channel. The message waits for earlier writes, so that subscribers who receive it can see them.
+    /// The channel of a published message. Publishing waits for the connection's earlier writes, so that subscribers can read them.
     Channel(u64),
     /// Several keys, without duplicates.
     Many(Vec<u64>),
-    /// The keys that a script declares. Any others that it touches are known only after it has run.
+    /// The keys that a script declares. It may touch other keys too, which are known only after it has run.
     Declared(Vec<u64>),
     /// Potentially all keys.
     All,
@@ -64,9 +67,10 @@ impl KeyFootprint {
     }
 }
 
-/// The watched keys with their databases, each with a hash of its state, or `None` until it has been read. The map is shared with
-/// the WATCH command that reads the states. UNWATCH replaces the map, so that an earlier WATCH still in flight cannot add to the
-/// new one.
+/// Maps each watched key and its database to a hash of the key's state. The hash is `None` until WATCH has read the key.
+///
+/// The map is shared with the WATCH commands in flight. UNWATCH replaces the map instead of clearing it, so that an earlier WATCH
+/// cannot add to the new map.
 pub(crate) type WatchedKeys = Arc<Mutex<BTreeMap<(Database, Bytes), Option<u64>>>>;
 
 /// The queued commands and watched keys of a transaction.
@@ -79,31 +83,31 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
-    /// Returns the commands that need the store.
+    /// Returns the queued commands that have no outcome yet.
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Command> {
         self.commands.iter().filter(|command| command.outcome.is_none())
     }
 
-    /// Whether any command is answered by the connection instead of the store.
+    /// Whether any queued command is local.
     fn has_local_commands(&self) -> bool {
         self.commands.iter().any(|command| command.plan == Plan::Local)
     }
 }
 
 impl Command {
-    /// How it is ordered among the connection's commands. Blocking commands and those that the connection answers count as
-    /// writes.
+    /// Returns the kind of access by which the command is ordered on its connection. Blocking and local commands count as writes.
     pub(crate) fn access(&self) -> Access {
         if matches!(self.plan, Plan::Blocking | Plan::Local) { Access::Write } else { self.spec.access }
     }
 
-    /// Whether its reply may contain stored data of any size, so that memory is reserved for it. Not for a blocking command,
-    /// which may wait forever.
+    /// Whether memory must be reserved for the reply, because it may contain stored data of any size. False for a blocking command,
+    /// which could hold the reservation forever.
     pub(crate) fn returns_data(&self) -> bool {
         match self.spec.id {
             _ if matches!(self.plan, Plan::Blocking | Plan::Local) => false,
             Id::Exec => {
                 let mut queued = self.transaction.iter().flat_map(|transaction| &transaction.commands);
+                // Inside a transaction, a blocking command returns its data without waiting.
                 queued.any(|command| command.plan == Plan::Blocking || command.returns_data())
             }
             Id::Set => self.arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get")),
@@ -115,7 +119,8 @@ impl Command {
         }
     }
 
-    /// Whether the command may change the session, whose state is then unknown until the command finishes.
+    /// Whether this is an EXEC that contains a local command. Such an EXEC may change the connection's session state, which is
+    /// therefore unknown until the EXEC finishes.
     pub(crate) fn changes_session(&self) -> bool {
         self.transaction.as_deref().is_some_and(Transaction::has_local_commands)
     }
@@ -125,8 +130,8 @@ impl Command {
         self.outcome.take().map_or(Reply::Null, |outcome| outcome.unwrap_or_else(Reply::from))
     }
 
-    /// Returns the command's keys in their stored form, or no keys if it has been answered. Returns `None` if it accesses keys
-    /// that it does not name.
+    /// Returns the command's keys in their stored form, which encodes the database. The list is empty if the command already has an
+    /// outcome. Returns `None` if the command accesses keys that are not among its arguments.
     pub(crate) fn declared_stored_keys(&self) -> Option<Vec<Bytes>> {
         match (&self.outcome, self.spec.access) {
             (Some(_), _) => Some(Vec::new()),

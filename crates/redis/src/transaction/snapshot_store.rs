@@ -1,10 +1,13 @@
 //! A transaction's in-memory view of the store: a snapshot of its keys, overlaid with its own writes.
 //!
-//! It implements [`KeyValue`], so commands use the same code inside and outside a transaction. No operation waits.
+//! It implements [`KeyValue`], so commands use the same code inside and outside a transaction. No operation waits for I/O.
 //!
 //! A transaction may access a key that is not in the snapshot. The key then appears to be missing, and execution continues
-//! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction is retried once
-//! those keys have been read.
+//! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction runs again once
+//! those keys have been read. The same applies to a *listing*: the result of a `KEYS` or `SCAN`.
+//!
+//! A `Program` is a transaction's commands and options. A *stored key* is a key in the form that also encodes its database. A *page*
+//! is a part of a large collection, which is stored under its own hidden key.
 
 use super::messages::{Listing, Program, Published};
 use crate::broker::events::KeyEvent;
@@ -34,8 +37,9 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) const MISSING_KEYS_MAX: usize = 1000;
 /// Maximum size of the keyspace events of a transaction. Further events are dropped.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
-/// The first `PRIORITY_EVENTS` events have a higher size limit, so that an atomic `EXEC` on long keys loses none.
+/// Number of events for which the higher size limit below applies, so that an atomic `EXEC` on long keys loses no events.
 const PRIORITY_EVENTS: usize = 10_000;
+/// Maximum total size of the first `PRIORITY_EVENTS` events.
 const PRIORITY_EVENTS_BYTES_MAX: usize = 8 << 20;
 
 /// A transaction's view of the store; clones share it.
@@ -51,26 +55,29 @@ struct Shared {
 
 struct State {
     /// The objects as they were before the transaction.
-    before: Arc<dyn Objects>,
+    snapshot: Arc<dyn Objects>,
     /// The objects accessed so far, including the transaction's own writes.
     objects: HashMap<Bytes, Object>,
-    /// The written keys, as a set and in the order of their first writes.
+    /// The written keys.
     written: BTreeSet<Bytes>,
+    /// The same keys, in the order of their first writes.
     write_order: Vec<Bytes>,
     written_bytes: usize,
     /// The undo log of the current command: the object that each write replaced.
     undo_log: Vec<(Bytes, Object)>,
-    /// The actor and timestamp for the next write.
+    /// The timestamp for the next write, and its *actor*: the writer's ID in version vectors.
     write_context: WriteContext,
-    /// The available results for KEYS and SCAN.
+    /// The listings that earlier runs of the transaction requested, with their keys.
     listings: Vec<Listing>,
     /// Whether the transaction has executed a SCAN.
     has_scanned: bool,
     /// The hash slot of all keys. `None` if there are no keys yet, or if they may be in several slots.
     slot: Option<u16>,
+    /// Whether the transaction may access keys of any slot.
     multi_slot: bool,
     /// The seed of the next random number.
     seed: u64,
+    /// Whether to record keyspace events, because some client listens to them.
     returns_events: bool,
     /// The keyspace events that the current command's handler has published itself.
     handler_events: Vec<KeyEvent>,
@@ -86,7 +93,8 @@ pub(crate) struct ProgramEffects {
     pub(crate) abort_reason: Option<String>,
     /// Keys that it accessed but that are not in the snapshot. The first is certainly needed, and the others are speculative.
     pub(crate) missing: Vec<Bytes>,
-    /// Missing keys in other slots, and all missing keys accessed after the first of those.
+    /// Empty unless the first missing key is outside the transaction's slot. Then that key and all later missing keys are here
+    /// instead of in `missing`.
     pub(crate) other_slot_keys: Vec<Bytes>,
     /// Listings that it requested but that were not available.
     pub(crate) missing_listings: Vec<Listing>,
@@ -100,9 +108,10 @@ pub(crate) struct ProgramEffects {
 
 impl SnapshotStore {
     pub(crate) fn new(limits: Arc<Limits>, snapshot: &Snapshot, program: &Program) -> Self {
+        // A transfer moves a value between hash slots. Its step in the destination slot carries the value's objects.
         let moved_objects = program.transfer.iter().flat_map(|transfer| &transfer.moved_objects);
         let state = State {
-            before: snapshot.objects.clone(),
+            snapshot: snapshot.objects.clone(),
             objects: moved_objects.filter_map(|moved| Some((moved.key.clone(), moved.object().ok()?))).collect(),
             slot: snapshot.slot,
             multi_slot: program.multi_slot,
@@ -126,23 +135,23 @@ impl SnapshotStore {
     pub(crate) fn from_objects(objects: HashMap<Bytes, Object>, now_ms: u64) -> Self {
         // Lift the reply size limit, which a whole collection may exceed.
         let limits = Arc::new(Limits { connection_reply_bytes_max: usize::MAX, ..Limits::default() });
-        let (actor, timestamp) = (Actor { incarnation: 0, birth: 0 }, Hlc::from_wall(now_ms));
-        let write_context = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_MAX };
+        let (placeholder_actor, timestamp) = (Actor { incarnation: 0, birth: 0 }, Hlc::from_wall(now_ms));
+        let write_context = WriteContext { actor: placeholder_actor, timestamp, now_ms, level: DATA_LEVEL_MAX };
         let program = Program { multi_slot: true, ..Program::default() };
         Self::new(limits, &Snapshot { objects: Arc::new(objects), slot: None, write_context }, &program)
     }
 
-    /// Returns how many accessed keys are not in the snapshot. If there are any, the transaction must be retried.
+    /// Returns how many keys and listings the transaction has needed but not found. If there are any, it must run again.
     pub(crate) fn missing_keys(&self) -> usize {
         self.0.state.lock().effects.missing_keys()
     }
 
-    /// Executes a command, and rolls back its writes if it fails. Otherwise, writing only some pages could corrupt a collection.
+    /// Executes a command, and rolls back its writes if it fails, because writing only some pages could corrupt a collection.
     pub(crate) fn atomically<T>(
         &self,
         command: impl FnOnce() -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let (keys, bytes) = {
+        let (key_count, bytes) = {
             let mut state = self.0.state.lock();
             state.undo_log.clear();
             state.handler_events.clear();
@@ -150,15 +159,15 @@ impl SnapshotStore {
         };
         let result = command();
         if result.is_err() {
-            self.0.state.lock().undo(keys, bytes);
+            self.0.state.lock().undo(key_count, bytes);
         }
         result
     }
 
     /// Records the keyspace events of the command that was just executed, if some client listens to them.
     ///
-    /// `build` creates the events. It receives a function that returns whether a stored key exists after the command, or `None` if
-    /// the command did not write the key.
+    /// `build` creates the events. Its argument is a lookup function for stored keys. The lookup returns whether the key exists
+    /// after the command, or `None` if the command did not write the key.
     pub(crate) fn record_events(&self, build: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
         let mut state = self.0.state.lock();
         if !state.returns_events || state.undo_log.is_empty() || state.has_too_many_events() {
@@ -179,9 +188,9 @@ impl SnapshotStore {
         }
     }
 
-    /// Whether a flush of this stored key's database has removed writes with this timestamp.
+    /// Whether a `FLUSHDB` or `FLUSHALL` has removed the data that was written to the key's database at the time `written`.
     pub(crate) fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
-        self.0.state.lock().before.is_flushed(key, written)
+        self.0.state.lock().snapshot.is_flushed(key, written)
     }
 
     /// Discards all writes of this run of the transaction. Used when it exceeds a limit partway through.
@@ -189,8 +198,8 @@ impl SnapshotStore {
         self.0.state.lock().effects.abort_reason.get_or_insert(reason);
     }
 
-    /// Returns the time in microseconds since 1970. The clock is frozen during a transaction, but two transactions rarely get the
-    /// same value.
+    /// Returns the time in microseconds since 1970. The milliseconds are frozen during a transaction. The microseconds come from
+    /// the counter of its timestamp, so that two transactions rarely get the same time.
     pub(crate) fn now_us(&self) -> u64 {
         let write_context = self.0.state.lock().write_context;
         write_context.now_ms * 1000 + u64::from(write_context.timestamp.counter() % 1000)
@@ -204,8 +213,9 @@ impl SnapshotStore {
         ProgramEffects { writes, ..take(&mut state.effects) }
     }
 
-    /// Returns the keys for a SCAN, and the next cursor. Each new listing restarts the program, so only the first SCAN honours
-    /// its `COUNT`. A script that calls SCAN again is assumed to iterate over all keys.
+    /// Returns the keys for a SCAN, and the next cursor. Only the transaction's first SCAN honors its `COUNT`, because each new
+    /// listing makes the transaction run again. A later SCAN returns all remaining keys: the script probably iterates over all of
+    /// them.
     pub(crate) fn scan_keys(
         &self,
         database: Database,
@@ -213,13 +223,14 @@ impl SnapshotStore {
         cursor: u64,
         count: usize,
     ) -> (Vec<Bytes>, u64) {
+        const ALL_REMAINING_KEYS: u64 = 0;
         let is_first = !std::mem::replace(&mut self.0.state.lock().has_scanned, true);
         self.list_keys(
             database,
             Listing {
                 pattern: pattern.clone(),
                 cursor,
-                count: if is_first { count as u64 } else { 0 },
+                count: if is_first { count as u64 } else { ALL_REMAINING_KEYS },
                 ..Listing::default()
             },
         )
@@ -229,7 +240,7 @@ impl SnapshotStore {
     pub(crate) fn list_keys(&self, database: Database, request: Listing) -> (Vec<Bytes>, u64) {
         let mut state = self.0.state.lock();
         let request = Listing { database: database.number().into(), ..request };
-        // Earlier releases respond to every request with a complete listing.
+        // A complete listing satisfies any cursor and count. Nodes of earlier releases send only complete listings.
         let cached = state.listings.iter().find(|cached| {
             (cached.database, &cached.pattern) == (request.database, &request.pattern)
                 && (cached.is_complete() || (cached.cursor, cached.count) == (request.cursor, request.count))
@@ -246,7 +257,8 @@ impl SnapshotStore {
             };
             return (cached.keys.iter().filter(exists).cloned().collect(), cached.next);
         }
-        // Do not request a listing speculatively, because it may require a scan of all keys.
+        // If something is already missing, this run is speculative. Do not request the listing then: it may require a scan of all
+        // keys.
         if state.effects.missing_keys() == 0 {
             state.effects.missing_listings.push(request);
         }
@@ -268,7 +280,7 @@ impl State {
 
     fn object(&mut self, key: &Bytes) -> &Object {
         if !self.objects.contains_key(key) {
-            let object = self.before.get(key).unwrap_or_else(|| {
+            let object = self.snapshot.get(key).unwrap_or_else(|| {
                 self.record_missing(key);
                 Object::default()
             });
@@ -284,7 +296,8 @@ impl State {
             return;
         }
         let is_same_slot = self.multi_slot || *self.slot.get_or_insert_with(|| slot(key)) == slot(key);
-        // A key of another slot turns this into a multi-slot transaction, which a speculative access must not cause.
+        // A key of another slot makes this a multi-slot transaction. A speculative access must not cause that, so such a key is
+        // ignored if keys of this slot or listings are already missing.
         if !effects.other_slot_keys.is_empty() || (!is_same_slot && effects.missing_keys() == 0) {
             effects.other_slot_keys.push(key.clone());
         } else if is_same_slot {
@@ -297,12 +310,15 @@ impl State {
     fn next_write_context(&mut self, key: &Bytes) -> WriteContext {
         let newest = self.object(key).max_timestamp().unwrap_or_default();
         self.write_context.timestamp = self.write_context.timestamp.max(newest).next();
-        WriteContext { actor: self.before.actor_of(key).unwrap_or(self.write_context.actor), ..self.write_context }
+        WriteContext {
+            actor: self.snapshot.actor_of(key).unwrap_or(self.write_context.actor),
+            ..self.write_context
+        }
     }
 
     fn write(&mut self, key: Bytes, object: Object) -> Result<(), RequestError> {
-        let before = self.objects.get(&key).filter(|_| self.written.contains(&key));
-        let bytes = self.written_bytes - before.map_or(0, Object::encoded_len) + object.encoded_len();
+        let earlier_write = self.objects.get(&key).filter(|_| self.written.contains(&key));
+        let bytes = self.written_bytes - earlier_write.map_or(0, Object::encoded_len) + object.encoded_len();
         if bytes > WRITTEN_BYTES_MAX {
             let reason = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
             let error = RequestError::Invalid(reason);
@@ -318,12 +334,12 @@ impl State {
         Ok(())
     }
 
-    /// Rolls back the current command's writes. `keys` and `bytes` are the totals that were written before it.
-    fn undo(&mut self, keys: usize, bytes: usize) {
+    /// Rolls back the current command's writes. `key_count` and `bytes` are the totals that were written before the command.
+    fn undo(&mut self, key_count: usize, bytes: usize) {
         for (key, object) in self.undo_log.drain(..).rev() {
             self.objects.insert(key, object);
         }
-        for key in self.write_order.drain(keys..) {
+        for key in self.write_order.drain(key_count..) {
             self.written.remove(&key);
         }
         self.written_bytes = bytes;
@@ -334,7 +350,8 @@ impl State {
 impl KeyValue for SnapshotStore {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         let mut state = self.0.state.lock();
-        // A strict read of a loaded page means that its hash did not match, so request the page again.
+        // A collection repeats the read of a page with `strict` if the page did not have the expected hash. Record such a page as
+        // missing, so that it is fetched again.
         let is_reread = options.strict && is_page(&key) && state.objects.contains_key(&key);
         if is_reread && !state.effects.missing.contains(&key) && !state.effects.other_slot_keys.contains(&key) {
             state.record_missing(&key);
@@ -350,7 +367,7 @@ impl KeyValue for SnapshotStore {
             }
         }
         let mut state = self.0.state.lock();
-        // A new page's key has never been used, so it need not be read first.
+        // A page that is written with an empty causal context is new. Its key has never been used, so it need not be read first.
         if is_page(&key) && write.causality == Causality::Context(Context::default()) {
             state.objects.entry(key.clone()).or_default();
         }
@@ -358,7 +375,7 @@ impl KeyValue for SnapshotStore {
         let before = state.object(&key);
         let existed = before.visible(now_ms).is_some();
         if !existed && write.payload == Payload::Tombstone {
-            // Skip the tombstone: across several slots, each written key costs a separate step.
+            // Do not write a tombstone for a key that does not exist: across several slots, each written key costs a separate step.
             return Ok(Written { timestamp, context: before.context(), existed });
         }
         let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload };
@@ -391,8 +408,8 @@ impl KeyValue for SnapshotStore {
         Err(RequestError::Invalid(String::from("transactions cannot be nested")))
     }
 
-    /// Buffers the message until the transaction commits. The number of subscribers is not known yet, so this returns 1, because
-    /// some scripts stop if there are none.
+    /// Buffers the message until the transaction commits. Returns 1 as the number of subscribers: the real number is not known
+    /// yet, and some scripts stop if it is 0.
     async fn publish(&self, message: Message) -> u64 {
         let Message { channel, payload, sharded } = message;
         self.0.state.lock().effects.published.push(Published { channel, payload, sharded });
@@ -421,11 +438,11 @@ impl KeyValue for SnapshotStore {
     }
 
     async fn scan(&self, _: u32, _: Option<Bytes>, _: usize) -> Result<ScanPage, RequestError> {
-        Err(RequestError::Invalid(String::from("a transaction can only access the keys that it declares")))
+        Err(RequestError::Invalid(String::from("a transaction cannot scan or count keys")))
     }
 
     async fn key_count(&self) -> Result<u64, RequestError> {
-        Err(RequestError::Invalid(String::from("a transaction can only access the keys that it declares")))
+        Err(RequestError::Invalid(String::from("a transaction cannot scan or count keys")))
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

@@ -1,4 +1,6 @@
-//! The current users, and authentication. Users come from a [file](super::acl_file), which is reloaded when it changes.
+//! The current users, and authentication. Users come from a [file](super::acl_file), which is reloaded when it changes. The
+//! operator provides further users in a second file, one for each `KeyValueUser`. A client logs in with a password, or with the token
+//! of a Kubernetes `ServiceAccount`.
 
 use super::acl_file::{Users, read};
 use super::login_limiter::{LoginError, LoginLimiter};
@@ -18,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// How long replaced passwords stay valid, if the file requests an overlap.
+/// How long the previous passwords stay valid after the ACL file changes, if the file contains the line `# overlap`.
 const PASSWORD_OVERLAP: Duration = Duration::from_secs(180);
 
 /// How long a token login lasts unless the client logs in again. The login outlives the token, because an open connection still
@@ -52,14 +54,15 @@ pub struct Acl {
     /// Whether unauthenticated clients have all permissions.
     login_optional: bool,
     /// `None` if there is no ACL file, in which case all clients have all permissions.
-    file: Option<(PathBuf, Mutex<Loaded>)>,
+    file: Option<(PathBuf, Mutex<LoadedFile>)>,
     operator_users: Option<OperatorUsers>,
+    /// The public keys that verify `ServiceAccount` tokens.
     token_keys: Option<TokenKeys>,
     login_limiter: LoginLimiter,
 }
 
 #[derive(Debug, Default)]
-struct Loaded {
+struct LoadedFile {
     modified_at: Option<SystemTime>,
     users: Arc<Users>,
     /// The previous users, and the time until which their passwords stay valid.
@@ -69,14 +72,14 @@ struct Loaded {
 }
 
 impl Acl {
-    /// Loads the users from the ACL file. If it cannot be read, all logins fail. If none is configured, all clients have all
-    /// permissions.
+    /// Loads the users from the ACL file. If the file cannot be read, all logins fail. If no file is configured, all clients
+    /// have all permissions.
     #[must_use]
     pub fn open(settings: &RedisSettings) -> Self {
         let file = settings.acl_file.as_ref().map(|path| {
-            let acl = (path.clone(), Mutex::default());
-            reload(&acl.0, &acl.1);
-            acl
+            let file = (path.clone(), Mutex::default());
+            reload(&file.0, &file.1);
+            file
         });
         Self {
             unrestricted_user: Arc::new(User::unrestricted()),
@@ -88,8 +91,8 @@ impl Acl {
         }
     }
 
-    /// Returns why the current ACL file cannot be used, in which case the previous users stay in effect. Returns `None` if it is
-    /// in use.
+    /// Returns why the current ACL file cannot be used, in which case the previous users stay in effect. Returns `None` if
+    /// there is no error.
     #[must_use]
     pub fn error(&self) -> Option<String> {
         let (path, loaded) = self.file.as_ref()?;
@@ -100,6 +103,7 @@ impl Acl {
     /// Reports the status of the users that the operator provides.
     #[must_use]
     pub fn operator_users_report(&self) -> OperatorUsersReport {
+        // Reload the files if they have changed.
         self.users();
         let (Some((_, loaded)), Some(operator_users)) = (&self.file, &self.operator_users) else {
             return OperatorUsersReport::default();
@@ -128,7 +132,8 @@ impl Acl {
         Some(Login { user, credential: Credential::None })
     }
 
-    /// Authenticates a user name and password. Reloads the file if it has changed.
+    /// Authenticates a user name and password. Reloads the file if it has changed. For a `ServiceAccount`, the password may be a
+    /// token. Failed logins are rate-limited by the client's address, `from`, if it is known.
     ///
     /// # Errors
     /// Fails with a [`LoginError`] if the user does not exist, the password is wrong, or the rate limit prevented checking it.
@@ -140,31 +145,35 @@ impl Acl {
     ) -> Result<Login, LoginError> {
         let (users, hash) = (self.users(), hash(password));
         let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
+        // The error to report if `try_login` returns `None`.
         let mut refusal = LoginError::Wrong;
-        let mut check = || {
+        let mut try_login = || {
             let credential = if user.is_some_and(|user| self.accepts(user, &hash)) {
                 Credential::Password(hash)
             } else {
+                // `PREFIX` is `system:serviceaccount:`.
                 let token_keys = self.token_keys.as_ref().filter(|_| name.starts_with(PREFIX.as_bytes()))?;
-                let checked = token_keys.check(name, password);
-                refusal = LoginError::Token(checked.err().unwrap_or(TokenError::NoPermissions));
-                checked.ok().map(|()| Credential::Token { until: Instant::now() + TOKEN_LOGIN_MAX })?
+                let verification = token_keys.check(name, password);
+                // A valid token is still refused, with `NoPermissions`, unless an enabled user has this name.
+                refusal = LoginError::Token(verification.err().unwrap_or(TokenError::NoPermissions));
+                verification.ok().map(|()| Credential::Token { until: Instant::now() + TOKEN_LOGIN_MAX })?
             };
             Some(Login { user: user.filter(|user| user.is_enabled())?.clone(), credential })
         };
-        let checked = match from {
-            None => check().ok_or(LoginError::Wrong),
+        let login = match from {
+            None => try_login().ok_or(LoginError::Wrong),
             Some(from) => {
+                // All unknown user names share one rate limit, under the empty name.
                 let name = user.map_or("", |user| &user.name);
-                self.login_limiter.check((from.ip(), name), &hash, Instant::now(), check)
+                self.login_limiter.check((from.ip(), name), &hash, Instant::now(), try_login)
             }
         };
-        checked.map_err(|error| if error == LoginError::Wrong { refusal } else { error })
+        login.map_err(|error| if error == LoginError::Wrong { refusal } else { error })
     }
 
-    /// Whether a password is valid for this user, either currently or as a replaced password during the overlap.
+    /// Whether a password is valid for this user, either currently or as a previous password during [`PASSWORD_OVERLAP`].
     fn accepts(&self, user: &User, password: &PasswordHash) -> bool {
-        let was_accepted = |(_, loaded): &(PathBuf, Mutex<Loaded>)| {
+        let was_accepted = |(_, loaded): &(PathBuf, Mutex<LoadedFile>)| {
             let loaded = loaded.lock();
             let replaced = loaded.replaced.as_ref().filter(|(_, until)| Instant::now() < *until);
             replaced
@@ -174,8 +183,8 @@ impl Acl {
         user.accepts(password) || (user.is_enabled() && self.file.as_ref().is_some_and(was_accepted))
     }
 
-    /// Returns a predicate for revoked logins: those whose user was removed or disabled, or whose password or permissions
-    /// changed.
+    /// Returns a predicate for revoked logins: the user was removed or disabled, the password or the permissions changed, or a
+    /// token login is older than `TOKEN_LOGIN_MAX`.
     pub(crate) fn revocation_check(&self) -> impl Fn(&Login) -> bool + use<'_> {
         let users = self.users();
         move |login| {
@@ -225,16 +234,16 @@ impl Collector for Acl {
 }
 
 /// Reloads the file if it has changed. If it has become unreadable, the previously loaded users stay in effect.
-fn reload(path: &Path, loaded: &Mutex<Loaded>) {
+fn reload(path: &Path, loaded: &Mutex<LoadedFile>) {
     let modified_at = std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
     let mut loaded = loaded.lock();
     if modified_at.is_some() && loaded.modified_at == modified_at {
         return;
     }
     match read(path) {
-        Ok((users, overlaps)) => {
-            let replaced = overlaps.then(|| (loaded.users.clone(), Instant::now() + PASSWORD_OVERLAP));
-            *loaded = Loaded { modified_at, users: Arc::new(users), replaced, error: None };
+        Ok((users, requests_overlap)) => {
+            let replaced = requests_overlap.then(|| (loaded.users.clone(), Instant::now() + PASSWORD_OVERLAP));
+            *loaded = LoadedFile { modified_at, users: Arc::new(users), replaced, error: None };
         }
         Err(error) => {
             let reason = Some(error.to_string());

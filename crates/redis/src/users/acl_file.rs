@@ -10,8 +10,8 @@
 //! permissions unless the file grants them, because the purpose of mounting a file is to restrict access. An unknown rule is an
 //! error, so that no rule is silently ignored.
 //!
-//! With the line `# overlap`, the passwords from before a change to the file stay valid for a few more minutes. The operator
-//! writes this line for the user that it creates, because applications may get a new password later than the nodes do.
+//! If a changed file has the line `# overlap`, the previous passwords stay valid for a few more minutes. The operator writes this
+//! line for the default user, because applications may get a new password later than the nodes do.
 
 use super::user::User;
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ pub fn check(path: &Path) -> Result<(), AclError> {
 /// Users by name.
 pub(crate) type Users = BTreeMap<String, Arc<User>>;
 
-/// Returns the users of a file, and whether it requests an overlap for replaced passwords.
+/// Returns the users of a file, and whether the file contains `OVERLAP_LINE`.
 pub(super) fn read(path: &Path) -> Result<(Users, bool), AclError> {
     let failed = |error| AclError::Read(path.to_owned(), error);
     if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
@@ -82,8 +82,8 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
     let mut users = Users::new();
     // Some editors add a byte order mark.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    for (line, words) in (1..).zip(text.lines()) {
-        let mut words = words.split_whitespace();
+    for (line, content) in (1..).zip(text.lines()) {
+        let mut words = content.split_whitespace();
         match words.next() {
             None => continue,
             Some(word) if word.starts_with('#') => continue,
@@ -102,8 +102,8 @@ pub(crate) fn parse(text: &str) -> Result<Users, AclError> {
     Ok(users)
 }
 
-/// Redacts a rule for use in an error. A password whose leading `>` is missing looks like an unknown rule, and must not be
-/// quoted.
+/// Returns a rule for use in an error message, with `…` in place of anything that may be a password. That includes any word without
+/// a known prefix, because it may be a password whose leading `>` is missing.
 pub(super) fn redact_rule(rule: &str) -> String {
     match rule.chars().next() {
         _ if rule.starts_with("db=") => rule.to_owned(),

@@ -1,6 +1,8 @@
-//! Users that the operator provides in addition to those of the ACL file: one for each `KeyValueUser`. They belong to several
-//! teams, so a bad line affects only its own user, and a changed file is loaded on a separate thread while logins use the
-//! previous users.
+//! Users that the operator provides, one for each `KeyValueUser` resource. They come from a second file, in addition to the
+//! cluster's ACL file.
+//!
+//! These users belong to different teams, which must not disturb each other. A bad line therefore affects only its own user, and a
+//! changed file is loaded on a separate thread, while logins continue with the previous users.
 
 use super::acl_file::{Users, redact_rule};
 use super::user::{User, hash, to_hex};
@@ -11,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// Interval between attempts to load a file that cannot be read. Every login checks for a new file.
+/// Minimum interval between attempts to load a file that cannot be read. Without it, every login would try again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The operator-provided users, and the file that they are loaded from.
@@ -27,11 +29,11 @@ struct Loaded {
     modified_at: Option<SystemTime>,
     /// Whether a thread is loading the file. There is at most one.
     is_loading: bool,
-    /// The modification time of the file at the last attempt to load it, and when that was. A success clears it.
-    attempt: Option<(Option<SystemTime>, Instant)>,
+    /// The last attempt to load the file: the file's modification time, and when the attempt started. `None` after a success.
+    last_attempt: Option<(Option<SystemTime>, Instant)>,
     operator_users: Users,
     report: OperatorUsersReport,
-    /// The users of the ACL file, and the cached result of merging them with the operator-provided users.
+    /// The cache of `merged_with`: its last argument and its result.
     merged: Option<(Arc<Users>, Arc<Users>)>,
 }
 
@@ -53,14 +55,15 @@ impl OperatorUsers {
 
     /// Starts loading the file if it has changed.
     fn refresh(&self) {
-        let modified_at = modified(&self.path);
+        let modified_at = modification_time(&self.path);
         let mut loaded = self.loaded.lock();
-        let has_just_failed =
-            loaded.attempt.is_some_and(|(file, at)| file == modified_at && at.elapsed() < RETRY_INTERVAL);
+        let has_just_failed = loaded.last_attempt.is_some_and(|(modified_then, started)| {
+            modified_then == modified_at && started.elapsed() < RETRY_INTERVAL
+        });
         if modified_at.is_none() || modified_at == loaded.modified_at || loaded.is_loading || has_just_failed {
             return;
         }
-        loaded.attempt = Some((modified_at, Instant::now()));
+        loaded.last_attempt = Some((modified_at, Instant::now()));
         let (path, shared) = (self.path.clone(), self.loaded.clone());
         let reload = move || match load(&path) {
             Some(new) => {
@@ -73,26 +76,26 @@ impl OperatorUsers {
         loaded.is_loading = std::thread::Builder::new().name(String::from("users")).spawn(reload).is_ok();
     }
 
-    /// Merges the operator-provided users with `file_users`, the users of the ACL file. If a name is in both, `file_users` wins.
-    pub(super) fn merged_with(&self, file_users: Arc<Users>) -> Arc<Users> {
+    /// Merges the operator-provided users with the users of the cluster's ACL file. If a name is in both, the ACL file wins.
+    pub(super) fn merged_with(&self, acl_file_users: Arc<Users>) -> Arc<Users> {
         self.refresh();
         let mut loaded = self.loaded.lock();
-        if let Some((known, merged)) = &loaded.merged
-            && Arc::ptr_eq(known, &file_users)
+        if let Some((cached_acl_file_users, merged)) = &loaded.merged
+            && Arc::ptr_eq(cached_acl_file_users, &acl_file_users)
         {
             return merged.clone();
         }
         let mut merged = loaded.operator_users.clone();
-        merged.extend(file_users.iter().map(|(name, user)| (name.clone(), user.clone())));
+        merged.extend(acl_file_users.iter().map(|(name, user)| (name.clone(), user.clone())));
         let merged = Arc::new(merged);
-        loaded.merged = Some((file_users, merged.clone()));
+        loaded.merged = Some((acl_file_users, merged.clone()));
         merged
     }
 
-    /// Returns the result of the last load. `file_users` is the users of the ACL file.
-    pub(super) fn report(&self, file_users: &Users) -> OperatorUsersReport {
+    /// Returns the result of the last load. Users whose name is also in the cluster's ACL file are reported as refused.
+    pub(super) fn report(&self, acl_file_users: &Users) -> OperatorUsersReport {
         let loaded = self.loaded.lock();
-        let conflicts = file_users.keys().filter(|name| loaded.operator_users.contains_key(*name));
+        let conflicts = acl_file_users.keys().filter(|name| loaded.operator_users.contains_key(*name));
         let conflicts = conflicts
             .map(|name| (name.clone(), "the cluster's ACL file already has a user with this name".to_owned()));
         let mut report = loaded.report.clone();
@@ -101,18 +104,18 @@ impl OperatorUsers {
     }
 }
 
-fn modified(path: &Path) -> Option<SystemTime> {
+fn modification_time(path: &Path) -> Option<SystemTime> {
     std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
 }
 
 /// Returns `None` if the file cannot be read.
 fn load(path: &Path) -> Option<Loaded> {
     // Get the modification time first, so that a change during the read is noticed.
-    let modified_at = modified(path);
-    Some(Loaded { modified_at, ..read(&std::fs::read_to_string(path).ok()?) })
+    let modified_at = modification_time(path);
+    Some(Loaded { modified_at, ..parse(&std::fs::read_to_string(path).ok()?) })
 }
 
-fn read(text: &str) -> Loaded {
+fn parse(text: &str) -> Loaded {
     let (mut operator_users, mut refused) = (Users::new(), BTreeMap::new());
     for line in text.lines() {
         let mut words = line.split_whitespace();
@@ -129,8 +132,8 @@ fn read(text: &str) -> Loaded {
     Loaded { operator_users, report: OperatorUsersReport { file, refused }, ..Loaded::default() }
 }
 
-/// Applies rules in one pass, and returns the user and the last unknown rule. An unknown rule that allows a command is skipped.
-/// With any other unknown rule there is no user, because it may be a restriction.
+/// Builds a user from ACL rules. Returns the user and the last unknown rule seen, if any. An unknown `+` rule is skipped, because it
+/// could only allow commands. Any other unknown rule may be a restriction, so parsing stops and no user is returned.
 fn parse_user<'a>(name: &str, rules: impl Iterator<Item = &'a str>) -> (Option<User>, Option<&'a str>) {
     let (mut user, mut unknown) = (User::without_permissions(name.to_owned()), None);
     for rule in rules {
@@ -161,7 +164,7 @@ mod tests {
             users.loaded.lock().operator_users.len()
         };
         assert_eq!(users_after_writing(b"not UTF-8: \xff"), 0);
-        assert_eq!(users_after_writing(b"user a.one on"), 0, "it was read again immediately");
+        assert_eq!(users_after_writing(b"user a.one on"), 0, "the file must not be read again immediately");
         tokio::time::advance(RETRY_INTERVAL).await;
         assert_eq!(users_after_writing(b"user a.one on"), 1);
     }
@@ -172,7 +175,7 @@ mod tests {
         let text = format!(
             "user a.one on ~* +get +nonsense {hash}\nuser a.two on ~* +@all -nonsense {hash}\nuser a.three on ~* +get {hash}\n"
         );
-        let Loaded { operator_users, report, .. } = read(&text);
+        let Loaded { operator_users, report, .. } = parse(&text);
         assert_eq!(operator_users.keys().collect::<Vec<_>>(), ["a.one", "a.three"]);
         assert_eq!(report.refused.into_keys().collect::<Vec<_>>(), ["a.one", "a.two"]);
     }

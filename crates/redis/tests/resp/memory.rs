@@ -1,5 +1,9 @@
 //! An in-memory store for tests, and functions that serve it over RESP and connect to it. The store has a single replica of each
 //! key, but real objects, real tokens and a ring of three members.
+//!
+//! An *object* is the replicated state of a key: its concurrent values (*siblings*) and their version vector. An *actor* is the
+//! identity of a writer in that vector. A *program* is an encoded transaction. Keys reach the store in their *stored form*, which
+//! also encodes their database. A *storage key* is such a key prefixed with its token.
 
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
@@ -32,18 +36,26 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 const NAMES: [&str; 3] = ["demo-0", "demo-1", "demo-2"];
+/// The length of the token at the start of a storage key.
+const TOKEN_BYTES: usize = 8;
+/// The actor for single-key writes. The `incarnation` identifies a node, and the `birth` distinguishes the actors of that node.
+const WRITE_ACTOR: Actor = Actor { incarnation: 1, birth: 1 };
+const TRANSACTION_ACTOR: Actor = Actor { incarnation: 2, birth: 1 };
+/// The actor for the conflicting writes that `conflicts_left` causes.
+const CONFLICT_ACTOR: Actor = Actor { incarnation: 3, birth: 1 };
 
 /// The in-memory store. Clones share all state.
 #[derive(Clone)]
 pub struct MemoryStore(Arc<Shared>);
 
 pub struct Shared {
+    /// The objects by storage key.
     objects: Mutex<BTreeMap<Bytes, Object>>,
     view: Arc<RingView>,
     pub limits: Limits,
-    programs: Runner,
+    program_runner: Runner,
     broker: Arc<Broker>,
-    clock: AtomicU64,
+    last_timestamp: AtomicU64,
     /// The time at which the wall clock is frozen, or zero if it runs.
     pub frozen_at_ms: AtomicU64,
     /// Added to the wall clock.
@@ -52,25 +64,28 @@ pub struct Shared {
     pub failure: Mutex<Option<RequestError>>,
     /// Hash slots in which transactions fail, although reads still work.
     pub read_only_slots: Mutex<BTreeSet<u16>>,
-    /// The next transaction on this hash slot takes the receiver, and pauses until it fires.
+    /// The next transaction on this hash slot pauses until the test sends on this channel.
     pub paused_slot: Mutex<Option<(u16, oneshot::Receiver<()>)>>,
     /// How long reads and writes take.
     pub delay_ms: AtomicU64,
     /// Whether GETs are answered immediately, without the delay.
     pub immediate_reads: AtomicBool,
-    /// The number of reads and writes in flight, and its peak.
+    /// The number of reads and writes in flight.
     in_flight: AtomicU64,
+    /// The highest value of `in_flight` so far.
     pub in_flight_peak: AtomicU64,
     /// Number of transactions so far.
     pub transactions: AtomicU64,
-    /// Number of calls of `announce_listeners`.
+    /// Number of calls of `announce_listeners`, with which a real node sends its keyspace event subscriptions to its peers.
     pub announcements: AtomicU64,
     /// Number of upcoming transactions that will find that another client has just written their keys.
     pub conflicts_left: AtomicU64,
     pub ring_missing: AtomicBool,
-    /// Whether the store claims to report all changed keys. The test has to report them itself.
+    /// Whether the store claims to report all changed keys for `CLIENT TRACKING`. It reports none, so the test has to do that.
     pub reports_changes: AtomicBool,
+    /// The names of the members to report as unreachable.
     pub unreachable: Mutex<Vec<String>>,
+    /// The cluster-wide settings: eviction and read-only mode.
     pub policy: Mutex<Policy>,
 }
 
@@ -97,7 +112,7 @@ impl MemoryStore {
     pub fn clone_at_level(&self, level: u32) -> Self {
         let other = Self::with_ring(self.limits.clone(), Ring { level, ..self.view.ring().clone() });
         other.objects.lock().unwrap().clone_from(&self.objects.lock().unwrap());
-        other.clock.store(self.clock.load(SeqCst), SeqCst);
+        other.last_timestamp.store(self.last_timestamp.load(SeqCst), SeqCst);
         other
     }
 
@@ -110,9 +125,9 @@ impl MemoryStore {
             objects: Mutex::default(),
             view: Arc::new(RingView::new(ring).unwrap()),
             broker: Arc::default(),
-            programs: Runner::new(Arc::new(limits.clone())),
+            program_runner: Runner::new(Arc::new(limits.clone())),
             limits,
-            clock: AtomicU64::new(1),
+            last_timestamp: AtomicU64::new(1),
             frozen_at_ms: AtomicU64::new(0),
             clock_offset_ms: AtomicU64::new(0),
             failure: Mutex::default(),
@@ -132,7 +147,7 @@ impl MemoryStore {
         }))
     }
 
-    /// Adds a concurrent value to a key, as if it came from a partitioned replica.
+    /// Adds a concurrent value to a key, as if it came from a replica that was cut off by a network partition.
     pub fn put_blind(&self, key: &[u8], value: Value, actor: u64) {
         let mut objects = self.objects.lock().unwrap();
         let object = objects.entry(self.storage_key(key)).or_default();
@@ -143,10 +158,10 @@ impl MemoryStore {
         self.objects.lock().unwrap().get(&self.storage_key(key)).cloned().unwrap_or_default()
     }
 
-    /// Changes a key in the format of the first release.
+    /// Applies a change to a key, and stores the result in the format of data level 1.
     pub fn apply_legacy_change(&self, key: &[u8], change: &Change) {
         let now_ms = self.now_ms();
-        let (actor, timestamp) = (Actor { incarnation: 1, birth: 1 }, self.next_timestamp(now_ms));
+        let (actor, timestamp) = (WRITE_ACTOR, self.next_timestamp(now_ms));
         let context = WriteContext { actor, timestamp, now_ms, level: DATA_LEVEL_1 };
         let mut objects = self.objects.lock().unwrap();
         let object = objects.entry(self.storage_key(key)).or_default();
@@ -160,11 +175,11 @@ impl MemoryStore {
 
     /// Returns all keys in their stored form.
     pub fn keys(&self) -> Vec<Bytes> {
-        self.objects.lock().unwrap().keys().map(|key| key.slice(8..)).collect()
+        self.objects.lock().unwrap().keys().map(|key| key.slice(TOKEN_BYTES..)).collect()
     }
 
     fn storage_key(&self, key: &[u8]) -> Bytes {
-        let mut storage_key = BytesMut::with_capacity(key.len() + 8);
+        let mut storage_key = BytesMut::with_capacity(key.len() + TOKEN_BYTES);
         storage_key.put_u64(self.view.token(key).0);
         storage_key.put_slice(key);
         storage_key.freeze()
@@ -177,7 +192,7 @@ impl MemoryStore {
         let object = objects.entry(self.storage_key(key)).or_default();
         let existed = object.visible(now_ms).is_some();
         let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload };
-        let actor = Actor { incarnation: 1, birth: 1 };
+        let actor = WRITE_ACTOR;
         *object = match &write.causality {
             Causality::Overwrite => object.overwrite(actor, value),
             Causality::Context(context) => object.put(actor, context, value),
@@ -192,13 +207,13 @@ impl MemoryStore {
             let Some(object) = objects.get_mut(&self.storage_key(key)) else { continue };
             let Some(value) = object.siblings().next().map(|(_, value)| value.clone()) else { continue };
             let timestamp = self.next_timestamp(self.now_ms());
-            *object = object.overwrite(Actor { incarnation: 3, birth: 1 }, Value { timestamp, ..value });
+            *object = object.overwrite(CONFLICT_ACTOR, Value { timestamp, ..value });
         }
     }
 
     fn next_timestamp(&self, now_ms: u64) -> Hlc {
-        let timestamp = Hlc::from_wall(now_ms).max(Hlc(self.clock.load(SeqCst) + 1));
-        self.clock.store(timestamp.0, SeqCst);
+        let timestamp = Hlc::from_wall(now_ms).max(Hlc(self.last_timestamp.load(SeqCst) + 1));
+        self.last_timestamp.store(timestamp.0, SeqCst);
         timestamp
     }
 
@@ -246,7 +261,7 @@ impl KeyValue for MemoryStore {
             let timestamp = self.next_timestamp(now_ms);
             let mut objects = self.objects.lock().unwrap();
             let object = objects.entry(self.storage_key(&key)).or_default();
-            let actor = Actor { incarnation: 1, birth: 1 };
+            let actor = WRITE_ACTOR;
             let context = WriteContext { actor, timestamp, now_ms, level: self.level() };
             let (changed, outcome) = object.change(&change, context);
             let Some(changed) = changed else { return outcome };
@@ -262,7 +277,7 @@ impl KeyValue for MemoryStore {
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
         self.transactions.fetch_add(1, SeqCst);
         let paused_slot =
-            self.paused_slot.lock().unwrap().take_if(|(at, _)| keys.iter().any(|key| slot(key) == *at));
+            self.paused_slot.lock().unwrap().take_if(|(paused, _)| keys.iter().any(|key| slot(key) == *paused));
         if let Some((_, resumed)) = paused_slot {
             resumed.await.unwrap();
         }
@@ -274,25 +289,28 @@ impl KeyValue for MemoryStore {
         }
         self.simulate(|| {
             let now_ms = self.now_ms();
-            let mut all = self.objects.lock().unwrap();
+            let mut all_objects = self.objects.lock().unwrap();
             let mut wanted = keys;
             loop {
-                let object = |key: &Bytes| all.get(&self.storage_key(key)).cloned().unwrap_or_default();
+                let object = |key: &Bytes| all_objects.get(&self.storage_key(key)).cloned().unwrap_or_default();
                 let objects: HashMap<Bytes, Object> =
                     wanted.iter().map(|key| (key.clone(), object(key))).collect();
                 let (objects, slot) = (Arc::new(objects), wanted.first().map(|key| slot(key)));
                 let timestamp = self.next_timestamp(now_ms);
-                let actor = Actor { incarnation: 2, birth: 1 };
-                let by = WriteContext { actor, timestamp, now_ms, level: self.level() };
-                match self.programs.run(&program, &Snapshot { objects, slot, write_context: by }) {
+                let actor = TRANSACTION_ACTOR;
+                let write_context = WriteContext { actor, timestamp, now_ms, level: self.level() };
+                match self.program_runner.run(&program, &Snapshot { objects, slot, write_context }) {
+                    // Large collections are stored under several keys. If a program asks for a key that it already got, that key
+                    // does not exist.
                     ProgramOutcome::NeedsKeys(more) if more.iter().any(|key| wanted.contains(key)) => {
                         return Err(RequestError::Storage(String::from("parts of a collection are missing")));
                     }
                     ProgramOutcome::NeedsKeys(more) => wanted.extend(more),
                     ProgramOutcome::Done { reply, writes } => {
                         let newest = writes.iter().filter_map(|(_, object)| object.max_timestamp()).max();
-                        self.clock.fetch_max(newest.unwrap_or_default().0, SeqCst);
-                        all.extend(writes.into_iter().map(|(key, object)| (self.storage_key(&key), object)));
+                        self.last_timestamp.fetch_max(newest.unwrap_or_default().0, SeqCst);
+                        all_objects
+                            .extend(writes.into_iter().map(|(key, object)| (self.storage_key(&key), object)));
                         return Ok(reply);
                     }
                 }
@@ -312,6 +330,7 @@ impl KeyValue for MemoryStore {
     }
 
     async fn announce_listeners(&self) {
+        // The enabled classes of keyspace events (`notify-keyspace-events`), and when they were set.
         let (classes, set_at) = stored_classes(self).await.unwrap_or_default();
         self.broker.events.set_classes(classes, set_at);
         let announced_at = self.next_timestamp(self.now_ms());
@@ -353,7 +372,10 @@ impl KeyValue for MemoryStore {
                 .map(|(key, object)| (key.clone(), object.clone()));
             let items: Vec<(Bytes, Object)> = found.by_ref().take(items_max).collect();
             let next = found.next().and_then(|_| items.last().map(|(key, _)| key.clone()));
-            ScanPage { items: items.into_iter().map(|(key, object)| (key.slice(8..), object)).collect(), next }
+            ScanPage {
+                items: items.into_iter().map(|(key, object)| (key.slice(TOKEN_BYTES..), object)).collect(),
+                next,
+            }
         })
         .await
     }
@@ -362,8 +384,9 @@ impl KeyValue for MemoryStore {
         let now_ms = self.now_ms();
         let count = || {
             let objects = self.objects.lock().unwrap();
-            let in_database_0 =
-                objects.iter().filter(|(key, _)| !annulus_redis::database::is_in_other_database(&key[8..]));
+            let in_database_0 = objects
+                .iter()
+                .filter(|(key, _)| !annulus_redis::database::is_in_other_database(&key[TOKEN_BYTES..]));
             in_database_0.filter(|(_, object)| object.visible(now_ms).is_some()).count() as u64
         };
         self.simulate(count).await
@@ -460,8 +483,8 @@ impl TestServer {
 /// Connects with long timeouts. The default of half a second is too short on a busy test machine.
 #[allow(dead_code, reason = "not every test binary uses it")]
 pub async fn open_connection(client: &redis::Client) -> redis::aio::MultiplexedConnection {
-    let long = Some(Duration::from_secs(60));
-    let config = redis::AsyncConnectionConfig::new().set_connection_timeout(long).set_response_timeout(long);
+    let timeout = Some(Duration::from_secs(60));
+    let config = redis::AsyncConnectionConfig::new().set_connection_timeout(timeout).set_response_timeout(timeout);
     client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
 }
 
@@ -471,9 +494,9 @@ pub async fn serve(store: MemoryStore) -> TestServer {
     let address = listener.local_addr().unwrap();
     let incoming = futures::stream::unfold(listener, |listener| async move {
         let accepted = listener.accept().await.map(|(stream, remote)| {
-            let ends = Endpoints { remote: Some(remote), local: stream.local_addr().ok() };
+            let endpoints = Endpoints { remote: Some(remote), local: stream.local_addr().ok() };
             stream.set_nodelay(true).unwrap();
-            (stream, ends)
+            (stream, endpoints)
         });
         Some((accepted, listener))
     });

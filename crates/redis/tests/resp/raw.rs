@@ -1,4 +1,8 @@
-//! Bytes on the wire: replies in both versions of the protocol, arity and error texts, limits.
+//! Tests of the exact bytes on the wire: replies in RESP2 and RESP3, error texts, and limits.
+//!
+//! `connect` starts a server on an in-memory store, `server.store`, whose fields let a test control the clock and inject failures.
+//! `exchange` sends a request, and asserts that the next bytes received are the expected ones. If a test expects only the start of a
+//! reply, the rest stays unread. The test then opens a new connection, or reads the rest with an empty request.
 
 use crate::memory::{acl_file, connect, exchange, is_closed};
 use annulus_redis::config::Limits;
@@ -10,7 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Checks the replies to requests, with the wall clock frozen.
+/// Checks pairs of an inline command and its expected reply, in order, on a new server whose wall clock is frozen.
 pub async fn check(cases: &[(&str, &str)]) {
     let (server, mut connection) = connect(Limits::default()).await;
     server.store.frozen_at_ms.store(server.store.now_ms(), SeqCst);
@@ -110,6 +114,7 @@ async fn single_slot_transaction_may_include_pubsub_and_cluster_queries() {
     let (server, mut connection) = connect(Limits::default()).await;
     let mut listener = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut listener, b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
+    // 15495 is the hash slot of `a`.
     let request = b"SET a 1\r\nMULTI\r\nGET a\r\nPUBSUB NUMSUB news\r\nCLUSTER COUNTKEYSINSLOT 15495\r\nEXEC\r\n";
     let expected =
         "+OK\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n*3\r\n$1\r\n1\r\n*2\r\n$4\r\nnews\r\n:1\r\n:1\r\n";
@@ -117,7 +122,7 @@ async fn single_slot_transaction_may_include_pubsub_and_cluster_queries() {
 }
 
 #[tokio::test]
-async fn info_names_the_databases_that_hold_keys() {
+async fn info_lists_the_databases_that_have_keys() {
     let (_server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1\r\nSELECT 1\r\nMSET b 1 c 1\r\n", "+OK\r\n+OK\r\n+OK\r\n").await;
     let expected = "$76\r\n# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\ndb1:keys=2,expires=0,avg_ttl=0\r\n\r\n";
@@ -191,7 +196,7 @@ async fn unsupported_command_is_rejected_with_a_reason() {
 #[tokio::test]
 async fn store_errors_have_the_prefixes_that_clients_know() {
     let (server, mut connection) = connect(Limits::default()).await;
-    let bytes = (9, 8);
+    let (bytes, bytes_max) = (9, 8);
     for (failure, expected) in [
         (RequestError::NoRing, "-LOADING this node has no ring yet"),
         (
@@ -199,7 +204,7 @@ async fn store_errors_have_the_prefixes_that_clients_know() {
             "-CLUSTERDOWN 1 of 2 required replicas responded; missing: demo-2\r\n",
         ),
         (RequestError::TimedOut(Duration::from_secs(5)), "-CLUSTERDOWN timed out after 5s\r\n"),
-        // Client libraries must not retry this error.
+        // Client libraries must not retry after the next error, so its prefix is one that they do not know.
         (RequestError::Uncertain("it may have taken place".into()), "-UNCERTAIN it may have taken place\r\n"),
         (
             RequestError::Overloaded("the queue is full"),
@@ -207,14 +212,8 @@ async fn store_errors_have_the_prefixes_that_clients_know() {
         ),
         (RequestError::DiskFull("disk full: 1 bytes free".to_owned()), "-DISKFULL disk full: 1 bytes free"),
         (RequestError::Storage("x\r\ny".into()), "-IOERR storage failed: x  y\r\n"),
-        (
-            RequestError::ValueTooLong { bytes: bytes.0, bytes_max: bytes.1 },
-            "-ERR value too large (9 bytes, limit 8)\r\n",
-        ),
-        (
-            RequestError::KeyTooLong { bytes: bytes.0, bytes_max: bytes.1 },
-            "-ERR key too large (9 bytes, limit 8)\r\n",
-        ),
+        (RequestError::ValueTooLong { bytes, bytes_max }, "-ERR value too large (9 bytes, limit 8)\r\n"),
+        (RequestError::KeyTooLong { bytes, bytes_max }, "-ERR key too large (9 bytes, limit 8)\r\n"),
     ] {
         *server.store.failure.lock().unwrap() = Some(failure);
         let mut connection = TcpStream::connect(server.address).await.unwrap();
@@ -259,6 +258,7 @@ async fn oversized_value_is_rejected_and_the_connection_stays_open() {
     request.extend(b"\r\nPING\r\n");
     exchange(&mut connection, &request, "-ERR value too large (1000000 bytes, limit 100000)\r\n+PONG\r\n").await;
     assert!(server.store.object(b"a").is_empty());
+    // A key just below the size limit for keys is accepted.
     let request = [b"SET " as &[u8], &[b'k'; 65_000], b" v\r\n"].concat();
     exchange(&mut connection, &request, "+OK\r\n").await;
 }
@@ -272,7 +272,7 @@ async fn a_protocol_error_is_answered_and_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn quit_answers_and_closes_and_the_rest_is_dropped() {
+async fn quit_closes_the_connection_and_discards_later_commands() {
     let (server, mut connection) = connect(Limits::default()).await;
     exchange(&mut connection, b"SET a 1\r\nQUIT\r\nSET b 1\r\n", "+OK\r\n+OK\r\n").await;
     assert_eq!(connection.read(&mut [0; 16]).await.unwrap_or(0), 0);
@@ -293,15 +293,15 @@ async fn client_over_the_connection_limit_gets_an_error() {
     let mut second = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut second, b"", "-ERR max number of clients reached\r\n").await;
     drop(first);
-    // The permit is released as soon as the server notices the disconnect.
+    // A new client is accepted as soon as the server notices the disconnect.
     for attempt in 0.. {
         let mut third = TcpStream::connect(server.address).await.unwrap();
-        let mut kind = [0];
+        let mut first_byte = [0];
         third.write_all(b"PING\r\n").await.unwrap();
-        if third.read_exact(&mut kind).await.is_ok() && kind == *b"+" {
+        if third.read_exact(&mut first_byte).await.is_ok() && first_byte == *b"+" {
             break;
         }
-        assert!(attempt < 500, "the permit was never released");
+        assert!(attempt < 500, "the closed connection still counts towards the limit");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -314,11 +314,13 @@ async fn get_returns_the_newest_sibling_and_set_replaces_all_siblings() {
         expires_at_ms: None,
         payload: Payload::Bytes(text.into()),
     };
-    server.store.put_blind(b"a", value("later", 20), 8);
-    server.store.put_blind(b"a", value("earlier", 10), 9);
+    // Writes by different actors are concurrent, so they become siblings.
+    let (actor_a, actor_b, actor_c) = (8, 9, 10);
+    server.store.put_blind(b"a", value("later", 20), actor_a);
+    server.store.put_blind(b"a", value("earlier", 10), actor_b);
     exchange(&mut connection, b"GET a\r\n", "$5\r\nlater\r\n").await;
     // An even later delete wins over both.
-    server.store.put_blind(b"a", Value { payload: Payload::Tombstone, ..value("", 30) }, 10);
+    server.store.put_blind(b"a", Value { payload: Payload::Tombstone, ..value("", 30) }, actor_c);
     exchange(&mut connection, b"GET a\r\nEXISTS a\r\n", "$-1\r\n:0\r\n").await;
     assert_eq!(server.store.object(b"a").sibling_count(), 3);
     exchange(&mut connection, b"SET a 1\r\nGET a\r\n", "+OK\r\n$1\r\n1\r\n").await;
@@ -328,26 +330,27 @@ async fn get_returns_the_newest_sibling_and_set_replaces_all_siblings() {
 #[tokio::test]
 async fn cluster_commands_present_the_ring_as_redis_cluster() {
     let (server, mut connection) = connect(Limits::default()).await;
-    let one = "0000000000000000000000000000000100000000";
-    let two = "0000000000000000000000000000000200000000";
-    let three = "0000000000000000000000000000000300000000";
+    // The node IDs of the test ring's members, `demo-0` to `demo-2`. The ring has 64 partitions of 256 slots each.
+    let id_0 = "0000000000000000000000000000000100000000";
+    let id_1 = "0000000000000000000000000000000200000000";
+    let id_2 = "0000000000000000000000000000000300000000";
     let expected = format!(
         "*64\r\n*5\r\n:0\r\n:255\r\n\
-         *4\r\n$9\r\n127.0.0.1\r\n:7001\r\n$40\r\n{one}\r\n*0\r\n\
-         *4\r\n$11\r\nnode-1.demo\r\n:6379\r\n$40\r\n{two}\r\n*0\r\n\
-         *4\r\n$3\r\n::1\r\n:6379\r\n$40\r\n{three}\r\n*0\r\n*5\r\n:256\r\n:511\r\n"
+         *4\r\n$9\r\n127.0.0.1\r\n:7001\r\n$40\r\n{id_0}\r\n*0\r\n\
+         *4\r\n$11\r\nnode-1.demo\r\n:6379\r\n$40\r\n{id_1}\r\n*0\r\n\
+         *4\r\n$3\r\n::1\r\n:6379\r\n$40\r\n{id_2}\r\n*0\r\n*5\r\n:256\r\n:511\r\n"
     );
     exchange(&mut connection, b"CLUSTER SLOTS\r\n", &expected).await;
     let mut connection = TcpStream::connect(server.address).await.unwrap();
-    exchange(&mut connection, b"CLUSTER MYID\r\n", &format!("$40\r\n{one}\r\n")).await;
+    exchange(&mut connection, b"CLUSTER MYID\r\n", &format!("$40\r\n{id_0}\r\n")).await;
     exchange(&mut connection, b"CLUSTER KEYSLOT foo{bar}baz\r\n", ":5061\r\n").await;
     exchange(&mut connection, b"CLUSTER INFO\r\n", "$201\r\ncluster_state:ok\r\ncluster_slots_assigned:16384\r\n")
         .await;
-    // An unreachable member is listed neither as a master nor as a replica.
+    // An unreachable member is listed neither as a master nor as a replica. Adjacent ranges that then have the same nodes are merged.
     *server.store.unreachable.lock().unwrap() = vec!["demo-0".into()];
     let mut connection = TcpStream::connect(server.address).await.unwrap();
     let expected =
-        format!("*43\r\n*4\r\n:0\r\n:511\r\n*4\r\n$11\r\nnode-1.demo\r\n:6379\r\n$40\r\n{two}\r\n*0\r\n");
+        format!("*43\r\n*4\r\n:0\r\n:511\r\n*4\r\n$11\r\nnode-1.demo\r\n:6379\r\n$40\r\n{id_1}\r\n*0\r\n");
     exchange(&mut connection, b"CLUSTER SLOTS\r\n", &expected).await;
     server.store.ring_missing.store(true, SeqCst);
     let mut connection = TcpStream::connect(server.address).await.unwrap();
@@ -413,7 +416,7 @@ async fn idle_timeout_closes_only_unauthenticated_clients() {
     let ended = async { while reading.read(&mut [0; 4096]).await.is_ok_and(|bytes| bytes > 0) {} };
     assert!(
         tokio::time::timeout(Duration::from_secs(5), ended).await.is_ok(),
-        "a continuous stream of them does not reset it either"
+        "a continuous stream of rejected commands does not reset the timeout"
     );
     pinging.abort();
     exchange(&mut authenticated, b"PING\r\n", "+PONG\r\n").await;
@@ -457,17 +460,21 @@ async fn client_that_does_not_read_replies_times_out() {
         connection_reply_bytes_max: 4 << 20,
         ..Limits::default()
     };
-    let (server, mut other) = connect(limits).await;
+    let (server, mut observer) = connect(limits).await;
     let value = "x".repeat(1 << 20);
-    exchange(&mut other, format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{value}\r\n").as_bytes(), "+OK\r\n")
-        .await;
+    exchange(
+        &mut observer,
+        format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{value}\r\n").as_bytes(),
+        "+OK\r\n",
+    )
+    .await;
     let mut stalled = TcpStream::connect(server.address).await.unwrap();
     stalled.write_all(&b"GET a\r\n".repeat(200)).await.unwrap();
     for attempt in 0.. {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        other.write_all(b"CLIENT LIST\r\n").await.unwrap();
+        observer.write_all(b"CLIENT LIST\r\n").await.unwrap();
         let mut list = [0; 4096];
-        let bytes = other.read(&mut list).await.unwrap();
+        let bytes = observer.read(&mut list).await.unwrap();
         let list = String::from_utf8_lossy(&list[..bytes]).into_owned();
         if list.matches("id=").count() == 1 {
             break;
@@ -488,10 +495,10 @@ async fn changed_acl_file_is_reloaded_unless_it_is_invalid() {
     let (directory, limits) = acl_file("user app on >old allkeys +@all\n");
     let (_server, mut connection) = connect(limits).await;
     let path = directory.path().join("users.acl");
-    let write = |text: &str, seconds: u64| {
+    let write = |text: &str, mtime_seconds: u64| {
         std::fs::write(&path, text).unwrap();
-        let changed = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        std::fs::File::options().write(true).open(&path).unwrap().set_modified(changed).unwrap();
+        let mtime = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(mtime_seconds);
+        std::fs::File::options().write(true).open(&path).unwrap().set_modified(mtime).unwrap();
     };
     write("user app on >new allkeys +@all\n", 1);
     exchange(&mut connection, b"AUTH app old\r\nAUTH app new\r\n", "-WRONGPASS").await;
@@ -508,8 +515,9 @@ async fn annulus_command_reports_siblings_consistency_and_placement() {
         expires_at_ms: None,
         payload: Payload::Bytes(text.into()),
     };
-    server.store.put_blind(b"a", value("one", 10), 7);
-    server.store.put_blind(b"a", value("two", 20), 8);
+    let (actor_a, actor_b) = (7, 8);
+    server.store.put_blind(b"a", value("one", 10), actor_a);
+    server.store.put_blind(b"a", value("two", 20), actor_b);
     let sibling = |text: &str, timestamp: &str| {
         format!(
             "*6\r\n$5\r\nvalue\r\n$3\r\n{text}\r\n$9\r\ntimestamp\r\n$4\r\n{timestamp}\r\n$13\r\nexpires-at-ms\r\n$-1\r\n"

@@ -1,9 +1,10 @@
-//! Finds the boundaries of requests and replies without buffering them. Requests are arrays, so both are RESP values.
+//! Finds the boundaries of the requests and replies that the sidecar forwards, without buffering them. One scanner handles both,
+//! because a request is a RESP array, and so is a RESP value like any reply.
 
 use annulus_redis::protocol::KILLED;
 
-/// Maximum number of bytes retained from the first line of a value. Numbers are shorter, and for other lines only the type
-/// matters.
+/// Maximum number of bytes retained from the first line of a value. That is enough for a line with a length or count, and
+/// for `PROTOCOL_ERROR` and `KILLED`. For other lines, only the first byte matters, which gives the type.
 const HEADER_BYTES_MAX: usize = 32;
 /// The prefix of the last reply to a client that violates the protocol.
 const PROTOCOL_ERROR: &[u8] = b"-ERR Protocol error";
@@ -17,7 +18,7 @@ pub(super) struct InvalidFrame;
 pub(super) struct FrameScanner {
     /// Number of elements still missing from the current value; 0 between values.
     elements_left: u64,
-    /// The relevant prefix of the current line.
+    /// The first `HEADER_BYTES_MAX` bytes of the current line.
     header: Vec<u8>,
     /// Whether the last byte of the current line so far is a carriage return.
     ends_with_cr: bool,
@@ -27,14 +28,14 @@ pub(super) struct FrameScanner {
     is_push: bool,
     /// Whether the current value is an error.
     is_error: bool,
-    /// Whether the current value is an error after which the connection closes.
+    /// Whether the current value is a protocol error, after which the node closes the connection.
     is_fatal: bool,
-    /// Whether the current value is [`KILLED`].
+    /// Whether the current value is [`KILLED`]: a node's last reply after `CLIENT KILL`, which tells the sidecar not to fail over.
     is_killed: bool,
 }
 
 impl FrameScanner {
-    /// Scans more input. Returns how many of the bytes belong to the current value, and whether they complete it.
+    /// Scans more input. Returns how many of the bytes belong to the current value, and whether they complete that value.
     pub(super) fn scan(&mut self, bytes: &[u8]) -> Result<(usize, bool), InvalidFrame> {
         let mut offset = 0;
         while offset < bytes.len() {
@@ -72,7 +73,7 @@ impl FrameScanner {
         self.is_error
     }
 
-    /// Whether the value just completed was an error after which the connection closes.
+    /// Whether the value just completed was a protocol error, after which the node closes the connection.
     pub(super) fn was_fatal(&self) -> bool {
         self.is_fatal
     }
@@ -93,10 +94,11 @@ impl FrameScanner {
         let (kind, rest) = header.split_first().ok_or(InvalidFrame)?;
         let count = || {
             let digits = std::str::from_utf8(rest).ok()?.trim_end_matches('\r');
-            // A length of -1 means null.
+            // The outer `None` means an invalid number. The inner `None` means a negative length, which encodes null.
             digits.parse().map(|count: i64| u64::try_from(count).ok()).ok()
         };
         if self.elements_left == 0 {
+            // This line starts a top-level value.
             self.elements_left = 1;
             self.is_push = *kind == b'>';
             self.is_error = matches!(kind, b'-' | b'!');
@@ -105,14 +107,18 @@ impl FrameScanner {
         }
         self.elements_left -= 1;
         let children = match kind {
+            // Types that consist of a single line.
             b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(' => 0,
+            // Bulk strings, verbatim strings and bulk errors. The content is followed by CRLF.
             b'$' | b'=' | b'!' => {
                 self.bulk_bytes_left = count().ok_or(InvalidFrame)?.map_or(0, |length| length.saturating_add(2));
                 0
             }
+            // Arrays, sets and push messages.
             b'*' | b'~' | b'>' => count().ok_or(InvalidFrame)?.unwrap_or(0),
+            // Maps.
             b'%' => count().ok_or(InvalidFrame)?.unwrap_or(0).saturating_mul(2),
-            // Attributes precede the value that they describe.
+            // Attributes: a map, followed by the value that it describes.
             b'|' => count().ok_or(InvalidFrame)?.unwrap_or(0).saturating_mul(2).saturating_add(1),
             _ => return Err(InvalidFrame),
         };

@@ -1,4 +1,11 @@
-//! Flushing a database on a node whose peers still return its old contents.
+//! Tests of `FLUSHDB` and `FLUSHALL` on one real node with mock peers. The node starts with a value for the key `key`.
+//!
+//! A *flush* hides all values up to a timestamp. It has two phases. `AnnounceFlush` blocks transactions on the database and returns
+//! each node's clock. `Flush` then sets the timestamp (`until`, indexed by database) and unblocks transactions.
+//!
+//! A `Responder` computes the peers' replies, and `default_response` is the reply of a peer without data. The node's wall clock is
+//! fixed at `NOW_MS`. `node.dispatcher` takes client requests, and `node.request` delivers a request as if from a peer.
+//! `node.led_key()` is a key of a hash slot that the node leads.
 
 use super::in_flight::{Responder, default_response, with_responder};
 use super::{NOW_MS, TestNode, ballot_number, paxos_request, with_value};
@@ -21,18 +28,24 @@ use std::time::Duration;
 
 /// How far the other nodes' clocks are ahead.
 const AHEAD_MS: u64 = 5000;
+/// An arbitrary ballot counter, for the Paxos messages and values of a mock leader.
+const BALLOT: u64 = 9;
+const FLUSH_ID: u64 = 7;
+const ALL_DATABASES: Option<Database> = None;
 
 fn ahead_by(ms: u64) -> Hlc {
     Hlc::from_wall(NOW_MS + ms)
 }
 
-/// Returns a replica of a key whose peers have another value with the timestamp `written`. Their clocks are ahead.
-async fn with_peer_value(written: Hlc) -> TestNode {
+/// Returns a node whose peers answer every read with a value that has the timestamp `written`, even after a flush. The peers' clocks
+/// are `AHEAD_MS` ahead.
+async fn node_with_peer_value(written: Hlc) -> TestNode {
     let responder: Responder = Arc::new(move |request: Request, _| {
         let result = match request.operation {
             Some(Operation::AnnounceFlush(_) | Operation::Flush(_)) => reply::Result::Now(ahead_by(AHEAD_MS).0),
             Some(Operation::Read(_)) => {
-                let object = with_value(&Object::default(), ballot_number(9).actor, written, "value").encode();
+                let object =
+                    with_value(&Object::default(), ballot_number(BALLOT).actor, written, "value").encode();
                 reply::Result::Found(Found {
                     objects: vec![found::Object { index: 0, object }],
                     lease_holders: Vec::new(),
@@ -50,7 +63,8 @@ async fn key_exists(node: &TestNode) -> bool {
     object.visible(NOW_MS).is_some()
 }
 
-async fn write(node: &TestNode) -> Hlc {
+/// Writes the key `other`, and returns the timestamp of the write.
+async fn write_other_key(node: &TestNode) -> Hlc {
     let payload = Payload::Bytes(Bytes::from_static(b"new"));
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default()).await;
@@ -59,12 +73,13 @@ async fn write(node: &TestNode) -> Hlc {
 
 #[tokio::test]
 async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
-    let node = with_peer_value(ahead_by(0)).await;
+    let node = node_with_peer_value(ahead_by(0)).await;
     let replica = &node.parts.replica;
+    // Replicas compare these hashes in transactions. The flush must also change the hash of `new`, which does not exist.
     let hashes = || [b"key", b"new"].map(|key| replica.local_copy(&Bytes::from_static(key)).unwrap().hash);
     assert!(key_exists(&node).await);
     let before = hashes();
-    assert!(node.dispatcher.flush(None).await.unwrap());
+    assert!(node.dispatcher.flush(ALL_DATABASES).await.unwrap());
     assert!(!key_exists(&node).await);
     let local = Consistency { read: Some(1), ..Consistency::default() };
     let found = node.dispatcher.try_get(&Bytes::from_static(b"key"), local).unwrap();
@@ -73,32 +88,35 @@ async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
     assert!(before[0] != after[0] && before[1] != after[1], "the flush must change the hashes");
     let count = || replica.count_visible_keys(0..usize::from(SLOTS));
     assert_eq!(count().await.unwrap(), 0);
-    assert!(write(&node).await > ahead_by(AHEAD_MS));
+    assert!(write_other_key(&node).await > ahead_by(AHEAD_MS));
     assert_eq!(count().await.unwrap(), 1);
 }
 
-/// The leader does not know of the flush, and would increment a value that is about to be deleted.
+/// Without the delay, a slot leader that does not know of the flush could read a value that is about to be hidden, and write it back
+/// with a later timestamp, for example in an `INCR`.
 #[tokio::test]
 async fn replica_delays_leader_reads_between_the_two_phases_of_a_flush() {
-    let node = with_peer_value(ahead_by(0)).await;
-    node.request(Operation::AnnounceFlush(AnnounceFlush { id: 7, database: Some(0) })).await;
-    let keys = vec![(Bytes::from_static(b"key"), 0)];
-    let read = Message::Read { ballot: ballot_number(9), decided: None, keys };
+    let node = node_with_peer_value(ahead_by(0)).await;
+    node.request(Operation::AnnounceFlush(AnnounceFlush { id: FLUSH_ID, database: Some(0) })).await;
+    let leader_hash = 0;
+    let keys = vec![(Bytes::from_static(b"key"), leader_hash)];
+    let read = Message::Read { ballot: ballot_number(BALLOT), decided: None, keys };
     let flush = async {
         tokio::time::sleep(Duration::from_millis(20)).await;
-        node.request(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await
+        node.request(Operation::Flush(Flush { id: FLUSH_ID, until: vec![ahead_by(1).0] })).await
     };
     let read = async {
         node.request(paxos_request("key", &read)).await;
+        // The version is 0 until the first flush.
         node.parts.replica.flush_version()
     };
-    let (flushed, flushes_when_read) = tokio::join!(flush, read);
-    assert!(flushes_when_read > 0);
+    let (flushed, flush_version_after_read) = tokio::join!(flush, read);
+    assert!(flush_version_after_read > 0);
     assert!(matches!(flushed, reply::Result::Now(_)), "{flushed:?}");
 }
 
 #[tokio::test]
-async fn flush_without_a_quorum_hides_and_blocks_nothing() {
+async fn flush_without_a_quorum_hides_no_keys_and_blocks_no_transactions() {
     let node = with_responder(Arc::new(|request, peer| {
         let result = match request.operation {
             Some(Operation::AnnounceFlush(_)) => reply::Result::Failure(Failure::default()),
@@ -107,22 +125,24 @@ async fn flush_without_a_quorum_hides_and_blocks_nothing() {
         Box::pin(async { result })
     }))
     .await;
-    node.dispatcher.flush(None).await.unwrap_err();
+    node.dispatcher.flush(ALL_DATABASES).await.unwrap_err();
     let (replica, keys) = (&node.parts.replica, [Bytes::from_static(b"key")]);
     assert_eq!(replica.flush_version(), 0);
     assert!(replica.announced_flushes().wait(keys.iter()).now_or_never().is_some());
 }
 
-/// For example after a restart: the node cannot know which reads it has served since the announcement.
+/// A node can miss the announcement, for example in a restart. It must not acknowledge the flush, because it may have served reads
+/// for transactions between the two phases.
 #[tokio::test]
 async fn node_that_missed_the_announcement_flushes_but_does_not_acknowledge() {
-    let node = with_peer_value(ahead_by(0)).await;
-    let flushed = node.request(Operation::Flush(Flush { id: 7, until: vec![ahead_by(1).0] })).await;
+    let node = node_with_peer_value(ahead_by(0)).await;
+    let flushed = node.request(Operation::Flush(Flush { id: FLUSH_ID, until: vec![ahead_by(1).0] })).await;
     assert!(matches!(flushed, reply::Result::Failure(_)), "{flushed:?}");
     assert!(!key_exists(&node).await);
 }
 
-/// The clock of a node that has missed a flush may be behind the flush's timestamp.
+/// The clock of a node that has missed a flush may be behind the flush's timestamp, which would hide the node's new writes. Here the
+/// node learns of the flush while it waits for its peers to store a write.
 #[tokio::test]
 async fn write_is_timestamped_after_a_flush_that_other_replicas_report() {
     let parts: Arc<OnceLock<Arc<NodeParts>>> = Arc::default();
@@ -138,26 +158,27 @@ async fn write_is_timestamped_after_a_flush_that_other_replicas_report() {
     });
     let node = with_responder(responder).await;
     assert!(parts.set(node.parts.clone()).is_ok());
-    assert!(write(&node).await > ahead_by(AHEAD_MS));
+    assert!(write_other_key(&node).await > ahead_by(AHEAD_MS));
 }
 
-/// A flush happens between the transaction's read and its write, and only the leader does not know of it.
+/// A flush happens between the transaction's read and its write, and the leader is the only node that does not know of it.
 #[tokio::test]
 async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
-    let (parts, read_at): (Arc<OnceLock<Arc<NodeParts>>>, Arc<AtomicU64>) = Default::default();
-    let (shared_parts, shared_read_at) = (parts.clone(), read_at.clone());
+    let (parts, leader_clock_at_read): (Arc<OnceLock<Arc<NodeParts>>>, Arc<AtomicU64>) = Default::default();
+    let (shared_parts, shared_leader_clock) = (parts.clone(), leader_clock_at_read.clone());
     let responder: Responder = Arc::new(move |request: Request, peer| {
         let paxos = match &request.operation {
             Some(Operation::Paxos(paxos)) => Some((Message::decode(paxos.message.clone()).unwrap(), paxos.now)),
             _ => None,
         };
         let result = match paxos {
+            // Reject the shortcut that needs no read, so that the leader sends a `Read`.
             Some((Message::AcceptIfCopiesMatch(..), _)) => {
                 reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode())
             }
             Some((Message::Read { .. }, now)) => {
-                shared_read_at.store(now, SeqCst);
-                // The response is slow, so the leader's clock advances.
+                shared_leader_clock.store(now, SeqCst);
+                // Simulate a slow response by advancing the leader's clock.
                 let replica = &shared_parts.get().unwrap().replica;
                 replica.observe(replica.now().plus_ms(AHEAD_MS));
                 default_response(&request, peer)
@@ -174,15 +195,17 @@ async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
     let is_visible =
         async || node.dispatcher.get(key.clone(), Consistency::default()).await.unwrap().visible(NOW_MS).is_some();
     assert!(is_visible().await);
-    // The queried replicas' clocks had passed that time before they learned of the flush.
-    let flushed = Hlc(read_at.load(SeqCst)).plus_ms(1);
-    node.parts.replica.flush(&[flushed.0]).await.unwrap();
+    // A replica advances its clock past the leader's before it answers a `Read`, so a later flush gets at least this timestamp.
+    let flush_time = Hlc(leader_clock_at_read.load(SeqCst)).plus_ms(1);
+    node.parts.replica.flush(&[flush_time.0]).await.unwrap();
     assert!(!is_visible().await);
 }
 
-/// The value that is replaced may come from a clock that is ahead.
+/// A proposal must carry a clock, `now`, that is later than the values in it. Replicas advance their clocks past `now`, so a later
+/// flush hides those values. This must hold even if the transaction replaces a value from a clock that is ahead.
 #[tokio::test]
 async fn flush_is_timestamped_after_earlier_proposals() {
+    // The timestamp of each proposed value, and the `now` of its message.
     let proposed: Arc<Mutex<Vec<(Hlc, Hlc)>>> = Arc::default();
     let log = proposed.clone();
     let responder: Responder = Arc::new(move |request: Request, peer| {
@@ -190,7 +213,7 @@ async fn flush_is_timestamped_after_earlier_proposals() {
         let result = match Message::decode(paxos.message.clone()).unwrap() {
             Message::AcceptIfCopiesMatch(..) => reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode()),
             Message::Read { .. } => {
-                let object = with_value(&Object::default(), ballot_number(9).actor, ahead_by(AHEAD_MS), "1");
+                let object = with_value(&Object::default(), ballot_number(BALLOT).actor, ahead_by(AHEAD_MS), "1");
                 reply::Result::PaxosAnswer(Answer::Objects(vec![Some(object.encode())]).encode())
             }
             Message::Accept(Proposal { items, .. }) => {
@@ -218,7 +241,7 @@ async fn replica_clock_advances_past_the_leader_clock() {
         Box::pin(async { result })
     }))
     .await;
-    let read = Message::Read { ballot: ballot_number(9), decided: None, keys: Vec::new() };
+    let read = Message::Read { ballot: ballot_number(BALLOT), decided: None, keys: Vec::new() };
     let Operation::Paxos(original) = paxos_request("key", &read) else { unreachable!() };
     let response = node.request(Operation::Paxos(PaxosMessage { now: ahead_by(AHEAD_MS).0, ..original })).await;
     assert!(matches!(response, reply::Result::PaxosAnswer(_)));
@@ -227,7 +250,7 @@ async fn replica_clock_advances_past_the_leader_clock() {
 
 #[tokio::test]
 async fn flush_leaves_other_databases_unchanged() {
-    let node = with_peer_value(ahead_by(0)).await;
+    let node = node_with_peer_value(ahead_by(0)).await;
     assert!(node.dispatcher.flush(Database::from_number(1)).await.unwrap());
     assert!(key_exists(&node).await);
 }

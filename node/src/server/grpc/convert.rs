@@ -1,4 +1,7 @@
-//! Conversions between gRPC messages and the coordinator's types.
+//! Conversions between gRPC messages and the store's types.
+//!
+//! As in Dynamo, concurrent values of a key are *siblings*, and a write replaces the siblings that its causal *context* covers.
+//! Stored values may start with a type marker: `escape_string` escapes a client's value that does, and `strip_marker` reverses that.
 
 use annulus_proto::v1::{DeleteRequest, GetResponse, PutRequest, Quorum, ScanItem, Sibling};
 use annulus_redis::store::{Causality, Consistency, Write};
@@ -11,6 +14,7 @@ pub(super) fn consistency(quorum: Option<Quorum>) -> Result<Consistency, Status>
     let quorum = quorum.unwrap_or_default();
     let replicas = u8::try_from(quorum.replicas)
         .map_err(|_| Status::invalid_argument("quorum.replicas: a preference list has at most 255 members"))?;
+    // Zero selects the cluster's default.
     let replicas = (replicas > 0).then_some(replicas);
     Ok(Consistency { read: replicas, write: replicas, strict: quorum.strict, ..Consistency::default() })
 }
@@ -22,7 +26,7 @@ pub(super) fn put_write(request: &PutRequest, now_ms: u64) -> Result<Write, Stat
             return Err(Status::invalid_argument("overwrite and context are mutually exclusive: set only one"));
         }
         (true, true) => Causality::Overwrite,
-        (false, _) => Causality::Context(context(&request.context)?),
+        (false, _) => Causality::Context(decode_context(&request.context)?),
     };
     let expires_at_ms = match request.ttl_ms {
         0 => None,
@@ -35,7 +39,7 @@ pub(super) fn put_write(request: &PutRequest, now_ms: u64) -> Result<Write, Stat
 pub(super) fn delete_write(request: &DeleteRequest) -> Result<Write, Status> {
     let causality = match request.context.is_empty() {
         true => Causality::Overwrite,
-        false => Causality::Context(context(&request.context)?),
+        false => Causality::Context(decode_context(&request.context)?),
     };
     Ok(Write { payload: Payload::Tombstone, expires_at_ms: None, causality })
 }
@@ -47,21 +51,23 @@ pub(super) fn get_response(object: &Object, now_ms: u64) -> Result<GetResponse, 
             "the key holds a collection, such as a set or a hash; use the Redis interface to access it",
         ));
     }
-    Ok(GetResponse { siblings: siblings(object, now_ms, true), context: object.context().encode() })
+    let include_values = true;
+    Ok(GetResponse { siblings: siblings(object, now_ms, include_values), context: object.context().encode() })
 }
 
-/// Builds a scan item with a key's values. A collection has no values here. Returns `None` if the key does not exist.
+/// Builds a scan item with a key's values. A collection is listed without values. Returns `None` if the key does not exist.
 pub(super) fn scan_item(key: Bytes, object: &Object, now_ms: u64, keys_only: bool) -> Option<ScanItem> {
     let siblings = siblings(object, now_ms, !keys_only);
     (!siblings.is_empty() || object.visible(now_ms).is_some()).then_some(ScanItem { key, siblings })
 }
 
-/// Returns the siblings that a reader sees. Tombstones and expired values are omitted, and are covered only by the context. A
-/// counter is a single value, and a collection has none.
+/// Returns the siblings that a reader sees. Tombstones and expired values are omitted, although the object's context still covers
+/// them. A counter is returned as one sibling, and a collection as no siblings.
 fn siblings(object: &Object, now_ms: u64, include_values: bool) -> Vec<Sibling> {
     if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
         return Vec::new();
     }
+    // An object that is not plain also has CRDT state, such as the increments of a counter. Return its combined value.
     if !object.is_plain() {
         let timestamp = object.max_timestamp().unwrap_or_default().0;
         let string = object.visible(now_ms).filter(|visible| visible.kind == Kind::String);
@@ -87,7 +93,7 @@ fn siblings(object: &Object, now_ms: u64, include_values: bool) -> Vec<Sibling> 
     .collect()
 }
 
-fn context(bytes: &Bytes) -> Result<Context, Status> {
+fn decode_context(bytes: &Bytes) -> Result<Context, Status> {
     if bytes.is_empty() {
         return Ok(Context::default());
     }

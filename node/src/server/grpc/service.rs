@@ -1,4 +1,4 @@
-//! `annulus.v1.KeyValue`.
+//! The gRPC service `annulus.v1.KeyValue`, with which clients get, put, delete and scan keys as an alternative to the Redis protocol.
 
 use super::access::Caller;
 use super::convert::{consistency, delete_write, get_response, put_write, scan_item};
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-/// The RESP commands whose ACL rules apply to the gRPC methods.
+/// The Redis commands whose ACL rules apply to the gRPC methods. In `authorize`, empty bytes stand for arguments that are not keys.
 const GET: Bytes = Bytes::from_static(b"get");
 const SET: Bytes = Bytes::from_static(b"set");
 const DEL: Bytes = Bytes::from_static(b"del");
@@ -33,9 +33,17 @@ const SCAN: Bytes = Bytes::from_static(b"scan");
 const BATCH_CONCURRENCY_MAX: usize = 256;
 /// Maximum number of operations in one batch.
 const BATCH_OPERATIONS_MAX: usize = 10_000;
-/// Default and maximum number of items in a page.
+/// Number of keys in one page of a scan, if the request sets no limit.
 const PAGE_ITEMS_DEFAULT: u32 = 1000;
+/// Maximum number of keys in one page of a scan.
 const PAGE_ITEMS_MAX: u32 = 10_000;
+
+/// The index of each method in the metrics' `GRPC_METHODS`.
+const GET_METRICS: usize = 0;
+const PUT_METRICS: usize = 1;
+const DELETE_METRICS: usize = 2;
+const BATCH_METRICS: usize = 3;
+const SCAN_METRICS: usize = 4;
 
 /// The key-value service of a store.
 pub(super) struct Service {
@@ -59,6 +67,7 @@ impl Service {
     async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Status> {
         caller.authorize(&[SET, request.key.clone(), Bytes::new()])?;
         self.check_writable()?;
+        // Backpressure, if cache eviction is falling behind.
         if let Some(delay) = self.store.write_delay() {
             delay.await;
         }
@@ -71,6 +80,8 @@ impl Service {
             .await
             .map_err(|error| to_status(&error))?;
         self.publish_events(&request.key, if expires { &["set", "expire"] } else { &["set"] });
+        // `context` is the key's version vector. A write that had to run as a transaction returns neither that nor its timestamp, so
+        // both are then read back.
         if !written.context.is_empty() {
             return Ok(PutResponse { timestamp: written.timestamp.0, context: written.context.encode() });
         }
@@ -121,8 +132,10 @@ impl Service {
         OperationResult { result: Some(result.unwrap_or_else(to_error)) }
     }
 
-    /// Executes a batch. Concurrency is limited so that the results in flight fit in the reply limit, estimated from the size of
-    /// recent replies.
+    /// Executes a batch. Concurrency is limited so that the results in flight fit in `connection_reply_bytes_max`, assuming that
+    /// each is as large as a typical recent reply.
+    ///
+    /// The actual size of each result is added to `reservation`, the request's share of client memory.
     async fn batch(
         &self,
         caller: &Caller,
@@ -178,7 +191,7 @@ impl Service {
         Ok(ScanResponse { items: items.collect(), next: page.next.unwrap_or_default() })
     }
 
-    /// Records a request in the metrics, and wraps its result in a response. `method` is the index of its metrics.
+    /// Records a request in the metrics, and wraps its result in a response. `method` is one of the `…_METRICS` constants.
     async fn with_metrics<T>(
         &self,
         method: usize,
@@ -193,7 +206,8 @@ impl Service {
     }
 }
 
-/// Returns the stored form of a key. All gRPC keys are in database 0, whatever bytes they start with.
+/// Returns the stored form of a key. All gRPC keys are in database 0, even if they start with the prefix that marks the stored
+/// keys of other databases.
 fn to_stored_key(key: &Bytes) -> Bytes {
     Database::default().stored_key(key)
 }
@@ -202,28 +216,28 @@ fn to_stored_key(key: &Bytes) -> Bytes {
 impl key_value_server::KeyValue for Service {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let caller = Caller::from_request(&request)?;
-        self.with_metrics(0, self.get(&caller, request.into_inner())).await
+        self.with_metrics(GET_METRICS, self.get(&caller, request.into_inner())).await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let caller = Caller::from_request(&request)?;
-        self.with_metrics(1, self.put(&caller, request.into_inner())).await
+        self.with_metrics(PUT_METRICS, self.put(&caller, request.into_inner())).await
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
         let caller = Caller::from_request(&request)?;
-        self.with_metrics(2, self.delete(&caller, request.into_inner())).await
+        self.with_metrics(DELETE_METRICS, self.delete(&caller, request.into_inner())).await
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
         let caller = Caller::from_request(&request)?;
         let reservation = request.extensions().get::<Arc<MemoryReservation>>().cloned();
         let reservation = reservation.ok_or_else(|| Status::internal("the request has no memory reservation"))?;
-        self.with_metrics(3, self.batch(&caller, &reservation, request.into_inner())).await
+        self.with_metrics(BATCH_METRICS, self.batch(&caller, &reservation, request.into_inner())).await
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let caller = Caller::from_request(&request)?;
-        self.with_metrics(4, self.scan(&caller, request.into_inner())).await
+        self.with_metrics(SCAN_METRICS, self.scan(&caller, request.into_inner())).await
     }
 }

@@ -1,5 +1,5 @@
-//! Applies a random sequence of valid and invalid specs, some before the previous one has converged. Each must be applied or
-//! rejected, and reverting must always work. Modeled on Acto (Gu et al., SOSP 2023).
+//! Applies a random sequence of valid and invalid spec changes, some before the cluster has converged to the previous spec. Each
+//! change must be applied or rejected, and reverting to `baseline` must always work. Modeled on Acto (Gu et al., SOSP 2023).
 
 use super::faults::Faults;
 use super::fixture::Fixture;
@@ -12,7 +12,7 @@ const TRANSITIONS: u32 = 220;
 /// Number of transitions after which the spec is reset to the baseline.
 const REVERT_EVERY: u32 = 20;
 
-/// Returns a change of one or two spec fields. Its validity depends on the other fields.
+/// Returns a change of one or two spec fields. Whether it is valid may depend on the rest of the current spec.
 fn random_change(rng: &mut StdRng) -> Value {
     let mut spec = random_field(rng);
     if rng.random_bool(0.3) {
@@ -55,7 +55,8 @@ fn baseline() -> Value {
 async fn random_specs_are_applied_or_rejected() {
     let mut rng = StdRng::seed_from_u64(2023);
     let mut fixture = Fixture::new().await;
-    fixture.create(json!({})).await;
+    let no_extra_fields = json!({});
+    fixture.create(no_extra_fields).await;
     fixture.start_operator(&Faults::none()).await;
     fixture.wait_converged().await;
     let (mut accepted, mut rejected, started) = (0, 0, Instant::now());
@@ -77,7 +78,7 @@ async fn random_specs_are_applied_or_rejected() {
             fixture.patch(baseline()).await.unwrap();
             fixture.wait_converged().await;
         } else if rng.random_bool(0.4) {
-            // Wait only sometimes, so that the other changes are superseded before they converge.
+            // Wait only sometimes, so that some changes are superseded before the cluster has converged to them.
             fixture.wait_converged().await;
         }
     }

@@ -1,4 +1,8 @@
-//! The invariants that every action and every state of the in-memory cluster must satisfy.
+//! The invariants that every planner action and every state of [`World`], an in-memory model of a cluster, must satisfy.
+//!
+//! An *incarnation* is the ID of a node's data directory, and identifies its ring member. The *workload* is the `StatefulSet`.
+//! A volume is *stranded* if its host is permanently lost, and *released* if it was retained after its PVC was deleted.
+//! A member is *gone* if the ring records that its data is destroyed.
 
 use super::{World, node};
 use annulus_planner::{Action, Scaling};
@@ -10,22 +14,25 @@ impl World {
     pub(super) fn check(&self, action: &Action) {
         match action {
             Action::CreateRing(_) => {
-                let holds = self.volumes.values().any(|volume| volume.node.ring.is_some());
-                assert!(!holds, "a ring is created although a node has one");
+                let any_has_ring = self.volumes.values().any(|volume| volume.node.ring.is_some());
+                assert!(!any_has_ring, "a ring is created although a node has one");
+                // The status records the ring's epoch (its version), which is 0 only before the first ring.
                 assert_eq!(self.status_epoch, 0, "a ring is created for a cluster that had one");
             }
             Action::PublishRing { ring, .. } => {
                 assert_eq!(ring.epoch, self.ring().unwrap().epoch + 1);
-                self.check_losses(ring);
+                self.check_losses_are_reported(ring);
             }
             Action::RestoreRing { ring, .. } => {
-                let alive = self.volumes.values().filter(|volume| !volume.stranded);
-                let newest = alive.filter_map(|v| v.node.ring.as_ref()).map(|r| r.epoch).max();
+                let reachable = self.volumes.values().filter(|volume| !volume.stranded);
+                let newest = reachable.filter_map(|volume| volume.node.ring.as_ref()).map(|ring| ring.epoch).max();
                 assert!(newest.is_none_or(|newest| ring.epoch >= newest), "an older ring is restored");
             }
             Action::AdoptRing { ring, .. } => {
-                let kept = self.volumes.values().filter(|volume| !volume.stranded).map(|volume| &volume.node);
-                let newest = kept.filter_map(|node| node.ring.as_ref()).max_by_key(|ring| ring.epoch).unwrap();
+                // The volumes come from an earlier cluster. Their ring gets this cluster's UID, but no key may move.
+                let reachable = self.volumes.values().filter(|volume| !volume.stranded).map(|volume| &volume.node);
+                let newest =
+                    reachable.filter_map(|node| node.ring.as_ref()).max_by_key(|ring| ring.epoch).unwrap();
                 assert!(
                     ring.epoch > newest.epoch
                         && ring.hash_key == newest.hash_key
@@ -34,25 +41,26 @@ impl World {
                 assert_eq!(ring.partitions, newest.partitions);
             }
             Action::ScaleWorkload { replicas, why, .. } => {
-                let now = self.workload.as_ref().unwrap().replicas;
+                let current_replicas = self.workload.as_ref().unwrap().replicas;
                 if matches!(why, Scaling::Grow) {
-                    assert!(*replicas > now);
+                    assert!(*replicas > current_replicas);
                 }
-                for ordinal in *replicas..now {
+                for ordinal in *replicas..current_replicas {
                     self.check_removable(ordinal);
                 }
             }
             Action::ApplyObjects { replicas, .. } => {
-                let now = self.workload.as_ref().map_or(0, |workload| workload.replicas);
-                assert!(*replicas >= now, "objects are written with fewer replicas");
+                let current_replicas = self.workload.as_ref().map_or(0, |workload| workload.replicas);
+                assert!(*replicas >= current_replicas, "objects are written with fewer replicas");
             }
             Action::RestartPod { name, .. } => {
-                // A pod that is not running serves no clients, so it may be recreated at any time.
+                // A pod that serves no clients may be recreated at any time.
                 let ordinal = self.desired.ordinal(name).unwrap();
-                let serves = self.volumes[&ordinal].node.standby(self.desired.cluster).is_none();
-                let runs = serves && self.pods[&ordinal].unscheduled.is_none();
-                let moving = self.ring().is_some_and(|ring| ring.target.is_some());
-                assert!(!(runs && moving), "a restart while partitions move");
+                // `standby` returns the reason why a node cannot use its data, if there is one.
+                let has_usable_data = self.volumes[&ordinal].node.standby(self.desired.cluster).is_none();
+                let is_serving = has_usable_data && self.pods[&ordinal].unscheduled.is_none();
+                let is_rebalancing = self.ring().is_some_and(|ring| ring.target.is_some());
+                assert!(!(is_serving && is_rebalancing), "a restart while partitions move");
             }
             Action::ReplaceVolume { pod, .. } => {
                 let ordinal = self.desired.ordinal(pod).unwrap();
@@ -61,11 +69,14 @@ impl World {
                     return;
                 }
                 if self.volumes[&ordinal].deleted {
-                    return self.check_copies(node.incarnation);
+                    return self.check_other_replicas_exist(node.incarnation);
                 }
                 assert!(self.volumes[&ordinal].stranded, "a reachable volume is abandoned");
-                let waited = self.pods[&ordinal].unscheduled.unwrap();
-                assert!(waited >= self.desired.replace_after_seconds, "a volume is abandoned too early");
+                let unscheduled_seconds = self.pods[&ordinal].unscheduled.unwrap();
+                assert!(
+                    unscheduled_seconds >= self.desired.replace_after_seconds,
+                    "a volume is abandoned too early"
+                );
             }
             Action::RetryPods
             | Action::KeepClaims { .. }
@@ -76,21 +87,24 @@ impl World {
         }
     }
 
-    /// Checks that each partition of this node also exists on another node.
-    fn check_copies(&self, incarnation: Uuid) {
+    /// Checks that each partition of the member `incarnation` is also stored on another node, whose pod is not terminating.
+    fn check_other_replicas_exist(&self, incarnation: Uuid) {
         let ring = self.ring().unwrap();
         let Some(member) = ring.member_by_incarnation(incarnation) else { return };
         for (partition, _) in (0..).zip(&ring.partitions).filter(|(_, placement)| placement.contains(member.index))
         {
-            let stays = |ordinal| self.pods.get(ordinal).is_some_and(|pod| pod.terminates_in.is_none());
-            let others = self.volumes.iter().filter(|(ordinal, _)| stays(*ordinal)).map(|(_, volume)| volume);
-            let others = others.filter(|volume| volume.node.incarnation != incarnation);
-            let held =
-                others.filter(|volume| node::has_partition(&volume.node.stored_parts, ring, partition)).count();
-            assert!(held > 0, "the last replica of {partition} is lost with a deleted PVC");
+            let has_live_pod = |ordinal| self.pods.get(ordinal).is_some_and(|pod| pod.terminates_in.is_none());
+            let other_volumes =
+                self.volumes.iter().filter(|(ordinal, _)| has_live_pod(*ordinal)).map(|(_, volume)| volume);
+            let other_volumes = other_volumes.filter(|volume| volume.node.incarnation != incarnation);
+            let replica_count = other_volumes
+                .filter(|volume| node::has_partition(&volume.node.stored_parts, ring, partition))
+                .count();
+            assert!(replica_count > 0, "the last replica of {partition} is lost with a deleted PVC");
         }
     }
 
+    /// Checks that scaling in may remove the pod with this ordinal.
     fn check_removable(&self, ordinal: u32) {
         assert!(ordinal >= self.desired.replicas, "a desired pod is removed");
         let name = self.desired.pod(ordinal);
@@ -107,29 +121,31 @@ impl World {
         }
     }
 
-    /// Checks that each partition that this ring loses is reported as data loss, unless an administrator has abandoned it.
-    fn check_losses(&self, ring: &Ring) {
+    /// Checks that publishing `ring` loses no data silently. If a partition has no replica left, the status must report the loss of
+    /// one of its members, or an administrator must have abandoned one. A member with a released volume may be replaced only if an
+    /// administrator has abandoned it.
+    fn check_losses_are_reported(&self, ring: &Ring) {
         let is_reported =
             |incarnation: &Uuid| self.loss.as_ref().is_some_and(|loss| loss.incarnations.contains(incarnation));
         for (partition, placement) in (0..).zip(&ring.partitions) {
             let members = || placement.preference.iter().map(|index| ring.member(*index).unwrap());
             let mut nodes = self.volumes.values().map(|volume| &volume.node);
-            let is_copied =
+            let is_stored =
                 nodes.any(|node| node.ring.is_some() && node::has_partition(&node.stored_parts, ring, partition));
-            let lost = members().all(|member| member.gone) && !is_copied;
-            let known =
+            let lost = members().all(|member| member.gone) && !is_stored;
+            let is_reported_or_abandoned =
                 |member: &Member| is_reported(&member.incarnation) || self.given_up.contains(&member.incarnation);
-            assert!(!lost || members().any(known), "data loss is not reported");
+            assert!(!lost || members().any(is_reported_or_abandoned), "data loss is not reported");
         }
         for (ordinal, volume) in &self.released {
             let gone = ring.member_by_incarnation(volume.node.incarnation).is_none_or(|member| member.gone);
-            let known = self.given_up.contains(&volume.node.incarnation);
-            assert!(!gone || known, "node {ordinal} is replaced although its volume can be rebound");
+            let is_abandoned = self.given_up.contains(&volume.node.incarnation);
+            assert!(!gone || is_abandoned, "node {ordinal} is replaced although its volume can be rebound");
         }
     }
 
-    /// Checks that every member of a partition's current preference list has its data, unless its volume was destroyed or is
-    /// corrupt.
+    /// Checks that every member of a partition's current preference list stores that partition, unless the member's volume was
+    /// destroyed or is corrupt.
     pub(super) fn check_data(&self) {
         let Some(ring) = self.ring() else { return };
         for (partition, placement) in (0..).zip(&ring.partitions) {
@@ -139,13 +155,13 @@ impl World {
                     continue;
                 }
                 let mut volumes = self.volumes.values().chain(self.released.values());
-                let replica = volumes.find(|v| v.node.incarnation == member.incarnation);
+                let replica = volumes.find(|volume| volume.node.incarnation == member.incarnation);
                 if replica.is_some_and(|volume| volume.node.damaged) {
                     continue;
                 }
-                let holds =
+                let is_stored =
                     replica.is_some_and(|volume| node::has_partition(&volume.node.stored_parts, ring, partition));
-                assert!(holds, "{} is listed for {partition} and does not hold it", member.name);
+                assert!(is_stored, "{} is listed for {partition} and does not hold it", member.name);
             }
         }
     }

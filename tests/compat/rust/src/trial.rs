@@ -1,62 +1,68 @@
-//! Writing while something happens to the ring, and counting afterwards.
+//! A *trial* writes through a client library while the ring is disrupted, and then checks that no acknowledged write was lost.
 
 use std::env;
 use std::future::Future;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 
-/// What whatever may fail returns.
+/// A result with any type of error.
 pub type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// How long a trial takes at least.
+/// Minimum duration of a trial.
 const TRIAL_MIN: Duration = Duration::from_secs(6);
-/// Fewer writes show nothing.
+/// Minimum number of acknowledged writes. With fewer, a trial proves too little, and fails.
 const WRITTEN_MIN: usize = 60;
 
-/// What a trial needs of a client.
+/// The client library under test.
 pub trait Store {
-    /// Writes.
+    /// Sets a key to a number.
     fn write(&self, key: String, value: u64) -> impl Future<Output = Outcome> + Send;
-    /// Reads.
+    /// Returns the number in a key, or `None` if the key does not exist.
     fn read(&self, key: String) -> impl Future<Output = Outcome<Option<u64>>> + Send;
 }
 
-/// Writes number after number while the script `ANNULUS_<what>` runs; whatever was acknowledged has to be there after.
-pub async fn through(name: &str, what: &str, store: &impl Store) -> Outcome {
+/// Runs a trial: writes one new key after another while a disruption runs, and then reads back each acknowledged key.
+///
+/// `disruption` is `KILL` (kills a node), `RESIZE` (scales out and back in) or `TROUBLE` (both at once). Its shell command is in the
+/// environment variable `ANNULUS_<disruption>`.
+pub async fn through(client_name: &str, disruption: &str, store: &impl Store) -> Outcome {
     let (mut written, mut failed) = (Vec::new(), 0);
-    let (mut longest, mut last) = (Duration::ZERO, Instant::now());
-    let mut script = Command::new("sh").arg("-c").arg(env::var(format!("ANNULUS_{what}"))?).spawn()?;
-    let (began, mut number) = (Instant::now(), 0);
-    while script.try_wait()?.is_none() || began.elapsed() < TRIAL_MIN {
+    let (mut longest_pause, mut last_success) = (Duration::ZERO, Instant::now());
+    let mut script = Command::new("sh").arg("-c").arg(env::var(format!("ANNULUS_{disruption}"))?).spawn()?;
+    let (started, mut number) = (Instant::now(), 0);
+    while script.try_wait()?.is_none() || started.elapsed() < TRIAL_MIN {
         number += 1;
-        match store.write(format!("{name}:{what}:{number}"), number).await {
+        match store.write(format!("{client_name}:{disruption}:{number}"), number).await {
             Ok(()) => {
                 written.push(number);
-                longest = longest.max(last.elapsed());
-                last = Instant::now();
+                longest_pause = longest_pause.max(last_success.elapsed());
+                last_success = Instant::now();
             }
             Err(error) => {
                 failed += 1;
-                println!("{name}: {error}");
+                println!("{client_name}: {error}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }
-    assert!(script.wait().await?.success(), "the script {what} failed");
+    assert!(script.wait().await?.success(), "the script {disruption} failed");
     for &number in &written {
         let mut attempts = 0;
-        let got = loop {
-            match store.read(format!("{name}:{what}:{number}")).await {
-                Ok(got) => break got,
+        let value = loop {
+            match store.read(format!("{client_name}:{disruption}:{number}")).await {
+                Ok(value) => break value,
                 Err(error) if attempts == 100 => return Err(error),
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             }
             attempts += 1;
         };
-        assert_eq!(got, Some(number), "{name}: an acknowledged write is lost");
+        assert_eq!(value, Some(number), "{client_name}: an acknowledged write is lost");
     }
-    println!("{name}, {what}: {} written, {failed} failed, longest pause {longest:.1?}", written.len());
-    assert!(written.len() >= WRITTEN_MIN, "{name}: too few");
-    assert!(what != "RESIZE" || failed == 0, "{name}: failures while nobody died");
+    println!(
+        "{client_name}, {disruption}: {} written, {failed} failed, longest pause {longest_pause:.1?}",
+        written.len()
+    );
+    assert!(written.len() >= WRITTEN_MIN, "{client_name}: too few writes were acknowledged");
+    assert!(disruption != "RESIZE" || failed == 0, "{client_name}: writes failed although no node was killed");
     Ok(())
 }

@@ -34,10 +34,10 @@ pub struct Scenario {
     pub description: &'static str,
     /// Number of nodes in the ring.
     pub nodes: usize,
-    /// Whether it is in the short set.
+    /// Whether the scenario also runs with `--short`, which selects a subset.
     pub short: bool,
-    /// Whether reads may miss acknowledged writes during the fault, because fallbacks substitute for replicas or a replica has
-    /// lost data.
+    /// Whether reads may miss acknowledged writes during the fault. That is expected if fallbacks substitute for replicas, or if a
+    /// replica has lost data.
     pub allows_stale_reads: bool,
     /// Runs the scenario.
     pub run: Run,
@@ -46,7 +46,7 @@ pub struct Scenario {
 /// Returns all scenarios.
 #[must_use]
 pub fn all() -> Vec<Scenario> {
-    let data = [disks::scenarios(), dots::scenarios(), shards::scenarios()];
+    let data_faults = [disks::scenarios(), dots::scenarios(), shards::scenarios()];
     let kinds = [
         processes::scenarios(),
         hangs::scenarios(),
@@ -55,7 +55,7 @@ pub fn all() -> Vec<Scenario> {
         upgrade::scenarios(),
     ]
     .into_iter()
-    .chain(data);
+    .chain(data_faults);
     kinds.flatten().collect()
 }
 
@@ -63,6 +63,7 @@ async fn sleep_seconds(seconds: f64) {
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
 }
 
+/// Opens a blocking Redis connection to the node with this ordinal.
 fn connection(cluster: &Cluster, ordinal: usize) -> anyhow::Result<redis::Connection> {
     let address = cluster.addresses(&[ordinal]).remove(0);
     Ok(redis::Client::open(format!("redis://{address}/"))?.get_connection()?)

@@ -1,4 +1,7 @@
-//! Processes that are killed or paused.
+//! Scenarios in which node processes are killed or paused.
+//!
+//! Nodes are identified by their ordinals. `Load::start` connects clients to the given nodes. `Cluster::spawn` restarts a node, here
+//! without a wrapper such as `strace`, and `Cluster::settle` waits until the ring has recovered.
 
 use super::{Report, Scenario, sleep_seconds};
 use crate::cluster::{Cluster, Wrapper};
@@ -6,8 +9,8 @@ use crate::load::Load;
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 
-/// Maximum request latency on the other nodes while one is paused. Detection takes up to a second, and the rest allows for a busy
-/// machine.
+/// Maximum request latency on the healthy nodes while a node is paused. Failure detection takes up to a second, and the remaining
+/// time allows for a busy machine.
 const LATENCY_MAX_MS: f64 = 2000.0;
 
 /// Name of the scenario whose nodes have only IPv6 addresses.
@@ -84,17 +87,18 @@ async fn kill_all_nodes(cluster: &mut Cluster) -> anyhow::Result<Report> {
 async fn pause_node(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let load = Load::start(cluster, &[0, 1]).await?;
     sleep_seconds(1.0).await;
-    let before = load.take_latency_max_ms();
+    let before_ms = load.take_latency_max_ms();
     cluster.signal(2, Signal::SIGSTOP)?;
     sleep_seconds(30.0).await;
-    let during = load.take_latency_max_ms();
+    let during_ms = load.take_latency_max_ms();
     cluster.signal(2, Signal::SIGCONT)?;
     sleep_seconds(3.0).await;
-    let after = load.take_latency_max_ms();
+    let after_ms = load.take_latency_max_ms();
     let outcome = load.stop_and_verify(cluster).await?;
     ensure!(outcome.failed == 0, "{} requests failed on healthy nodes", outcome.failed);
-    ensure!(during < LATENCY_MAX_MS, "a request took {during:.0} ms while the node was paused");
-    let details = format!("longest request {before:.0} ms before, {during:.0} ms during, {after:.0} ms after");
+    ensure!(during_ms < LATENCY_MAX_MS, "a request took {during_ms:.0} ms while the node was paused");
+    let details =
+        format!("longest request {before_ms:.0} ms before, {during_ms:.0} ms during, {after_ms:.0} ms after");
     Ok(Report { outcome, details })
 }
 
@@ -105,9 +109,9 @@ async fn two_nodes_down(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.kill(4)?;
     // Requests in flight at the crash may be delayed until the failure is detected.
     sleep_seconds(1.5).await;
-    let (detecting, before) = (load.take_latency_max_ms(), load.requests());
+    let (detecting_ms, requests_before) = (load.take_latency_max_ms(), load.requests());
     sleep_seconds(5.0).await;
-    let (during, requests) = (load.take_latency_max_ms(), load.requests() - before);
+    let (during_ms, requests) = (load.take_latency_max_ms(), load.requests() - requests_before);
     let hints: u64 = {
         let mut hints = 0;
         for ordinal in 0..3 {
@@ -122,7 +126,7 @@ async fn two_nodes_down(cluster: &mut Cluster) -> anyhow::Result<Report> {
     ensure!(outcome.failed == 0, "{} requests failed on healthy nodes", outcome.failed);
     ensure!(requests > 0 && hints > 0, "nothing was written during the outage, or no fallback stored a hint");
     let details = format!(
-        "longest request {detecting:.0} ms during failure detection, {during:.0} ms afterwards; {hints} hints held and delivered"
+        "longest request {detecting_ms:.0} ms during failure detection, {during_ms:.0} ms afterwards; {hints} hints held and delivered"
     );
     Ok(Report { outcome, details })
 }

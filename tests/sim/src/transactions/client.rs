@@ -1,4 +1,7 @@
 //! Clients that execute transactions over several hash slots, in each way that Redis offers.
+//!
+//! A transaction is a list of `Step`s, and its `Form` says how it is sent. It appends its ID to lists, or moves an amount between
+//! *accounts* (integer keys). All its keys belong to one *group* of `LISTS` lists and `ACCOUNTS` accounts.
 
 use super::{ACCOUNTS, Form, Id, LISTS, Outcome, Step, Transaction, check_all};
 use crate::host;
@@ -16,13 +19,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long clients use the same group of keys. New keys are in slots that have no ballot yet.
+/// How long clients use the same group of keys. A new group brings hash slots in which Paxos has not run yet.
 const GROUP_TIME: Duration = Duration::from_secs(4);
-/// Maximum number of attempts for a transaction after the faults have ended, and the delay between them.
+/// Maximum number of attempts for a transaction after the faults have ended.
 const ATTEMPTS_MAX: usize = 10;
+/// Delay between those attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Size of the elements of the one list in a group that grows to several pages.
+/// Size of the elements of a group's last list. They are large, so that the list is split over several internal keys.
 const LARGE_ELEMENT_BYTES: usize = 700;
+/// A client's number is added to this to select its random number stream.
+const RNG_STREAM_BASE: u64 = 3000;
+/// The letter that identifies a committed transaction in the simulation's trace.
+const COMMIT_EVENT: u8 = b'x';
 /// Executes the commands in its arguments, each preceded by its number of words, and returns their replies.
 const SCRIPT: &str = "
     local replies, at = {}, 1
@@ -47,22 +55,24 @@ impl Client {
     /// Creates the client with this number.
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
-        let rng = rng_stream(shared.scenario.seed, 3000 + number);
+        let rng = rng_stream(shared.scenario.seed, RNG_STREAM_BASE + number);
         Self { rng, connections: Connections::new(shared), shared: shared.clone() }
     }
 
-    /// Sends transactions until the chaos phase ends.
+    /// Sends transactions until the simulation stops injecting faults.
     pub async fn run(mut self) {
         while self.shared.phase() == Phase::Chaos {
             let node = *pick(&mut self.rng, &self.shared.desired_nodes());
             let (form, steps) = self.choose_transaction();
-            self.execute(node, trace::now().as_secs() / GROUP_TIME.as_secs(), form, steps).await;
+            let group = trace::now().as_secs() / GROUP_TIME.as_secs();
+            self.execute(node, group, form, steps).await;
             let think_time = self.shared.scenario.think_time_max.mul_f64(2.0 * self.rng.random::<f64>());
             tokio::time::sleep(think_time).await;
         }
     }
 
     fn choose_transaction(&mut self) -> (Form, Vec<Step>) {
+        // Scripts that declare the keys of their first command, of their first two, or of all.
         let [one, two, all] = [1, 2, usize::MAX].map(|declared| Form::Script { declared });
         let form = *pick(&mut self.rng, &[Form::Exec, Form::Watch, one, two, all]);
         let (lists, accounts) = (self.shuffled_keys(LISTS), self.shuffled_keys(ACCOUNTS));
@@ -84,13 +94,13 @@ impl Client {
             }
             55..70 => (form, chosen_lists.iter().copied().map(read).collect()),
             70..77 => (form, accounts.into_iter().map(balance).collect()),
-            77..80 => (form, audit()),
+            77..80 => (form, read_all_keys()),
             80..92 if self.shared.scenario.reads_are_fresh() => (Form::Command, vec![read(lists[0])]),
             _ => (Form::Command, vec![append(lists[0])]),
         }
     }
 
-    /// All indexes in a random order. Index 0 is the hot key: it is usually one of the first two.
+    /// Returns the key indexes `0..count` in random order. Index 0 is the hot key, so it is often moved to the first two positions.
     fn shuffled_keys(&mut self, count: usize) -> Vec<usize> {
         let mut keys: Vec<usize> = (0..count).collect();
         keys.shuffle(&mut self.rng);
@@ -124,10 +134,10 @@ impl Client {
             }
         };
         transaction.end = trace::now();
-        transaction.outcome = self.record(&mut transaction, reply.clone());
+        transaction.outcome = self.record_results(&mut transaction, reply.clone());
         let (id, outcome) = (transaction.id, transaction.outcome);
         if outcome == Outcome::Committed {
-            self.shared.trace.record_event(b'x', id as u64, format!("{transaction:?}").as_bytes());
+            self.shared.trace.record_event(COMMIT_EVENT, id as u64, format!("{transaction:?}").as_bytes());
         } else {
             self.shared.trace.log(|| format!("transaction {id} ({form:?}) at {}: {reply:?}", host::name(node)));
         }
@@ -136,12 +146,13 @@ impl Client {
     }
 
     /// Records the results of the steps, and returns the outcome. Errors are classified as in `docs/redis.md`.
-    fn record(&self, transaction: &mut Transaction, reply: Option<Reply>) -> Outcome {
+    fn record_results(&self, transaction: &mut Transaction, reply: Option<Reply>) -> Outcome {
         let replies = match reply {
             Some(Reply::Bulk(None)) if transaction.form == Form::Watch => return Outcome::Aborted,
             Some(Reply::Error(error)) if error.starts_with("ERR ") || error.starts_with("EXECABORT") => {
                 return Outcome::Aborted;
             }
+            // Other errors that guarantee that nothing was written.
             None | Some(Reply::Error(_))
                 if UpdateOutcome::from_reply(reply.clone()) == UpdateOutcome::NotExecuted =>
             {
@@ -169,18 +180,19 @@ impl Client {
         self.connections.pipeline(node, &commands).await?.pop()
     }
 
-    /// Executes the reads before `MULTI`, and sets the accounts to balances computed from them. Returns the reply that an `EXEC`
-    /// of all steps would have.
+    /// Watches and reads keys, and then executes the writes between `MULTI` and `EXEC`. Each `INCRBY` becomes a watched `GET` and a
+    /// `SET` of the new balance. Returns the reply that an `EXEC` of all steps would have.
     async fn watch_and_exec(&mut self, node: usize, transaction: &mut Transaction) -> Option<Reply> {
         let is_read = |step: &Step| matches!(step, Step::Read { .. } | Step::Balance { .. });
         transaction.steps.sort_by_key(|step| !is_read(step));
         let read_count = transaction.steps.iter().filter(|step| is_read(step)).count();
         let mut commands = self.commands(transaction);
         let mut writes = commands.split_off(read_count);
-        let accounts = writes.iter().filter(|write| write[0] == "INCRBY");
-        commands.extend(accounts.map(|write| to_command(["GET", &write[1]])));
+        let increments = writes.iter().filter(|write| write[0] == "INCRBY");
+        commands.extend(increments.map(|write| to_command(["GET", &write[1]])));
         let Some(mut replies) = self.watch_and_read(node, commands).await else {
             self.connections.close(node);
+            // Nothing was written, so return the reply of an aborted `EXEC`.
             return Some(Reply::Bulk(None));
         };
         let balances = replies.split_off(read_count);
@@ -188,7 +200,7 @@ impl Client {
             let balance = parse_balance(balance)? + write[2].parse::<i64>().ok()?;
             *write = to_command(["SET", &write[1], &balance.to_string()]);
         }
-        // The values read must still be current when the transaction commits.
+        // Move the start past the reads: `WATCH` guarantees that the values read are still current when the transaction commits.
         transaction.start = trace::now();
         Some(match self.exec(node, writes).await? {
             reply @ (Reply::Array(_) | Reply::Mixed(_)) => Reply::Mixed([replies, reply.into_elements()].concat()),
@@ -205,7 +217,10 @@ impl Client {
         let mut commands = vec![to_command(["WATCH"]).into_iter().chain(keys).collect()];
         // If plain reads may be stale, read through a script instead.
         let is_fresh = self.shared.scenario.reads_are_fresh();
-        commands.extend(reads.into_iter().map(|read| if is_fresh { read } else { eval_command(vec![read], 1) }));
+        let declared = 1;
+        commands.extend(
+            reads.into_iter().map(|read| if is_fresh { read } else { eval_command(vec![read], declared) }),
+        );
         let replies = self.connections.pipeline(node, &commands).await?;
         if replies.iter().any(|reply| matches!(reply, Reply::Error(_))) {
             return None;
@@ -246,12 +261,13 @@ impl Client {
     }
 }
 
-/// After the ring has settled, has two clients write all keys of each group concurrently, in opposite orders. Then reads the keys
-/// and checks the history.
+/// Runs the final checks, after the ring has settled. For each group, two clients write all keys concurrently, in opposite orders,
+/// and then one client reads all keys. Finally, the history is checked.
 pub async fn finish(shared: &Arc<Shared>) {
     let groups: BTreeSet<u64> = shared.transactions.lock().iter().map(|txn| txn.group).collect();
     let nodes = shared.desired_nodes();
-    let mut clients = [100, 101].map(|number| Client::new(shared, number));
+    let client_numbers = [100, 101];
+    let mut clients = client_numbers.map(|number| Client::new(shared, number));
     let mut steps: Vec<Step> = (0..ACCOUNTS).map(|account| Step::Add { account, amount: 0 }).collect();
     steps.extend((0..LISTS).map(append));
     for group in groups {
@@ -261,7 +277,7 @@ pub async fn finish(shared: &Arc<Shared>) {
             client.commit(node, group, steps.clone())
         });
         join_all(writes).await;
-        clients[0].commit(nodes[0], group, audit()).await;
+        clients[0].commit(nodes[0], group, read_all_keys()).await;
     }
     check_all(shared);
 }
@@ -269,10 +285,12 @@ pub async fn finish(shared: &Arc<Shared>) {
 /// The name of a `list` or an `account` of a group.
 pub(super) fn key(seed: u64, group: u64, kind: &str, index: usize) -> String {
     match index {
-        // The hot list shares its slot with those of other groups, and list 1 with account 1.
+        // List 0, the hot list, is in the same slot in all groups.
         0 if kind == "list" => format!("{{hot.{seed}}}{seed}.{group}"),
+        // List 1 and account 1 of a group share a slot.
         1 => format!("{{{seed}.{group}}}{kind}"),
-        // The CRC is linear: if only their indexes differed, the slots of all groups would be placed alike.
+        // The last number scatters the keys. The slot hash is a CRC, which is linear, so without that number the slots of all groups
+        // would follow the same pattern.
         _ => format!("{kind}.{seed}.{group}.{index}.{}", (seed + group) * 7919 * index as u64 % 10_007),
     }
 }
@@ -289,8 +307,8 @@ fn balance(account: usize) -> Step {
     Step::Balance { account, balance: None }
 }
 
-/// Reads all keys of a group.
-fn audit() -> Vec<Step> {
+/// Returns the steps that read all keys of a group.
+fn read_all_keys() -> Vec<Step> {
     (0..ACCOUNTS).map(balance).chain((0..LISTS).map(read)).collect()
 }
 
@@ -298,7 +316,7 @@ fn to_command<const N: usize>(words: [&str; N]) -> Command {
     words.map(String::from).into()
 }
 
-/// An `EVAL` of some commands that declares the keys of the first `declared` of them.
+/// Returns an `EVAL` that executes `commands`. It declares only the keys of the first `declared` commands.
 fn eval_command(commands: Vec<Command>, declared: usize) -> Command {
     let keys: BTreeSet<String> = commands.iter().take(declared).map(|command| command[1].clone()).collect();
     let mut eval = to_command(["EVAL", SCRIPT, &keys.len().to_string()]);

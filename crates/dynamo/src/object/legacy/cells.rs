@@ -1,10 +1,11 @@
-//! Cells: the members of a set or the fields of a hash, as a CRDT. A cell exists as long as it has a value.
+//! Cells: the members of a set or the fields of a hash, as a CRDT. Clients see a cell as long as it has a value or live increments.
 //!
-//! Each value of a cell is identified by the dot of the write that created it. A merge keeps the value unless the other side has
-//! seen its dot and no longer has the value. Removal therefore needs no tombstone, and an add wins over a concurrent remove
-//! (Bieniusa, Zawirski, Preguiça, Shapiro, Baquero, Balegas and Duarte, "An Optimized Conflict-free Replicated Set", 2012; the
-//! map of such cells follows Almeida, Shoker and Baquero, "Delta State Replicated Data Types", 2018). All cells share the
-//! object's version vector as their set of seen dots.
+//! Each value of a cell is identified by the *dot* of its write: the writer's ID and counter in the object's version vector, or
+//! `Context`. All cells share that vector as their set of seen dots. A merge drops a value only if the other replica has seen its dot
+//! and no longer has the value. Removal therefore needs no tombstone, and an add wins over a concurrent remove.
+//!
+//! See Bieniusa, Zawirski, Preguiça, Shapiro, Baquero, Balegas and Duarte, "An Optimized Conflict-free Replicated Set" (2012). The map
+//! of cells follows Almeida, Shoker and Baquero, "Delta State Replicated Data Types" (2018).
 
 use super::tally::Tallies;
 use crate::hlc::Hlc;
@@ -28,7 +29,8 @@ pub(in crate::object) struct Cell {
     pub name: Bytes,
     /// Concurrent values, ascending by dot. Empty if the cell has been removed.
     pub values: Vec<CellValue>,
-    /// The increments of a field. They stay when the field is removed, because tallies are never rolled back.
+    /// The increments of a field, as one running sum (*tally*) for each writer. Tallies are never rolled back: removing the field only
+    /// marks the increments so far as *cleared*, so that they no longer count.
     pub tallies: Tallies,
 }
 
@@ -58,19 +60,20 @@ impl Cell {
         self.values.iter().max_by_key(|value| (value.timestamp, value.dot))
     }
 
-    /// Returns the timestamp of the newest live value or increment, or `None` if there is none.
+    /// Returns the timestamp of the newest value or live increment, or `None` if there is none. `replaced_at` is when the whole key
+    /// was last overwritten; older increments are not live.
     pub(in crate::object) fn newest(&self, replaced_at: Hlc) -> Option<Hlc> {
         let values = self.values.iter().map(|value| value.timestamp).max();
         values.max(self.tallies.total(replaced_at).map(|total| total.newest))
     }
 
-    /// Returns the values that the other side also has, or has not seen.
-    fn surviving_values(&self, other: &[CellValue], seen: &Context) -> Vec<CellValue> {
+    /// Returns the values that survive a merge: a value survives if the other replica also has it, or has not seen its dot.
+    fn surviving_values(&self, other_values: &[CellValue], other_context: &Context) -> Vec<CellValue> {
         let surviving = self.values.iter().filter_map(|value| {
-            match other.binary_search_by_key(&value.dot, |other| other.dot) {
-                // A dot has exactly one value. If two ever differ, all replicas choose the same one.
-                Ok(at) => Some(value.max(&other[at])),
-                Err(_) => (!seen.covers(value.dot)).then_some(value),
+            match other_values.binary_search_by_key(&value.dot, |other| other.dot) {
+                // Values with the same dot should be equal. If they ever differ, `max` makes all replicas choose the same value.
+                Ok(at) => Some(value.max(&other_values[at])),
+                Err(_) => (!other_context.covers(value.dot)).then_some(value),
             }
         });
         surviving.cloned().collect()
@@ -125,7 +128,7 @@ impl Cells {
         kind: CellKind,
         values: impl Iterator<Item = (&'a Bytes, CellValue)>,
     ) {
-        let mut new = Vec::new();
+        let mut new_cells = Vec::new();
         for (name, value) in values {
             match self.get_mut(kind, name) {
                 Some(cell) => {
@@ -133,12 +136,17 @@ impl Cells {
                     cell.values = vec![value];
                 }
                 None => {
-                    new.push(Cell { kind, name: name.clone(), values: vec![value], tallies: Tallies::default() });
+                    new_cells.push(Cell {
+                        kind,
+                        name: name.clone(),
+                        values: vec![value],
+                        tallies: Tallies::default(),
+                    });
                 }
             }
         }
         // Sort once: inserting a million cells one by one takes quadratic time, about an hour.
-        self.0.append(&mut new);
+        self.0.append(&mut new_cells);
         self.0.sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
     }
 
@@ -169,11 +177,12 @@ impl Cells {
         self.0.iter().filter_map(|cell| values(cell).max(cell.tallies.newest())).max()
     }
 
-    /// Merges the cells of both sides. A value that either side has removed stays removed.
+    /// Merges the cells of two replicas. A value that either replica has removed stays removed.
     pub(in crate::object) fn merge(&self, other: &Self, our_context: &Context, their_context: &Context) -> Self {
         let mut merged = Vec::with_capacity(self.0.len().max(other.0.len()));
-        let one_sided = |cell: &Cell, seen: &Context| {
-            let values = cell.surviving_values(&[], seen);
+        // Merges a cell that only one replica has.
+        let one_sided = |cell: &Cell, other_context: &Context| {
+            let values = cell.surviving_values(&[], other_context);
             Cell { values, ..cell.clone() }
         };
         let (mut ours, mut theirs) = (self.0.iter().peekable(), other.0.iter().peekable());

@@ -1,4 +1,7 @@
 //! Helpers for scripted histories, which cover scenarios that random search takes too long to find.
+//!
+//! `World` simulates the replicas of one hash slot and the network between them. Nodes and keys are small numbers. A *batch* is the
+//! value of one Paxos proposal: a set of writes. A *plain read* is a quorum read outside any transaction.
 
 use super::{Packet, PlainRead, World};
 use crate::transaction::check::Transaction;
@@ -8,30 +11,33 @@ use std::collections::BTreeMap;
 impl World {
     /// Has a node coordinate a transaction that writes a key.
     pub fn transact(&mut self, node: u16, key: usize) {
+        // Always read from a quorum, never only from the coordinator's own data.
         self.probabilities.local_copies = 0.0;
         self.ids += 1;
+        // For the checker: the plain writes and the number of transactions that precede this transaction.
         let (seen, after) = (self.check.acknowledged.clone(), self.check.order.len());
         let transaction = Transaction { id: self.ids, keys: vec![key], writes: vec![key], seen, after };
         self.nodes[usize::from(node)].coordinator.queue.push_back(transaction);
         self.start_next(node);
     }
 
-    /// Delivers messages in order until none is left. Drops messages to and from the node `down`. If `notify` is false, also drops
-    /// the notifications that a batch is decided.
-    pub fn deliver(&mut self, down: Option<u16>, notify: bool) -> Result<(), String> {
+    /// Delivers messages in order until none is left. Drops messages to and from the node `down`. Unless `deliver_decisions` is
+    /// set, also drops the notifications that a batch is decided.
+    pub fn deliver(&mut self, down: Option<u16>, deliver_decisions: bool) -> Result<(), String> {
         while !self.network.is_empty() {
             let (to, from, packet) = self.network.remove(0);
             let is_decision = matches!(&packet, Packet::Ask { message: Message::Decided(_), .. });
-            if down != Some(to) && down != Some(from) && (notify || !is_decision) {
+            if down != Some(to) && down != Some(from) && (deliver_decisions || !is_decision) {
                 self.receive(to, from, packet)?;
             }
         }
         Ok(())
     }
 
-    /// Starts a plain read of a key, without querying any replica yet.
+    /// Starts a plain read of a key, without querying any replica yet. Returns the ID of the read.
     pub fn start_read_of(&mut self, key: usize) -> u32 {
         self.ids += 1;
+        // The transactions whose writes the read must see.
         let known = self.check.known.clone();
         self.reads
             .insert(self.ids, PlainRead { key, blocked_on: BTreeMap::new(), known, answers: BTreeMap::new() });
@@ -40,7 +46,8 @@ impl World {
 
     /// Sends a plain read to one node.
     pub fn send_read(&mut self, node: u16, read: u32) -> Result<(), String> {
-        self.receive(node, 2, Packet::Read { epoch: 0, id: read })
+        let reading_node = 2;
+        self.receive(node, reading_node, Packet::Read { epoch: 0, id: read })
     }
 
     /// Returns whether a plain read has completed.
@@ -48,25 +55,32 @@ impl World {
         !self.reads.contains_key(&read)
     }
 
-    /// A proposal from the first node arrives late at the second node, which has since promised the third node's ballot and then
-    /// lost power.
+    /// Runs a history that tests whether promises are durable. Node 1 promises the ballot of node 2, and then loses power. After
+    /// that, it receives a delayed proposal from the previous leader, node 0.
     pub fn propose_late(&mut self) -> Result<(), String> {
         let is_proposal = |packet: &Packet| matches!(packet, Packet::Ask { message: Message::Accept(_), .. });
-        self.transact(0, 1);
-        self.deliver(None, true)?;
-        self.transact(0, 0);
-        let first = self.deliver_all_but(|to, _, packet| to != 0 && is_proposal(packet))?;
-        self.transact(2, 0);
-        let second = self.deliver_all_but(|to, from, packet| to == 0 || from == 0 || is_proposal(packet))?;
+        let (old_leader, new_leader) = (0, 2);
+        let (contested_key, other_key) = (0, 1);
+        let (with_decisions, without_decisions) = (true, false);
+        // Make node 0 the leader.
+        self.transact(old_leader, other_key);
+        self.deliver(None, with_decisions)?;
+        self.transact(old_leader, contested_key);
+        let old_proposals = self.deliver_all_but(|to, _, packet| to != old_leader && is_proposal(packet))?;
+        self.transact(new_leader, contested_key);
+        let new_messages = self
+            .deliver_all_but(|to, from, packet| to == old_leader || from == old_leader || is_proposal(packet))?;
+        // Node 1 loses power, and restarts with its durable state.
         let state = &mut self.nodes[1];
         (state.record, state.data) = state.synced.clone();
-        self.network.extend(first);
-        self.deliver(Some(2), false)?;
-        self.network.extend(second);
-        self.deliver(Some(0), false)
+        // Deliver the delayed messages of each leader, while the other leader is down.
+        self.network.extend(old_proposals);
+        self.deliver(Some(new_leader), without_decisions)?;
+        self.network.extend(new_messages);
+        self.deliver(Some(old_leader), without_decisions)
     }
 
-    /// Delivers all messages in order, except for those that match `is_late`, which it returns.
+    /// Delivers all messages in order, except for those that match `is_late(to, from, packet)`. Returns the undelivered messages.
     fn deliver_all_but(
         &mut self,
         is_late: impl Fn(u16, u16, &Packet) -> bool,

@@ -1,4 +1,7 @@
-//! Commands that read and write their keys atomically: as a program that the leader of one of their hash slots executes.
+//! Executes commands atomically. The commands and their watched keys are encoded as a *program*, which is sent to the leader of one
+//! of their hash slots. The leader executes the program as one transaction.
+//!
+//! Keys are in their *stored form* here, which also encodes their database. A command is *unanswered* while its `outcome` is `None`.
 
 use super::run_per_key;
 use crate::catalogue::table::{Access, Id, Plan};
@@ -27,16 +30,17 @@ use std::slice::from_mut;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
-/// Programs larger than this count towards client memory, in bytes.
+/// An encoded program of more than this many bytes counts towards the memory limit for clients.
 const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 const TOO_FEW_REPLIES: CommandError =
     CommandError::Fixed("ERR the transaction was committed, but returned too few replies");
 
 /// Executes one command, or several pipelined commands on the same key, as one transaction.
 pub(super) async fn run_in_one_transaction(server: &Server, commands: &mut [Command]) {
-    match run_atomically(server, commands, Vec::new()).await {
+    let watched = Vec::new();
+    match run_atomically(server, commands, watched).await {
         Ok(_) => {}
-        // Together they exceeded the limits of a transaction and none was applied, so execute them one by one.
+        // These errors mean that the commands together exceeded the limits of a transaction. None was applied, so run each alone.
         Err(CommandError::Other(_) | CommandError::Request(RequestError::Invalid(_))) if commands.len() > 1 => {
             for command in commands {
                 command.outcome = None;
@@ -51,8 +55,8 @@ pub(super) fn fail_all(commands: &mut [Command], error: &CommandError) {
     commands.iter_mut().for_each(|command| command.outcome = Some(Err(error.clone())));
 }
 
-/// Executes the unanswered commands as one program. Returns `false` if a watched key has changed, in which case none was
-/// executed.
+/// Executes the unanswered commands as one program. Returns `false` if a watched key has changed, in which case no command
+/// was executed.
 pub(super) async fn run_atomically(
     server: &Server,
     commands: &mut [Command],
@@ -61,7 +65,7 @@ pub(super) async fn run_atomically(
     run_commands(server, commands, Program { watched, ..Program::default() }).await
 }
 
-/// Like [`run_atomically`], but takes the watched keys and the limits from `program`, which has no commands yet.
+/// Like [`run_atomically`], but adds the commands to `program`, in which the caller has set the watched keys and other options.
 pub(super) async fn run_commands(
     server: &Server,
     commands: &mut [Command],
@@ -69,46 +73,50 @@ pub(super) async fn run_commands(
 ) -> Result<bool, CommandError> {
     let watched = &program.watched;
     let loads_code = |command: &Command| matches!(command.spec.id, Id::Script | Id::Function);
-    // Scripts and functions are loaded before the transaction runs, so check the watched keys first.
+    // SCRIPT and FUNCTION commands take effect before the program checks the watched keys, so check those keys here too.
     if !watched.is_empty() && commands.iter().any(loads_code) && !are_unchanged(server, watched).await? {
         return Ok(false);
     }
     let mut keys = declared_stored_keys(commands, watched).unwrap_or_default();
+    // Atomicity across slots depends on the ring's data level, so fail if this node has no ring yet.
     if !are_in_same_slot(&keys) && server.store.ring().is_none() {
         return Err(RequestError::NoRing.into());
     }
     let is_atomic = server.is_atomic_across_slots();
+    // Choose the first key. Its slot is the home slot, whose leader executes the program.
     match commands {
-        // The wait queue of a blocked client is at the leader of its source key's slot.
+        // For a blocking command, restore the argument order: the client's wait queue is at the leader of the source key's slot.
         [blocked @ Command { plan: Plan::Blocking, .. }] if watched.is_empty() => {
             keys = blocked.declared_stored_keys().unwrap_or_default();
         }
+        // `choose` moves a key of the busiest slot to the front.
         _ if is_atomic && !are_in_same_slot(&keys) => server.home_slots.choose(&mut keys, server.store.now_ms()),
         _ => {}
     }
     let is_read_only =
         commands.iter().all(|command| command.outcome.is_some() || command.spec.access == Access::Read);
+    // A command's `scope` holds the settings of its connection.
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
     (program.protocol, program.multi_slot) = (scope.protocol.number(), is_atomic);
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(caller_acl_line).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());
-    // Messages are published after the commit, and only then is the number of receivers known. If there is a script, all messages
-    // go through the program to preserve their order, and PUBLISH replies 1, as it does in a script.
+    // PUBLISH is deferred until after the commit, because its reply is the number of receivers. If there is a script, PUBLISH is part
+    // of the program instead, to keep its order with the script's messages. It then replies 1, as it does in a script.
     let has_script = script.is_some();
     let is_deferred_publish =
         |command: &Command| !has_script && matches!(command.spec.id, Id::Publish | Id::Spublish);
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
         if loads_code(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config) {
-            // These commands touch no key of the transaction. They run now, so that the next command can use a script that they
-            // load.
+            // These commands touch no key of the transaction, so `run_per_key` executes them outside it. They run now, so that a
+            // later command can use a script that they load.
             command.outcome = Some(run_per_key(server, command).await);
             continue;
         }
         if is_deferred_publish(command) {
             continue;
         }
-        match expand_for_peers(server, command).await {
+        match portable_arguments(server, command).await {
             Ok(arguments) => {
                 let database = command.scope.database.number().into();
                 program.commands.push(messages::Command { arguments, database });
@@ -123,13 +131,13 @@ pub(super) async fn run_commands(
     }
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
-        let mut answer =
+        let mut result =
             run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only).await?;
-        answer.publish(&*server.store).await;
-        if answer.watched_changed {
+        result.publish(&*server.store).await;
+        if result.watched_changed {
             return Ok(false);
         }
-        replies = answer.replies.into_iter();
+        replies = result.replies.into_iter();
     }
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
         command.outcome = Some(match is_deferred_publish(command) {
@@ -156,8 +164,8 @@ pub(super) fn are_in_same_slot(keys: &[Bytes]) -> bool {
     keys.iter().all(|key| slot(key) == slot(&keys[0]))
 }
 
-/// Returns the arguments of a command in a form that every node of the ring can execute.
-async fn expand_for_peers(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
+/// Returns the arguments of a command in a form that every node of the ring can execute. For example, EVALSHA becomes EVAL.
+async fn portable_arguments(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
     check_level(&*server.store, command.spec)?;
     scripts::translate(&server.scripts, &*server.store, command.spec, command.arguments.clone()).await
 }
@@ -171,7 +179,8 @@ fn caller_acl_line(script: &Command) -> String {
     }
 }
 
-/// Reserves memory for an encoded program. Like a read, it waits for memory, because other programs release theirs soon.
+/// Reserves memory for an encoded program. If there is not enough, waits for a fraction of the request timeout, because other
+/// programs release their memory soon.
 async fn reserve_program_memory(server: &Server, bytes: usize) -> Result<MemoryReservation, RequestError> {
     let deadline = Instant::now() + server.store.limits().request_timeout / MEMORY_WAIT_DIVISOR;
     loop {
@@ -185,7 +194,8 @@ async fn reserve_program_memory(server: &Server, bytes: usize) -> Result<MemoryR
     }
 }
 
-/// Runs a program on these keys, and on any others that it requests by name or by pattern.
+/// Runs a program on `keys`. If a script needs further keys, or a *listing* (the result of KEYS or SCAN), the run has no effect and
+/// reports what is missing. The program is then run again with those keys and listings.
 async fn run_program(
     server: &Server,
     mut program: Program,
@@ -202,13 +212,14 @@ async fn run_program(
         let _reservation =
             if bytes > UNCOUNTED_BYTES_MAX { Some(reserve_program_memory(server, bytes).await?) } else { None };
         let encoded = Bytes::from(program.encode_to_vec());
-        let answer = if keys.is_empty() {
-            // The program may need no keys at all. Only running the script reveals which ones it needs.
+        let result = if keys.is_empty() {
+            // No key is known, so there is no leader to ask. Run the program locally on an empty snapshot: it either finishes
+            // without keys, or reports the keys that it needs.
             let now_ms = server.store.now_ms();
             let (timestamp, level) = (Hlc::from_wall(now_ms), server.store.level());
-            let by = WriteContext { actor: placeholder_actor(), timestamp, now_ms, level };
+            let write_context = WriteContext { actor: placeholder_actor(), timestamp, now_ms, level };
             let objects = Arc::new(HashMap::<Bytes, Object>::new());
-            let snapshot = Snapshot { objects, slot: None, write_context: by };
+            let snapshot = Snapshot { objects, slot: None, write_context };
             match server.runner.run(&encoded, &snapshot) {
                 ProgramOutcome::Done { reply, .. } => ProgramResult::parse(reply)?,
                 ProgramOutcome::NeedsKeys(needed) => {
@@ -224,13 +235,14 @@ async fn run_program(
         } else if server.refuses_cross_slot() {
             return Err(CommandError::CrossSlot);
         } else {
+            // Below data level 5, a program over several slots is not atomic.
             server.across_slots.run(program.clone(), keys.clone(), consistency).await?
         };
-        if answer.missing_listings.is_empty() && answer.other_slot_keys.is_empty() {
-            return Ok(answer);
+        if result.missing_listings.is_empty() && result.other_slot_keys.is_empty() {
+            return Ok(result);
         }
-        keys.extend(answer.other_slot_keys);
-        for listing in answer.missing_listings {
+        keys.extend(result.other_slot_keys);
+        for listing in result.missing_listings {
             let listings =
                 if listing.is_complete() { &mut program.listings } else { &mut program.partial_listings };
             listings.push(list_keys(server, listing, user).await?);
@@ -247,6 +259,7 @@ async fn list_keys(server: &Server, listing: Listing, user: Option<&User>) -> Re
     let database = Database::from_number(listing.database).unwrap_or_default();
     let store = Store { user, ..Store::for_database(&*server.store, database) };
     let (keys, next) = match usize::try_from(listing.count).unwrap_or(usize::MAX).min(scan::COUNT_MAX) {
+        // A count of 0 requests all matching keys. The next cursor is then 0, which ends the scan.
         0 => (scan::matching_keys(&store, &listing.pattern, listing.cursor).await?, 0),
         count => {
             let options = ScanOptions { pattern: Some(&listing.pattern), count, kind: None };

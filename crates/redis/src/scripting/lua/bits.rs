@@ -8,6 +8,7 @@ fn to_i32(number: f64) -> i32 {
     number.rem_euclid(4_294_967_296.0) as u32 as i32
 }
 
+/// Builds the `bit` table. `super::function` creates a Lua function that first checks the script's time limit.
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     let unary = |operation: fn(i32) -> i32| {
@@ -34,6 +35,7 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     library.set("arshift", shift(i32::wrapping_shr)?)?;
     library.set("rol", shift(i32::rotate_left)?)?;
     library.set("ror", shift(i32::rotate_right)?)?;
+    // `digits` is the number of low hexadecimal digits to return. A negative number selects upper case.
     let to_hex = |_: &Lua, (number, digits): (f64, Option<f64>)| {
         let digits = digits.map_or(8, to_i32);
         let text = format!("{:08x}", to_i32(number));

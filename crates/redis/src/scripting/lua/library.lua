@@ -1,5 +1,8 @@
--- Discovers the functions that a library registers. It runs as a script whose argument is the library's code, and returns each function as
--- { name, description or false, flag, … }, or an error in Redis's wording. While it loads, a library can only register functions and log.
+-- Discovers the functions that a Redis function library (FUNCTION LOAD) registers.
+--
+-- This file returns a Lua function that runs as a script, with the library's code in ARGV[1]. On success, the script returns one
+-- entry for each function: { name, description or false, flag, … }. On failure, it returns an error in Redis's wording.
+-- While the library's code runs here, it can only register functions and log.
 local error, loadstring, pairs, pcall = error, loadstring, pairs, pcall
 local select, setfenv, setmetatable, tostring, type, unpack = select, setfenv, setmetatable, tostring, type, unpack
 
@@ -19,19 +22,21 @@ end
 
 -- Validates the given flags, and returns them without duplicates.
 local function parse_flags(given)
-  local set, flags = {}, {}
-  for _, flag in pairs(FLAGS) do set[flag] = false end
+  local is_set, flags = {}, {}
+  -- Valid flags start as false, so nil means an unknown flag.
+  for _, flag in pairs(FLAGS) do is_set[flag] = false end
   local index = 1
   while given[index] ~= nil do
-    check(set[given[index]] ~= nil, "unknown flag given")
-    set[given[index]], index = true, index + 1
+    check(is_set[given[index]] ~= nil, "unknown flag given")
+    is_set[given[index]], index = true, index + 1
   end
   for _, flag in pairs(FLAGS) do
-    if set[flag] then flags[#flags + 1] = flag end
+    if is_set[flag] then flags[#flags + 1] = flag end
   end
   return flags
 end
 
+-- Validates redis.register_function{ function_name = …, callback = …, … }. Returns the name, description and flags.
 local function parse_named(arguments)
   local name, callback, description, flags = nil, nil, false, {}
   for key, value in pairs(arguments) do
@@ -57,6 +62,7 @@ local function parse_named(arguments)
   return name, description, flags
 end
 
+-- Validates redis.register_function(name, callback). Returns the name, no description, and no flags.
 local function parse_positional(name, callback)
   check(is_text(name), "first argument to redis.register_function must be a string")
   check(type(callback) == "function", "second argument to redis.register_function must be a function")
@@ -78,7 +84,7 @@ local function readonly_table(fields)
 end
 
 return function()
-  local functions, known, api = {}, {}, {}
+  local functions, is_registered, api = {}, {}, {}
   for _, name in pairs({
     "log", "LOG_DEBUG", "LOG_VERBOSE", "LOG_NOTICE", "LOG_WARNING", "REDIS_VERSION", "REDIS_VERSION_NUM",
   }) do api[name] = redis[name] end
@@ -92,8 +98,8 @@ return function()
     name = tostring(name)
     check(name:find("^[%w_]+$"),
       "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
-    check(not known[name], "Function already exists in the library")
-    known[name] = true
+    check(not is_registered[name], "Function already exists in the library")
+    is_registered[name] = true
     functions[#functions + 1] = { name, description, unpack(flags) }
   end
 

@@ -1,9 +1,12 @@
 -- Replaces Lua's string functions that take patterns. The matching itself is implemented in `patterns.rs`.
+--
+-- `native` holds the Rust functions. Each returns `true` and its results, or `false` and the reason why the pattern is invalid.
+-- `native.search` returns the zero-based start, the exclusive end and the captures of the next match at or after an offset.
 local native = ...
 
 local concat, error, string, sub, tostring, type = table.concat, error, string, string.sub, tostring, type
 
--- Reports an invalid pattern as an error on the line that called the function.
+-- Returns the results of a `native` call, or raises its error. Level 3 attributes the error to the caller of the string function.
 local function checked(ok, ...)
   if not ok then error((...), 3) end
   return ...
@@ -18,16 +21,17 @@ function string.match(...)
 end
 
 function string.gmatch(subject, pattern)
-  local from = 0
+  local from, anchored = 0, false
   local function step(start, stop, ...)
     if start == nil then return nil end
+    -- After an empty match, advance by one byte.
     from = stop > start and stop or stop + 1
     return ...
   end
-  return function() return step(checked(native.search(subject, pattern, from, false))) end
+  return function() return step(checked(native.search(subject, pattern, from, anchored))) end
 end
 
--- Returns the replacement for a match with these captures.
+-- Returns the replacement for the matched text `whole`, whose captures are `...`. `kind` is the Lua type of `replacement`.
 local function replacement_of(kind, replacement, whole, ...)
   if kind == "string" then return checked(native.expand(replacement, whole, ...)) end
   local value
@@ -49,7 +53,8 @@ function string.gsub(subject, pattern, replacement, count_max)
   local anchored = sub(pattern, 1, 1) == "^"
   if anchored then pattern = sub(pattern, 2) end
   local pieces, count, from = {}, 0, 0
-  local function add(start, stop, ...)
+  -- Appends the text before a match and the match's replacement to `pieces`. Returns whether to search for another match.
+  local function append_match(start, stop, ...)
     if start == nil then return false end
     count = count + 1
     pieces[#pieces + 1] = sub(subject, from + 1, start)
@@ -61,7 +66,7 @@ function string.gsub(subject, pattern, replacement, count_max)
     end
     return from <= #subject and not anchored
   end
-  while (count_max == nil or count < count_max) and add(checked(native.search(subject, pattern, from, anchored))) do end
+  while (count_max == nil or count < count_max) and append_match(checked(native.search(subject, pattern, from, anchored))) do end
   pieces[#pieces + 1] = sub(subject, from + 1)
   return concat(pieces), count
 end
