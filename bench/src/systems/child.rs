@@ -71,7 +71,8 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let Ok(pid) = i32::try_from(self.child.id()) else { return };
+        // Once the child has been reaped, its PID may belong to another process.
+        let (Ok(None), Ok(pid)) = (self.child.try_wait(), i32::try_from(self.child.id())) else { return };
         let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         let deadline = Instant::now() + STOP_TIMEOUT;
         while Instant::now() < deadline && matches!(self.child.try_wait(), Ok(None)) {

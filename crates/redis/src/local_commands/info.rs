@@ -211,9 +211,7 @@ fn keyspace(overview: &Overview) -> String {
 
 /// Returns the resident memory of this process in bytes, if the operating system reports it.
 fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: u64 = status.split(' ').nth(1)?.parse().ok()?;
-    Some(pages * 4096)
+    read_proc_bytes("/proc/self/status", "VmRSS:")
 }
 
 /// Reads the number of kilobytes that follows `label` in a `/proc` file, and returns it in bytes.
