@@ -92,7 +92,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         arguments.fill(system)?;
     }
     let names: String = systems.iter().map(|system| format!(" {} | CPU, µs |", system.name)).collect();
-    println!("| requests a second |{names}\n|---|{}", "---:|---:|".repeat(systems.len()));
+    println!("| requests per second |{names}\n|---|{}", "---:|---:|".repeat(systems.len()));
     let is_selected =
         |workload: &Workload| arguments.only.is_empty() || arguments.only.iter().any(|name| name == workload.name);
     for workload in workloads().into_iter().filter(is_selected) {

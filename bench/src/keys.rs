@@ -16,8 +16,9 @@ pub struct KeySpace {
     value_bytes: usize,
     /// The cumulative probability of each popularity rank.
     cumulative: Vec<f64>,
-    /// The key of each rank. The keys are shuffled, so that the most popular ones are not adjacent.
+    /// The key number of each rank. The keys are shuffled, so that the most popular ones are not adjacent.
     ranked: Vec<u32>,
+    /// Random bytes, from which values are sliced.
     block: Vec<u8>,
 }
 
@@ -53,11 +54,12 @@ impl KeySpace {
         self.value_bytes
     }
 
-    /// Returns a value that differs for almost every `number`.
+    /// Returns a slice of the random block. Different numbers almost always give different values.
     #[must_use]
     pub fn value(&self, number: u64) -> &[u8] {
-        let at = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 44) as usize % BLOCK_BYTES;
-        &self.block[at..at + self.value_bytes]
+        // Fibonacci hashing: the top 20 bits of the product are the offset.
+        let offset = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 44) as usize % BLOCK_BYTES;
+        &self.block[offset..offset + self.value_bytes]
     }
 
     /// Returns the name of the key with this number.

@@ -1,4 +1,4 @@
-//! Runs a ring with `annulus-node dev`, and scales it.
+//! Runs a ring on this machine, and scales it. `annulus-node dev` is the *supervisor*, which starts one process per node.
 
 use crate::process::wait_until_idle;
 use crate::systems::{Process, node_binary};
@@ -19,11 +19,14 @@ pub struct Ring {
 /// The contents of the supervisor's `status.json`.
 #[derive(Debug, serde::Deserialize)]
 pub struct Status {
+    /// Whether the ring matches `desired`, with no rebalance in progress.
     settled: bool,
     #[serde(rename = "wish")]
     desired: Option<DesiredRing>,
+    /// The ring's version, which increases with each change.
     epoch: u64,
     bytes_moved: u64,
+    /// Estimate of the minimum number of bytes that the current rebalance must move.
     bytes_minimum: u64,
     pub nodes: Vec<NodeStatus>,
 }
@@ -31,6 +34,7 @@ pub struct Status {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 struct DesiredRing {
     nodes: usize,
+    /// The replication factor.
     n: u8,
 }
 
@@ -38,7 +42,9 @@ struct DesiredRing {
 #[derive(Debug, serde::Deserialize)]
 pub struct NodeStatus {
     pub pid: Option<u32>,
+    /// The address for Redis clients.
     pub resp: String,
+    /// Whether the node responds to the supervisor.
     pub answers: bool,
 }
 
@@ -50,13 +56,15 @@ pub struct Rebalance {
     /// The minimum number of bytes that had to move, as of the start of the rebalance.
     pub minimum: u64,
     pub seconds: f64,
-    /// Bytes received between the first and the last observed progress, and the time between the two.
+    /// Bytes received during `copying_seconds`.
     copied_bytes: u64,
+    /// Time from the first to the last poll at which `bytes_moved` had increased.
     copying_seconds: f64,
 }
 
 impl Ring {
-    /// Starts a ring with `nodes` nodes and the replication factor `n`.
+    /// Starts a ring with `nodes` nodes and the replication factor `n`. `port` is the client port of the first node.
+    /// `bytes_per_second_max` limits the rate of rebalancing, and `insecure` disables TLS.
     pub fn start(
         directory: PathBuf,
         (nodes, n): (usize, u8),
@@ -79,7 +87,7 @@ impl Ring {
         std::fs::create_dir_all(&directory)?;
         let mut supervisor = Process::start(command, &directory.join("supervisor.log"))?;
         supervisor.wait_until_ready("the ring", || {
-            let status = Self::status_in(&directory)?;
+            let status = Self::read_status(&directory)?;
             ensure!(status.settled && status.nodes.iter().all(|node| node.answers), "the ring has not settled");
             Ok(())
         })?;
@@ -87,10 +95,10 @@ impl Ring {
     }
 
     pub fn status(&self) -> anyhow::Result<Status> {
-        Self::status_in(&self.directory)
+        Self::read_status(&self.directory)
     }
 
-    fn status_in(directory: &Path) -> anyhow::Result<Status> {
+    fn read_status(directory: &Path) -> anyhow::Result<Status> {
         Ok(serde_json::from_slice(&std::fs::read(directory.join("status.json"))?)?)
     }
 
@@ -112,14 +120,15 @@ impl Ring {
         let output = command.arg("--dir").arg(&self.directory).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let started = Instant::now();
-        let (mut rebalance, mut first) = (Rebalance::default(), None);
+        let (mut rebalance, mut first_progress) = (Rebalance::default(), None);
         while started.elapsed() < REBALANCE_TIMEOUT {
             let status = self.status()?;
             if status.desired == Some(DesiredRing { nodes, n }) {
                 if status.bytes_moved > rebalance.moved {
-                    let (at, before) = *first.get_or_insert((Instant::now(), status.bytes_moved));
-                    rebalance.copying_seconds = at.elapsed().as_secs_f64();
-                    rebalance.copied_bytes = status.bytes_moved - before;
+                    let (first_at, first_bytes) =
+                        *first_progress.get_or_insert((Instant::now(), status.bytes_moved));
+                    rebalance.copying_seconds = first_at.elapsed().as_secs_f64();
+                    rebalance.copied_bytes = status.bytes_moved - first_bytes;
                 }
                 rebalance.moved = status.bytes_moved.max(rebalance.moved);
                 rebalance.minimum = status.bytes_minimum.max(rebalance.minimum);

@@ -92,7 +92,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     ensure!(!ratios.is_empty(), "the run must last longer than twice the expiry");
     ratios.sort_by(f64::total_cmp);
     println!(
-        "{:.0} writes a second, {} pipelines failed; disk use / live data: median {:.2}, maximum {:.2}",
+        "{:.0} writes per second, {} pipelines failed; disk use / live data: median {:.2}, maximum {:.2}",
         written.load(Relaxed) as f64 / arguments.seconds as f64,
         failed.load(Relaxed),
         ratios[ratios.len() / 2],

@@ -1,4 +1,7 @@
-//! Measures the throughput of atomic cross-slot transactions, each workload relative to a baseline.
+//! Measures the throughput of atomic cross-slot transactions, and compares each workload with a baseline.
+//!
+//! Most baselines run the same workload on a second local cluster (a `Ring`) in `Batch` mode, where `EXEC` is not atomic across
+//! hash slots. The baselines of the scripts run a different workload on the atomic cluster.
 
 use crate::ring::Ring;
 use crate::systems::{self, node_binary};
@@ -8,8 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Ports of the first nodes of the ring that is measured, and of the baseline.
-const PORTS: [u16; 2] = [17801, 17851];
+/// RESP port of the atomic ring's first node.
+const ATOMIC_PORT: u16 = 17801;
+/// RESP port of the baseline ring's first node.
+const BASELINE_PORT: u16 = 17851;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of commands per pipeline while creating the keys.
 const FILL_BATCH: usize = 500;
@@ -45,7 +50,7 @@ pub struct Arguments {
 /// The request that each client repeats.
 #[derive(Clone, Copy)]
 enum Load {
-    /// A script on these two keys.
+    /// `QUEUE_SCRIPT` on these two keys: a list and a counter.
     Queue([&'static str; 2]),
     /// `EXEC` of `INCR` on five random keys.
     Exec,
@@ -59,33 +64,40 @@ enum Load {
 /// # Errors
 /// Fails if a ring cannot be started, or a request fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    println!("| load | nodes | a second | baseline | a second | ratio | goal |");
+    println!("| load | nodes | per second | baseline | per second | ratio | goal |");
     println!("|---|---:|---:|---|---:|---:|---:|");
     let program = node_binary()?;
-    let (baseline_program, name) =
-        arguments.baseline.as_ref().map_or((&program, "`Batch`"), |earlier| (earlier, "other program"));
+    let (baseline_program, baseline_name) =
+        arguments.baseline.as_ref().map_or((&program, "`Batch`"), |earlier| (earlier, "baseline binary"));
     for (index, &nodes) in arguments.nodes.iter().enumerate() {
         let directory = tempfile::tempdir().context("creating a directory for the data")?;
-        let atomic = arguments.start(&program, "Atomic", &directory.path().join("atomic"), nodes, PORTS[0])?;
-        let baseline =
-            arguments.start(baseline_program, "Batch", &directory.path().join("batch"), nodes, PORTS[1])?;
-        let row = |load: &str, baseline: &str, goal: f64, [rate, limit]: [f64; 2]| {
+        let atomic =
+            arguments.start_ring(&program, "Atomic", &directory.path().join("atomic"), nodes, ATOMIC_PORT)?;
+        let baseline = arguments.start_ring(
+            baseline_program,
+            "Batch",
+            &directory.path().join("batch"),
+            nodes,
+            BASELINE_PORT,
+        )?;
+        // `goal` is the lowest acceptable ratio of `rate` to `baseline_rate`.
+        let print_row = |load: &str, baseline: &str, goal: f64, [rate, baseline_rate]: [f64; 2]| {
             println!(
-                "| {load} | {nodes} | {rate:.0} | {baseline} | {limit:.0} | {:.2} | {goal:.1} |",
-                rate / limit
+                "| {load} | {nodes} | {rate:.0} | {baseline} | {baseline_rate:.0} | {:.2} | {goal:.1} |",
+                rate / baseline_rate
             );
         };
         let against_baseline = |load| arguments.measure_alternately([(&atomic, load), (&baseline, load)]);
-        row("`EXEC` on five random keys", name, 0.7, against_baseline(Load::Exec)?);
+        print_row("`EXEC` on five random keys", baseline_name, 0.7, against_baseline(Load::Exec)?);
         if index > 0 {
             continue;
         }
         let queues = [["q:wait", "q:id"], ["{q}:wait", "{q}:id"]].map(|keys| (&atomic, Load::Queue(keys)));
-        row("script on two hot slots", "with a hash tag", 0.5, arguments.measure_alternately(queues)?);
+        print_row("script on two hot slots", "with a hash tag", 0.5, arguments.measure_alternately(queues)?);
         let load = format!("keys of a script that deletes {}", arguments.script_keys);
-        row(&load, "pipelined `INCR`", 0.5, arguments.large_script(&atomic)?);
+        print_row(&load, "pipelined `INCR`", 0.5, arguments.measure_large_script(&atomic)?);
         for (load, command) in [(Load::Incr, "`INCR`"), (Load::Set, "`SET`"), (Load::Get, "`GET`")] {
-            row(command, name, 1.0, against_baseline(load)?);
+            print_row(command, baseline_name, 1.0, against_baseline(load)?);
         }
     }
     Ok(())
@@ -93,15 +105,22 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 
 impl Arguments {
     /// Starts a ring and increments each counter once, so that the hash slots have elected their leaders.
-    fn start(&self, program: &Path, mode: &str, directory: &Path, nodes: u16, port: u16) -> anyhow::Result<Ring> {
+    fn start_ring(
+        &self,
+        program: &Path,
+        mode: &str,
+        directory: &Path,
+        nodes: u16,
+        port: u16,
+    ) -> anyhow::Result<Ring> {
         let mut command = Command::new("env");
         command.arg(format!("ANNULUS_CROSS_SLOT_TRANSACTIONS={}", mode.to_lowercase()));
         command.arg(program).arg("dev").arg("--dir").arg(directory);
         command.args(["--nodes", &nodes.to_string(), "--resp-port", &port.to_string()]);
         let ring = Ring::supervise(directory.to_owned(), &command)?;
         let mut connection = connect(&ring, 1)?.remove(0);
-        for keys in names("counter", self.keys).chunks(FILL_BATCH) {
-            increments(keys).exec(&mut connection)?;
+        for keys in key_names("counter", self.keys).chunks(FILL_BATCH) {
+            increment_pipeline(keys).exec(&mut connection)?;
         }
         Ok(ring)
     }
@@ -111,21 +130,22 @@ impl Arguments {
         self.medians(|| Ok([self.rate(loads[0])?, self.rate(loads[1])?]))
     }
 
-    /// Returns the keys per second of a script that deletes many keys, and of the pipeline that creates them.
-    fn large_script(&self, ring: &Ring) -> anyhow::Result<[f64; 2]> {
-        let (keys, mut connection) = (names("cached", self.script_keys), connect(ring, 1)?.remove(0));
+    /// Returns two rates in keys per second: of a script that deletes many keys, and of the pipeline that creates these keys.
+    fn measure_large_script(&self, ring: &Ring) -> anyhow::Result<[f64; 2]> {
+        let (keys, mut connection) = (key_names("cached", self.script_keys), connect(ring, 1)?.remove(0));
         let mut round = || {
             let start = Instant::now();
-            increments(&keys).exec(&mut connection)?;
-            let pipeline = start.elapsed();
+            increment_pipeline(&keys).exec(&mut connection)?;
+            let pipeline_time = start.elapsed();
             cmd("EVAL").arg(DELETE_SCRIPT).arg(keys.len()).arg(&keys).exec(&mut connection)?;
-            Ok([start.elapsed() - pipeline, pipeline].map(|time| keys.len() as f64 / time.as_secs_f64()))
+            Ok([start.elapsed() - pipeline_time, pipeline_time].map(|time| keys.len() as f64 / time.as_secs_f64()))
         };
         // Discard the first round, in which only the pipeline would pay for electing the slots' leaders.
         round()?;
         self.medians(round)
     }
 
+    /// Calls `round` repeatedly, and returns the median of each of its two rates.
     fn medians(&self, mut round: impl FnMut() -> anyhow::Result<[f64; 2]>) -> anyhow::Result<[f64; 2]> {
         let rounds = (0..self.rounds).map(|_| round()).collect::<anyhow::Result<Vec<_>>>()?;
         Ok([0, 1].map(|side| crate::report::median(rounds.iter().map(|rates| rates[side]).collect())))
@@ -177,11 +197,11 @@ fn connect(ring: &Ring, count: u16) -> anyhow::Result<Vec<Connection>> {
     connections.collect()
 }
 
-fn names(kind: &str, count: u32) -> Vec<String> {
+fn key_names(kind: &str, count: u32) -> Vec<String> {
     (0..count).map(|number| format!("{kind}:{number}")).collect()
 }
 
-fn increments(keys: &[String]) -> Pipeline {
+fn increment_pipeline(keys: &[String]) -> Pipeline {
     let mut pipeline = pipe();
     keys.iter().fold(&mut pipeline, |pipeline, key| pipeline.incr(key, 1));
     pipeline

@@ -1,4 +1,5 @@
-//! `annulus-node copy`: live migration from a running Redis.
+//! `annulus-node copy`: live migration from a running Redis. The command connects to the cluster as a *guest*: a peer that is not a
+//! member of the ring.
 
 use crate::backup::{self, GuestArguments, environment};
 use annulus_backup::{Error, wait_for_all_members};
@@ -6,7 +7,8 @@ use annulus_copy::{Options, SourceConfig, copy};
 use annulus_node::config::Limits;
 use std::time::Duration;
 
-/// Environment variable with which the operator allows the data of an incomplete restore or migration to be deleted.
+/// If this environment variable is `true`, the command may delete the data that another, incomplete restore or migration has left.
+/// The operator sets it.
 const MAY_REPLACE_VARIABLE: &str = "ANNULUS_RESTORE_ANEW";
 
 /// Flags of `copy`.
@@ -32,7 +34,7 @@ pub struct Arguments {
     guest: GuestArguments,
 }
 
-/// Runs the migration until cutover.
+/// Runs the migration until cutover (the key `annulus:switch` is set on the source), or with `--once` until all keys are verified.
 pub async fn run(arguments: Arguments) -> Result<(), Error> {
     let Arguments { from, once, overwrite, value_bytes_max, guest } = arguments;
     guest
@@ -43,8 +45,10 @@ pub async fn run(arguments: Arguments) -> Result<(), Error> {
             let connection_reply_bytes_max = usize::MAX;
             let limits = Limits { value_bytes_max, connection_reply_bytes_max, ..Limits::default() };
             let cluster = guest.join(limits).await?;
-            wait_for_all_members(&*cluster, Duration::from_secs(guest.wait), progress).await?;
+            let timeout = Duration::from_secs(guest.wait);
+            wait_for_all_members(&*cluster, timeout, progress).await?;
             let may_replace = std::env::var(MAY_REPLACE_VARIABLE).is_ok_and(|value| value == "true");
+            // The run ID is the same for all pods of one Job.
             copy(
                 &source,
                 cluster.store(),

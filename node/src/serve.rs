@@ -145,11 +145,13 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
+    // Before the engine splits its data into shards, this callback marks the directory so that older releases refuse to open it.
     let engine = engine.before_split(directory.before_split());
     let resources = Resources::open(Arc::new(engine), &limits, tls).context("starting storage")?;
     let ring = arguments.ring_file.as_deref().and_then(read_ring);
     let identity = Identity {
         cluster: arguments.cluster,
+        // The ID of the data directory, which identifies this node in the ring.
         incarnation: directory.incarnation(),
         name: arguments.name.clone(),
     };
@@ -182,8 +184,9 @@ fn load_credentials(arguments: &Arguments) -> anyhow::Result<Option<Arc<Tls>>> {
     match &arguments.peer_tls {
         Some(directory) => {
             let names = arguments.client_tls_names.clone();
-            let clients = arguments.client_tls.clone().map(|directory| CustomCertificate { directory, names });
-            let tls = Tls::open(directory.clone(), clients, &arguments.cluster.to_string());
+            let certificate_for_clients =
+                arguments.client_tls.clone().map(|directory| CustomCertificate { directory, names });
+            let tls = Tls::open(directory.clone(), certificate_for_clients, &arguments.cluster.to_string());
             Ok(Some(tls.context("reading this node's credentials")?))
         }
         None if address.ip().is_loopback() || arguments.insecure => Ok(None),
@@ -203,8 +206,9 @@ fn read_ring(path: &Path) -> Option<SignedRing> {
     Some(SignedRing { document, signature })
 }
 
-/// Opens the data directory. While its data is unusable, the node reports the reason instead of serving. Returns `None` if the
-/// node is shut down in that state.
+/// Opens the data directory. If the data is corrupt or belongs to another cluster, the node waits in *standby mode*: it serves no
+/// clients, and only reports the reason to the operator and to probes. The operator can send a ring with which this cluster *adopts*
+/// another cluster's data. Returns `None` if the node is shut down in standby mode.
 async fn open_usable_volume(
     arguments: &Arguments,
     options: &FjallOptions,
@@ -217,7 +221,7 @@ async fn open_usable_volume(
             Volume::Usable(directory, engine) => return Ok(Some((directory, engine))),
             Volume::Unusable(unusable) => unusable,
         };
-        // The operator may have published a ring that adopts the data before this process started.
+        // Standby mode is unnecessary if the ring file already has a ring that adopts the data.
         let initial_ring = arguments.ring_file.as_deref().and_then(read_ring);
         let initial_ring =
             initial_ring.filter(|ring| standby::validate_ring(cluster, &unusable.report, tls, ring).is_ok());
@@ -267,6 +271,7 @@ fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
         redis: RedisSettings {
             acl_file: arguments.acl_file.clone(),
             operator_users_file: arguments.peer_tls.as_ref().map(|directory| directory.join("users.acl")),
+            // The public keys that verify ServiceAccount tokens, which clients may use as passwords.
             token_keys: arguments.peer_tls.as_ref().map(|directory| directory.join("service-accounts.json")),
             login_optional: arguments.login_optional,
             cross_slot_transactions: arguments.cross_slot_transactions,
@@ -292,6 +297,8 @@ pub fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     })
 }
 
+/// Cancels `shutdown` when `delay` has passed after SIGTERM or SIGINT. With `exit_with_stdin`, also cancels it as soon as standard
+/// input is closed.
 fn stop_on_signals(shutdown: &CancellationToken, delay: Duration, exit_with_stdin: bool) -> anyhow::Result<()> {
     let (stop_signal, stop) = (stop_signal()?, shutdown.clone());
     tokio::spawn(async move {

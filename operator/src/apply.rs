@@ -1,7 +1,8 @@
-//! Executes the planned action, and sends the ring to nodes that have an older epoch.
+//! Executes the action that the planner has chosen, and sends the ring to nodes that have an older version of it.
 //!
-//! Objects are written with server-side apply under one field manager, and the ring's `ConfigMap` with compare-and-swap. Objects
-//! that the cluster does not own are never written: see [`crate::ownership`].
+//! Here, the *cluster* is a `KeyValueCluster`, its *nodes* are the Annulus processes in its pods, and a *claim* is a PVC. Objects
+//! are written with server-side apply under one field manager, except that the ring's `ConfigMap` is written with compare-and-swap.
+//! Objects that the cluster does not own are never written: see [`crate::ownership`].
 
 mod jobs;
 mod ring;
@@ -61,13 +62,13 @@ pub enum ApplyError {
         #[source]
         source: kube::Error,
     },
-    /// A name that the cluster needs is taken by an object that it does not own. The object was not changed.
+    /// An object to be written already exists, and does not belong to the cluster. The object was not changed.
     #[error(transparent)]
     ForeignObject(#[from] ForeignObject),
     /// PVCs with names that the cluster needs belong to something else. Nothing was changed.
     #[error(transparent)]
     ForeignClaims(#[from] ForeignClaims),
-    /// The keys in a Secret are invalid. Nothing was changed.
+    /// The cryptographic keys in a Secret are invalid. Nothing was changed.
     #[error(
         "the keys in Secret {secret} cannot be used: {source}; restore it from a backup, or delete it to generate new keys"
     )]
@@ -77,7 +78,8 @@ pub enum ApplyError {
         /// Why the keys are invalid.
         source: annulus_pki::PkiError,
     },
-    /// Pods of an earlier cluster with the same name still use that cluster's keys. Nothing was changed.
+    /// Pods of an earlier cluster with the same name are still running, with the earlier cluster's cryptographic keys. Nothing was
+    /// changed.
     #[error(
         "pods of an earlier cluster with this name are still running; they are being stopped, and this cluster will adopt their volumes"
     )]
@@ -151,8 +153,8 @@ pub struct ActionExecutor<'a> {
 }
 
 impl ActionExecutor<'_> {
-    /// Executes the planned action, and sends the ring to the nodes that lack it. An unreachable node receives it later, from its
-    /// peers or in the next call.
+    /// Executes the planned action, and sends the ring to the nodes that lack it. An unreachable node receives the ring later, from
+    /// its peers or in the next reconciliation.
     ///
     /// # Errors
     /// Fails with an [`ApplyError`], whose variant says whether anything was changed.
@@ -169,19 +171,20 @@ impl ActionExecutor<'_> {
         Ok(applied)
     }
 
-    /// Sets the owner references of the PVCs to implement `spec.storage.onDelete`. Does nothing if `desired` is `None`, which
-    /// means that the spec is invalid or paused.
+    /// Sets the owner references of the PVCs to implement `spec.storage.onDelete`. Does nothing if `desired` is `None`, which means
+    /// that the spec is invalid or reconciliation is paused.
     ///
     /// # Errors
     /// Fails with an [`ApplyError`]. Some of the PVCs may already have been changed.
     pub async fn update_claim_owners(&self, desired: Option<&Desired>) -> Result<(), ApplyError> {
         let Some(desired) = desired else { return Ok(()) };
-        let (observed, workload) = (&self.snapshot.observed, self.snapshot.stateful_set.as_ref());
+        let (observed, stateful_set) = (&self.snapshot.observed, self.snapshot.stateful_set.as_ref());
         for claim in &self.snapshot.claims {
             let name = claim.name_any();
             let volume = observed.volumes.iter().find(|volume| volume.name == name);
             let is_own = volume.is_some_and(|volume| desired.owns(observed.ring(), volume));
-            if let Some(patch) = ownership::claim_owner_patch(self.cluster, workload, &claim.metadata, is_own) {
+            if let Some(patch) = ownership::claim_owner_patch(self.cluster, stateful_set, &claim.metadata, is_own)
+            {
                 self.patch::<PersistentVolumeClaim>(&name, &patch, "owner references").await?;
             }
         }
@@ -203,17 +206,19 @@ impl ActionExecutor<'_> {
                 return Ok(applied);
             }
             Action::ScaleWorkload { replicas, decommissioned, why } => {
-                let version = match why {
+                let resource_version = match why {
+                    // `PutBack` reverts a change of the replica count that was made outside the operator.
                     Scaling::Grow | Scaling::PutBack { .. } => {
                         self.adopt_claims(*replicas).await?;
                         None
                     }
                     Scaling::Shrink { proofs, resource_version } => {
+                        // A *proof* is a leaving node's report that it has handed off all its data.
                         self.recheck_proofs(proofs).await?;
                         Some(resource_version.as_str())
                     }
                 };
-                self.apply_stateful_set(*replicas, decommissioned, version).await?;
+                self.apply_stateful_set(*replicas, decommissioned, resource_version).await?;
             }
             Action::RetryPods => {
                 // Any change to the `StatefulSet` makes its controller retry.
@@ -252,7 +257,7 @@ impl ActionExecutor<'_> {
         Ok(Applied::default())
     }
 
-    /// Verifies, before anything is written, that no name that the cluster needs is taken by an object that it does not own.
+    /// Verifies, before anything is written, that each object to be written either does not exist yet or belongs to the cluster.
     async fn check_name_conflicts(&self) -> Result<(), ApplyError> {
         let DesiredObjects {
             nodes_service,
@@ -281,8 +286,8 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
-    /// Verifies that new pods would not mount PVCs that belong to something else. Otherwise the pods would write to them, and
-    /// `onDelete: Delete` would delete them with the cluster. Labels the adopted PVCs, so that later reconciliations find them.
+    /// Adopts any existing PVCs that new pods would mount: labels them, so that later reconciliations find them. Fails if such a
+    /// PVC belongs to something else, because a pod would write to it, and `onDelete: Delete` would delete it with the cluster.
     async fn adopt_claims(&self, replicas: u32) -> Result<(), ApplyError> {
         let current_replicas = self.snapshot.observed.workload.as_ref().map_or(0, |workload| workload.replicas);
         let names =
@@ -356,7 +361,8 @@ impl ActionExecutor<'_> {
         if let Some(name) = build::obsolete_certificate(self.cluster, self.snapshot.stateful_set.as_ref()) {
             self.remove::<Certificate>(&name).await?;
         }
-        let result = self.apply_stateful_set(replicas, decommissioned, None).await;
+        let any_resource_version = None;
+        let result = self.apply_stateful_set(replicas, decommissioned, any_resource_version).await;
         applied.generation = record_rejection(result, rejections)?.and_then(|result| result.generation);
         Ok(())
     }
@@ -374,14 +380,15 @@ impl ActionExecutor<'_> {
         let result = self.api::<StatefulSet>().patch(&name, &parameters, &patch).await;
         let target = || format!("StatefulSet {name}");
         let result = result.map_err(|source| ApplyError::Write { target: target(), source })?;
-        // If the spec has changed too, the template changes in any case, so it is unknown whether an edit was reverted.
+        // Report the editor only if the patch changed the template while the desired `StatefulSet`, and so its fingerprint, stayed
+        // the same. A new desired template changes the generation even if there was no edit to revert.
         let same_spec = existing.annotations().get(FINGERPRINT_ANNOTATION)
             == self.desired_objects.stateful_set.annotations().get(FINGERPRINT_ANNOTATION);
         Ok((same_spec && result.metadata.generation != existing.metadata.generation).then_some(editor))
     }
 
-    /// Returns the metadata of the default user's Secret, if it exists. It may be left over, together with the volumes, from an
-    /// earlier cluster with the same name.
+    /// Returns the metadata of the default user's Secret, if it exists. Also accepts a Secret that an earlier cluster with the same
+    /// name has left behind with its volumes.
     async fn find_user_secret(&self, name: &str) -> Result<Option<ObjectMeta>, ApplyError> {
         let is_ours = |found: &ObjectMeta| {
             ownership::controls(self.cluster, found) || ownership::is_leftover(self.cluster, found)
@@ -394,8 +401,8 @@ impl ActionExecutor<'_> {
         }
     }
 
-    /// Creates the default user's Secret if it is missing. Its password is never changed afterwards, because applications have
-    /// read it. The PVCs are added as owners, so that the Secret is deleted only with the last of them.
+    /// Creates the default user's Secret if it is missing. Its password is never changed afterwards, because applications have read
+    /// it. The PVCs are added as owners, so that the Secret is garbage-collected only after the last PVC.
     async fn ensure_user_secret(&self, name: &str) -> Result<(), ApplyError> {
         let api = self.api::<Secret>();
         let owners = build::user_secret_owners(self.cluster, &self.snapshot.observed.volumes);
@@ -405,6 +412,7 @@ impl ActionExecutor<'_> {
             Some(_) => api.get(name).await.map_err(|source| ApplyError::Read { target: target(), source })?,
             None => {
                 let mut secret = build::user_secret(self.cluster, &generate_password());
+                // If the cluster already has a ring, the Secret is being recreated. Record when the password changed.
                 if self.snapshot.observed.ring().is_some() {
                     let now = Timestamp::now().to_string();
                     secret.annotations_mut().insert(build::PASSWORD_SINCE_ANNOTATION.to_owned(), now);
@@ -431,15 +439,17 @@ impl ActionExecutor<'_> {
         create_or_replace(&api, &secret).await.map_err(|source| ApplyError::Write { target: target(), source })
     }
 
+    /// Applies the `StatefulSet` with this replica count. `decommissioned`, the IDs of the nodes that were safely removed, is
+    /// recorded in an annotation. With a `resource_version`, the write fails if the `StatefulSet` has changed since that version.
     async fn apply_stateful_set(
         &self,
         replicas: u32,
         decommissioned: &BTreeSet<Uuid>,
-        version: Option<&str>,
+        resource_version: Option<&str>,
     ) -> Result<ObjectMeta, ApplyError> {
         let mut stateful_set =
             build::with_replicas(self.desired_objects.stateful_set.clone(), replicas, decommissioned);
-        stateful_set.metadata.resource_version = version.map(str::to_owned);
+        stateful_set.metadata.resource_version = resource_version.map(str::to_owned);
         self.apply_object::<StatefulSet>(&stateful_set).await
     }
 
@@ -453,7 +463,7 @@ impl ActionExecutor<'_> {
         })
     }
 
-    /// Deletes an object that the spec no longer requires, unless it does not belong to the cluster.
+    /// Deletes an object that the spec no longer requires. Does nothing if the object does not belong to the cluster.
     async fn remove<T: NamespacedResource>(&self, name: &str) -> Result<(), ApplyError> {
         match self.owned_uid::<T>(name).await {
             Ok(Some(uid)) => self.delete::<T>(name, &uid).await,
@@ -462,6 +472,8 @@ impl ActionExecutor<'_> {
         }
     }
 
+    /// Requests a new size for a PVC. A size other than `spec.storage.size` comes from automatic growth, so a rejection then refers
+    /// the user to `spec.storage.maxSize`.
     async fn grow_volume(&self, name: &str, bytes: u128) -> Result<Applied, ApplyError> {
         let size = &self.cluster.spec.storage.size;
         let is_automatic = quantity::bytes(size) != Some(bytes);
@@ -478,25 +490,27 @@ impl ActionExecutor<'_> {
         Ok(applied)
     }
 
+    /// Patches an object. `description` names the patched fields in error messages.
     async fn patch<T: NamespacedResource>(
         &self,
         name: &str,
         patch: &serde_json::Value,
-        part: &str,
+        description: &str,
     ) -> Result<(), ApplyError> {
         let parameters = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
         // Use a strategic merge patch. A JSON merge patch would replace the whole list of owners, including unrelated ones.
         let result = self.api::<T>().patch(name, &parameters, &Patch::Strategic(patch)).await;
-        let target = || format!("{} {name} ({part})", T::kind(&()));
+        let target = || format!("{} {name} ({description})", T::kind(&()));
         result.map(|_| ()).map_err(|source| ApplyError::Write { target: target(), source })
     }
 
-    /// Applies an object, unless its name is taken by one that does not belong to the cluster. Returns the resulting metadata.
+    /// Applies an object, unless an object with that name exists and does not belong to the cluster. Returns the resulting
+    /// metadata.
     async fn apply_object<T: NamespacedResource + Serialize>(&self, object: &T) -> Result<ObjectMeta, ApplyError> {
         let name = object.name_any();
         let mut object = object.clone();
-        // With the UID set, the API server rejects the write if the object has been replaced in the meantime. If there was no
-        // object, the apply is not forced, so that it conflicts with one that was created in the meantime.
+        // If the object exists, set its UID, so that the API server rejects the write if the object is replaced in the meantime.
+        // Otherwise do not force the apply, so that it conflicts with any object that is created in the meantime.
         object.meta_mut().uid = self.owned_uid::<T>(&name).await?;
         let force = object.meta().uid.is_some();
         let parameters = PatchParams { force, ..PatchParams::apply(FIELD_MANAGER) };
@@ -527,7 +541,7 @@ pub(crate) fn generate_password() -> String {
     rand::rng().sample_iter(Alphanumeric).take(PASSWORD_LENGTH).map(char::from).collect()
 }
 
-/// Writes the status of an object, unless it has been replaced by another with the same name. Returns the updated object.
+/// Writes the status of an object, and returns the updated object. Fails if the object has been deleted and recreated.
 pub(crate) async fn apply_status<T: NamespacedResource>(
     client: &Client,
     object: &T,

@@ -1,6 +1,10 @@
 //! Plans a cluster's backup and restore Jobs, and computes their status. Performs no I/O.
 //!
-//! The status records that a one-off operation has started or completed, so deleting its Job does not repeat it.
+//! A `CronJob` runs the scheduled backups. Single Jobs run `spec.backup.now`, `spec.restore` and *requests*: operations that
+//! `kubectl annulus` asks for in an annotation on the cluster. The status records that each of these three has started or completed,
+//! so deleting its Job does not repeat the operation.
+//!
+//! A cluster with `spec.restore.follow` is a *standby*: it blocks clients, and *follows* another cluster by restoring each new backup.
 
 use crate::build::{self, Defaults, FINGERPRINT_ANNOTATION, JobPurpose, PROGRESS_PORT, RequestError};
 use crate::crd::{
@@ -16,13 +20,13 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use std::collections::BTreeMap;
 
-/// Returns whether Jobs need to be reconciled, which most clusters can skip. A new cluster always checks, because an earlier
-/// cluster with the same name may have left Jobs behind.
+/// Returns whether Jobs need to be reconciled. For most clusters, they do not. Always true for a cluster that has no ring yet, because
+/// an earlier cluster with the same name may have left Jobs behind.
 #[must_use]
 pub fn may_have_jobs(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.clone().unwrap_or_default();
     let has_request = cluster.annotations().contains_key(build::REQUEST_ANNOTATION);
-    let is_finished = status.request.as_ref().is_some_and(|request| {
+    let is_request_finished = status.request.as_ref().is_some_and(|request| {
         let id = build::request(cluster).ok().flatten().map(|request| request.id).unwrap_or_default();
         request.job.phase.is_final() && request.id == id
     });
@@ -30,7 +34,7 @@ pub fn may_have_jobs(cluster: &KeyValueCluster) -> bool {
         || cluster.spec.backup.is_some()
         || status.backup.is_some()
         || (cluster.spec.restore.is_some() || status.restore.is_some()) && !is_restored(cluster)
-        || has_request && !is_finished
+        || has_request && !is_request_finished
 }
 
 /// The changes to make to Jobs and the `CronJob`.
@@ -40,7 +44,7 @@ pub struct JobPlan {
     pub cron_job: Option<CronJob>,
     /// Whether to delete a `CronJob` that the spec no longer requires.
     pub remove_cron_job: bool,
-    /// The `NetworkPolicy` of the Jobs' pods, if it is due to be written. `Some(None)`: it should not exist.
+    /// The `NetworkPolicy` of the Jobs' pods. `None` leaves it unchanged, and `Some(None)` deletes it.
     pub network_policy: Option<Option<NetworkPolicy>>,
     /// Jobs to create.
     pub create: Vec<Job>,
@@ -55,7 +59,7 @@ pub struct DesiredJobs {
     pub cron_job: Option<CronJob>,
     /// The `NetworkPolicy` of the Jobs' pods.
     pub network_policy: Option<NetworkPolicy>,
-    /// The one-off Jobs.
+    /// The Jobs that do not belong to the `CronJob`.
     pub jobs: BTreeMap<JobPurpose, Job>,
     /// The ID and error of a request that cannot be executed.
     pub request_error: Option<(String, RequestError)>,
@@ -70,7 +74,8 @@ impl DesiredJobs {
         Self { cron_job: build::cron_job(cluster, defaults), network_policy, jobs, request_error }
     }
 
-    /// Returns whether any Job or `CronJob` is desired, so that their pods need credentials.
+    /// Returns whether any Job or `CronJob` is desired. Their pods need credentials to connect as *guests*: peers that are not members
+    /// of the ring.
     #[must_use]
     pub fn needs_guest_credentials(&self) -> bool {
         self.cron_job.is_some() || !self.jobs.is_empty()
@@ -81,8 +86,10 @@ impl DesiredJobs {
     }
 }
 
-/// Compares the observed Jobs with the desired ones. A restore starts only if `has_ring` is true. `is_resync_due` reapplies the `CronJob`
-/// even if its fingerprint matches, which reverts manual edits.
+/// Compares the observed Jobs with the desired ones. A restore starts only if `has_ring` is true.
+///
+/// The `CronJob` is normally applied only if its *fingerprint*, an annotation that identifies the desired object, has changed. If
+/// `is_resync_due` is true, it is applied regardless, which reverts manual edits.
 #[must_use]
 pub fn plan(
     cluster: &KeyValueCluster,
@@ -94,8 +101,8 @@ pub fn plan(
     let status = cluster.status.clone().unwrap_or_default();
     let is_due = |purpose: &JobPurpose| match purpose {
         JobPurpose::BackupNow => {
-            let started = status.backup.as_ref().and_then(|backup| backup.now.as_ref());
-            started != cluster.spec.backup.as_ref().and_then(|backup| backup.now.as_ref())
+            let last_started = status.backup.as_ref().and_then(|backup| backup.now.as_ref());
+            last_started != cluster.spec.backup.as_ref().and_then(|backup| backup.now.as_ref())
         }
         JobPurpose::Restore => {
             has_ring && !is_restored(cluster) && previous_restore_job(desired, observed).is_none()
@@ -108,9 +115,10 @@ pub fn plan(
     let exists = |job: &Job| observed.jobs.iter().any(|observed| observed.name == job.name_any());
     let create = desired.jobs.iter().filter(|(purpose, job)| is_due(purpose) && !exists(job));
     let is_desired = |observed: &ObservedJob| desired.jobs.values().any(|job| job.name_any() == observed.name);
-    // If the spec no longer requests a Job, a backup may still finish, but a restore must stop.
+    // `is_from_spec` marks the Jobs for `spec.backup.now` and `spec.restore`. Once such a Job is no longer in the spec, a backup is
+    // allowed to finish, but a restore must stop.
     let is_obsolete = |observed: &ObservedJob| {
-        observed.is_one_off
+        observed.is_from_spec
             && !is_desired(observed)
             && (observed.status.phase.is_final() || observed.task == "restore")
     };
@@ -128,17 +136,17 @@ pub fn plan(
     }
 }
 
-/// Returns the Job of a different restore that may still write to the cluster, because its pod is running or has yet to be
-/// created.
+/// Returns the name of a restore Job, other than the desired one, that may still write to the cluster: its pod is running or has yet
+/// to be created.
 fn previous_restore_job<'a>(desired: &DesiredJobs, observed: &'a ObservedJobs) -> Option<&'a String> {
     let name = desired.name(JobPurpose::Restore);
     let is_in_progress =
-        |job: &&ObservedJob| job.is_one_off && job.task == "restore" && !job.status.phase.is_final();
+        |job: &&ObservedJob| job.is_from_spec && job.task == "restore" && !job.status.phase.is_final();
     let in_progress = observed.jobs.iter().filter(is_in_progress).map(|job| &job.name);
     observed.restoring.iter().chain(in_progress).find(|job| Some(*job) != name.as_ref())
 }
 
-/// Returns whether the initial restore has completed.
+/// Returns whether the restore for `spec.restore` has succeeded.
 fn is_restored(cluster: &KeyValueCluster) -> bool {
     let restore = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     restore.is_some_and(|restore| restore.job.phase == JobPhase::Succeeded)
@@ -149,19 +157,19 @@ fn is_restored(cluster: &KeyValueCluster) -> bool {
 pub struct JobReport {
     /// Status of backups.
     pub backup: Option<BackupStatus>,
-    /// Status of the initial restore.
+    /// Status of the restore for `spec.restore`.
     pub restore: Option<RestoreStatus>,
     /// Status of the latest request.
     pub request: Option<RequestStatus>,
 }
 
 impl JobReport {
-    /// Returns the report from the previous status, which is used if the Jobs are not observed.
+    /// Returns the report that is stored in the cluster's status. It remains in effect when a reconciliation does not read the Jobs.
     #[must_use]
     pub fn previous(cluster: &KeyValueCluster) -> Self {
         let status = cluster.status.clone().unwrap_or_default();
-        // Record that clients are blocked in the very first reconciliation, even if Jobs cannot be read or created. Otherwise,
-        // once it has a ring, the cluster would look like one that has already served clients.
+        // `initial_restore_status` records that clients are blocked, even if the first reconciliation cannot read or create Jobs.
+        // Without that record, a new cluster that has received its ring would look as if it had already served clients.
         Self {
             backup: status.backup,
             restore: status.restore.or_else(|| initial_restore_status(cluster)),
@@ -176,23 +184,26 @@ impl JobReport {
         KeyValueClusterStatus { backup, restore, request, ..status }
     }
 
-    /// Returns whether a Job is in progress, so that its status will change soon.
+    /// Returns whether a Job is in progress. If so, the report will change soon.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         let backup = self.backup.as_ref().and_then(|backup| backup.running.as_ref());
-        let others =
+        let restore_and_request =
             [self.restore.as_ref().map(|restore| &restore.job), self.request.as_ref().map(|request| &request.job)];
-        backup.into_iter().chain(others.into_iter().flatten()).any(|job| !job.phase.is_final())
+        backup.into_iter().chain(restore_and_request.into_iter().flatten()).any(|job| !job.phase.is_final())
     }
 
     /// Returns the reasons why clients are blocked, or why the restore in the spec has not completed.
     #[must_use]
     pub fn waiting(&self, cluster: &KeyValueCluster) -> Vec<Reason> {
+        // A cluster blocks clients once its standby has been promoted to replace it.
         let taken_over = build::promoted_standby(cluster).map(|by| Reason::TakenOver { by: by.clone() });
-        taken_over.into_iter().chain(self.restoring(cluster)).collect()
+        taken_over.into_iter().chain(self.restore_reason(cluster)).collect()
     }
 
-    fn restoring(&self, cluster: &KeyValueCluster) -> Option<Reason> {
+    /// Returns the reason to report for an unfinished restore, if any. `clients_wait` means that clients are blocked until the restore
+    /// completes, and `up_to` is the recovery point of a standby.
+    fn restore_reason(&self, cluster: &KeyValueCluster) -> Option<Reason> {
         let has_followed = self.restore.as_ref()?.may_have_followed();
         let RestoreStatus { from, clients_wait, up_to, job, .. } = self.restore.clone()?;
         let message = job.message.unwrap_or_default();
@@ -215,9 +226,9 @@ impl JobReport {
             _ if !clients_wait => return None,
             JobPhase::Waiting => message,
             JobPhase::Running => {
-                let of = job.keys_total.map(|total| format!(" of {total}")).unwrap_or_default();
+                let of_total = job.keys_total.map(|total| format!(" of {total}")).unwrap_or_default();
                 let message = if message.is_empty() { message } else { format!("; {message}") };
-                format!("{}{of} keys so far{message}", job.keys.unwrap_or(0))
+                format!("{}{of_total} keys so far{message}", job.keys.unwrap_or(0))
             }
         };
         Some(Reason::Restoring { from, progress })
@@ -258,32 +269,33 @@ fn backup_status(
         .map(|job| reported_status(cluster, job, now))
         .collect();
     let backups = || backups.iter();
-    // Prefer the recorded result of a Job, because the pod that reported it may be gone.
-    let last = |phase: JobPhase, recorded: Option<JobStatus>| {
+    // If the previous status has recorded a Job's result, prefer that record, because the pod that reported the result may be gone.
+    let last_in_phase = |phase: JobPhase, recorded: Option<JobStatus>| {
         let is_new = |job: &&JobStatus| recorded.as_ref().is_none_or(|recorded| recorded.job != job.job);
         let ended = backups().filter(|job| job.phase == phase).filter(is_new).cloned().chain(recorded.clone());
         ended.max_by_key(|job| job.finished_at.as_ref().map(|time| time.0))
     };
-    let last_success = last(JobPhase::Succeeded, previous.last_success);
-    // The schedule is suspended while clients are blocked, and `since` is reset when it resumes.
+    let last_success = last_in_phase(JobPhase::Succeeded, previous.last_success);
+    // The schedule is suspended while clients wait for a restore. `since` is when backups were enabled, and is reset when the
+    // schedule resumes.
     let is_suspended = build::is_awaiting_restore(cluster);
     let since = previous.since.filter(|_| !is_suspended).unwrap_or(Time(now));
-    let newest =
+    let due_after =
         last_success.as_ref().and_then(|job| job.started_at.as_ref()).map_or(since.0, |at| at.0.max(since.0));
     let schedule = spec.schedule.as_ref().filter(|_| !is_suspended);
-    let due = schedule.and_then(|schedule| schedule::next(schedule, newest).ok().flatten());
-    let started =
+    let due = schedule.and_then(|schedule| schedule::next(schedule, due_after).ok().flatten());
+    let backup_now_job =
         desired.name(JobPurpose::BackupNow).filter(|name| observed.jobs.iter().any(|job| job.name == *name));
     Some(BackupStatus {
         since: (!is_suspended).then_some(since),
         last_success,
-        last_failure: last(JobPhase::Failed, previous.last_failure),
+        last_failure: last_in_phase(JobPhase::Failed, previous.last_failure),
         running: backups()
             .filter(|job| !job.phase.is_final())
             .max_by_key(|job| job.started_at.as_ref().map(|time| time.0))
             .cloned(),
         due: due.map(Time),
-        now: if started.is_some() { spec.now.clone() } else { previous.now },
+        now: if backup_now_job.is_some() { spec.now.clone() } else { previous.now },
     })
 }
 
@@ -300,9 +312,9 @@ fn initial_restore_status(cluster: &KeyValueCluster) -> Option<RestoreStatus> {
     })
 }
 
-/// Returns the reason to abort an unfinished Job, if there is one. The pod of an aborted Job may keep running, which is harmless
-/// for a backup, because each has its own directory. A restore is never aborted, because its pod could write concurrently with
-/// the next.
+/// Returns the reason to abort an unfinished Job, if there is one. The pod of an aborted Job may keep running. This is harmless for a
+/// backup, because each backup has its own directory. A restore is never aborted, because its pod could write concurrently with the
+/// pod of the next restore.
 fn abort_reason(cluster: &KeyValueCluster, job: &ObservedJob) -> Option<&'static str> {
     if job.status.phase.is_final() || job.task == "restore" {
         return None;
@@ -314,7 +326,7 @@ fn abort_reason(cluster: &KeyValueCluster, job: &ObservedJob) -> Option<&'static
     }
     let would_hide_loss = job.task == "backup" && cluster.lost_data().is_some() && !job.marks_data_loss;
     would_hide_loss.then_some(
-        "data was lost while it ran, so it could be mistaken for a complete backup. The next backup will be marked, and latest still refers to the previous one",
+        "data was lost while it ran, so it could be mistaken for a complete backup. The next backup will be marked as taken after a data loss, and the alias \"latest\" still refers to the previous backup",
     )
 }
 
@@ -339,13 +351,13 @@ fn restore_status(
     };
     let name = desired.name(JobPurpose::Restore);
     let found = observed.jobs.iter().find(|job| Some(&job.name) == name.as_ref());
-    let waiting = || {
+    let waiting_status = || {
         let message = previous_restore_job(desired, observed)
             .map(|job| format!("it starts once the pod of the earlier restore (Job {job}) has terminated"));
         let message = message.or_else(|| initial.job.message.clone());
         JobStatus { message, ..JobStatus::default() }
     };
-    let mut job = found.map_or_else(waiting, |found| found.status.clone());
+    let mut job = found.map_or_else(waiting_status, |found| found.status.clone());
     let previous = previous.unwrap_or_default();
     let wants_follow = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
     let is_reachable = found.and_then(|found| found.is_reachable).filter(|_| wants_follow);
@@ -354,6 +366,7 @@ fn restore_status(
             format!("the operator cannot read its progress on port {PROGRESS_PORT} of its pod; if this persists, check the network policies")
         });
     }
+    // `unobserved` means that the standby's pod ran while its progress was unreadable, so it may have applied backups after `up_to`.
     let unobserved = is_reachable.map_or(previous.unobserved, |is_reachable| !is_reachable);
     // The recovery point remains valid while the pod that reported it is being replaced.
     let up_to = job.up_to.take().or(previous.up_to);
@@ -361,16 +374,16 @@ fn restore_status(
     Some(RestoreStatus { up_to, unobserved, job, ..initial.clone() })
 }
 
-/// Returns the status of an unfinished restore that was removed from the spec. With `None`, clients are no longer blocked, even
-/// though the data is incomplete.
+/// Returns the status of an unfinished restore that was removed from the spec. A result of `None` unblocks clients, even though the
+/// data is incomplete.
 fn cancelled_restore_status(previous: RestoreStatus, running_job: Option<&String>) -> Option<RestoreStatus> {
     let job = match running_job {
         _ if !previous.clients_wait => return None,
-        // A standby may be in the middle of applying a backup, so it must stay closed.
+        // A standby may be in the middle of applying a backup, so it must continue to block clients.
         _ if previous.may_have_followed() => JobStatus {
             phase: JobPhase::Failed,
             message: Some(
-                "spec.restore was removed while the cluster was a standby; add it back without follow, to finish restoring the newest backup"
+                "spec.restore was removed while the cluster was a standby; add it back without spec.restore.follow, to finish restoring the newest backup"
                     .to_owned(),
             ),
             ..JobStatus::default()

@@ -1,4 +1,5 @@
-//! Tracks the desired objects that the API server rejects, and maps its errors back to fields of the spec.
+//! Tracks which desired objects (the `StatefulSet`, Services and so on that the operator builds) the API server has rejected. Maps
+//! the errors back to fields of the `KeyValueCluster`'s spec.
 //!
 //! The operator cannot duplicate all the validation rules of Kubernetes and of admission policies, so it relies on the API
 //! server's response. A rejected object stays unchanged, the rest of the cluster is still reconciled, and the `Valid` condition
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Interval after which a rejected object is retried, in case a policy has changed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-const CLAIM: &str = "PersistentVolumeClaim";
+const PVC_KIND: &str = "PersistentVolumeClaim";
 
 /// The rejection of one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct Rejection {
     pub message: String,
 }
 
-/// The rejected objects, each with its fingerprint and the time of the rejection.
+/// The current rejections, each with the `desired_fingerprint` of the rejected object and the time of the rejection.
 #[derive(Clone, Debug, Default)]
 pub struct Rejections(Vec<(Rejection, Option<String>, Instant)>);
 
@@ -46,7 +47,7 @@ impl Rejections {
         }
     }
 
-    /// Drops the rejections of objects that have changed with the spec, or are due for a retry.
+    /// Drops a rejection if the desired state of its object has changed, or if `RETRY_INTERVAL` has passed.
     pub fn retain(&mut self, cluster: &KeyValueCluster, desired_objects: &DesiredObjects, now: Instant) {
         self.0.retain(|(rejection, fingerprint, since)| {
             desired_fingerprint(cluster, desired_objects, rejection) == *fingerprint
@@ -63,7 +64,7 @@ impl Rejections {
     /// Returns whether the API server has rejected resizing a PVC to the desired size.
     #[must_use]
     pub fn has_rejected_resize(&self) -> bool {
-        self.0.iter().any(|(rejection, ..)| rejection.kind == CLAIM)
+        self.0.iter().any(|(rejection, ..)| rejection.kind == PVC_KIND)
     }
 
     /// Returns all errors as one message, or `None` if nothing was rejected.
@@ -75,13 +76,13 @@ impl Rejections {
     }
 }
 
-/// Returns a fingerprint of the rejected object, which changes when its desired state does.
+/// Returns a string that changes whenever the desired state of the rejected object changes.
 fn desired_fingerprint(
     cluster: &KeyValueCluster,
     desired_objects: &DesiredObjects,
     rejection: &Rejection,
 ) -> Option<String> {
-    if rejection.kind == CLAIM {
+    if rejection.kind == PVC_KIND {
         return Some(format!("{} {:?}", cluster.spec.storage.size, cluster.spec.storage.max_size));
     }
     if rejection.kind == "Secret" {
@@ -105,7 +106,8 @@ pub fn rejection_message(error: &kube::Error) -> Option<String> {
     }
 }
 
-/// Formats each invalid field under its name in the spec, with its error. Falls back to the API server's whole message.
+/// Formats each invalid field as its path in the spec, followed by its error. If the API server names no field, returns its whole
+/// message.
 fn format_causes(status: &Status) -> String {
     let details = status.details.iter();
     let kind = details.clone().map(|details| details.kind.as_str()).next().unwrap_or_default();
@@ -113,15 +115,15 @@ fn format_causes(status: &Status) -> String {
     let causes = causes.map(|cause| format!("{}: {}", spec_path(kind, &cause.field), cause.message));
     let causes: Vec<String> = causes.collect();
     match causes.is_empty() {
-        // For example an admission policy, or a storage class that does not support expansion.
+        // A PVC was rejected as a whole, for example by an admission policy or because its storage class does not support expansion.
         true if kind == "persistentvolumeclaims" => format!("spec.storage.size: {}", status.message),
         true => describe_error(&kube::Error::Api(status.clone().boxed())),
         false => causes.join("; "),
     }
 }
 
-/// Maps field paths of the desired objects to those of the spec. The first matching prefix applies.
-const STATEFUL_SET: [(&str, &str); 10] = [
+// Each `…_PATHS` table pairs a path prefix in one kind of object with the corresponding prefix in the spec. The first match applies.
+const STATEFUL_SET_PATHS: [(&str, &str); 10] = [
     ("spec.template.spec.containers[0].resources", "spec.resources"),
     ("spec.template.spec.containers[0].imagePullPolicy", "spec.imagePullPolicy"),
     ("spec.template.spec.containers[0].image", "spec.image"),
@@ -133,16 +135,16 @@ const STATEFUL_SET: [(&str, &str); 10] = [
     ("spec.volumeClaimTemplates[0].spec.resources", "spec.storage.size"),
     ("spec.volumeClaimTemplates[0].spec.", "spec.storage."),
 ];
-const SERVICE: [(&str, &str); 2] = [("metadata.", "spec.service."), ("spec.", "spec.service.")];
-const CRON_JOB: [(&str, &str); 2] =
+const SERVICE_PATHS: [(&str, &str); 2] = [("metadata.", "spec.service."), ("spec.", "spec.service.")];
+const CRON_JOB_PATHS: [(&str, &str); 2] =
     [("spec.schedule", "spec.backup.schedule"), ("spec.jobTemplate.spec.template.spec.", "spec.podTemplate.")];
-const SECRET: [(&str, &str); 2] =
+const SECRET_PATHS: [(&str, &str); 2] =
     [("metadata.", "spec.auth.secretTemplate."), ("data", "spec.auth.secretTemplate.data")];
-const JOB: [(&str, &str); 1] = [("spec.template.spec.", "spec.podTemplate.")];
-const NETWORK_POLICY: [(&str, &str); 1] = [("spec.ingress[0].from", "spec.networkPolicyPeers")];
-const VOLUME_CLAIM: [(&str, &str); 1] = [("spec", "spec.storage.size")];
+const JOB_PATHS: [(&str, &str); 1] = [("spec.template.spec.", "spec.podTemplate.")];
+const NETWORK_POLICY_PATHS: [(&str, &str); 1] = [("spec.ingress[0].from", "spec.networkPolicyPeers")];
+const VOLUME_CLAIM_PATHS: [(&str, &str); 1] = [("spec", "spec.storage.size")];
 
-/// Lists in which the operator puts one item before those of the spec, so that indexes are shifted by one.
+/// Lists of the `StatefulSet` in which the operator's own item comes first. Index `i` there is therefore index `i - 1` in the spec.
 const SHIFTED_LISTS: [(&str, &str); 2] = [
     ("spec.template.spec.containers[0].env[", "spec.podTemplate.env["),
     ("spec.template.spec.containers[", "spec.podTemplate.sidecars["),
@@ -151,22 +153,23 @@ const SHIFTED_LISTS: [(&str, &str); 2] = [
 /// Translates a field path of a desired object to the corresponding path in the spec.
 fn spec_path(kind: &str, field: &str) -> String {
     let prefixes: &[(&str, &str)] = match kind {
-        "StatefulSet" | "statefulsets" => &STATEFUL_SET,
-        "Service" | "services" => &SERVICE,
-        "NetworkPolicy" | "networkpolicies" => &NETWORK_POLICY,
-        "CronJob" | "cronjobs" => &CRON_JOB,
-        "Job" | "jobs" => &JOB,
-        "Secret" | "secrets" => &SECRET,
-        CLAIM | "persistentvolumeclaims" => &VOLUME_CLAIM,
+        "StatefulSet" | "statefulsets" => &STATEFUL_SET_PATHS,
+        "Service" | "services" => &SERVICE_PATHS,
+        "NetworkPolicy" | "networkpolicies" => &NETWORK_POLICY_PATHS,
+        "CronJob" | "cronjobs" => &CRON_JOB_PATHS,
+        "Job" | "jobs" => &JOB_PATHS,
+        "Secret" | "secrets" => &SECRET_PATHS,
+        PVC_KIND | "persistentvolumeclaims" => &VOLUME_CLAIM_PATHS,
         _ => &[],
     };
     // The operator's environment variable and the node container come first in their lists.
-    let shifted =
-        SHIFTED_LISTS.iter().filter(|_| prefixes == STATEFUL_SET).find_map(|(object_prefix, spec_prefix)| {
+    let shifted = SHIFTED_LISTS.iter().filter(|_| prefixes == STATEFUL_SET_PATHS).find_map(
+        |(object_prefix, spec_prefix)| {
             let (index, rest) = field.strip_prefix(object_prefix)?.split_once(']')?;
             let index = index.parse::<usize>().ok()?.checked_sub(1)?;
             Some(format!("{spec_prefix}{index}]{rest}"))
-        });
+        },
+    );
     let renamed = || {
         let found = prefixes
             .iter()

@@ -8,7 +8,10 @@ use k8s_openapi::jiff::Timestamp;
 
 /// The largest value of each field: minute, hour, day of month, month and day of week.
 const FIELD_MAX: [u32; 5] = [59, 23, 31, 12, 6];
-/// A step above every field's range. All larger steps have the same meaning.
+/// Indexes of the two day fields.
+const DAY_OF_MONTH: usize = 2;
+const DAY_OF_WEEK: usize = 4;
+/// Larger steps, as in `*/100`, are reduced to this one. It exceeds the range of every field, so it too matches only the first value.
 const STEP_MAX: u32 = 60;
 
 /// An invalid cron schedule.
@@ -25,7 +28,8 @@ pub struct ScheduleError(String);
 pub fn next(schedule: &str, after: Timestamp) -> Result<Option<Timestamp>, ScheduleError> {
     let cron = parse(schedule).ok_or_else(|| ScheduleError(schedule.to_owned()))?;
     let after = DateTime::from_timestamp(after.as_second(), 0);
-    let next = after.and_then(|after| cron.find_next_occurrence(&after, false).ok());
+    let is_inclusive = false;
+    let next = after.and_then(|after| cron.find_next_occurrence(&after, is_inclusive).ok());
     Ok(next.and_then(|next| Timestamp::from_second(next.timestamp()).ok()))
 }
 
@@ -34,26 +38,28 @@ fn parse(schedule: &str) -> Option<Cron> {
     let fields: [&str; 5] = schedule.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
     let normalize_list = |(field, max): (&str, u32)| field.split(',').map(|entry| normalize(entry, max)).collect();
     let fields: Vec<Vec<String>> = fields.into_iter().zip(FIELD_MAX).map(normalize_list).collect::<Option<_>>()?;
-    // A day must match either of the two day fields, unless one of them contains a wildcard. Then it must match both.
-    let has_wildcard = fields[2].iter().chain(&fields[4]).any(|entry| entry == "*/1");
+    // If either day field contains a wildcard, a date must match both fields (`dom_and_dow`). Otherwise, matching one is enough.
+    // `normalize` has rewritten wildcards as `*/1`.
+    let has_wildcard = fields[DAY_OF_MONTH].iter().chain(&fields[DAY_OF_WEEK]).any(|entry| entry == "*/1");
     let fields: Vec<String> = fields.iter().map(|entries| entries.join(",")).collect();
     CronParser::builder().dom_and_dow(has_wildcard).build().parse(&fields.join(" ")).ok()
 }
 
 /// Rewrites one entry of a field's list as `FIRST-LAST/STEP` or `*/STEP`, which mean the same to `croner` and to Kubernetes.
-/// Other forms may not: `croner` has extensions such as `L` and `#`, and its weeks end with a second Sunday, numbered 7.
+/// For other forms, the two may disagree: `croner` has extensions such as `L` and `#`, and also accepts 7 for Sunday. `max` is the
+/// largest value of the field.
 fn normalize(entry: &str, max: u32) -> Option<String> {
     let (range, step) = entry.split_once('/').map_or((entry, None), |(range, step)| (range, Some(step)));
-    let value = |text: &str| match text.parse::<u32>() {
+    let normalize_value = |text: &str| match text.parse::<u32>() {
         Ok(number) => (number <= max).then(|| number.to_string()),
-        Err(_) if max == FIELD_MAX[4] && text.eq_ignore_ascii_case("sun") => Some(String::from("0")),
+        Err(_) if max == FIELD_MAX[DAY_OF_WEEK] && text.eq_ignore_ascii_case("sun") => Some(String::from("0")),
         Err(_) => text.bytes().all(|byte| byte.is_ascii_alphabetic()).then(|| text.to_owned()),
     };
     let range = match range.split_once('-') {
         _ if matches!(range, "*" | "?") => String::from("*"),
-        Some((first, last)) => format!("{}-{}", value(first)?, value(last)?),
-        None if step.is_some() => format!("{}-{max}", value(range)?),
-        None => format!("{0}-{0}", value(range)?),
+        Some((first, last)) => format!("{}-{}", normalize_value(first)?, normalize_value(last)?),
+        None if step.is_some() => format!("{}-{max}", normalize_value(range)?),
+        None => format!("{0}-{0}", normalize_value(range)?),
     };
     let step: u32 = step.unwrap_or("1").parse().ok()?;
     Some(format!("{range}/{}", step.min(STEP_MAX)))

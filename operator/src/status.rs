@@ -1,4 +1,8 @@
-//! Computes the status from what was observed and applied, never from what is only desired. Performs no I/O.
+//! Computes the status of a `KeyValueCluster` from the observed state and the action that the operator has just applied. The status
+//! never reports the spec as if it had taken effect. This module performs no I/O.
+//!
+//! An *incarnation* is the ID of a node's data directory, and identifies a ring member. A member is `gone` if its data is known to
+//! be destroyed. A *placement* is a partition's preference list and, while the partition moves, a second, *pending* list.
 
 mod conditions;
 mod disks;
@@ -26,7 +30,7 @@ pub struct StatusInput<'a> {
     pub observed: &'a Observed,
     /// The validation error of the spec, if any.
     pub invalid: Option<&'a SpecError>,
-    /// The planner's decision.
+    /// What the operator decided to do in this reconciliation: at most one action, and the reasons for which it waits.
     pub plan: &'a Plan,
     /// The error of the planned action, if it failed.
     pub failed: Option<&'a ApplyError>,
@@ -40,7 +44,7 @@ pub struct StatusInput<'a> {
     pub left_volumes: &'a [String],
     /// Whether a CA rotation is in progress.
     pub is_rotating_ca: bool,
-    /// When the default user's password was regenerated, if it was.
+    /// The time at which the default user's password was regenerated. `None` if it never was.
     pub password_since: Option<&'a str>,
     /// The current time.
     pub now: Timestamp,
@@ -62,7 +66,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
     let previous = input.cluster.status.clone().unwrap_or_default().with_renamed_fields();
     let name = input.cluster.name_any();
     let observed = input.observed;
-    // Keep the ring in the status while it is lost, as evidence that the cluster has had one.
+    // If the ring is missing, keep its previous status, which shows that the cluster has had a ring.
     let ring = input.ring.map(ring_status).or(previous.ring.clone());
     let (rebalance, last_rebalance) = rebalance::rebalance(input, &previous);
     let health = health(observed, input.ring);
@@ -90,7 +94,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
         volumes: volumes(input, previous.volumes),
         left_volumes: if input.ring.is_some() { input.left_volumes.to_vec() } else { Vec::new() },
         waiting: input.plan.waiting.iter().map(ToString::to_string).collect(),
-        // These are the previous values. `JobReport` overwrites them with the current ones.
+        // The caller later overwrites these three fields with the current state of the backup and restore Jobs.
         backup: previous.backup,
         restore: previous.restore,
         request: previous.request,
@@ -101,7 +105,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
 struct Health {
     /// Unresponsive members, excluding leaving members that are in no preference list.
     unresponsive: Vec<String>,
-    /// The only unresponsive member, if it is merely restarting. It is then not in `unresponsive`.
+    /// Set if exactly one member is unresponsive, and only because it is restarting. `unresponsive` is then empty.
     restarting: Option<String>,
     /// Number of partitions with too few responding replicas for the default quorums.
     without_quorum: usize,
@@ -112,11 +116,11 @@ fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
         return Health { unresponsive: Vec::new(), restarting: None, without_quorum: 0 };
     };
     let responds = |incarnation| observed.serving_node(incarnation).is_some();
-    let listed = |index| ring.partitions.iter().any(|placement| placement.contains(index));
+    let is_in_any_placement = |index| ring.partitions.iter().any(|placement| placement.contains(index));
     let mut unresponsive: Vec<String> = ring
         .members
         .iter()
-        .filter(|member| member.state != MemberState::Leaving || listed(member.index))
+        .filter(|member| member.state != MemberState::Leaving || is_in_any_placement(member.index))
         .filter(|member| !responds(member.incarnation))
         .map(|member| member.name.clone())
         .collect();
@@ -126,11 +130,11 @@ fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
         let (r, w) = ring.quorums.for_list(list.len());
         list.iter().filter(|index| responding.contains(index)).count() < r.max(w).min(list.len())
     };
-    // Transactions also need a majority of a partition's pending preference list.
+    // A transaction needs a majority of each list that must accept it, which includes the pending list of a moving partition.
     let lacks_transaction_quorum = |placement: &Placement| {
-        let mut lists = ReplicaLists::of(ring, placement).accepting.into_iter();
-        lists.any(|AcceptQuorum { list, required: least, .. }| {
-            list.iter().filter(|index| responding.contains(index)).count() < least
+        let mut quorums = ReplicaLists::of(ring, placement).accepting.into_iter();
+        quorums.any(|AcceptQuorum { list, required, .. }| {
+            list.iter().filter(|index| responding.contains(index)).count() < required
         })
     };
     let without_quorum = ring
@@ -147,6 +151,7 @@ fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
 fn is_restarting(observed: &Observed, name: &str) -> bool {
     match observed.pods.iter().find(|pod| pod.name == name) {
         Some(pod) => (pod.terminating || pod.starting) && pod.unreachable_host.is_none(),
+        // The StatefulSet will recreate the missing pod, unless Kubernetes refuses to create pods.
         None => observed.workload.as_ref().is_some_and(|workload| workload.refused.is_none()),
     }
 }
@@ -158,12 +163,14 @@ fn phase(input: &StatusInput<'_>, health: &Health) -> &'static str {
         None if input.invalid.is_some() || input.observed.workload.is_none() => "Pending",
         None if input.cluster.status.as_ref().is_some_and(|status| status.ring.is_some()) => "Degraded",
         None => "Creating",
-        // The Service was built from the previous status, so it opens only in the next reconciliation.
+        // These checks read the previous status, from which the Service was built. After a restore completes, the phase therefore
+        // stays `Restoring` until the next reconciliation, which opens the Service to clients.
         Some(_) if build::is_awaiting_restore(input.cluster) && !build::is_following(input.cluster) => "Restoring",
         Some(_) if rebalancing => "Rebalancing",
         Some(_) if !health.unresponsive.is_empty() || input.invalid.is_some() => "Degraded",
         Some(_) if input.plan.waiting.iter().any(Reason::needs_help) => "Degraded",
         Some(_) if input.makes_changes() || input.failed.is_some() || !input.plan.waiting.is_empty() => "Updating",
+        // A standby cluster, which keeps restoring the backups of another cluster.
         Some(_) if build::is_following(input.cluster) => "Following",
         Some(_) => "Running",
     }
@@ -182,8 +189,8 @@ fn ring_status(ring: &Ring) -> RingStatus {
     }
 }
 
-/// Returns the volumes of the ring's members. An unresponsive member keeps its entry, because its pod may have moved to another
-/// volume, and nothing else identifies the original one.
+/// Returns the volumes of the ring's members. An unresponsive member keeps its entry from `previous`: its pod may now use another
+/// volume, and only that entry identifies the volume with the member's data.
 fn volumes(input: &StatusInput<'_>, previous: Vec<NodeVolume>) -> Vec<NodeVolume> {
     let Some(ring) = input.ring else { return previous };
     let volume = |member: &Member| {

@@ -1,9 +1,13 @@
-//! A cluster that is deleted and recreated adopts its old volumes.
+//! A cluster that is deleted and recreated adopts its old volumes. A `Kvc` is a test's handle to a `KeyValueCluster`.
 
 use crate::harness::{SHAPE, WAIT_TIMEOUT, clean_up, fresh_namespace, load, manifest};
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use annulus_tests::workload;
 use anyhow::{Context, ensure};
+
+const NO_STDIN: &str = "";
+/// Connects to the cluster's Service, not to another address.
+const VIA_SERVICE: Option<&str> = None;
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
@@ -16,29 +20,33 @@ async fn recreated_cluster_adopts_its_volumes_and_data() -> anyhow::Result<()> {
     // Scale beyond the manifest's replica count, so that the recreated cluster has a surplus member.
     kvc.scale(4).await?;
     kvc.wait_until_settled(4, WAIT_TIMEOUT).await?;
+    // Write `SHAPE.keys` keys. The ledger records the acknowledged writes, for the check below.
     let (addresses, workload) = load(&kvc).await?;
     let ledger = workload.stop().await?;
-    let before = kvc.ring().await?;
+    let old_ring = kvc.ring().await?;
 
-    kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", "kv"], "").await?;
+    kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", "kv"], NO_STDIN).await?;
     kvc.apply(&manifest).await?;
     kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
 
-    let after = kvc.ring().await?;
-    ensure!(after.hash_key == before.hash_key && after.cluster != before.cluster);
-    for member in &after.members {
-        let known =
-            before.member_by_incarnation(member.incarnation).context("a node was rebuilt instead of adopted")?;
-        ensure!(known.name == member.name);
+    let new_ring = kvc.ring().await?;
+    // The ring has the UID of the new cluster, but keeps the old seed for hashing keys, on which the stored data depends.
+    ensure!(new_ring.hash_key == old_ring.hash_key && new_ring.cluster != old_ring.cluster);
+    // An incarnation is the ID of a node's data directory, so a known incarnation shows that the volume was adopted.
+    for member in &new_ring.members {
+        let old_member =
+            old_ring.member_by_incarnation(member.incarnation).context("a node was rebuilt instead of adopted")?;
+        ensure!(old_member.name == member.name);
     }
     let password = |address: &str| address.split('@').next().map(str::to_owned);
-    let address = kvc.address_with_credentials(None).await?;
+    let address = kvc.address_with_credentials(VIA_SERVICE).await?;
     ensure!(password(&address) == password(&addresses[0]), "the password changed");
     let tally = workload::verify(&[address], &ledger).await?;
     println!("{tally:?}");
     ensure!(tally.acknowledged as usize >= SHAPE.keys && tally.lost == 0 && tally.wrong == 0, "{tally:?}");
     let events =
-        kubectl_ok(&["-n", &kvc.namespace, "get", "events", "-o", "jsonpath={.items[*].reason}"], "").await?;
+        kubectl_ok(&["-n", &kvc.namespace, "get", "events", "-o", "jsonpath={.items[*].reason}"], NO_STDIN)
+            .await?;
     ensure!(events.contains("VolumesAdopted"), "{events}");
     clean_up(&kvc).await
 }

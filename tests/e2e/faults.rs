@@ -1,4 +1,8 @@
-//! Pods, processes and objects are forcibly removed under load.
+//! Pods, processes and Kubernetes objects are forcibly removed under load.
+//!
+//! `cluster(namespace, replicas, extra_spec)` creates a `KeyValueCluster` named `kv`. `load` fills it and starts a workload, and
+//! `verify` checks that no write was lost. `Failures` says whether requests may have failed. The last argument of `kubectl_ok` is
+//! the standard input.
 
 use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, load, node_process, verify};
 use annulus_tests::kvc::kubectl_ok;
@@ -13,11 +17,11 @@ async fn killing_a_pod_and_a_process_loses_no_data() -> anyhow::Result<()> {
     kubectl_ok(&["-n", &kvc.namespace, "delete", "pod", "kv-1", "--grace-period=0", "--force"], "").await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
     kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
-    let before = restarts(&kvc, "kv-2").await?;
+    let restarts_before = restart_count(&kvc, "kv-2").await?;
     let pid = node_process(&kvc, "kv-2").await?;
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)?;
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
-    while restarts(&kvc, "kv-2").await? == before {
+    while restart_count(&kvc, "kv-2").await? == restarts_before {
         ensure!(std::time::Instant::now() < deadline, "the killed process was not started again");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -26,7 +30,7 @@ async fn killing_a_pod_and_a_process_loses_no_data() -> anyhow::Result<()> {
     clean_up(&kvc).await
 }
 
-async fn restarts(kvc: &annulus_tests::kvc::Kvc, pod: &str) -> anyhow::Result<i32> {
+async fn restart_count(kvc: &annulus_tests::kvc::Kvc, pod: &str) -> anyhow::Result<i32> {
     let pods = kvc.pods().await?;
     let pod = pods.into_iter().find(|found| found.metadata.name.as_deref() == Some(pod)).context("no such pod")?;
     let statuses = pod.status.and_then(|status| status.container_statuses).unwrap_or_default();
@@ -39,6 +43,7 @@ async fn rebalance_completes_after_the_operator_is_killed() -> anyhow::Result<()
     let kvc = cluster("operator-kill", 3, "rebalance: {maxBytesPerSecond: 1048576}").await?;
     let (addresses, workload) = load(&kvc).await?;
     kvc.scale(5).await?;
+    // Wait until the rebalance is in progress. The ring has 256 partitions.
     kvc.wait_until("moving", WAIT_TIMEOUT, |cluster| {
         let rebalance = cluster.status.as_ref().and_then(|status| status.rebalance.as_ref());
         rebalance.is_some_and(|rebalance| rebalance.to == 5 && rebalance.partitions_left < 250)
@@ -57,13 +62,13 @@ async fn rebalance_completes_after_the_operator_is_killed() -> anyhow::Result<()
 async fn deleted_ring_configmap_is_restored_from_the_nodes() -> anyhow::Result<()> {
     let kvc = cluster("ring-deleted", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
-    let read = ["-n", &kvc.namespace, "get", "configmap", "kv-ring", "-o", r"jsonpath={.data.ring\.json}"];
-    let before = kubectl_ok(&read, "").await?;
+    let get_ring = ["-n", &kvc.namespace, "get", "configmap", "kv-ring", "-o", r"jsonpath={.data.ring\.json}"];
+    let before = kubectl_ok(&get_ring, "").await?;
     ensure!(!before.is_empty(), "there is no ring document");
     kubectl_ok(&["-n", &kvc.namespace, "delete", "configmap", "kv-ring"], "").await?;
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     let after = loop {
-        if let Ok(after) = kubectl_ok(&read, "").await
+        if let Ok(after) = kubectl_ok(&get_ring, "").await
             && !after.is_empty()
         {
             break after;
@@ -86,6 +91,7 @@ async fn manual_scaling_of_the_statefulset_is_reverted() -> anyhow::Result<()> {
     loop {
         let events = ["-n", &kvc.namespace, "get", "events", "-o", "jsonpath={.items[*].message}"];
         let replicas = ["-n", &kvc.namespace, "get", "statefulset/kv", "-o", "jsonpath={.spec.replicas}"];
+        // The Event tells the user to scale the KeyValueCluster instead.
         if kubectl_ok(&replicas, "").await? == "4"
             && kubectl_ok(&events, "").await?.contains("kubectl scale kvc/kv")
         {

@@ -168,7 +168,7 @@ async fn lose_a_region(primary: &Kvc, standby_cluster: &Kvc) -> anyhow::Result<S
     );
     write_history.check(&snapshot, recovery_point_ms)?;
     Ok(format!(
-        "{:.0} changes a second, {} processes killed, {} s lost, clients admitted after {promotion_seconds} s",
+        "{:.0} changes per second, {} processes killed, {} s lost, clients admitted after {promotion_seconds} s",
         write_history.rate,
         killed.len(),
         killed_at_ms.saturating_sub(recovery_point_ms) / 1000

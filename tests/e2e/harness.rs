@@ -1,4 +1,7 @@
 //! Creates a cluster in its own namespace, loads it with data, and runs a workload on it.
+//!
+//! `Kvc` is a handle to a `KeyValueCluster`. The last argument of `kubectl` and `kubectl_ok` is the standard input. Only
+//! `kubectl_ok` fails if the command exits with an error.
 
 use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
 use annulus_tests::ledger::Ledger;
@@ -17,9 +20,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum number of requests for a meaningful result.
 const REQUESTS_MIN: u64 = 1_000;
 
+/// How long each writer of the workload sleeps between requests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The default size of a workload.
 pub const SHAPE: Shape = Shape { writers: 8, keys: 2_000, value_bytes: 1_000 };
 
-/// Returns a manifest with these lines in its spec.
+/// Returns a `KeyValueCluster` manifest with these lines in its spec.
 pub fn manifest(name: &str, spec: &str) -> String {
     let spec: String = spec.lines().map(|line| format!("  {}\n", line.trim_end())).collect();
     format!("apiVersion: annulus.dev/v1alpha1\nkind: KeyValueCluster\nmetadata: {{name: {name}}}\nspec:\n{spec}")
@@ -35,7 +42,7 @@ pub async fn cluster(test: &str, replicas: i32, extra_spec: &str) -> anyhow::Res
     Ok(kvc)
 }
 
-/// Creates an empty namespace, after deleting any that an earlier run has left.
+/// Creates an empty namespace, after deleting the namespace of that name if an earlier run has left it.
 pub async fn fresh_namespace(name: &str) -> anyhow::Result<()> {
     kubectl_ok(&["delete", "namespace", name, "--ignore-not-found", "--wait=true", "--timeout=120s"], "").await?;
     kubectl_ok(&["create", "namespace", name], "").await?;
@@ -44,7 +51,7 @@ pub async fn fresh_namespace(name: &str) -> anyhow::Result<()> {
     kubectl_ok(&["label", "namespace", name, restricted], "").await.map(drop)
 }
 
-/// Opens a connection that does not reconnect, with a longer timeout than the default of 500 ms.
+/// Opens a connection that does not reconnect, with a longer timeout than the `redis` crate's default of 500 ms.
 pub async fn connect_once(client: &Client) -> RedisResult<MultiplexedConnection> {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(REPLY_TIMEOUT))
@@ -59,10 +66,10 @@ pub async fn clean_up(kvc: &Kvc) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Force-deletes pods without a grace period.
-pub async fn delete_pod(namespace: &str, pod: &[&str]) -> anyhow::Result<()> {
+/// Force-deletes pods without a grace period. `selection` has the `kubectl` arguments that select them: names, or `-l` and a label.
+pub async fn delete_pod(namespace: &str, selection: &[&str]) -> anyhow::Result<()> {
     let force = ["-n", namespace, "delete", "pod", "--grace-period=0", "--force"];
-    kubectl_ok(&[&force, pod].concat(), "").await.map(drop)
+    kubectl_ok(&[&force, selection].concat(), "").await.map(drop)
 }
 
 /// Force-deletes the operator's pod. Its Deployment starts another.
@@ -70,22 +77,24 @@ pub async fn kill_operator() -> anyhow::Result<()> {
     delete_pod("annulus-system", &["-l", "app.kubernetes.io/name=annulus-operator"]).await
 }
 
-/// Loads the cluster with data, and starts reads and writes.
+/// Loads the cluster with data, and starts reads and writes. Returns the addresses to connect to, and the running workload.
 pub async fn load(kvc: &Kvc) -> anyhow::Result<(Vec<String>, Workload)> {
     load_with_shape(kvc, SHAPE).await
 }
 
-/// Loads the cluster with data of the given shape, and starts reads and writes.
+/// Like [`load`], with a workload of the given size.
 pub async fn load_with_shape(kvc: &Kvc, shape: Shape) -> anyhow::Result<(Vec<String>, Workload)> {
-    let addresses = vec![kvc.address_with_credentials(None).await?];
+    let address_override = None;
+    let addresses = vec![kvc.address_with_credentials(address_override).await?];
+    // Each writer's ledger records which of its writes were sent, and which were acknowledged.
     let ledgers = workload::load(&addresses, shape).await?;
-    let workload = Workload::start(&addresses, shape, ledgers, Duration::from_millis(5)).await?;
+    let workload = Workload::start(&addresses, shape, ledgers, REQUEST_INTERVAL).await?;
     Ok((addresses, workload))
 }
 
 /// Whether requests may fail during a test.
 pub enum Failures {
-    /// No request may fail after a standard client's retries.
+    /// Every request must succeed, after retries such as a standard client makes.
     None,
     /// Requests may fail, because a node is forcibly removed.
     Some,
@@ -102,9 +111,9 @@ pub async fn verify(addresses: &[String], workload: Workload, failures: Failures
     let ledger: Ledger = workload.stop().await?;
     let tally = workload::verify(addresses, &ledger).await?;
     let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-    let last = counters.last_error.lock().ok().and_then(|last| last.clone());
+    let last_error = counters.last_error.lock().ok().and_then(|last| last.clone());
     println!(
-        "{tally:?}, requests {}, retries {}, failed {}, bad reads {}, last error {last:?}",
+        "{tally:?}, requests {}, retries {}, failed {}, bad reads {}, last error {last_error:?}",
         read(&counters.requests),
         read(&counters.retries),
         read(&counters.failed),
@@ -115,16 +124,17 @@ pub async fn verify(addresses: &[String], workload: Workload, failures: Failures
     ensure!(read(&counters.bad_reads) == 0, "{} reads were stale or wrong", read(&counters.bad_reads));
     ensure!(read(&counters.requests) >= REQUESTS_MIN, "the workload hardly ran");
     if matches!(failures, Failures::None) {
-        ensure!(read(&counters.failed) == 0, "{} requests failed: {last:?}", read(&counters.failed));
+        ensure!(read(&counters.failed) == 0, "{} requests failed: {last_error:?}", read(&counters.failed));
     }
     Ok(())
 }
 
 /// Returns the PID of the node in a pod. Requires the kubelet to run on this machine.
 pub async fn node_process(kvc: &Kvc, pod: &str) -> anyhow::Result<i32> {
-    let belongs_to_pod =
-        |words: &str| words.contains(&format!("--name {pod} ")) || words.contains(&format!("POD_NAME={pod} "));
-    let found = processes(kvc).await?.into_iter().find(|(_, words)| belongs_to_pod(words));
+    let belongs_to_pod = |args_and_env: &str| {
+        args_and_env.contains(&format!("--name {pod} ")) || args_and_env.contains(&format!("POD_NAME={pod} "))
+    };
+    let found = processes(kvc).await?.into_iter().find(|(_, args_and_env)| belongs_to_pod(args_and_env));
     found.map(|(pid, _)| pid).with_context(|| format!("no process of {pod} runs on this machine"))
 }
 

@@ -1,4 +1,5 @@
-//! Permanently removes hosts together with their volumes. This works only with the local Kubernetes cluster.
+//! Simulates the permanent loss of hosts (Kubernetes nodes), together with their volumes. This works only in the local Kubernetes
+//! cluster that the scripts in `tests/cluster` run. A `Kvc` is a test's handle to a `KeyValueCluster`.
 
 use crate::harness::WAIT_TIMEOUT;
 use annulus_tests::kvc::{Kvc, kubectl_ok};
@@ -8,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 
-/// Whether hosts can be removed from this Kubernetes cluster.
+/// Whether hosts can be removed from this Kubernetes cluster. If not, prints that the test is skipped.
 pub fn can_be_removed() -> bool {
     let is_local = std::env::var("ANNULUS_TARGET").as_deref() == Ok("local");
     if !is_local {
@@ -19,33 +20,34 @@ pub fn can_be_removed() -> bool {
 
 /// Crashes a host, and deletes its Node object to signal that it will not return.
 pub async fn lose(name: &str) -> anyhow::Result<()> {
-    script("crash", name).await?;
-    kubectl_ok(&["delete", "node", name, "--wait=true", "--timeout=60s"], "").await.map(drop)
+    let no_stdin = "";
+    run_node_script("crash", name).await?;
+    kubectl_ok(&["delete", "node", name, "--wait=true", "--timeout=60s"], no_stdin).await.map(drop)
 }
 
 /// Starts a removed host again.
 pub async fn start(name: &str) -> anyhow::Result<()> {
-    script("start", name).await
+    run_node_script("start", name).await
 }
 
-/// Waits until every pod of the lost host is in the ring with a new incarnation.
-pub async fn wait_until_replaced(kvc: &Kvc, lost: &[String], before: &Ring) -> anyhow::Result<()> {
+/// Waits until each of `lost_pods` is in the ring with another incarnation (the ID of its data directory) than in `old_ring`.
+pub async fn wait_until_replaced(kvc: &Kvc, lost_pods: &[String], old_ring: &Ring) -> anyhow::Result<()> {
     let incarnation = |ring: &Ring, pod: &str| {
         ring.members.iter().find(|member| member.name == pod).map(|member| member.incarnation)
     };
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Ok(now) = kvc.ring().await {
+        if let Ok(ring) = kvc.ring().await {
             let is_replaced = |pod: &String| {
-                incarnation(&now, pod).is_some_and(|current| Some(current) != incarnation(before, pod))
+                incarnation(&ring, pod).is_some_and(|current| Some(current) != incarnation(old_ring, pod))
             };
-            if lost.iter().all(is_replaced) {
+            if lost_pods.iter().all(is_replaced) {
                 return Ok(());
             }
         }
         ensure!(
             Instant::now() < deadline,
-            "{lost:?} were not recreated; waiting: {:?}",
+            "{lost_pods:?} were not recreated; waiting: {:?}",
             kvc.get().await?.status.map(|status| status.waiting)
         );
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -62,12 +64,13 @@ pub async fn most_crowded(kvc: &Kvc) -> anyhow::Result<(String, Vec<String>)> {
     hosts.into_iter().max_by_key(|(_, pods)| pods.len()).context("no pods")
 }
 
-/// Runs the local cluster's `node.sh`. The script must run outside the cluster's network namespace, in which this test runs.
-async fn script(action: &str, name: &str) -> anyhow::Result<()> {
+/// Runs the local cluster's `node.sh`. This test runs inside the cluster's network namespace, but the script must run outside
+/// it. The script therefore enters the namespaces of a process that is outside.
+async fn run_node_script(action: &str, name: &str) -> anyhow::Result<()> {
     let script = std::path::absolute("cluster/node.sh")?;
-    let outside = std::env::var("ANNULUS_OUTSIDE_PID").context("not run by in-cluster.sh")?;
+    let outside_pid = std::env::var("ANNULUS_OUTSIDE_PID").context("not run by in-cluster.sh")?;
     let mut command = Command::new("nsenter");
-    command.args([format!("--net=/proc/{outside}/ns/net"), format!("--mount=/proc/{outside}/ns/mnt")]);
+    command.args([format!("--net=/proc/{outside_pid}/ns/net"), format!("--mount=/proc/{outside_pid}/ns/mnt")]);
     command.arg("--").arg(script).args([action, name]);
     let status = command.status().await.context("starting nsenter")?;
     ensure!(status.success(), "node.sh {action} {name} failed");

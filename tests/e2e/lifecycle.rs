@@ -1,4 +1,5 @@
-//! Deleting a cluster retains or deletes its volumes, as the manifest specifies.
+//! Deleting a cluster retains or deletes its volumes, as `spec.storage.onDelete` specifies. A `Kvc` is a test's handle to a
+//! `KeyValueCluster`.
 
 use crate::harness::{WAIT_TIMEOUT, clean_up, cluster};
 use crate::restarts::restart_with;
@@ -8,12 +9,20 @@ use anyhow::ensure;
 use redis::AsyncCommands;
 use std::time::Duration;
 
-async fn volumes_after_delete(kvc: &Kvc, expected: usize) -> anyhow::Result<()> {
-    kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", &kvc.name, "--wait=true", "--timeout=120s"], "").await?;
+const REPLICAS: i32 = 3;
+const NO_EXTRA_SPEC: &str = "";
+const NO_STDIN: &str = "";
+/// Connects to the cluster's Service, not to another address.
+const VIA_SERVICE: Option<&str> = None;
+
+/// Deletes the cluster, and waits until no pods and `expected` volume claims remain.
+async fn delete_and_expect_volumes(kvc: &Kvc, expected: usize) -> anyhow::Result<()> {
+    kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", &kvc.name, "--wait=true", "--timeout=120s"], NO_STDIN)
+        .await?;
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     loop {
-        let pods = kubectl_ok(&["-n", &kvc.namespace, "get", "pods", "-o", "name"], "").await?;
-        let volumes = kubectl_ok(&["-n", &kvc.namespace, "get", "pvc", "-o", "name"], "").await?;
+        let pods = kubectl_ok(&["-n", &kvc.namespace, "get", "pods", "-o", "name"], NO_STDIN).await?;
+        let volumes = kubectl_ok(&["-n", &kvc.namespace, "get", "pvc", "-o", "name"], NO_STDIN).await?;
         if pods.is_empty() && volumes.lines().count() == expected {
             return Ok(());
         }
@@ -28,22 +37,22 @@ async fn volumes_after_delete(kvc: &Kvc, expected: usize) -> anyhow::Result<()> 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn delete_policy_deletes_the_volumes_with_the_cluster() -> anyhow::Result<()> {
-    let kvc = cluster("delete-delete", 3, "").await?;
+    let kvc = cluster("delete-delete", REPLICAS, NO_EXTRA_SPEC).await?;
     let patch = r#"{"spec":{"storage":{"onDelete":"Delete"}}}"#;
-    kubectl_ok(&["-n", &kvc.namespace, "patch", "kvc", "kv", "--type=merge", "-p", patch], "").await?;
+    kubectl_ok(&["-n", &kvc.namespace, "patch", "kvc", "kv", "--type=merge", "-p", patch], NO_STDIN).await?;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    volumes_after_delete(&kvc, 0).await?;
+    delete_and_expect_volumes(&kvc, 0).await?;
     clean_up(&kvc).await
 }
 
-/// Sets `onDelete`, and waits until the volume claims have owners of these kinds.
-async fn set_on_delete(kvc: &Kvc, policy: &str, owners: &str) -> anyhow::Result<()> {
+/// Sets `onDelete`, and waits until the kinds of all volume claims' owners, separated by spaces, equal `owner_kinds`.
+async fn set_on_delete(kvc: &Kvc, policy: &str, owner_kinds: &str) -> anyhow::Result<()> {
     kvc.patch(&format!(r#"{{"spec":{{"storage":{{"onDelete":"{policy}"}}}}}}"#)).await?;
-    let kinds = "jsonpath={.items[*].metadata.ownerReferences[*].kind}";
+    let output_format = "jsonpath={.items[*].metadata.ownerReferences[*].kind}";
     let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     loop {
-        let found = kubectl_ok(&["-n", &kvc.namespace, "get", "pvc", "-o", kinds], "").await?;
-        if found == owners {
+        let found = kubectl_ok(&["-n", &kvc.namespace, "get", "pvc", "-o", output_format], NO_STDIN).await?;
+        if found == owner_kinds {
             return Ok(());
         }
         ensure!(std::time::Instant::now() < deadline, "with {policy}, the volumes are owned by: {found}");
@@ -54,25 +63,27 @@ async fn set_on_delete(kvc: &Kvc, policy: &str, owners: &str) -> anyhow::Result<
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn deleting_only_the_stateful_set_retains_the_volumes() -> anyhow::Result<()> {
-    let kvc = cluster("delete-workload", 3, "").await?;
+    let kvc = cluster("delete-workload", REPLICAS, NO_EXTRA_SPEC).await?;
     set_on_delete(&kvc, "Delete", "KeyValueCluster KeyValueCluster KeyValueCluster").await?;
-    let () = workload::connect(&kvc.address_with_credentials(None).await?).await?.set("kept", "value").await?;
+    let () =
+        workload::connect(&kvc.address_with_credentials(VIA_SERVICE).await?).await?.set("kept", "value").await?;
     let delete = ["-n", &kvc.namespace, "delete", "statefulset", "kv", "--wait=true", "--timeout=120s"];
-    restart_with(&kvc, async { kubectl_ok(&delete, "").await.map(drop) }).await?;
+    // Delete the StatefulSet, and wait until the operator has replaced all pods.
+    restart_with(&kvc, async { kubectl_ok(&delete, NO_STDIN).await.map(drop) }).await?;
     let kept: Option<String> =
-        workload::connect(&kvc.address_with_credentials(None).await?).await?.get("kept").await?;
+        workload::connect(&kvc.address_with_credentials(VIA_SERVICE).await?).await?.get("kept").await?;
     ensure!(kept.as_deref() == Some("value"), "the data is gone: {kept:?}");
     set_on_delete(&kvc, "Retain", "").await?;
-    volumes_after_delete(&kvc, 3).await?;
+    delete_and_expect_volumes(&kvc, 3).await?;
     clean_up(&kvc).await
 }
 
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn retain_policy_keeps_the_volumes_of_a_deleted_cluster() -> anyhow::Result<()> {
-    let kvc = cluster("delete-retain", 3, "").await?;
-    let mut connection = workload::connect(&kvc.address_with_credentials(None).await?).await?;
+    let kvc = cluster("delete-retain", REPLICAS, NO_EXTRA_SPEC).await?;
+    let mut connection = workload::connect(&kvc.address_with_credentials(VIA_SERVICE).await?).await?;
     let () = connection.set("kept", "value").await?;
-    volumes_after_delete(&kvc, 3).await?;
+    delete_and_expect_volumes(&kvc, 3).await?;
     clean_up(&kvc).await
 }

@@ -1,4 +1,8 @@
-//! Features for platform teams: automatic capacity management, Secrets for charts, and a standby that is safe in any namespace.
+//! Tests features for platform teams: volume growth and eviction, Secrets in the format that Helm charts expect, and a standby cluster
+//! behind a restrictive `NetworkPolicy`. A *standby* continuously restores the backups of a primary, until it is promoted.
+//!
+//! `Kvc` is a handle to a `KeyValueCluster`. `cluster(namespace, nodes, extra_spec)` creates one named `kv`, and waits until it is
+//! ready.
 
 use crate::backups::{execute, run_plugin};
 use crate::following::{CLAIM, has_condition, has_phase};
@@ -12,7 +16,8 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt};
 use std::time::{Duration, Instant};
 
-const USER: &str = "apiVersion: v1
+/// A `KeyValueUser` that may access databases 1 and 2, and the Secret with its password.
+const USER_MANIFESTS: &str = "apiVersion: v1
 kind: Secret
 metadata: {name: chosen}
 stringData: {password: swordfish}
@@ -29,8 +34,8 @@ spec:
     labels: {team: registry}
 ";
 
-/// The namespace denies ingress by default, and lets anyone reach the port for Redis clients.
-const POLICY: &str = "apiVersion: networking.k8s.io/v1
+/// Denies all ingress in the namespace, except to the port for Redis clients.
+const NETWORK_POLICY: &str = "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: only-redis}
 spec:
@@ -38,6 +43,7 @@ spec:
   ingress: [{ports: [{port: 6379}]}]
 ";
 
+/// Repeats `check` until it succeeds or `WAIT_TIMEOUT` has passed.
 async fn eventually(mut check: impl AsyncFnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let started = Instant::now();
     loop {
@@ -48,8 +54,8 @@ async fn eventually(mut check: impl AsyncFnMut() -> anyhow::Result<()>) -> anyho
     }
 }
 
-/// The reply to a command on a new connection, or the error.
-async fn reply(endpoint: &str, line: &str) -> String {
+/// Sends a command on a new connection, and returns the result in `Debug` format: `Ok(…)` or `Err(…)`.
+async fn send_command(endpoint: &str, line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     let reply = async {
         let mut connection = connect_once(&redis::Client::open(format!("redis://{endpoint}"))?).await?;
@@ -79,27 +85,30 @@ async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Resul
     kvc.apply(&spec("2Gi")).await?;
     kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
     let endpoint = kvc.address_with_credentials(None).await?;
+    // Write enough data to make the volumes grow.
     Filler::connect(&endpoint)?.write(WRITTEN_BYTES.try_into()?, WAIT_TIMEOUT)?;
-    let is_full = |disk: &NodeDisk| disk.live_bytes > WRITTEN_BYTES / 2 && disk.capacity_bytes == 512 << 20;
-    kvc.wait_until("reporting its disks", WAIT_TIMEOUT, |cluster| all_disks(cluster, is_full)).await?;
+    let shows_written_data =
+        |disk: &NodeDisk| disk.live_bytes > WRITTEN_BYTES / 2 && disk.capacity_bytes == 512 << 20;
+    kvc.wait_until("reporting its disks", WAIT_TIMEOUT, |cluster| all_disks(cluster, shows_written_data)).await?;
     let table = kubectl_ok(&["-n", "growing", "get", "kvc"], "").await?;
     println!("{table}");
     ensure!(table.contains("DISK") && table.contains('%'), "no disk use is shown");
 
-    // The class cannot grow at first, and the whole status reports that consistently.
-    let refused = kvc.wait_until("degraded", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Degraded")).await?;
-    println!("{:#?}", refused.status.as_ref().map(|status| &status.conditions));
+    // At first, the storage class does not allow volume expansion. The phase and all conditions must agree on that.
+    let degraded = kvc.wait_until("degraded", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Degraded")).await?;
+    println!("{:#?}", degraded.status.as_ref().map(|status| &status.conditions));
     ensure!(
-        has_condition(&refused, "Degraded")
-            && has_condition(&refused, "Available")
-            && !has_condition(&refused, "Ready"),
+        has_condition(&degraded, "Degraded")
+            && has_condition(&degraded, "Available")
+            && !has_condition(&degraded, "Ready"),
         "see above"
     );
-    // PVCs can then request more space, although nothing here expands the volumes.
+    // Once expansion is allowed, the PVCs request more space. The test environment does not actually resize the volumes.
     allow_expansion(true).await?;
-    let requests = ["-n", "growing", "get", "pvc", "-o", "jsonpath={.items[*].spec.resources.requests.storage}"];
+    let get_pvc_sizes =
+        ["-n", "growing", "get", "pvc", "-o", "jsonpath={.items[*].spec.resources.requests.storage}"];
     let grown = eventually(async || {
-        let sizes = kubectl_ok(&requests, "").await?;
+        let sizes = kubectl_ok(&get_pvc_sizes, "").await?;
         ensure!(sizes.split(' ').all(|size| ["1Gi", "1073741824"].contains(&size.trim())), "{sizes}");
         Ok(())
     })
@@ -108,10 +117,11 @@ async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Resul
     grown?;
     ensure!(kvc.get().await?.spec.storage.size == "512Mi", "the spec was changed");
 
+    // `allkeys-lrm` evicts the least recently modified keys.
     kvc.patch(r#"{"spec": {"eviction": {"policy": "allkeys-lrm", "thresholdPercent": 10}}}"#).await?;
     let has_evicted = |disk: &NodeDisk| disk.live_bytes < WRITTEN_BYTES / 2;
     kvc.wait_until("evicting", WAIT_TIMEOUT, |cluster| all_disks(cluster, has_evicted)).await?;
-    let policy = reply(&endpoint, "CONFIG GET maxmemory-policy").await;
+    let policy = send_command(&endpoint, "CONFIG GET maxmemory-policy").await;
     ensure!(policy.contains("allkeys-lrm"), "{policy}");
     clean_up(&kvc).await
 }
@@ -124,9 +134,10 @@ async fn secrets_follow_templates_and_a_user_has_its_own_password_and_databases(
     let data = secrets.get("kv-user").await?.data.unwrap_or_default();
     ensure!(data.contains_key("connection") && data.get("connection") == data.get("REDIS_URL"), "no connection");
 
+    // A user that is created while the cluster is paused becomes ready only after the cluster resumes.
     kvc.patch(r#"{"spec": {"paused": true}}"#).await?;
     kvc.wait_until("paused", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Paused")).await?;
-    kubectl_ok(&["-n", "charts", "apply", "-f", "-"], USER).await?;
+    kubectl_ok(&["-n", "charts", "apply", "-f", "-"], USER_MANIFESTS).await?;
     let wait = async |until: &str| {
         kubectl_ok(&["-n", "charts", "wait", "kvuser/harbor", "--timeout=300s", &format!("--for={until}")], "")
             .await
@@ -145,7 +156,7 @@ async fn secrets_follow_templates_and_a_user_has_its_own_password_and_databases(
     for (database, line, is_allowed) in
         [(1, "SET a b", true), (2, "FLUSHDB", true), (0, "GET a", false), (1, "FLUSHALL", false)]
     {
-        let reply = reply(&format!("{endpoint}/{database}"), line).await;
+        let reply = send_command(&format!("{endpoint}/{database}"), line).await;
         ensure!(reply.starts_with("Ok(") == is_allowed, "{line} in database {database}: {reply}");
     }
     clean_up(&kvc).await
@@ -155,31 +166,35 @@ async fn secrets_follow_templates_and_a_user_has_its_own_password_and_databases(
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn nodes_of_a_standby_and_of_a_replaced_cluster_refuse_writes() -> anyhow::Result<()> {
     let primary = cluster("standby", 3, "backup: {to: pvc://archive/kv, keep: 3}").await?;
-    kubectl_ok(&["-n", "standby", "apply", "-f", "-"], &format!("{CLAIM}---\n{POLICY}")).await?;
+    // `CLAIM` is the PVC `archive`, which stores the backups.
+    kubectl_ok(&["-n", "standby", "apply", "-f", "-"], &format!("{CLAIM}---\n{NETWORK_POLICY}")).await?;
     execute(&mut connect(&primary.address_with_credentials(None).await?).await?, "SET cart pears").await?;
+    // `kubectl annulus backup kv`
     run_plugin(&primary, &["backup", "kv"]).await?;
-    let secondary = Kvc::new(primary.client(), "standby", "second");
+    let standby = Kvc::new(primary.client(), "standby", "second");
     let spec = "partitions: 64\nstorage: {size: 1Gi}\nrestore: {from: pvc://archive/kv, follow: true}";
-    secondary.apply(&manifest("second", spec)).await?;
-    let has_progress = |cluster: &KeyValueCluster| {
+    standby.apply(&manifest("second", spec)).await?;
+    let has_recovery_point = |cluster: &KeyValueCluster| {
         let restore = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
         has_phase(cluster, "Following") && restore.is_some_and(|restore| restore.up_to.is_some())
     };
-    secondary.wait_until("following", WAIT_TIMEOUT, has_progress).await?;
+    standby.wait_until("following", WAIT_TIMEOUT, has_recovery_point).await?;
     let refuses_writes = async |kvc: &Kvc| {
         for pod in kvc.pods().await? {
             let address = pod.status.and_then(|status| status.pod_ip).context("a pod has no address")?;
             let endpoint = kvc.address_with_credentials(Some(&format!("{address}:6379"))).await?;
-            let (read, written) = (reply(&endpoint, "GET cart").await, reply(&endpoint, "SET other value").await);
+            let (read, written) =
+                (send_command(&endpoint, "GET cart").await, send_command(&endpoint, "SET other value").await);
             ensure!(read.contains("pears") && written.to_uppercase().contains("READONLY"), "{read}, {written}");
         }
         Ok(())
     };
-    refuses_writes(&secondary).await?;
+    refuses_writes(&standby).await?;
 
-    secondary.patch(r#"{"spec": {"restore": {"follow": null}}}"#).await?;
-    secondary.wait_until("available", WAIT_TIMEOUT, |cluster| has_condition(cluster, "Available")).await?;
-    execute(&mut connect(&secondary.address_with_credentials(None).await?).await?, "SET other value").await?;
+    // Promote the standby. The primary learns of the promotion from its next backup, and then refuses writes.
+    standby.patch(r#"{"spec": {"restore": {"follow": null}}}"#).await?;
+    standby.wait_until("available", WAIT_TIMEOUT, |cluster| has_condition(cluster, "Available")).await?;
+    execute(&mut connect(&standby.address_with_credentials(None).await?).await?, "SET other value").await?;
     run_plugin(&primary, &["backup", "kv"]).await?;
     primary.wait_until("closed", WAIT_TIMEOUT, |cluster| !has_condition(cluster, "Available")).await?;
     eventually(async || refuses_writes(&primary).await).await?;

@@ -1,4 +1,7 @@
-//! `annulus-node backup` and `restore`, between rings of real processes and of different sizes.
+//! Tests `annulus-node backup` and `annulus-node restore` against rings of real processes.
+//!
+//! A `Ring` runs `annulus-node dev`, the *supervisor*, which starts one process per node. `supervise` starts a new supervisor on an
+//! existing directory, and so restarts a stopped ring.
 
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::ring::{Ring, signal, supervise};
@@ -14,7 +17,12 @@ const HOUR_MS: u64 = 3_600_000;
 /// Number of commands per pipeline.
 const PIPELINE_DEPTH: usize = 200;
 
-/// A library of functions.
+/// Exit code of `backup` and `restore` for an error that a retry cannot fix.
+const EXIT_PERMANENT_ERROR: i32 = 2;
+/// Distance from a node's client port to its peer port.
+const PEER_PORT_OFFSET: u16 = 2000;
+
+/// A library for `FUNCTION LOAD`.
 const LIBRARY: &str = "#!lua name=words\nredis.register_function('word', function() return 'from the backup' end)";
 
 /// A key pair from `age-keygen`.
@@ -39,14 +47,15 @@ pub(crate) fn run_tool_with_env(
     run(Command::new(sibling_binary("annulus-node")?).envs(variables.iter().copied()), ring, arguments)
 }
 
-/// Runs a subcommand through `command`, which is either `annulus-node` or a wrapper whose last argument is its path.
+/// Runs a subcommand through `command`. That is either `annulus-node` itself, or a wrapper with the path of `annulus-node` as its last
+/// argument.
 fn run(command: &mut Command, ring: &Ring, arguments: &[&str]) -> anyhow::Result<Output> {
     let output = tool_command(command, ring, arguments)?.output()?;
     println!("{arguments:?}: {} {}", output.status, String::from_utf8_lossy(&output.stderr));
     Ok(output)
 }
 
-/// Adds a subcommand and the flags for connecting to a ring to `command`, without starting it.
+/// Appends `arguments` to `command`, followed by the flags that connect it to the ring. Does not start the command.
 pub(crate) fn tool_command<'a>(
     command: &'a mut Command,
     ring: &Ring,
@@ -59,10 +68,9 @@ pub(crate) fn tool_command<'a>(
         .args(arguments)
         .args(["--cluster", cluster, "--wait", "60", "--peer-tls"])
         .arg(ring.dir.path().join("tls"))
-        .args(
-            (0..2)
-                .flat_map(|node| [String::from("--node"), format!("127.0.0.1:{}", ring.resp_port + 2000 + node)]),
-        );
+        .args((0..2).flat_map(|node| {
+            [String::from("--node"), format!("127.0.0.1:{}", ring.resp_port + PEER_PORT_OFFSET + node)]
+        }));
     Ok(command)
 }
 
@@ -114,7 +122,7 @@ pub(crate) fn fill(connection: &mut Connection) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns all keys, with their `DUMP` output and expiry time.
+/// Returns the `DUMP` output and the expiry time of all keys in databases 0 and 3. Each map key has the form `DATABASE KEY`.
 pub(crate) fn dump_all(connection: &mut Connection) -> anyhow::Result<BTreeMap<String, (Vec<u8>, i64)>> {
     let mut all = BTreeMap::new();
     for database in [0, 3] {
@@ -157,12 +165,13 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
     let (mut from, mut to) = (connect(&ring, 0)?, connect(&target, 1)?);
     fill(&mut from)?;
     let before = dump_all(&mut from)?;
+    // 500 strings, of which one is deleted, 20 keys of each of 6 other kinds, and one key in database 3.
     ensure!(before.len() == 500 - 1 + 6 * 20 + 1, "{}", before.len());
 
     let output = run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?;
     ensure!(output.status.success() && report(&output)?["keys"] == before.len(), "{output:?}");
     ensure!(
-        run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?.status.code() == Some(2),
+        run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?.status.code() == Some(EXIT_PERMANENT_ERROR),
         "a duplicate name was accepted"
     );
 
@@ -174,31 +183,32 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
         ensure!(after.get(key) == Some(value), "{key}: {:?} instead of {value:?}", after.get(key));
     }
     ensure!(after.len() == before.len(), "there are more keys than before");
-    let word = |to: &mut Connection| cmd("FCALL").arg("word").arg(0).query::<String>(to);
-    ensure!(word(&mut to)? == "from the backup");
+    let call_function = |to: &mut Connection| cmd("FCALL").arg("word").arg(0).query::<String>(to);
+    ensure!(call_function(&mut to)? == "from the backup");
 
-    // Repeating the restore does nothing. A different restore is rejected unless it selects keys.
+    // Repeating the restore does nothing. A restore from a different URL is rejected, unless it selects keys with `--keys`.
     let _: () = to.set("string:9", "newer")?;
     ensure!(run_tool(&target, &["restore", "--from", &latest])?.status.success());
     ensure!(to.get::<_, String>("string:9")? == "newer");
     let first = format!("{url}/first");
-    ensure!(run_tool(&target, &["restore", "--from", &first])?.status.code() == Some(2));
+    ensure!(run_tool(&target, &["restore", "--from", &first])?.status.code() == Some(EXIT_PERMANENT_ERROR));
     let _: () = to.set("string:10", "newer")?;
     cmd("FUNCTION").arg(&["LOAD", "REPLACE", &LIBRARY.replace("from the backup", "newer")]).exec(&mut to)?;
     ensure!(run_tool(&target, &["restore", "--from", &first, "--keys", "string:9"])?.status.success());
-    ensure!(word(&mut to)? == "newer", "restoring selected keys replaced a library");
+    ensure!(call_function(&mut to)? == "newer", "restoring selected keys replaced a library");
     ensure!(to.get::<_, String>("string:9")? == "xxxxxxxxx" && to.get::<_, String>("string:10")? == "newer");
 
-    // Retention deletes the older backup once the newer one exists, and a restore names a corrupt file. A restarted ring counts
-    // as the same cluster.
+    // Retention deletes the older backup once the newer one exists. The restart in between must not make the ring count as a different
+    // cluster.
     ring.stop()?;
     ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[], &[])?;
     ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "second", "--keep", "1"])?.status.success());
     ensure!(!directory.path().join("first").exists() && directory.path().join("second/manifest.json").exists());
-    let corrupt = flip_a_bit(&directory.path().join("second"))?;
-    let found = run_tool(&target, &["restore", "--from", &url, "--keys", "*"])?;
-    let message = report(&found)?["message"].as_str().context("no message")?.to_owned();
-    ensure!(found.status.code() == Some(2) && message.contains(&corrupt), "{message}");
+    // If a backup is corrupt, the error of the restore names the file.
+    let corrupt_file = flip_a_bit(&directory.path().join("second"))?;
+    let failed = run_tool(&target, &["restore", "--from", &url, "--keys", "*"])?;
+    let message = report(&failed)?["message"].as_str().context("no message")?.to_owned();
+    ensure!(failed.status.code() == Some(EXIT_PERMANENT_ERROR) && message.contains(&corrupt_file), "{message}");
     ring.stop()?;
     target.stop()
 }
@@ -213,6 +223,7 @@ fn backup_is_complete_despite_node_crash_and_scale_out() -> anyhow::Result<()> {
     let mut client = connect(&ring, 0)?;
     let value = |number: u64| number.to_string().repeat(500);
     set_all(&mut client, (0..KEYS).map(|number| (number.to_string(), value(number).into_bytes())))?;
+    // `--limit` is in bytes per second, and makes the backup slow enough to overlap with the faults.
     let arguments = ["backup", "--to", &url, "--limit", "800000"];
     let output = std::thread::scope(|scope| {
         let backup =
@@ -228,7 +239,7 @@ fn backup_is_complete_despite_node_crash_and_scale_out() -> anyhow::Result<()> {
     cmd("FLUSHALL").exec(&mut client)?;
     let refused = run_tool(&ring, &["restore", "--from", &url])?;
     let message = report(&refused)?["message"].as_str().context("no message")?.to_owned();
-    ensure!(refused.status.code() == Some(2) && message.contains(PUBLIC_KEY), "{message}");
+    ensure!(refused.status.code() == Some(EXIT_PERMANENT_ERROR) && message.contains(PUBLIC_KEY), "{message}");
     let restored =
         run_tool_with_env(&ring, &["restore", "--from", &url], &[("ANNULUS_BACKUP_IDENTITY", SECRET_KEY)])?;
     ensure!(restored.status.success(), "{restored:?}");
@@ -253,7 +264,8 @@ fn fill_with_noise(connection: &mut Connection, keys: u64) -> anyhow::Result<()>
     set_all(connection, (0..keys).map(item))
 }
 
-/// The failed restore has loaded part of the corrupt backup. No client was admitted, so that data can be discarded.
+/// A restore of a corrupt backup fails after it has loaded some keys. No client has used the cluster yet, so `--anew` may discard
+/// those keys and restore another backup.
 #[test]
 fn failed_restore_starts_over_from_another_backup() -> anyhow::Result<()> {
     const KEYS: u64 = 2000;
@@ -268,32 +280,33 @@ fn failed_restore_starts_over_from_another_backup() -> anyhow::Result<()> {
     flip_a_bit(&directory.path().join("damaged"))?;
 
     let (corrupt, good) = (format!("{url}/damaged"), format!("{url}/good"));
-    ensure!(run_tool(&target, &["restore", "--from", &corrupt])?.status.code() == Some(2));
+    ensure!(run_tool(&target, &["restore", "--from", &corrupt])?.status.code() == Some(EXIT_PERMANENT_ERROR));
     let count = |connection: &mut Connection| dump_all(connection).map(|all| all.len() as u64);
     ensure!(count(&mut to)? > 0, "the test needs a partial restore of the corrupt backup");
-    // Clients may have been admitted since, so a different Job does not resume the restore.
+    // A different Kubernetes Job must not resume the restore, because clients may have used the cluster since the failure.
     let other_job =
         run_tool_with_env(&target, &["restore", "--from", &corrupt], &[("ANNULUS_JOB_UID", "another")])?;
     ensure!(report(&other_job)?["message"].to_string().contains("holds an incomplete restore"), "{other_job:?}");
     let refused = run_tool(&target, &["restore", "--from", &good])?;
     let message = report(&refused)?["message"].as_str().context("no message")?.to_owned();
-    ensure!(refused.status.code() == Some(2) && message.contains("--anew"), "{message}");
+    ensure!(refused.status.code() == Some(EXIT_PERMANENT_ERROR) && message.contains("--anew"), "{message}");
 
-    // The operator sets this option through the environment.
+    // The operator sets `--anew` through the environment.
     let allow_discard = [("ANNULUS_RESTORE_ANEW", "true")];
     let restored = run_tool_with_env(&target, &["restore", "--from", &good], &allow_discard)?;
     ensure!(restored.status.success() && report(&restored)?["keys"] == KEYS, "{restored:?}");
     ensure!(dump_all(&mut to)?.keys().all(|key| key.contains("noise:")) && count(&mut to)? == KEYS);
     // A completed restore is never discarded.
     ensure!(
-        run_tool_with_env(&target, &["restore", "--from", &corrupt], &allow_discard)?.status.code() == Some(2)
+        run_tool_with_env(&target, &["restore", "--from", &corrupt], &allow_discard)?.status.code()
+            == Some(EXIT_PERMANENT_ERROR)
     );
     ensure!(count(&mut to)? == KEYS);
     ring.stop()?;
     target.stop()
 }
 
-/// Models recovery from the loss of all copies: clients have continued, and write during the restore.
+/// Models recovery from the loss of all copies: clients keep using the cluster, and write during the restore.
 #[test]
 fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
     const KEYS: u64 = 1500;
@@ -315,28 +328,32 @@ fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
     for (key, value) in dump_all(&mut client)? {
         expected.insert(key, value);
     }
+    // Overwrites every `CLIENTS`th noise key in `first..end`.
     let write = |first: u64, end: u64| -> anyhow::Result<()> {
         let mut client = connect(&ring, u16::try_from(first % 3)?)?;
         for number in (first..end).step_by(usize::try_from(CLIENTS)?) {
-            // `GET` makes this a transaction, which is serialized with the restore. A plain write could be overwritten by a
-            // simultaneous one.
+            // `GET` makes this a transaction, which is serialized with the restore. A plain `SET` could be overwritten if the
+            // restore wrote the key at the same time.
             cmd("SET").arg(format!("noise:{number}")).arg(&["newer", "GET"]).exec(&mut client)?;
         }
         Ok(())
     };
-    // The last writes wait until the restore has finished, so that it finds missing keys however late it starts.
-    let held_back = KEYS - CLIENTS;
+    // The last keys are written only after the restore, so that some noise keys are still missing even if the restore starts late.
+    let first_held_back = KEYS - CLIENTS;
     let restored = std::thread::scope(|scope| {
-        let clients: Vec<_> = (0..CLIENTS).map(|first| scope.spawn(move || write(first, held_back))).collect();
+        let clients: Vec<_> =
+            (0..CLIENTS).map(|first| scope.spawn(move || write(first, first_held_back))).collect();
         let restored = run_tool(&ring, &["restore", "--from", &url, "--only-missing"])?;
         for client in clients {
             client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
         }
         anyhow::Ok(restored)
     })?;
-    (held_back..KEYS).try_for_each(|first| write(first, KEYS))?;
+    (first_held_back..KEYS).try_for_each(|first| write(first, KEYS))?;
     let report = report(&restored)?;
     ensure!(restored.status.success() && report["skipped"] == 0, "{restored:?}");
+    // `skipped` counts the keys that could not be written. `kept` counts the existing keys that the restore left unchanged: the three
+    // that were written before it started, and some of the noise keys.
     let kept = report["kept"].as_u64().context("the report has no count of kept keys")?;
     ensure!(
         (3..3 + KEYS).contains(&kept),
@@ -365,19 +382,20 @@ fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let url = format!("file://{}", directory.path().display());
     let mut client = connect(&ring, 0)?;
-    let element = |list: usize, at: usize| vec![u8::try_from(list * ELEMENTS + at).unwrap_or(0); ELEMENT_BYTES];
-    for (list, at) in (0..LISTS).flat_map(|list| (0..ELEMENTS).map(move |at| (list, at))) {
-        let _: () = client.rpush(format!("{{large}}:{list}"), element(list, at))?;
+    let element =
+        |list: usize, index: usize| vec![u8::try_from(list * ELEMENTS + index).unwrap_or(0); ELEMENT_BYTES];
+    for (list, index) in (0..LISTS).flat_map(|list| (0..ELEMENTS).map(move |index| (list, index))) {
+        let _: () = client.rpush(format!("{{large}}:{list}"), element(list, index))?;
     }
     // The shell records its PID, which the backup inherits through `exec`.
-    let pid = directory.path().join("pid");
+    let pid_file = directory.path().join("pid");
     let mut command = Command::new("sh");
-    command.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(&pid).arg(sibling_binary("annulus-node")?);
+    command.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(&pid_file).arg(sibling_binary("annulus-node")?);
     let (output, peak) = std::thread::scope(|scope| {
         let backup = scope.spawn(|| run(&mut command, &ring, &["backup", "--to", &url]));
         let mut peak = 0;
         while !backup.is_finished() {
-            peak = peak.max(peak_memory(&pid).unwrap_or(0));
+            peak = peak.max(peak_memory(&pid_file).unwrap_or(0));
             std::thread::sleep(Duration::from_millis(20));
         }
         (backup.join(), peak)
@@ -392,17 +410,17 @@ fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
     for list in 0..LISTS {
         let key = format!("{{large}}:{list}");
         ensure!(client.llen::<_, usize>(&key)? == ELEMENTS, "{key} has lost elements");
-        for at in [0, ELEMENTS - 1] {
-            let found: Vec<u8> = client.lindex(&key, isize::try_from(at)?)?;
-            ensure!(found == element(list, at), "{key} has a wrong element at index {at}");
+        for index in [0, ELEMENTS - 1] {
+            let found: Vec<u8> = client.lindex(&key, isize::try_from(index)?)?;
+            ensure!(found == element(list, index), "{key} has a wrong element at index {index}");
         }
     }
     ring.stop()
 }
 
 /// Returns the peak resident memory, in bytes, of the process whose PID is in this file.
-fn peak_memory(pid: &Path) -> Option<usize> {
-    let pid = std::fs::read_to_string(pid).ok()?;
+fn peak_memory(pid_file: &Path) -> Option<usize> {
+    let pid = std::fs::read_to_string(pid_file).ok()?;
     let status = std::fs::read_to_string(format!("/proc/{}/status", pid.trim())).ok()?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     Some(peak.trim().trim_end_matches(" kB").parse::<usize>().ok()? << 10)
@@ -421,20 +439,24 @@ fn backup_to_a_full_disk_fails_immediately_with_a_clear_error() -> anyhow::Resul
     let url = format!("file://{}", directory.path().display());
     let output = run(&mut command, &ring, &["backup", "--to", &url])?;
     let log = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.code() == Some(2) && log.contains("not enough space for backup"), "{log}");
+    ensure!(
+        output.status.code() == Some(EXIT_PERMANENT_ERROR) && log.contains("not enough space for backup"),
+        "{log}"
+    );
     ensure!(log.lines().last().is_some_and(|line| line.starts_with('{')), "files were left behind: {log}");
     ring.stop()
 }
 
-/// The nodes have no space to retain snapshots.
+/// The nodes have no space to retain snapshots. The backup succeeds nevertheless, with a warning.
 #[test]
 fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;
     let directory = tempfile::tempdir()?;
     set_all(&mut connect(&ring, 0)?, (0..100).map(|number| (format!("key:{number}"), b"x".to_vec())))?;
     ring.stop()?;
-    let full = [("ANNULUS_DISK_RESERVE_BYTES", "1000000000000000")];
-    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &full, &[])?;
+    // A reserve that exceeds the size of any disk makes the nodes consider their disks full.
+    let full_disks = [("ANNULUS_DISK_RESERVE_BYTES", "1000000000000000")];
+    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &full_disks, &[])?;
     let output = run_tool(&ring, &["backup", "--to", &format!("file://{}", directory.path().display())])?;
     let summary = report(&output)?;
     ensure!(output.status.success() && summary["keys"] == 100, "{summary}");
@@ -442,7 +464,7 @@ fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// Backups taken after a data loss lack the lost data, so retention must keep the last backup from before it.
+/// Backups taken after a data loss lack the lost data, so retention must keep the last backup from before the loss.
 #[test]
 fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Result<()> {
     let (mut ring, mut target) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
@@ -459,6 +481,7 @@ fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Res
     backup("whole", &[])?;
     cmd("FLUSHALL").exec(&mut client)?;
     set_all(&mut client, (0..90).map(|number| (format!("new:{number}"), b"x".to_vec())))?;
+    // This variable marks a backup as taken after a data loss. A restore of the latest backup skips marked backups.
     let after_loss = [("ANNULUS_AFTER_LOSS", "true")];
     backup("rest-1", &after_loss)?;
     let summary = backup("rest-2", &after_loss)?;
@@ -468,19 +491,24 @@ fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Res
     let restored = run_tool(&ring, &["restore", "--from", &format!("{url}/latest"), "--only-missing"])?;
     let summary = report(&restored)?;
     ensure!(restored.status.success() && summary["name"] == "whole" && summary["keys"] == 100, "{summary}");
-    let nothing = run_tool(&ring, &["restore", "--from", &url, "--keys", "odl:*"])?;
-    let summary = report(&nothing)?["message"].to_string();
+    // A misspelled pattern, which matches no key, is an error.
+    let no_match = run_tool(&ring, &["restore", "--from", &url, "--keys", "odl:*"])?;
+    let summary = report(&no_match)?["message"].to_string();
     ensure!(
-        nothing.status.code() == Some(2) && summary.contains("holds 100 keys, but no key matches odl:*"),
+        no_match.status.code() == Some(EXIT_PERMANENT_ERROR)
+            && summary.contains("holds 100 keys, but no key matches odl:*"),
         "{summary}"
     );
 
-    // A loss that has not been detected.
+    // After a loss that nobody has detected, the latest backup is unmarked but empty. A restore refuses to choose it by default.
     cmd("FLUSHALL").exec(&mut client)?;
     backup("empty", &[])?;
     let refused = run_tool(&target, &["restore", "--from", &url])?;
     let summary = report(&refused)?["message"].to_string();
-    ensure!(refused.status.code() == Some(2) && summary.contains("but whole from "), "{summary}");
+    ensure!(
+        refused.status.code() == Some(EXIT_PERMANENT_ERROR) && summary.contains("but whole from "),
+        "{summary}"
+    );
     ensure!(
         run_tool(&target, &["restore", "--from", &format!("{url}/empty")])?.status.success(),
         "a backup that is named explicitly must be restored"

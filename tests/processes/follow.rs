@@ -609,7 +609,7 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
         report(&done)?["upTo"] == newest.as_str(),
         "the newest complete backup is from {newest}, but the restore reported {done:?}"
     );
-    println!("round {round}: {:.0} changes a second; promoted with the recovery point {newest}", written.rate);
+    println!("round {round}: {:.0} changes per second; promoted with the recovery point {newest}", written.rate);
     // The standby must have every write that was acknowledged before the recovery point, and no partial transaction.
     written.check(&Snapshot::read(&mut connect(&standby, 0)?)?, up_to_ms)?;
     // The promotion is recorded in the backup directory.

@@ -1,4 +1,5 @@
-//! Writes a ring's data with the commands in `written.txt`, and dumps all of it as text for comparison.
+//! Checks that data written by an earlier release is still read correctly. `write` fills a cluster (a `Ring`) with the commands in
+//! `written.txt`, `read` dumps the cluster's data as text, and `compare` compares two dumps.
 
 use super::ring::{Client, NODES, Ring};
 use anyhow::{Context, bail, ensure};
@@ -8,10 +9,10 @@ use std::fmt::Write;
 
 const COMMANDS: &str = include_str!("written.txt");
 const DATABASES: u8 = 16;
-/// Prefix of the keys that the comparison excludes; see [`super::in_flight`].
+/// Prefix of the keys that dumps exclude. [`super::in_flight`] writes these keys while nodes crash, so their values vary.
 pub const EXCLUDED_PREFIX: &str = "{apart:";
 
-/// A section of `written.txt`.
+/// A section of `written.txt`. The line `@away` separates the two sections.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     /// Commands that run while all nodes are up.
@@ -20,7 +21,8 @@ pub enum Phase {
     OneDown,
 }
 
-/// Executes the commands. Returns those that the release rejected.
+/// Executes the commands of one phase. A line `@node N` sends the following commands to node N. Returns the commands that the nodes
+/// rejected, with their errors.
 pub fn write(ring: &Ring, phase: Phase) -> anyhow::Result<Vec<String>> {
     let (all_up, one_down) = COMMANDS.split_once("\n@away\n").context("written.txt has no @away section")?;
     let mut clients = (0..NODES - u16::from(phase == Phase::OneDown)).map(|node| ring.client(node));
@@ -28,8 +30,8 @@ pub fn write(ring: &Ring, phase: Phase) -> anyhow::Result<Vec<String>> {
     let (mut node, mut refused) = (0, Vec::new());
     let lines = if phase == Phase::AllUp { all_up } else { one_down }.lines();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if let Some(other) = line.strip_prefix("@node ") {
-            node = other.parse()?;
+        if let Some(number) = line.strip_prefix("@node ") {
+            node = number.parse()?;
         } else if let Value::ServerError(error) = clients[node].execute_inline(line)? {
             refused.push(format!("{line}: {error:?}"));
         }
@@ -45,7 +47,7 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
             continue;
         }
         let Value::Array(found) = client.execute_inline("KEYS *")? else { bail!("KEYS did not return an array") };
-        let mut keys: Vec<Vec<u8>> = found.into_iter().map(bytes).collect::<anyhow::Result<_>>()?;
+        let mut keys: Vec<Vec<u8>> = found.into_iter().map(into_bytes).collect::<anyhow::Result<_>>()?;
         keys.retain(|key| !key.starts_with(EXCLUDED_PREFIX.as_bytes()));
         keys.sort();
         let kinds = client.send(&keys.iter().map(|key| command("TYPE", key, &[])).collect::<Vec<_>>())?;
@@ -64,18 +66,19 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
     }
     client.execute_inline("SELECT 0")?;
     // State that the reads above do not show: pending stream entries, scripts, functions, and the expiry of hash fields.
-    let more = [
+    let extra_commands = [
         "XPENDING stream:log workers",
         "PFCOUNT text:distinct",
         "SCRIPT EXISTS 3d8fb0efefc4ec7447807e48622ac380d848b78b",
         "FCALL archived 0",
         "HPEXPIRETIME hash:expiring FIELDS 2 kept expires",
     ];
-    for line in more {
+    for line in extra_commands {
         let reply = client.execute_inline(line)?;
-        let is_none = matches!(reply, Value::ServerError(_))
+        // Omit errors and replies that mean "does not exist", because an earlier release may not have supported the feature.
+        let is_absent = matches!(reply, Value::ServerError(_))
             || ["0", "[0]", "[-2, -2]"].contains(&format_reply(&reply).as_str());
-        if !is_none {
+        if !is_absent {
             writeln!(text, "{line}: {}", format_reply(&reply))?;
         }
     }
@@ -101,7 +104,7 @@ fn read_command(key: &[u8], kind: &str) -> anyhow::Result<Cmd> {
     })
 }
 
-fn bytes(value: Value) -> anyhow::Result<Vec<u8>> {
+fn into_bytes(value: Value) -> anyhow::Result<Vec<u8>> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
         other => bail!("{other:?} is not a string"),
@@ -153,7 +156,7 @@ fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(7, |sum: u64, &byte| sum.wrapping_mul(31).wrapping_add(byte.into()))
 }
 
-/// Returns the lines that differ between two texts.
+/// Returns the lines that are only in `expected`, prefixed with `-`, and those only in `found`, prefixed with `+`. Order is ignored.
 pub fn differences(expected: &str, found: &str) -> String {
     let mut lines: BTreeMap<&str, i32> = BTreeMap::new();
     expected.lines().for_each(|line| *lines.entry(line).or_default() -= 1);

@@ -1,5 +1,5 @@
-//! A `KeyValueCluster` on a real Kubernetes, for the tests and the demo. They change it through `kubectl`, as a user would, and
-//! poll it through the API.
+//! A handle to a `KeyValueCluster` on a real Kubernetes cluster, for the tests and the demo. Most changes go through `kubectl`, as a
+//! user's would. Reads go through the API.
 
 use annulus_operator::crd::KeyValueCluster;
 use anyhow::{Context, bail, ensure};
@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// A cluster in a namespace.
+/// A handle to a `KeyValueCluster`, whose short name in `kubectl` is `kvc`.
 #[derive(Clone)]
 pub struct Kvc {
-    /// Namespace.
+    /// The namespace of the resource.
     pub namespace: String,
-    /// Name.
+    /// The name of the resource.
     pub name: String,
     client: kube::Client,
 }
 
-/// Runs `kubectl` with the context from the environment, and `input` as standard input.
+/// Runs `kubectl` with `input` as standard input. The environment variable `CONTEXT`, if set, selects the kubeconfig context.
 ///
 /// # Errors
-/// Fails if `kubectl` cannot be started. Its own errors are in the returned output.
+/// Fails if `kubectl` cannot be started. If it exits with an error, the returned output shows that.
 pub async fn kubectl(arguments: &[&str], input: &str) -> anyhow::Result<Output> {
     let mut command = Command::new("kubectl");
     if let Ok(context) = std::env::var("CONTEXT") {
@@ -41,7 +41,7 @@ pub async fn kubectl(arguments: &[&str], input: &str) -> anyhow::Result<Output> 
 /// Runs `kubectl`, and returns its standard output.
 ///
 /// # Errors
-/// Fails with its error output if it does not succeed.
+/// Fails with the error output of `kubectl` if the command does not succeed.
 pub async fn kubectl_ok(arguments: &[&str], input: &str) -> anyhow::Result<String> {
     let output = kubectl(arguments, input).await?;
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -71,10 +71,10 @@ impl Kvc {
         Ok(api.get(&self.name).await?)
     }
 
-    /// Fetches the published ring.
+    /// Fetches the ring from the `ConfigMap` in which the operator publishes it.
     ///
     /// # Errors
-    /// Fails if there is none.
+    /// Fails if the `ConfigMap` is missing or has no valid ring.
     pub async fn ring(&self) -> anyhow::Result<dynamo::ring::Ring> {
         let api: Api<ConfigMap> = Api::namespaced(self.client.clone(), &self.namespace);
         let data = api.get(&format!("{}-ring", self.name)).await?.data;
@@ -113,7 +113,7 @@ impl Kvc {
     /// Polls the resource until `done` returns true for it.
     ///
     /// # Errors
-    /// Fails with the last status if that takes longer than `timeout`.
+    /// Fails after `timeout`. The error contains `description`, which names the awaited state, and the last status.
     pub async fn wait_until(
         &self,
         description: &str,
@@ -121,16 +121,16 @@ impl Kvc {
         mut done: impl FnMut(&KeyValueCluster) -> bool,
     ) -> anyhow::Result<KeyValueCluster> {
         let start = Instant::now();
-        let mut last = String::from("never read");
+        let mut last_status = String::from("never read");
         while start.elapsed() < timeout {
             match self.get().await {
                 Ok(cluster) if done(&cluster) => return Ok(cluster),
-                Ok(cluster) => last = serde_json::to_string(&cluster.status)?,
-                Err(error) => last = error.to_string(),
+                Ok(cluster) => last_status = serde_json::to_string(&cluster.status)?,
+                Err(error) => last_status = error.to_string(),
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        bail!("{}/{}: not {description} after {timeout:?}; status: {last}", self.namespace, self.name)
+        bail!("{}/{}: not {description} after {timeout:?}; status: {last_status}", self.namespace, self.name)
     }
 
     /// Waits until the ring has `replicas` members, rebalancing has finished and every pod is ready.
@@ -203,9 +203,9 @@ pub fn is_settled(cluster: &KeyValueCluster, replicas: i32) -> bool {
 /// Fails if it has not been built.
 pub fn sibling_binary(name: &str) -> anyhow::Result<std::path::PathBuf> {
     let exe = std::env::current_exe()?;
-    let profile =
+    let profile_directory =
         exe.parent().and_then(|deps| deps.parent()).context("the test binary is not in a target directory")?;
-    let path = profile.join(name);
+    let path = profile_directory.join(name);
     ensure!(path.exists(), "{} is not built: cargo build --workspace --bin {name}", path.display());
     Ok(path)
 }

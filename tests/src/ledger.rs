@@ -61,7 +61,7 @@ impl Ledger {
     /// Checks the result of a read, which is `None` if the key was missing. The read must have started after all recorded
     /// acknowledgements.
     #[must_use]
-    pub fn judge(&self, key: &str, read: Option<&[u8]>) -> Verdict {
+    pub fn check_read(&self, key: &str, read: Option<&[u8]>) -> Verdict {
         let versions = self.keys.get(key).copied().unwrap_or_default();
         let Some(value) = read else {
             return if versions.acknowledged == 0 { Verdict::Good } else { Verdict::Lost };
@@ -115,15 +115,19 @@ mod tests {
         let first = ledger.attempt("k");
         ledger.acknowledge("k", first);
         let second = ledger.attempt("k");
-        assert_eq!(ledger.judge("k", Some(&value("k", first, LENGTH))), Verdict::Good);
-        assert_eq!(ledger.judge("k", Some(&value("k", second, LENGTH))), Verdict::Good, "sent, not acknowledged");
+        assert_eq!(ledger.check_read("k", Some(&value("k", first, LENGTH))), Verdict::Good);
+        assert_eq!(
+            ledger.check_read("k", Some(&value("k", second, LENGTH))),
+            Verdict::Good,
+            "sent, not acknowledged"
+        );
         ledger.acknowledge("k", second);
-        assert_eq!(ledger.judge("k", Some(&value("k", first, LENGTH))), Verdict::Lost);
-        assert_eq!(ledger.judge("k", None), Verdict::Lost);
-        assert_eq!(ledger.judge("k", Some(&value("k", 3, LENGTH))), Verdict::Wrong, "never sent");
-        assert_eq!(ledger.judge("k", Some(&value("j", second, LENGTH))), Verdict::Wrong);
+        assert_eq!(ledger.check_read("k", Some(&value("k", first, LENGTH))), Verdict::Lost);
+        assert_eq!(ledger.check_read("k", None), Verdict::Lost);
+        assert_eq!(ledger.check_read("k", Some(&value("k", 3, LENGTH))), Verdict::Wrong, "never sent");
+        assert_eq!(ledger.check_read("k", Some(&value("j", second, LENGTH))), Verdict::Wrong);
         let mut torn = value("k", second, LENGTH);
         torn[LENGTH - 1] ^= 1;
-        assert_eq!(ledger.judge("k", Some(&torn)), Verdict::Wrong);
+        assert_eq!(ledger.check_read("k", Some(&torn)), Verdict::Wrong);
     }
 }

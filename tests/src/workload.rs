@@ -184,7 +184,7 @@ pub async fn verify(addresses: &[String], ledger: &Ledger) -> anyhow::Result<Tal
         let connection = &mut connections[index % addresses.len()];
         let reply = read(connection, key, &counters).await;
         let stored = reply.with_context(|| format!("{key} cannot be read back"))?;
-        match ledger.judge(key, stored.as_deref()) {
+        match ledger.check_read(key, stored.as_deref()) {
             Verdict::Good => {}
             Verdict::Lost => tally.lost += 1,
             Verdict::Wrong => tally.wrong += 1,
@@ -218,7 +218,7 @@ async fn read(connection: &mut ConnectionManager, key: &str, counters: &Counters
 
 async fn read_and_check(connection: &mut ConnectionManager, ledger: &Ledger, key: &str, counters: &Counters) {
     if let Some(value) = read(connection, key, counters).await
-        && ledger.judge(key, value.as_deref()) != Verdict::Good
+        && ledger.check_read(key, value.as_deref()) != Verdict::Good
     {
         counters.bad_reads.fetch_add(1, Ordering::Relaxed);
     }

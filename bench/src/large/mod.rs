@@ -106,7 +106,7 @@ impl Server<'_> {
         let (with_sync, without_sync) = (true, false);
         let (mut server, started) = (self.start(Disk::Local, without_sync)?, Instant::now());
         clients::fill(&address(0), keys)?;
-        record("keys loaded a second", f64::from(keys) / started.elapsed().as_secs_f64());
+        record("keys loaded per second", f64::from(keys) / started.elapsed().as_secs_f64());
         let data_bytes = f64::from(keys) * (KeySpace::key(0).len() + VALUE_BYTES) as f64;
         record("bytes written ÷ data, while loading", self.cgroup.written_bytes()? as f64 / data_bytes);
         record("peak resident memory while loading, MiB", self.cgroup.peak_memory_mib()?);
@@ -122,13 +122,16 @@ impl Server<'_> {
         let server = self.start(Disk::Local, with_sync)?;
         record("serving again after `kill -9`, s", started.elapsed().as_secs_f64());
         self.wait_until_idle()?;
-        record("random `GET`s a second, local disk", self.median_of_rounds(|| Ok(self.run_load(reads)?.rate()))?);
+        record(
+            "random `GET`s per second, local disk",
+            self.median_of_rounds(|| Ok(self.run_load(reads)?.rate()))?,
+        );
         record("server CPU for each, µs", self.median_of_rounds(|| self.cpu_micros_per_request(reads))?);
         drop(server);
         let _server = self.start(Disk::Network, with_sync)?;
         self.wait_until_idle()?;
         record(
-            "random `GET`s a second, network volume",
+            "random `GET`s per second, network volume",
             self.median_of_rounds(|| Ok(self.run_load(reads)?.rate()))?,
         );
         // Warm up the caches.
@@ -146,7 +149,7 @@ impl Server<'_> {
         record("the same, while 8 clients `GET` random keys", cached_latency_under_random_reads(8)?);
         record("the same, while 64 clients `GET` random keys", cached_latency_under_random_reads(CLIENTS)?);
         record(
-            "`SET`s of existing keys a second, network volume",
+            "`SET`s of existing keys per second, network volume",
             self.median_of_rounds(|| Ok(self.run_load(writes)?.rate()))?,
         );
         record("peak resident memory on the network volume, MiB", self.cgroup.peak_memory_mib()?);
@@ -241,7 +244,7 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     let (seconds, moved_mb, peak_mib) =
         (rebalance.seconds, rebalance.moved / 1_000_000, cgroup.peak_memory_mib()?);
     println!("3 → 5 nodes in {seconds:.0} s, {moved_mb} MB moved, peak resident memory {peak_mib} MiB\n");
-    println!("| | a second | median, ms | 99th percentile, ms | failed clients |\n|---|---:|---:|---:|---:|");
+    println!("| | per second | median, ms | 99th percentile, ms | failed clients |\n|---|---:|---:|---:|---:|");
     let outcomes = [("cached `GET`s", cached), ("random `GET`s", reads), ("random `SET`s", writes)];
     for (name, outcome) in &outcomes {
         let (median, tail) = (outcome.latency_ms(0.5), outcome.latency_ms(0.99));

@@ -165,13 +165,13 @@ impl Outcome {
 
     /// Returns the CPU time of all servers per operation, in microseconds.
     #[must_use]
-    pub fn server_micros(&self) -> f64 {
+    pub fn server_cpu_micros_per_op(&self) -> f64 {
         self.server_seconds * 1e6 / self.operations.max(1) as f64
     }
 
     /// Returns the CPU time of the driver per operation, in microseconds.
     #[must_use]
-    pub fn driver_micros(&self) -> f64 {
+    pub fn driver_cpu_micros_per_op(&self) -> f64 {
         self.driver_seconds * 1e6 / self.operations.max(1) as f64
     }
 

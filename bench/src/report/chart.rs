@@ -34,7 +34,7 @@ pub fn chart(rows: &[Row]) -> String {
     for workload in workloads {
         let workload_rows: Vec<&Row> = rows.iter().filter(|row| row.load == workload).collect();
         let rate = |row: &Row| row.outcome.rate();
-        let cpu_micros = |row: &Row| row.outcome.server_micros();
+        let cpu_micros = |row: &Row| row.outcome.server_cpu_micros_per_op();
         let maximum = |values: Vec<f64>| values.into_iter().fold(1e-9, f64::max);
         let rate_max = maximum(workload_rows.iter().map(|row| rate(row)).collect());
         let cpu_micros_max = maximum(workload_rows.iter().map(|row| cpu_micros(row)).collect());

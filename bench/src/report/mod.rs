@@ -58,8 +58,8 @@ pub fn print_table(rows: &[Row]) {
             latency_ms(0.99),
             latency_ms(0.999),
             outcome.errors,
-            outcome.server_micros(),
-            outcome.driver_micros(),
+            outcome.server_cpu_micros_per_op(),
+            outcome.driver_cpu_micros_per_op(),
             outcome.resident_bytes >> 20,
         );
         if let Some(error) = &outcome.first_error {
@@ -84,7 +84,7 @@ pub fn print_ratios(rows: &[Row]) {
                 row.system,
                 other.system,
                 p99(row) / p99(other),
-                row.outcome.server_micros() / other.outcome.server_micros(),
+                row.outcome.server_cpu_micros_per_op() / other.outcome.server_cpu_micros_per_op(),
             );
         }
     }
@@ -98,8 +98,8 @@ pub fn print_scaling_efficiency(rows: &[Row], pairs: [(&str, &str); 2]) {
             if let Some(baseline) =
                 rows.iter().find(|baseline| baseline.load == row.load && baseline.system == default_ring)
             {
-                // `server_micros` is the servers' CPU time per operation, the inverse of the throughput per CPU.
-                let ratio = baseline.outcome.server_micros() / row.outcome.server_micros();
+                // `server_cpu_micros_per_op` is the servers' CPU time per operation, the inverse of the throughput per CPU.
+                let ratio = baseline.outcome.server_cpu_micros_per_op() / row.outcome.server_cpu_micros_per_op();
                 println!(
                     "\n{}: {larger_ring} has {ratio:.2} times the throughput per CPU of {default_ring}",
                     row.load.name()

@@ -6,40 +6,44 @@ use anyhow::{Context, bail};
 use std::path::Path;
 use std::process::Command;
 
-/// Port of the first node. The cluster bus port is 10,000 higher. All are below the ephemeral port range, so that no outgoing
-/// connection can occupy them.
-const PORT: u16 = 22101;
+/// Client port of the first node. Each node's cluster bus port is 10,000 above its client port. All these ports are below the
+/// ephemeral range, so that no outgoing connection can occupy them.
+const FIRST_PORT: u16 = 22101;
 /// Maximum number of nodes: three primaries with two replicas each.
 const NODES_MAX: u16 = 9;
 
-/// When an acknowledged write is durable.
+/// When Redis syncs a write to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FsyncPolicy {
-    /// Immediately: it is on disk at the primary (`appendfsync always`), and in memory at a replica (`WAIT 1`).
+    /// Before the primary replies (`appendfsync always`). The client then waits until a replica has the write in memory (`WAIT 1`).
     Always,
-    /// About a second later (`appendfsync everysec`), which is the usual configuration.
+    /// Once a second (`appendfsync everysec`), which is the usual configuration.
     EverySecond,
 }
 
-/// Starts three primaries with `replicas` replicas each.
+/// Starts three primaries with `replicas` replicas each. `keys` are the keys that the benchmark will use.
 pub(super) fn start(
     directory: &Path,
     keys: &KeySpace,
     replicas: u16,
-    sync: FsyncPolicy,
+    fsync: FsyncPolicy,
 ) -> anyhow::Result<System> {
-    let (name, port, appendfsync, wait) = match sync {
-        FsyncPolicy::Always => (super::REDIS, PORT, "always", WaitMode::AfterReply),
-        FsyncPolicy::EverySecond => (super::REDIS_EVERYSEC, PORT + NODES_MAX, "everysec", WaitMode::No),
+    // Each policy has its own ports, so that both clusters can run at the same time.
+    let (name, first_port, appendfsync, wait_mode) = match fsync {
+        FsyncPolicy::Always => (super::REDIS, FIRST_PORT, "always", WaitMode::AfterReply),
+        FsyncPolicy::EverySecond => (super::REDIS_EVERYSEC, FIRST_PORT + NODES_MAX, "everysec", WaitMode::No),
     };
     let nodes = (3 * (replicas + 1)).min(NODES_MAX);
-    let addresses: Vec<String> = (0..nodes).map(|node| format!("127.0.0.1:{}", port + node)).collect();
+    let addresses: Vec<String> = (0..nodes).map(|node| format!("127.0.0.1:{}", first_port + node)).collect();
     let mut processes = Vec::new();
     for node in 0..nodes {
         let node_dir = directory.join(format!("node-{node}"));
         std::fs::create_dir_all(&node_dir)?;
         let mut command = Command::new("redis-server");
-        command.args(["--port", &(port + node).to_string(), "--bind", "127.0.0.1"]).arg("--dir").arg(&node_dir);
+        command
+            .args(["--port", &(first_port + node).to_string(), "--bind", "127.0.0.1"])
+            .arg("--dir")
+            .arg(&node_dir);
         command.args(["--cluster-enabled", "yes", "--appendonly", "yes", "--appendfsync", appendfsync]);
         // Disable RDB snapshots, so that only the append-only file is measured.
         command.args(["--save", ""]);
@@ -60,7 +64,8 @@ pub(super) fn start(
     for (process, address) in processes.iter_mut().zip(&addresses) {
         process.wait_until_ready("the Redis cluster", || check_ready(address))?;
     }
-    let target = discover_target(&addresses[0], keys, wait)?;
+    // The target tells the load generator which node serves each key.
+    let target = discover_target(&addresses[0], keys, wait_mode)?;
     let servers = processes.iter().map(Process::pid).collect();
     Ok(System { name, target: Target::Resp(target), servers, _processes: processes })
 }
@@ -69,8 +74,8 @@ pub(super) fn start(
 fn check_ready(address: &str) -> anyhow::Result<()> {
     let cluster = query(address, &["CLUSTER", "INFO"])?;
     let replication = query(address, &["INFO", "replication"])?;
-    let linked = replication.contains("master_link_status:up") || replication.contains("state=online");
-    if !cluster.contains("cluster_state:ok") || !linked {
+    let is_linked = replication.contains("master_link_status:up") || replication.contains("state=online");
+    if !cluster.contains("cluster_state:ok") || !is_linked {
         bail!("{address} is not ready");
     }
     Ok(())
@@ -90,8 +95,11 @@ mod tests {
     #[test]
     fn all_ports_are_below_the_ephemeral_range() {
         let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
-        let first: u16 = range.split_whitespace().next().unwrap().parse().unwrap();
-        let last_bus = PORT + 10_000 + 2 * NODES_MAX - 1;
-        assert!(last_bus < first, "the last bus port is {last_bus}, but ephemeral ports start at {first}");
+        let first_ephemeral: u16 = range.split_whitespace().next().unwrap().parse().unwrap();
+        let last_bus = FIRST_PORT + 10_000 + 2 * NODES_MAX - 1;
+        assert!(
+            last_bus < first_ephemeral,
+            "the last bus port is {last_bus}, but ephemeral ports start at {first_ephemeral}"
+        );
     }
 }

@@ -401,7 +401,7 @@ spec:
               partitions:
                 default: 1024
                 description: >-
-                  Number of ring partitions (Q), a power of two. Can be increased online, which
+                  Number of ring partitions, a power of two. Can be increased online, which
                   moves no data. Cannot be decreased.
                 format: int32
                 type: integer
@@ -4424,7 +4424,7 @@ spec:
                     format: int32
                     type: integer
                   partitions:
-                    description: Number of ring partitions (Q).
+                    description: Number of ring partitions.
                     format: int32
                     type: integer
                 required:

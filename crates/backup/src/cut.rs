@@ -1,13 +1,13 @@
-//! A consistent cut of a cluster: one snapshot on each node, such that they contain each transaction completely or not at all.
+//! A consistent *cut* of a cluster: one snapshot on each node, such that together they contain each transaction completely or not
+//! at all. Before a transaction across hash slots commits, a majority of the replicas of each slot except its home slot must accept
+//! its writes as an *intent*. The steps below need a read quorum of each partition, which overlaps every such majority.
 //!
-//! 1. **Pause.** Each node rejects new intents, for at most a second, and waits for the outcome of those that it has accepted.
-//! 2. **Take.** When enough replicas of each partition have paused, each of them takes a snapshot of all its data.
-//! 3. **Confirm.** Each node ends its pause. The cut is valid if enough replicas of each partition confirm that their pause was
-//!    uninterrupted.
+//! 1. **Pause.** Each node rejects new intents for at most a second, and waits until the intents that it has accepted are decided.
+//! 2. **Take.** Each paused node takes a snapshot of all its data.
+//! 3. **Confirm.** Each node ends its pause, and confirms that the pause was uninterrupted.
 //!
-//! A transaction across slots commits only after a majority of the replicas of each other slot have accepted its intent, and at
-//! least one replica of that majority has paused. If that replica accepted the intent before its pause, the transaction was
-//! decided before any snapshot was taken. If it did so afterwards, the transaction commits after all snapshots were taken.
+//! Each intent of a committed transaction was therefore accepted by a node that paused. If that happened before the pause, the
+//! transaction was decided before the first snapshot. Otherwise the transaction committed after the last snapshot.
 
 use crate::Error;
 use crate::cluster::{Cluster, SnapshotStep};
@@ -18,10 +18,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-/// Maximum number of attempts to take a cut while enough nodes respond, and the interval between them, which lets transactions
-/// catch up.
+/// Maximum number of attempts to take a cut.
 const ATTEMPTS_MAX: u32 = 10;
+/// Interval between attempts, in which the transactions that the pause has delayed can run.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between renewals of the snapshots. Nodes drop snapshots that are neither read nor renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The message for a backup that completed without a cut.
@@ -49,7 +50,8 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
     Ok(None)
 }
 
-/// Renews the snapshots of an earlier cut. Returns `None` if too few remain.
+/// Renews the snapshots of an earlier cut. Returns `None` if too few nodes still have them, or if the ring of the cut's epoch is no
+/// longer available.
 ///
 /// # Errors
 /// Fails if too few nodes respond for too long.
@@ -81,13 +83,14 @@ pub(crate) async fn renew_during<T>(reader: &Reader, work: impl Future<Output = 
     }
 }
 
-/// Waits until enough replicas of each partition respond. Returns a cut that has not been taken yet, and those members.
+/// Waits until a read quorum of each partition responds. Returns the ID and ring for a new cut, whose snapshots do not exist yet,
+/// and the members that responded.
 async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error> {
     let deadline = Instant::now() + reader.wait_max;
     loop {
         let view = reader.cluster.ring().ok_or_else(no_ring_error)?;
         let members: Members = reader.poll_members(&view).await.into_keys().collect();
-        // Querying them may have installed a newer ring.
+        // Polling the members may have installed a newer ring.
         let view = reader.cluster.ring().unwrap_or(view);
         // Keep the ID below 2^53, so that every JSON parser represents it exactly.
         let id = Uuid::new_v4().as_u64_pair().1 & ((1 << 53) - 1);

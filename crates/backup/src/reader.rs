@@ -1,4 +1,10 @@
 //! Reads all keys of a cluster, one hash slot after another, each from a read quorum of its replicas.
+//!
+//! Slots are read in *spans*: ranges of consecutive slots. Each chosen replica streams its objects of a span as an *export*. The
+//! objects come either from the current data or from a *cut*: one snapshot on each node, with no transaction partly included.
+//!
+//! Below data level 5, commands such as `RENAME` move data between slots in several steps, and the reader could miss it in both
+//! slots. The source slot therefore retains such *moved data* under a hidden key, and the reader returns it to its source key.
 
 use crate::Error;
 use crate::cluster::{Cluster, MemberStatus};
@@ -25,14 +31,14 @@ use tokio::time::Instant;
 
 /// Size of a batch of keys, in bytes. It may be exceeded by one key.
 const BATCH_BYTES: usize = 1 << 20;
-/// Approximate size of a span of hash slots that is read at a time, in bytes. Files can end at the boundaries between spans.
+/// Approximate size of a span, in bytes. A backup can start a new file between two spans.
 const SPAN_BYTES: u64 = 32 << 20;
-/// Maximum number of hash slots in a span. Some collections are deferred to the end of their span, so keys can be out of order by
-/// less than this many slots.
+/// Maximum number of hash slots in a span. It also bounds how far a key can be out of slot order, because some collections are
+/// output only at the end of their span.
 pub(crate) const SPAN_SLOTS_MAX: u16 = SLOTS / 16;
 /// Interval between polls of members that are unreachable or still store hints.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long exports from the snapshots of a partition are retried. After that, the backup checks whether it has lost its
+/// How long `Reader::open` retries when it reads from a cut. It then fails, and the backup checks whether the nodes still have the
 /// snapshots.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -40,17 +46,19 @@ const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(2);
 pub(crate) trait Batch: Default + Send + 'static {
     fn add(&mut self, item: Item);
 
-    /// Adds a key that exists only to hold moved data.
+    /// Adds a key that only holds moved data, and was not a client's key in the cluster.
     fn add_moved(&mut self, item: Item) {
         self.add(item);
     }
 
+    /// Adds the source code of a Redis function library.
     fn add_library(&mut self, code: &[u8]);
 
     /// Returns the approximate size of the batch.
     fn bytes(&self) -> usize;
 }
 
+/// A `Piece` is a section of an RDB file. Moved data is left out of its key count.
 impl Batch for Piece {
     fn add(&mut self, Item { database, key, value, expires_at_ms }: Item) {
         if let Ok(value) = value {
@@ -92,17 +100,18 @@ pub(crate) fn span_slots(bytes: u64) -> u16 {
 pub(crate) struct Reader {
     pub(crate) cluster: Arc<dyn Cluster>,
     hints: Mutex<PendingHints>,
-    /// `None` if the current data is read.
+    /// The cut to read from, with its ring. `None` if the current data is read.
     snapshots: Mutex<Option<Snapshots>>,
     limiter: Arc<RateLimiter>,
+    /// How long to wait for enough replicas to become readable.
     pub(crate) wait_max: Duration,
 }
 
 impl Reader {
     /// `limit` is the maximum read rate in bytes per second. `None` uses the ring's rate limit for copying.
     pub(crate) fn new(cluster: Arc<dyn Cluster>, limit: Option<u64>, wait_max: Duration) -> Self {
-        let limited = cluster.clone();
-        let limiter = Arc::new(RateLimiter::new(move || effective_limit(&*limited, limit)));
+        let limiter_cluster = cluster.clone();
+        let limiter = Arc::new(RateLimiter::new(move || effective_limit(&*limiter_cluster, limit)));
         Self { cluster, hints: Mutex::default(), snapshots: Mutex::default(), limiter, wait_max }
     }
 
@@ -110,17 +119,18 @@ impl Reader {
         self.snapshots.lock().clone()
     }
 
-    /// Reads from these snapshots from now on or, with `None`, from the current data.
+    /// Makes later reads use these snapshots. With `None`, they use the current data.
     pub(crate) fn read_from(&self, snapshots: Option<Snapshots>) {
         *self.snapshots.lock() = snapshots;
     }
 
-    /// Returns the hints from before the backup that members still store.
+    /// Returns which members still store hints that were written before the backup started.
     pub(crate) fn hints(&self) -> PendingHints {
         self.hints.lock().clone()
     }
 
-    /// Queries the status of all members, and records their hints. Returns the statuses of those that respond.
+    /// Queries the status of all members, except those whose data is destroyed (`gone`), and records their hints. Returns the
+    /// statuses of the members that respond.
     pub(crate) async fn poll_members(&self, view: &RingView) -> BTreeMap<MemberIndex, MemberStatus> {
         let members = view.ring().members.iter().filter(|member| !member.gone);
         let requests =
@@ -167,32 +177,35 @@ impl Reader {
         let (ring, hints) = (view.ring(), self.hints.lock());
         let mut choices = ring.partitions.iter().map(|placement| hints.choose(ring, placement));
         choices.find(|choice| !choice.is_enough())?;
+        // A member is settled once it has responded, and has no hints from before the backup.
         let unsettled = ring.members.iter().filter(|member| !member.gone && !hints.is_settled(member.incarnation));
         let names: Vec<&str> = unsettled.map(|member| member.name.as_str()).collect();
         let why = "are unreachable, or hold hints for nodes that were down";
         Some(format!("too few replicas have all acknowledged writes; these nodes {why}: {}", names.join(", ")))
     }
 
-    /// Reads a span of whole hash slots into `batches`. `number` identifies the backup for which the nodes retain moved data.
+    /// Reads a span of whole hash slots into `batches`. `backup_number` identifies the backup for which the nodes retain moved
+    /// data.
     pub(crate) async fn read<B: Batch>(
         self: Arc<Self>,
         span: RangeInclusive<u16>,
-        number: Option<u64>,
+        backup_number: Option<u64>,
         batches: mpsc::Sender<B>,
     ) -> Result<(), Error> {
         let (mut next, last) = span.into_inner();
         while next <= last {
             let (mut merged, end) = self.open(next, last).await?;
             let now_ms = self.cluster.now_ms();
-            let (mut batch, mut items, mut deferred) =
+            let (mut batch, mut converter, mut deferred) =
                 (B::default(), ItemConverter::new(now_ms), Deferred::default());
-            let mut moved = MovedValues::new(number);
+            let mut moved = MovedValues::new(backup_number);
             let unreadable =
                 |why| Error::Cluster(format!("a key in hash slots {next} to {end} cannot be read: {why}"));
-            while let Some((stored, object)) = merged.next().await.map_err(Error::Cluster)? {
-                moved.add(&stored, &object);
-                let Some((stored, object)) = deferred.defer(stored, object) else { continue };
-                if let Some(item) = items.add(stored, object).map_err(unreadable)? {
+            while let Some((stored_key, object)) = merged.next().await.map_err(Error::Cluster)? {
+                moved.add(&stored_key, &object);
+                // Collections that are stored under several keys, moved data and its possible source keys are output below.
+                let Some((stored_key, object)) = deferred.defer(stored_key, object) else { continue };
+                if let Some(item) = converter.add(stored_key, object).map_err(unreadable)? {
                     batch.add(item);
                 }
                 // If the send fails, the receiver has been dropped, so stop reading.
@@ -200,8 +213,8 @@ impl Reader {
                     return Ok(());
                 }
             }
-            items.libraries().iter().for_each(|code| batch.add_library(code));
-            // Fetch the keys that data was moved out of, one at a time, because each may be large.
+            converter.libraries().iter().for_each(|code| batch.add_library(code));
+            // Moved data may replace its source key only if that key is empty. Fetch the sources one at a time, as each may be large.
             for source in moved.sources() {
                 merged.refetch(vec![source]).await.map_err(Error::Cluster)?;
                 while let Some((source, object)) = merged.next().await.map_err(Error::Cluster)? {
@@ -223,6 +236,7 @@ impl Reader {
                     return Ok(());
                 }
             }
+            // Moved list and set elements that were not merged into an existing collection become keys of their own.
             std::iter::from_fn(|| moved.next_unmerged()).for_each(|item| batch.add_moved(item));
             if batch.bytes() > 0 {
                 let _ = batches.send(batch).await;
@@ -232,8 +246,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Starts exports on enough replicas, from slot `first` up to `last` or the end of its partition. Also returns the last
-    /// exported slot.
+    /// Starts exports on enough replicas. They begin at slot `first`, and end at slot `last` or at the end of the partition of
+    /// `first`, whichever is earlier. Returns the merged exports and their last slot.
     async fn open(&self, first: u16, last: u16) -> Result<(MergedExports, u16), Error> {
         let snapshots = self.snapshots();
         let cut = snapshots.as_ref().map(|snapshots| &snapshots.cut);
@@ -250,7 +264,7 @@ impl Reader {
                     break;
                 }
                 match self.cluster.export(&view, replica, first..=end, cut.map(|cut| cut.id)).await {
-                    Ok(pages) => exports.push(pages),
+                    Ok(export) => exports.push(export),
                     Err(error) => {
                         let name = view.member(replica).map_or("?", |member| &member.name);
                         failures.push(format!("{name} ({error})"));

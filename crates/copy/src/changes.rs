@@ -1,5 +1,7 @@
-//! Detects which keys change on a server, from its replication stream or its keyspace notifications. The values are read
-//! separately, so duplicated or reordered changes are harmless.
+//! Detects which keys change on the *source*, a Redis server whose data is being copied. It uses the server's replication stream or
+//! its keyspace notifications. The values are read separately, so duplicated or reordered changes are harmless.
+//!
+//! A `Link` is a connection to the source. The `control` link carries ordinary commands, and each feed opens another link.
 
 use super::key_queue::KeyQueue;
 use super::link::{Address, Incoming, Link, Reply, SourceConfig, SourceError};
@@ -15,14 +17,14 @@ use tokio::io::AsyncRead;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum number of `PSYNC` attempts, and the timeout of the first one.
 const PSYNC_ATTEMPTS_MAX: u32 = 10;
+/// Timeout of the first `PSYNC` attempt. Attempt n waits n times as long.
 const PSYNC_TIMEOUT: Duration = Duration::from_millis(300);
 /// Read timeout. A server sends a ping, or answers ours, every ten seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Length in bytes above which a string is discarded. The cluster cannot store longer keys.
+/// Longer strings in a feed are read as empty. Only keys matter here, and Annulus cannot store longer keys.
 const KEY_BYTES_MAX: u64 = 64 << 10;
 /// Maximum length of a chain of replicas.
 const REPLICA_CHAIN_MAX: usize = 4;
@@ -47,28 +49,29 @@ pub struct StreamPosition {
 pub enum ChangeFeed {
     /// The replication stream, which reports all changes in order.
     Stream { position: Arc<StreamPosition>, task: AbortOnDropHandle<io::Error> },
-    /// Keyspace notifications, which report most changes. `is_enabled` is set if they are known to be enabled, or one has arrived.
+    /// Keyspace notifications, which report most changes. `is_enabled` is set once the server's configuration or a received
+    /// notification shows that they are enabled.
     Notifications { task: AbortOnDropHandle<io::Error>, is_enabled: Arc<AtomicBool> },
     /// Changes are not reported.
     None,
 }
 
 impl ChangeFeed {
-    /// Starts to follow a server. `before` has the positions of earlier followers, possibly of this server. Also returns whether
-    /// no change has been missed since.
+    /// Starts a feed of a server's changes. `earlier_positions` has the positions that earlier feeds reached, on this server or
+    /// others. Returns the feed, and `true` if it resumes at one of these positions and has therefore missed no change.
     pub async fn start(
-        access: &SourceConfig,
+        config: &SourceConfig,
         address: &Address,
         control: &mut Link,
         changes: &ChangeQueue,
-        before: &[Arc<StreamPosition>],
+        earlier_positions: &[Arc<StreamPosition>],
     ) -> Result<(Self, bool), SourceError> {
-        let why = match start_replication(access, address, control, changes, before).await {
+        let why = match start_replication(config, address, control, changes, earlier_positions).await {
             Err(SourceError::Refused(why)) => why,
             started => return started,
         };
         tracing::info!(server = %address, why, "no replication stream: using keyspace notifications");
-        let why = match subscribe(access, address, control, changes).await {
+        let why = match subscribe(config, address, control, changes).await {
             Err(SourceError::Refused(why)) => why,
             started => return started.map(|feed| (feed, false)),
         };
@@ -81,7 +84,7 @@ impl ChangeFeed {
         if let Self::Stream { position, .. } = self { Some(position) } else { None }
     }
 
-    /// Returns whether it has stopped reporting changes.
+    /// Returns whether the feed's task has ended, for example because its connection broke.
     pub fn has_ended(&self) -> bool {
         match self {
             Self::Stream { task, .. } | Self::Notifications { task, .. } => task.is_finished(),
@@ -89,7 +92,7 @@ impl ChangeFeed {
         }
     }
 
-    /// Returns whether changes may not be reported at all.
+    /// Returns whether it is possible that the feed reports nothing although keys change.
     pub fn may_miss_all_changes(&self) -> bool {
         match self {
             Self::Stream { .. } => false,
@@ -117,50 +120,52 @@ pub async fn replication_info(control: &mut Link) -> Result<(String, u64), Sourc
     Ok((replication_id.to_owned(), offset))
 }
 
-/// Requests the replication stream from the current offset or an earlier follower's, without a full resynchronization.
+/// Requests the replication stream, without a full resynchronization. The first attempt resumes at this server's entry in
+/// `earlier_positions`, if any. Otherwise the stream starts at the current offset. Returns the feed, and whether it has resumed.
 ///
-/// A server that has had no replica recently has no replication backlog, and offers a full resynchronization instead. That is
-/// declined, but the request makes the server create a backlog, so a later attempt succeeds.
+/// A server that has had no replica recently has no replication backlog, and offers a full resynchronization instead. This
+/// function then disconnects, but its request has made the server create a backlog, so a later attempt succeeds.
 async fn start_replication(
-    access: &SourceConfig,
+    config: &SourceConfig,
     address: &Address,
     control: &mut Link,
     changes: &ChangeQueue,
-    before: &[Arc<StreamPosition>],
+    earlier_positions: &[Arc<StreamPosition>],
 ) -> Result<(ChangeFeed, bool), SourceError> {
     for attempt in 1..=PSYNC_ATTEMPTS_MAX {
-        let (replication_id, now) = replication_info(control).await?;
-        let earlier = before.iter().find(|position| attempt == 1 && position.replication_id == replication_id);
-        let offset = earlier.map_or(now, |position| position.offset.load(Relaxed));
+        let (replication_id, current_offset) = replication_info(control).await?;
+        let earlier =
+            earlier_positions.iter().find(|position| attempt == 1 && position.replication_id == replication_id);
+        let offset = earlier.map_or(current_offset, |position| position.offset.load(Relaxed));
         let database = earlier.map_or(UNKNOWN_DATABASE, |position| position.database.load(Relaxed));
-        let mut link = Link::open(access, address).await?;
-        // With this capability, the server waits for other replicas before it starts a full resynchronization.
+        let mut link = Link::open(config, address).await?;
+        // With `capa eof`, the server delays a full resynchronization to wait for more replicas. That leaves time to disconnect.
         link.request(&[b"REPLCONF", b"capa", b"eof"]).await.map_err(as_refusal)?;
-        let next = (offset + 1).to_string();
+        let next_offset = (offset + 1).to_string();
         let psync_reply = timeout(
             PSYNC_TIMEOUT * attempt,
-            link.request(&[b"PSYNC", replication_id.as_bytes(), next.as_bytes()]),
+            link.request(&[b"PSYNC", replication_id.as_bytes(), next_offset.as_bytes()]),
         )
         .await;
         match psync_reply {
-            Ok(Ok(Reply::Word(word))) if word.starts_with("CONTINUE") => {}
+            Ok(Ok(Reply::Simple(word))) if word.starts_with("CONTINUE") => {}
             Ok(Err(error)) => return Err(as_refusal(error)),
             _ => continue,
         }
         let position = StreamPosition { replication_id, offset: offset.into(), database: database.into() };
         let position = Arc::new(position);
         let (incoming, outgoing) = link.split();
-        let (read, changes) = (position.clone(), changes.clone());
+        let (task_position, changes) = (position.clone(), changes.clone());
         let task = tokio::spawn(async move {
             tokio::select! {
                 // Always acknowledge offset 0, so that this connection never counts for `WAIT`.
                 error = outgoing.repeat(&[b"REPLCONF", b"ACK", b"0"], ACK_INTERVAL) => error,
-                error = read_stream(incoming, &read, &changes) => error,
+                error = read_stream(incoming, &task_position, &changes) => error,
             }
         });
         let feed = ChangeFeed::Stream { position: position.clone(), task: AbortOnDropHandle::new(task) };
         if database == UNKNOWN_DATABASE {
-            let mut primary = connect_to_primary(access, control).await?;
+            let mut primary = connect_to_primary(config, control).await?;
             discover_database(primary.as_mut().unwrap_or(control), &position).await?;
         }
         return Ok((feed, earlier.is_some()));
@@ -169,35 +174,35 @@ async fn start_replication(
 }
 
 /// If the server is a replica, connects to the primary at the top of its chain. Returns `None` if it is a primary.
-async fn connect_to_primary(access: &SourceConfig, control: &mut Link) -> Result<Option<Link>, SourceError> {
+async fn connect_to_primary(config: &SourceConfig, control: &mut Link) -> Result<Option<Link>, SourceError> {
     let mut found: Option<Link> = None;
     for _ in 0..REPLICA_CHAIN_MAX {
         let reply = found.as_mut().unwrap_or(&mut *control).request(&[b"INFO", b"replication"]).await?.text();
         let field = |name: &str| reply.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         let (Some(host), Some(port)) = (field("master_host"), field("master_port")) else { break };
         let address = Address { host: host.to_owned(), port: port.parse().unwrap_or(0) };
-        let opened = Link::open(access, &address).await;
+        let opened = Link::open(config, &address).await;
         found =
             Some(opened.map_err(|error| SourceError::Refused(format!("cannot connect to its primary: {error}")))?);
     }
     Ok(found)
 }
 
-/// Makes the stream reveal its current database, which a server sends only when it changes. `PUBLISH` is replicated with its
-/// database and changes no data, so this publishes in two databases. `control` must be connected to the primary, because replicas
-/// only forward its stream.
+/// Finds out to which database the stream's commands apply. A server sends `SELECT` only when the database changes, so this function
+/// forces a change: it runs `PUBLISH`, which is replicated but changes no data, in database 1 and then in database 0. `control`
+/// must be connected to the primary, because replicas only forward the primary's stream.
 async fn discover_database(control: &mut Link, position: &StreamPosition) -> Result<(), SourceError> {
-    let other = control.request(&[b"SELECT", b"1"]).await;
-    if let Err(SourceError::Transient(why)) = &other
+    let selected = control.request(&[b"SELECT", b"1"]).await;
+    if let Err(SourceError::Transient(why)) = &selected
         && why.starts_with("ERR")
     {
         // There is only one database, as in a Redis Cluster.
         position.database.store(0, Relaxed);
         return Ok(());
     }
-    other?;
+    selected?;
     let reply = control.request(&[b"PUBLISH", b"annulus:copy", b""]).await;
-    // Select database 0 again even if that failed, because later reads on this connection assume it.
+    // Select database 0 again even if `PUBLISH` failed, because later reads on this connection assume it.
     control.request(&[b"SELECT", b"0"]).await?;
     reply?;
     control.request(&[b"PUBLISH", b"annulus:copy", b""]).await?;
@@ -215,7 +220,7 @@ async fn read_stream(
     position: &StreamPosition,
     changes: &Mutex<KeyQueue>,
 ) -> io::Error {
-    let (start, before) = (position.offset.load(Relaxed), incoming.bytes);
+    let (start_offset, start_bytes) = (position.offset.load(Relaxed), incoming.bytes);
     loop {
         let command = match timeout(READ_TIMEOUT, incoming.next(KEY_BYTES_MAX)).await {
             Ok(Ok(command)) => into_strings(command),
@@ -225,17 +230,18 @@ async fn read_stream(
         let database = position.database.load(Relaxed);
         match changed_keys(&command) {
             ChangedKeys::Database(number) => position.database.store(number, Relaxed),
-            // Changes before the database is known are found by the full comparison that follows.
+            // Ignore changes until the database is known. The caller then compares all keys, which finds these changes.
             ChangedKeys::Keys(_) if database == UNKNOWN_DATABASE => {}
             ChangedKeys::Keys(keys) => {
                 let (mut changes, now) = (changes.lock(), Instant::now());
-                for (other, name) in keys {
-                    changes.add(Key { database: other.unwrap_or(database), name }, now);
+                for (key_database, name) in keys {
+                    changes.add(Key { database: key_database.unwrap_or(database), name }, now);
                 }
             }
+            // An overflowed queue means that any key may have changed.
             ChangedKeys::All => changes.lock().overflow(),
         }
-        position.offset.store(start + incoming.bytes - before, Relaxed);
+        position.offset.store(start_offset + incoming.bytes - start_bytes, Relaxed);
     }
 }
 
@@ -246,7 +252,7 @@ fn into_strings(reply: Reply) -> Vec<Bytes> {
 
 /// Subscribes to the keyspace notifications of all databases, and enables them if that is permitted.
 async fn subscribe(
-    access: &SourceConfig,
+    config: &SourceConfig,
     address: &Address,
     control: &mut Link,
     changes: &ChangeQueue,
@@ -268,7 +274,7 @@ async fn subscribe(
             false
         }
     };
-    let mut link = Link::open(access, address).await?;
+    let mut link = Link::open(config, address).await?;
     link.request(&[b"PSUBSCRIBE", b"__keyevent@*__:*"]).await.map_err(as_refusal)?;
     let (incoming, outgoing) = link.split();
     let (changes, is_enabled) = (changes.clone(), Arc::new(AtomicBool::new(is_enabled)));
@@ -329,7 +335,8 @@ mod tests {
 
     #[tokio::test]
     async fn replication_stream_yields_changed_keys_and_advances_the_offset() {
-        let (changes, now) = (Mutex::new(KeyQueue::new(10_000)), Instant::now() + READ_TIMEOUT);
+        let (queue_bytes_max, keys_max) = (10_000, 9);
+        let (changes, queued_before) = (Mutex::new(KeyQueue::new(queue_bytes_max)), Instant::now() + READ_TIMEOUT);
         let position = StreamPosition {
             replication_id: String::new(),
             offset: 100.into(),
@@ -340,7 +347,7 @@ mod tests {
         let ended = read_stream(Incoming::new(&bytes[..]), &position, &changes).await;
         assert_eq!(ended.kind(), ErrorKind::UnexpectedEof);
         assert!(position.has_reached(100 + bytes.len() as u64) && !position.has_reached(101 + bytes.len() as u64));
-        let keys = changes.lock().take(9, now);
+        let keys = changes.lock().take(keys_max, queued_before);
         let names: Vec<_> =
             keys.iter().map(|key| format!("{}/{}", key.database, String::from_utf8_lossy(&key.name))).collect();
         assert_eq!(names, ["0/a", "3/b", "3/c", "1/b"]);

@@ -62,9 +62,9 @@ pub struct SourceConfig {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// A null bulk string or null array.
-    Nothing,
+    Null,
     /// A simple string, such as `+OK`.
-    Word(String),
+    Simple(String),
     Error(String),
     Number(i64),
     /// A bulk string.
@@ -183,7 +183,7 @@ impl Requests {
 
 impl Reply {
     /// Converts an error reply to a `SourceError`. Returns any other reply unchanged.
-    pub fn or_refused(self) -> Result<Self, SourceError> {
+    pub fn into_result(self) -> Result<Self, SourceError> {
         match self {
             Self::Error(error) if PERMANENT_ERROR_PREFIXES.iter().any(|prefix| error.starts_with(prefix)) => {
                 Err(SourceError::Refused(error))
@@ -197,7 +197,7 @@ impl Reply {
     pub fn text(&self) -> String {
         match self {
             Self::String(text) => String::from_utf8_lossy(text).into_owned(),
-            Self::Word(text) => text.clone(),
+            Self::Simple(text) => text.clone(),
             Self::Number(number) => number.to_string(),
             _ => String::new(),
         }
@@ -232,10 +232,10 @@ impl<R: AsyncRead + Send + Unpin> Incoming<R> {
         let (kind, rest) = line.split_at_checked(1).ok_or_else(malformed)?;
         let number = || rest.parse::<i64>().map_err(|_| malformed());
         Ok(match kind {
-            "+" => Reply::Word(rest.to_owned()),
+            "+" => Reply::Simple(rest.to_owned()),
             "-" => Reply::Error(rest.to_owned()),
             ":" => Reply::Number(number()?),
-            "$" | "*" if number()? < 0 => Reply::Nothing,
+            "$" | "*" if number()? < 0 => Reply::Null,
             "$" => Reply::String(self.read_bulk_string(number()?.unsigned_abs(), string_bytes_max).await?),
             "*" => {
                 let mut elements = Vec::new();
@@ -294,7 +294,7 @@ impl Link {
         let mut requests = Requests::default();
         requests.add(words);
         let mut replies = self.request_all(&requests).await?;
-        replies.pop().unwrap_or(Reply::Nothing).or_refused()
+        replies.pop().unwrap_or(Reply::Null).into_result()
     }
 
     /// Sends a pipeline of requests, and returns their replies.
@@ -345,9 +345,9 @@ mod tests {
         let (mut incoming, string_bytes_max) = (Incoming::new(&stream[..]), 5);
         let string = |text: &'static str| Reply::String(Bytes::from_static(text.as_bytes()));
         for expected in [
-            Reply::Word(String::from("OK")),
+            Reply::Simple(String::from("OK")),
             Reply::Array(vec![string("DEL"), string("a")]),
-            Reply::Nothing,
+            Reply::Null,
             Reply::Number(-7),
             Reply::Error(String::from("ERR no")),
             // The last string exceeds `string_bytes_max`, so it is skipped.

@@ -318,8 +318,8 @@ impl Server {
                 requests.add(&[b"PTTL", &key.name]);
                 requests.add(&[b"DUMP", &key.name]);
             }
-            let mut replies = self.link.request_all(&requests).await?.into_iter().map(Reply::or_refused);
-            let mut next = || replies.next().unwrap_or(Ok(Reply::Nothing));
+            let mut replies = self.link.request_all(&requests).await?.into_iter().map(Reply::into_result);
+            let mut next = || replies.next().unwrap_or(Ok(Reply::Null));
             let now_ms = parse_time_ms(next()?);
             for key in keys {
                 let (ttl, payload) = (next()?, next()?);
@@ -342,7 +342,7 @@ impl Server {
             let mut requests = Requests::default();
             keys.iter().for_each(|key| requests.add(&[b"EXISTS", &key.name]));
             for (key, reply) in keys.iter().zip(self.link.request_all(&requests).await?) {
-                if reply.or_refused()? == Reply::Number(0) {
+                if reply.into_result()? == Reply::Number(0) {
                     missing.push(key.clone());
                 }
             }
@@ -491,7 +491,7 @@ mod tests {
                 parse_slot_range(range(host), &queried).map(|(slots, address)| (slots, address.to_string()));
             assert_eq!(found, Some((0..=99, expected.to_owned())));
         }
-        assert_eq!(parse_slot_range(Reply::Nothing, &queried), None);
+        assert_eq!(parse_slot_range(Reply::Null, &queried), None);
     }
 
     #[test]

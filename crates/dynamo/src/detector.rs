@@ -4,7 +4,8 @@
 //! There are two symptoms of failure. A *silent* member sends nothing, not even heartbeats. A *stalled* member still sends
 //! heartbeats, but responds to none of its outstanding requests.
 //!
-//! A member with no outstanding requests may send very few heartbeats, so its silence is measured from when a request is sent.
+//! An idle connection may carry very few heartbeats. So while requests are outstanding, silence is measured from the last message or
+//! from when the connection stopped being idle, whichever is later.
 //!
 //! All times are relative to an origin that the observer chooses.
 
@@ -14,12 +15,13 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug)]
 pub struct Detector {
     last_message: Duration,
-    /// Number of outstanding requests. `busy_since` is the time at which it last became non-zero.
+    /// Number of outstanding requests.
     outstanding: usize,
+    /// When `outstanding` last became non-zero.
     busy_since: Duration,
-    /// Number of outstanding requests that are *prompt*: a healthy member responds to them quickly under any circumstances.
+    /// Number of outstanding requests that are *prompt*: a healthy member responds to them quickly, without waiting for other nodes.
     prompt_outstanding: usize,
-    /// When the last response to a prompt request arrived, or when `prompt_outstanding` became non-zero if that was later.
+    /// The later of two times: when the last response to a prompt request arrived, and when `prompt_outstanding` last became non-zero.
     last_progress: Duration,
 }
 
@@ -35,13 +37,13 @@ impl Detector {
         self.last_message = self.last_message.max(now);
     }
 
-    /// Records that a request was sent. `prompt` means that a healthy member responds to it quickly under any circumstances.
-    pub fn record_request(&mut self, prompt: bool, now: Duration) {
+    /// Records that a request was sent. `is_prompt` means that a healthy member responds quickly, without waiting for other nodes.
+    pub fn record_request(&mut self, is_prompt: bool, now: Duration) {
         if self.outstanding == 0 {
             self.busy_since = now;
         }
         self.outstanding += 1;
-        if prompt {
+        if is_prompt {
             if self.prompt_outstanding == 0 {
                 self.last_progress = self.last_progress.max(now);
             }
@@ -50,17 +52,18 @@ impl Detector {
     }
 
     /// Records a response to a request.
-    pub fn record_response(&mut self, prompt: bool, now: Duration) {
-        self.record_abandoned(prompt);
-        if prompt {
+    pub fn record_response(&mut self, is_prompt: bool, now: Duration) {
+        // Like an abandoned request, an answered request is no longer outstanding.
+        self.record_abandoned(is_prompt);
+        if is_prompt {
             self.last_progress = self.last_progress.max(now);
         }
     }
 
-    /// Records that the sender has stopped waiting for a response.
-    pub fn record_abandoned(&mut self, prompt: bool) {
+    /// Records that the observer has stopped waiting for a response.
+    pub fn record_abandoned(&mut self, is_prompt: bool) {
         self.outstanding = self.outstanding.saturating_sub(1);
-        self.prompt_outstanding = self.prompt_outstanding.saturating_sub(usize::from(prompt));
+        self.prompt_outstanding = self.prompt_outstanding.saturating_sub(usize::from(is_prompt));
     }
 
     /// Returns the time since which there have been outstanding requests, or `None` if there are none.
@@ -88,10 +91,10 @@ impl Detector {
     }
 }
 
-/// The idle timeout of a connection: it expires after a period without messages, which is shorter while requests are outstanding.
+/// Decides when a connection has been silent for too long. The timeout is shorter while requests are outstanding.
 ///
 /// Time during which the observer itself was not running does not count. An observer that wakes up late may have unread messages,
-/// so it reads again before it decides, as in Lifeguard (Dadgar, Phillips, Currey 2018).
+/// so the timer then restarts instead of expiring, as in Lifeguard (Dadgar, Phillips, Currey 2018).
 #[derive(Clone, Copy, Debug)]
 pub struct SilenceTimer {
     last_message: Duration,
@@ -122,10 +125,10 @@ impl SilenceTimer {
         }
     }
 
-    /// Returns whether the timeout has expired. If not, check again when it is [due](Self::deadline).
+    /// Returns whether the timeout has expired. If not, call this method again at the [deadline](Self::deadline).
     pub fn has_expired(&mut self, outstanding_since: Option<Duration>, now: Duration) -> bool {
-        let Some(late) = now.checked_sub(self.deadline(outstanding_since)) else { return false };
-        if late > self.lateness_max {
+        let Some(lateness) = now.checked_sub(self.deadline(outstanding_since)) else { return false };
+        if lateness > self.lateness_max {
             self.last_message = now;
             return false;
         }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// Burst size after an idle period, in seconds at the full rate, so that a brief disk or timer stall costs no throughput.
+/// The capacity of the bucket, in seconds at the full rate. It allows a burst after a brief disk or timer stall, so that the stall
+/// costs no throughput.
 const BURST_SECONDS: f64 = 0.25;
 
 /// The budget of bytes that may be copied now. The rate is an argument, so that it can change at any time.
@@ -35,12 +36,12 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Takes 100 bytes at a time for the duration `duration`, and returns the total.
-    fn copied(bucket: &mut TokenBucket, bytes_per_second: u64, from: Duration, duration: Duration) -> u64 {
-        let (mut now, mut bytes) = (from, 0);
+    /// Simulates copying as fast as the bucket allows, 100 bytes at a time, from the time `start` on. Returns the bytes copied.
+    fn bytes_copied(bucket: &mut TokenBucket, bytes_per_second: u64, start: Duration, duration: Duration) -> u64 {
+        let (mut now, mut bytes) = (start, 0);
         loop {
             now += bucket.refill(bytes_per_second, now);
-            if now >= from + duration {
+            if now >= start + duration {
                 return bytes;
             }
             bucket.take(100);
@@ -51,15 +52,15 @@ mod tests {
     #[test]
     fn rate_is_enforced_and_changes_take_effect_immediately() {
         let mut bucket = TokenBucket::default();
-        assert!((9_900..=10_200).contains(&copied(&mut bucket, 1000, Duration::ZERO, 10 * SECOND)));
-        assert!((99_000..=102_500).contains(&copied(&mut bucket, 10_000, 10 * SECOND, 10 * SECOND)));
+        assert!((9_900..=10_200).contains(&bytes_copied(&mut bucket, 1000, Duration::ZERO, 10 * SECOND)));
+        assert!((99_000..=102_500).contains(&bytes_copied(&mut bucket, 10_000, 10 * SECOND, 10 * SECOND)));
     }
 
     #[test]
     fn burst_after_idle_period_is_limited_to_a_quarter_second() {
         let mut bucket = TokenBucket::default();
         let _ = bucket.refill(1000, 100 * SECOND);
-        assert!((1250..=1400).contains(&copied(&mut bucket, 1000, 100 * SECOND, SECOND)));
+        assert!((1250..=1400).contains(&bytes_copied(&mut bucket, 1000, 100 * SECOND, SECOND)));
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Preference lists: the replicas of a partition, derived from the owners by a clockwise *walk* of the ring.
+//! Preference lists: the replicas of a partition. Each partition has one *owner*, and the list is found by a clockwise *walk* of
+//! the ring.
 //!
 //! The walk starts at a partition and takes the owner of each partition that it visits. It skips members that are already in the
 //! list (Dynamo, `DeCandia` et al., SOSP 2007, §4.3: the list "skips positions in the ring" so that it contains distinct physical
@@ -6,15 +7,15 @@
 //! does with racks. Continuing the walk after the first n members yields the fallbacks (Dynamo §4.6).
 //!
 //! If there are fewer zones than replicas, the zones are used evenly: with two zones, the members are split 2 + 1 for n = 3, and
-//! 3 + 2 for n = 5. In general, every zone contributes `per_zone` members, or all its members if it has fewer. The remaining
-//! members come from the zones whose next member is nearest, at most one from each. A member with an unknown zone counts as a
-//! zone of its own, because nothing indicates that it shares a failure domain.
+//! 3 + 2 for n = 5. In general, every zone contributes `per_zone` members, or all its members if it has fewer. If the list
+//! is then still short, the zones whose next member comes first in the walk contribute one extra member each. A member with an
+//! unknown zone counts as a zone of its own, because nothing indicates that it shares a failure domain.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// Index of a member in its ring document; stable for as long as the member is in the document.
+/// Identifies a member within the ring. The index does not change for as long as the member is in the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MemberIndex(pub u16);
@@ -39,21 +40,26 @@ pub fn preference_lists(
 ) -> Vec<Vec<MemberIndex>> {
     let members: Vec<MemberIndex> = owners.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
     let zones: Vec<Zone> = members.iter().map(|&member| zone_of(member)).collect();
-    let id = |owner: &MemberIndex| members.binary_search(owner).map_or(UNOWNED, |id| id as DenseId);
-    let (owners, rule): (Vec<DenseId>, _) = (owners.iter().map(id).collect(), ZoneRule::new(&zones, &|_| true, n));
+    let dense_id = |owner: &MemberIndex| members.binary_search(owner).map_or(UNOWNED, |id| id as DenseId);
+    let (owners, rule): (Vec<DenseId>, _) =
+        (owners.iter().map(dense_id).collect(), ZoneRule::new(&zones, &|_| true, n));
     let mut list = Vec::new();
-    let lists = (0..owners.len()).map(|p| {
-        rule.walk(&owners, p, &mut list);
+    let lists = (0..owners.len()).map(|partition| {
+        rule.walk(&owners, partition, &mut list);
         list.iter().map(|&id| members[id as usize]).collect()
     });
     lists.collect()
 }
 
-/// Returns the members that may substitute for an unreachable replica of partition `p`, nearest first: each owner that is not in
-/// `preference`, once.
-pub fn fallbacks(owners: &[MemberIndex], p: u32, preference: &[MemberIndex]) -> impl Iterator<Item = MemberIndex> {
+/// Returns the members that may substitute for an unreachable replica of `partition`, nearest first. These are all owners that are
+/// not in `preference`, without duplicates.
+pub fn fallbacks(
+    owners: &[MemberIndex],
+    partition: u32,
+    preference: &[MemberIndex],
+) -> impl Iterator<Item = MemberIndex> {
     let mut seen: BTreeSet<MemberIndex> = preference.iter().copied().collect();
-    clockwise(owners, p).filter(move |&owner| seen.insert(owner))
+    clockwise(owners, partition).filter(move |&owner| seen.insert(owner))
 }
 
 /// A dense, zero-based member number, so that vectors can be used instead of maps.
@@ -67,7 +73,7 @@ pub(crate) const UNOWNED: DenseId = DenseId::MAX;
 pub(crate) struct ZoneRule {
     /// Length of a list: n, or the number of members if there are fewer.
     pub(crate) n: usize,
-    /// Zone of each member by [`DenseId`], dense from 0.
+    /// The zone of each member, indexed by [`DenseId`]. Zones are numbered consecutively from 0.
     pub(crate) zone: Vec<usize>,
     /// Every zone contributes this many members, or all its members if it has fewer.
     pub(crate) per_zone: usize,
@@ -76,34 +82,35 @@ pub(crate) struct ZoneRule {
 }
 
 impl ZoneRule {
-    /// Creates the rule for members in these zones. Only the members for which `present` is true own partitions.
-    pub(crate) fn new(zones: &[Zone], present: &dyn Fn(usize) -> bool, n: usize) -> Self {
+    /// Creates the rule for lists of `n` members. `zones` has the zone of each member, indexed by [`DenseId`]. Only members for
+    /// which `owns_partitions` is true are counted.
+    pub(crate) fn new(zones: &[Zone], owns_partitions: &dyn Fn(usize) -> bool, n: usize) -> Self {
         let (zone, zone_count) = number_zones(zones);
-        let mut sizes = vec![0; zone_count];
+        let mut zone_sizes = vec![0; zone_count];
         for (id, &zone) in zone.iter().enumerate() {
-            sizes[zone] += usize::from(present(id));
+            zone_sizes[zone] += usize::from(owns_partitions(id));
         }
-        let n = n.min(sizes.iter().sum());
-        let taken = |per_zone: usize| sizes.iter().map(|&size| per_zone.min(size)).sum::<usize>();
+        let n = n.min(zone_sizes.iter().sum());
+        let members_taken = |per_zone: usize| zone_sizes.iter().map(|&size| per_zone.min(size)).sum::<usize>();
         let mut per_zone = 0;
-        while taken(per_zone) < n && taken(per_zone + 1) <= n {
+        while members_taken(per_zone) < n && members_taken(per_zone + 1) <= n {
             per_zone += 1;
         }
-        let extras = n - taken(per_zone);
+        let extras = n - members_taken(per_zone);
         Self { n, zone, per_zone, extras }
     }
 
-    /// Walks from `p` and writes the preference list to `list`. Returns the number of partitions visited.
+    /// Walks from `partition` and writes the preference list to `list`. Returns the number of partitions visited.
     ///
     /// One pass is enough, and preserves clockwise order: whether a member is taken depends only on how many members of its zone
-    /// were taken before it, and on how many extras remain.
-    pub(crate) fn walk(&self, owners: &[DenseId], p: usize, list: &mut Vec<DenseId>) -> usize {
+    /// are already in the list, and on how many `extras` remain.
+    pub(crate) fn walk(&self, owners: &[DenseId], partition: usize, list: &mut Vec<DenseId>) -> usize {
         list.clear();
         if self.n == 0 {
             return 0;
         }
         let mut extras = self.extras;
-        let mut at = p;
+        let mut at = partition;
         for step in 1..=owners.len() {
             let owner = owners[at];
             at = if at + 1 == owners.len() { 0 } else { at + 1 };
@@ -111,11 +118,11 @@ impl ZoneRule {
                 continue;
             }
             let zone = self.zone[owner as usize];
-            let seen = list.iter().filter(|&&id| self.zone[id as usize] == zone).count();
-            if seen > self.per_zone || (seen == self.per_zone && extras == 0) {
+            let taken_from_zone = list.iter().filter(|&&id| self.zone[id as usize] == zone).count();
+            if taken_from_zone > self.per_zone || (taken_from_zone == self.per_zone && extras == 0) {
                 continue;
             }
-            extras -= usize::from(seen == self.per_zone);
+            extras -= usize::from(taken_from_zone == self.per_zone);
             list.push(owner);
             if list.len() == self.n {
                 return step;
@@ -142,8 +149,8 @@ pub(crate) fn number_zones(zones: &[Zone]) -> (Vec<usize>, usize) {
     (zone, next)
 }
 
-/// Returns the owner of each partition, in clockwise order from partition `p`.
-fn clockwise(owners: &[MemberIndex], p: u32) -> impl Iterator<Item = MemberIndex> {
-    let start = p as usize % owners.len().max(1);
+/// Returns the owner of each partition, in clockwise order from `partition`.
+fn clockwise(owners: &[MemberIndex], partition: u32) -> impl Iterator<Item = MemberIndex> {
+    let start = partition as usize % owners.len().max(1);
     owners[start..].iter().chain(&owners[..start]).copied()
 }

@@ -1,10 +1,12 @@
 //! Quorum counting: tracks which replicas have stored a write or responded to a read. The caller sends the requests, and uses
 //! these types to decide when it has enough responses.
 //!
-//! A write to a moving partition goes to two lists, and is acknowledged when *each* list has a quorum. A durable hint on a
-//! fallback may substitute for a member (Dynamo's sloppy quorum, §4.6), but only if too few members are reachable, because reads
-//! from members do not see hints. Each list counts distinct physical copies: a member counts once however often it responds, a
-//! fallback substitutes for at most one member, and a member of the list never counts as a fallback.
+//! A *list* is a preference list: the ring members that replicate a partition. While a partition moves, a write goes to both its old
+//! and its new list, and is acknowledged when *each* list has a quorum.
+//!
+//! A durable hint on a fallback may substitute for a member (Dynamo's sloppy quorum, §4.6). Reads from members do not see hints, so
+//! hints count only if too few members are reachable. Each list counts distinct physical copies: a member counts once however often
+//! it responds, a fallback substitutes for at most one member, and a member of the list never counts as a fallback.
 
 use crate::preference::MemberIndex;
 
@@ -39,9 +41,10 @@ pub enum Progress {
     },
 }
 
-/// Returns how many of a list's `replicas` a new replica must copy from, so that it receives every write that w of them
-/// have. `gone` replicas have lost their data, along with any write that only they had, so the result is capped at the number of
-/// remaining replicas.
+/// Returns how many existing replicas a new replica must copy from, to receive every write that is stored on w of them.
+///
+/// The list has `replicas` members, of which `gone` have lost their data. Those cannot be sources, so the result is at most
+/// `replicas - gone`. A write that only they had is lost.
 #[must_use]
 pub fn copy_sources_needed(replicas: usize, w: usize, gone: usize) -> usize {
     (replicas + 1).saturating_sub(w.clamp(1, replicas.max(1))).min(replicas.saturating_sub(gone))
@@ -64,13 +67,14 @@ impl List {
         Self { members, need }
     }
 
-    fn progress(&self, list: usize, got: usize, possible: usize) -> Progress {
+    /// `got` responses count so far, and `possible` would count if every member that has not failed responded.
+    fn progress(&self, list_index: usize, got: usize, possible: usize) -> Progress {
         if got >= self.need {
             Progress::Done
         } else if possible >= self.need {
             Progress::Waiting
         } else {
-            Progress::Failed { list, got, need: self.need }
+            Progress::Failed { list: list_index, got, need: self.need }
         }
     }
 }
@@ -84,8 +88,9 @@ pub struct WriteQuorum {
     /// (member, the fallback that holds a hint for it), in order of arrival.
     hinted: Vec<(MemberIndex, MemberIndex)>,
     failed: Vec<MemberIndex>,
-    /// Pairs (member, lease holder): the member's copy counts only once the node to which it granted a read lease has the write
-    /// too. If the lease holder is `None`, no copy can satisfy this condition.
+    /// Pairs (grantor, lease holder): the grantor's copy counts only once the holder of its read lease has the write too. `None`
+    /// stands for a lease holder that is not a replica. It never gets the write, so the copy does not count until
+    /// `ignore_lease_holders`.
     leases: Vec<(MemberIndex, Option<MemberIndex>)>,
 }
 
@@ -118,7 +123,7 @@ impl WriteQuorum {
     }
 
     /// Makes the member's copy count only once `lease_holder`, which holds a read lease from it, has the write too. Otherwise the
-    /// lease holder could keep serving the old value after the write is acknowledged.
+    /// lease holder could keep serving the old value after the write is acknowledged. Pass `None` if the holder is not a replica.
     pub fn require_lease_holder(&mut self, member: MemberIndex, lease_holder: Option<MemberIndex>) {
         push_unique(&mut self.leases, (member, lease_holder));
     }
@@ -131,16 +136,18 @@ impl WriteQuorum {
     /// Returns whether the member's copy does not count yet, because a lease holder lacks the write.
     #[must_use]
     pub fn is_awaiting_lease_holder(&self, member: MemberIndex) -> bool {
-        let lacks = |lease_holder: Option<MemberIndex>| {
+        let lacks_write = |lease_holder: Option<MemberIndex>| {
             lease_holder.is_none_or(|lease_holder| !self.stored.contains(&lease_holder))
         };
-        self.leases.iter().any(|(grantor, lease_holder)| *grantor == member && lacks(*lease_holder))
+        self.leases.iter().any(|(grantor, lease_holder)| *grantor == member && lacks_write(*lease_holder))
     }
 
     /// Returns whether the member holds a read lease from a replica that has stored the write. A hint cannot substitute for such
-    /// a member, because it would keep serving the old value.
+    /// a member, because the member would keep serving the old value.
     fn holds_blocking_lease(&self, member: MemberIndex) -> bool {
-        self.leases.iter().any(|(copy, lease_holder)| *lease_holder == Some(member) && self.stored.contains(copy))
+        self.leases
+            .iter()
+            .any(|(grantor, lease_holder)| *lease_holder == Some(member) && self.stored.contains(grantor))
     }
 
     /// Returns whether the write is waiting only for lease holders.
@@ -157,15 +164,15 @@ impl WriteQuorum {
             true => Progress::Failed { list: 0, got: 0, need: 1 },
             false => Progress::Done,
         };
-        for (at, list) in self.lists.iter().enumerate() {
-            let counts =
+        for (list_index, list) in self.lists.iter().enumerate() {
+            let copy_counts =
                 |member: &MemberIndex| self.stored.contains(member) && !self.is_awaiting_lease_holder(*member);
-            let got = self.count(list, counts, |member| {
-                !self.stored.contains(member) && !self.holds_blocking_lease(*member)
-            });
+            let may_use_hint =
+                |member: &MemberIndex| !self.stored.contains(member) && !self.holds_blocking_lease(*member);
+            let got = self.count_copies(list, copy_counts, may_use_hint);
             let may_succeed = |member: &MemberIndex| self.stored.contains(member) || !self.failed.contains(member);
-            let possible = self.count(list, may_succeed, |_| true);
-            match list.progress(at, got, possible) {
+            let possible = self.count_copies(list, may_succeed, |_| true);
+            match list.progress(list_index, got, possible) {
                 Progress::Done => {}
                 Progress::Waiting => overall = Progress::Waiting,
                 failed @ Progress::Failed { .. } => return failed,
@@ -182,9 +189,9 @@ impl WriteQuorum {
         members
     }
 
-    /// Returns whether it is safe to count hints: in every list that depends on them, too few members for a quorum remain without
-    /// those known to be `down`. Otherwise a read could reach a quorum of members that lack the write. A list that needs only one
-    /// copy is exempt, because it guarantees nothing to reads.
+    /// Returns whether it is safe to count hints. A list may depend on hints only if so many of its members are known to be `down`
+    /// that the rest cannot form a quorum. Otherwise a read could reach a quorum of members that lack the write. A list that needs
+    /// only one copy is exempt, because it guarantees nothing to reads.
     #[must_use]
     pub fn may_rely_on_hints(&self, down: &[MemberIndex]) -> bool {
         self.hinted.is_empty()
@@ -197,15 +204,14 @@ impl WriteQuorum {
             })
     }
 
-    /// Returns whether the member has the write, or a fallback substitutes for it in every list that contains it. Returns `false`
-    /// for a member that is in no list.
+    /// Returns whether the member is in [`acknowledged`](Self::acknowledged). Returns `false` for a member that is in no list.
     #[must_use]
     pub fn has(&self, member: MemberIndex) -> bool {
         self.acknowledged().contains(&member)
     }
 
-    /// Returns the members that have the write, or for which a fallback substitutes in every list that contains them, in
-    /// ascending order.
+    /// Returns the members that have the write, in ascending order. A member also counts if a fallback substitutes for it in every
+    /// list that contains the member.
     #[must_use]
     pub fn acknowledged(&self) -> Vec<MemberIndex> {
         let missing = self.missing();
@@ -247,9 +253,9 @@ impl WriteQuorum {
         counts.max_by_key(|(got, need)| need.saturating_sub(*got)).unwrap_or((0, 1))
     }
 
-    /// Counts the members of a list that have the write. If too few are reachable, also counts those that are
-    /// [covered](Self::covered) by hints.
-    fn count(
+    /// Counts the members of a list that have the write. If too few members are reachable for a quorum, also counts the members
+    /// that are [covered](Self::covered) by hints.
+    fn count_copies(
         &self,
         list: &List,
         has_copy: impl Fn(&MemberIndex) -> bool,
@@ -264,18 +270,17 @@ impl WriteQuorum {
         }
     }
 
-    /// Returns the members of a list that have their own copy, or a hint on a fallback that substitutes for no other member of
-    /// the list.
+    /// Returns the members of a list that have their own copy or a hint on a fallback. Each fallback covers at most one member.
     fn covered(
         &self,
         list: &List,
         has_copy: impl Fn(&MemberIndex) -> bool,
         may_use_hint: impl Fn(&MemberIndex) -> bool,
     ) -> Vec<MemberIndex> {
-        let (mut covered, without): (Vec<_>, Vec<_>) = list.members.iter().copied().partition(has_copy);
+        let (mut covered, without_copy): (Vec<_>, Vec<_>) = list.members.iter().copied().partition(has_copy);
         if self.sloppy && !self.hinted.is_empty() {
             let mut assignments = Vec::new();
-            for member in without.into_iter().filter(may_use_hint) {
+            for member in without_copy.into_iter().filter(may_use_hint) {
                 self.assign_fallback(list, member, &mut assignments, &mut Vec::new());
             }
             covered.extend(assignments.iter().map(|(member, _)| *member));
@@ -285,6 +290,7 @@ impl WriteQuorum {
 
     /// Assigns a fallback to a member, reassigning other members to their other fallbacks if necessary (an augmenting path in a
     /// bipartite matching). This maximises the number of covered members, and is cheap because a write has few hints.
+    /// `assignments` holds pairs (member, fallback). Returns whether the member got a fallback.
     fn assign_fallback(
         &self,
         list: &List,
@@ -358,7 +364,8 @@ impl ReadQuorum {
     pub fn progress(&self) -> Progress {
         let may_succeed = |member: &&MemberIndex| self.responded.contains(member) || !self.failed.contains(member);
         let possible = self.list.members.iter().filter(may_succeed).count();
-        self.list.progress(0, self.responded.len(), possible)
+        let list_index = 0;
+        self.list.progress(list_index, self.responded.len(), possible)
     }
 
     /// Returns the members that have not responded, in list order.

@@ -19,7 +19,7 @@ pub struct WaitQueue<T> {
     /// The hash of the key's stored state (its *object*) for which a client was woken but found nothing to take. No client is woken
     /// while the key has this hash.
     unusable_hash: Option<u64>,
-    /// Set when a client is woken. It stays set after that client has left, until `is_empty_at` recomputes it.
+    /// Set when a client is woken. It stays set after that client has left, until `expire_and_check_empty` recomputes it.
     has_woken: bool,
     wakeup_timeout_ms: u64,
 }
@@ -126,7 +126,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
     }
 
     /// Removes the clients that have timed out, and returns whether the queue is then empty.
-    pub fn is_empty_at(&mut self, now_ms: u64) -> bool {
+    pub fn expire_and_check_empty(&mut self, now_ms: u64) -> bool {
         self.waiting.retain(|_, waiter| !waiter.is_expired(now_ms, self.wakeup_timeout_ms));
         self.has_woken = self.waiting.values().any(|waiter| waiter.woken_ms.is_some());
         self.waiting.is_empty()
@@ -138,7 +138,7 @@ impl<T: Ord + Clone> WaitQueue<T> {
         self.waiting.is_empty()
     }
 
-    /// Returns whether the queue may contain a woken client. The result can be a false positive until the next `is_empty_at`.
+    /// Returns whether the queue may contain a woken client. The result can be a false positive until the next `expire_and_check_empty`.
     #[must_use]
     pub fn has_woken(&self) -> bool {
         self.has_woken
@@ -224,7 +224,7 @@ mod tests {
         assert!(queue.wake(1, 1, 100 + WAKEUP_TIMEOUT_MS - 1).is_empty());
         assert_eq!(queue.wake(1, 1, 100 + WAKEUP_TIMEOUT_MS), ["b"]);
         queue.enter(30, "c", 150);
-        assert!(!queue.is_empty_at(150 + ENTRY_TTL_MS - 1));
-        assert!(queue.is_empty_at(150 + ENTRY_TTL_MS));
+        assert!(!queue.expire_and_check_empty(150 + ENTRY_TTL_MS - 1));
+        assert!(queue.expire_and_check_empty(150 + ENTRY_TTL_MS));
     }
 }

@@ -1,5 +1,5 @@
-//! Tests the algorithms against their definitions, oracles and models. The tests form one binary, so that they are linked once
-//! and run in parallel.
+//! Tests the algorithms of the `dynamo` crate against their definitions and against simple reference models. The tests form one
+//! binary, so that they are linked once and run in parallel.
 
 mod anti_entropy;
 mod claim;

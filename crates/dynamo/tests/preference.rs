@@ -1,4 +1,7 @@
 //! Tests preference lists and fallbacks against a naive implementation of their definition.
+//!
+//! `owners` has the owner of each partition of the ring. The preference list of a partition consists of the n members that
+//! replicate it. They are chosen on the *walk*: the sequence of distinct owners clockwise from that partition.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has failed, as it should")]
 
 use dynamo::preference::{MemberIndex, Zone, fallbacks, preference_lists};
@@ -10,35 +13,42 @@ fn members(indices: &[u16]) -> Vec<MemberIndex> {
 
 fn preference_list(
     owners: &[MemberIndex],
-    p: usize,
+    partition: usize,
     n: usize,
     zone_of: &dyn Fn(MemberIndex) -> Zone,
 ) -> Vec<MemberIndex> {
-    preference_lists(owners, n, zone_of).swap_remove(p)
+    preference_lists(owners, n, zone_of).swap_remove(partition)
 }
 
 fn no_zones(_: MemberIndex) -> Zone {
     None
 }
 
-/// Builds the list one member at a time, taking the nearest new member from the zones with the fewest members in the list.
-fn naive(owners: &[MemberIndex], p: usize, n: usize, zone_of: &dyn Fn(MemberIndex) -> Zone) -> Vec<MemberIndex> {
+/// Builds the list one member at a time. Each step considers the unlisted members whose zone has the fewest members in the list so
+/// far, and takes the first of them on the walk.
+fn naive_list(
+    owners: &[MemberIndex],
+    partition: usize,
+    n: usize,
+    zone_of: &dyn Fn(MemberIndex) -> Zone,
+) -> Vec<MemberIndex> {
     let mut walk: Vec<MemberIndex> = Vec::new();
     for step in 0..owners.len() {
-        let owner = owners[(p + step) % owners.len()];
+        let owner = owners[(partition + step) % owners.len()];
         if !walk.contains(&owner) {
             walk.push(owner);
         }
     }
     let mut list: Vec<MemberIndex> = Vec::new();
     while list.len() < n && list.len() < walk.len() {
-        let met = |member: &MemberIndex| {
+        let listed_in_same_zone = |member: &MemberIndex| {
             list.iter().filter(|other| zone_of(**other).is_some() && zone_of(**other) == zone_of(*member)).count()
         };
-        let left: Vec<MemberIndex> = walk.iter().copied().filter(|member| !list.contains(member)).collect();
-        let fewest = left.iter().map(met).min().unwrap();
-        list.push(left.into_iter().find(|member| met(member) == fewest).unwrap());
+        let unlisted: Vec<MemberIndex> = walk.iter().copied().filter(|member| !list.contains(member)).collect();
+        let fewest = unlisted.iter().map(listed_in_same_zone).min().unwrap();
+        list.push(unlisted.into_iter().find(|member| listed_in_same_zone(member) == fewest).unwrap());
     }
+    // Return the chosen members in clockwise order.
     walk.retain(|member| list.contains(member));
     walk
 }
@@ -55,7 +65,7 @@ fn lists_match_the_example_in_the_dynamo_paper() {
 }
 
 #[test]
-fn further_partitions_of_a_listed_member_are_skipped() {
+fn a_member_that_owns_several_partitions_is_listed_once() {
     let owners = members(&[0, 0, 1, 0, 1, 2]);
     assert_eq!(preference_list(&owners, 0, 3, &no_zones), members(&[0, 1, 2]));
     assert_eq!(preference_list(&owners, 5, 3, &no_zones), members(&[2, 0, 1]));
@@ -64,21 +74,25 @@ fn further_partitions_of_a_listed_member_are_skipped() {
 #[test]
 fn every_zone_is_used_once_before_any_is_used_twice() {
     let owners = members(&[0, 1, 2, 3, 4, 5]);
-    let pairs = |member: MemberIndex| Some(member.0 / 2);
-    assert_eq!(preference_list(&owners, 0, 3, &pairs), members(&[0, 2, 4]));
-    assert_eq!(preference_list(&owners, 1, 3, &pairs), members(&[1, 2, 4]));
-    assert_eq!(preference_list(&owners, 0, 4, &pairs), members(&[0, 1, 2, 4]), "three zones, then the nearest");
-    let halves = |member: MemberIndex| Some(member.0 / 3);
-    assert_eq!(preference_list(&owners, 0, 3, &halves), members(&[0, 1, 3]));
-    assert_eq!(preference_list(&owners, 0, 5, &halves), members(&[0, 1, 2, 3, 4]));
+    let three_zones_of_two = |member: MemberIndex| Some(member.0 / 2);
+    assert_eq!(preference_list(&owners, 0, 3, &three_zones_of_two), members(&[0, 2, 4]));
+    assert_eq!(preference_list(&owners, 1, 3, &three_zones_of_two), members(&[1, 2, 4]));
+    assert_eq!(
+        preference_list(&owners, 0, 4, &three_zones_of_two),
+        members(&[0, 1, 2, 4]),
+        "one member of each zone, then the nearest remaining member"
+    );
+    let two_zones_of_three = |member: MemberIndex| Some(member.0 / 3);
+    assert_eq!(preference_list(&owners, 0, 3, &two_zones_of_three), members(&[0, 1, 3]));
+    assert_eq!(preference_list(&owners, 0, 5, &two_zones_of_three), members(&[0, 1, 2, 3, 4]));
 }
 
 #[test]
-fn exhausted_zone_does_not_limit_other_zones() {
+fn a_zone_with_too_few_members_does_not_shorten_the_list() {
     let owners = members(&[0, 1, 2, 3]);
-    let lone = |member: MemberIndex| Some(u16::from(member.0 == 3));
-    assert_eq!(preference_list(&owners, 0, 3, &lone), members(&[0, 1, 3]));
-    assert_eq!(preference_list(&owners, 0, 4, &lone), members(&[0, 1, 2, 3]));
+    let member_3_in_own_zone = |member: MemberIndex| Some(u16::from(member.0 == 3));
+    assert_eq!(preference_list(&owners, 0, 3, &member_3_in_own_zone), members(&[0, 1, 3]));
+    assert_eq!(preference_list(&owners, 0, 4, &member_3_in_own_zone), members(&[0, 1, 2, 3]));
 }
 
 #[test]
@@ -103,9 +117,9 @@ proptest! {
     fn lists_match_the_naive_definition((owners, zones) in rings(), n in 0_usize..9) {
         let zone_of = |member: MemberIndex| zones[usize::from(member.0)];
         let all = preference_lists(&owners, n, &zone_of);
-        for (p, list) in all.iter().enumerate() {
-            prop_assert_eq!(list, &naive(&owners, p, n, &zone_of));
-            prop_assert!(n == 0 || list[0] == owners[p], "the owner is the head");
+        for (partition, list) in all.iter().enumerate() {
+            prop_assert_eq!(list, &naive_list(&owners, partition, n, &zone_of));
+            prop_assert!(n == 0 || list[0] == owners[partition], "the owner comes first");
         }
     }
 
@@ -122,11 +136,11 @@ proptest! {
     #[test]
     fn fallbacks_are_all_other_members_in_clockwise_order((owners, zones) in rings(), n in 1_usize..5) {
         let zone_of = |member: MemberIndex| zones[usize::from(member.0)];
-        for (p, list) in preference_lists(&owners, n, &zone_of).iter().enumerate() {
-            let fallbacks: Vec<MemberIndex> = fallbacks(&owners, p as u32, list).collect();
-            let mut everyone = naive(&owners, p, usize::MAX, &no_zones);
-            everyone.retain(|member| !list.contains(member));
-            prop_assert_eq!(fallbacks, everyone);
+        for (partition, list) in preference_lists(&owners, n, &zone_of).iter().enumerate() {
+            let fallbacks: Vec<MemberIndex> = fallbacks(&owners, partition as u32, list).collect();
+            let mut other_members = naive_list(&owners, partition, usize::MAX, &no_zones);
+            other_members.retain(|member| !list.contains(member));
+            prop_assert_eq!(fallbacks, other_members);
         }
     }
 }

@@ -1,8 +1,11 @@
-//! The compaction threads. A compaction starts only when the disk has space for its output, and each tree has at most one running
-//! compaction.
+//! The compaction threads. A store consists of several LSM trees, each of which runs at most one compaction at a time. A compaction
+//! starts only when the disk has space for its output.
 //!
-//! fjall's own workers cannot do this: they compact until the disk is full, and a full compaction of one tree would block all of
-//! them.
+//! A *leveled* compaction is the usual incremental kind. A *full* compaction rewrites a whole tree to drop its garbage. The engine's
+//! maintenance thread decides which tree needs one, and *proposes* it here.
+//!
+//! The workers of fjall, the LSM library, are unsuitable: they compact until the disk is full, and a full compaction of one tree would
+//! block all workers.
 
 use crate::headroom::{HEADROOM_BYTES, free_bytes};
 use crate::reclaim::FullCompaction;
@@ -15,15 +18,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Number of compaction threads. At most one runs a full compaction, so that the other remains available for the other trees.
+/// Number of compaction threads. At most one runs a full compaction, so that one thread is always left for leveled
+/// compactions.
 pub(super) const THREADS: usize = 2;
 /// Extra free space that a compaction requires if another compaction is already running.
 const CONCURRENT_MARGIN_BYTES: u64 = 128 << 20;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// A full compaction checks this many times, `POLL_INTERVAL` apart, whether older snapshots have closed. After that it is
-/// postponed.
+/// Number of times that a full compaction checks, `POLL_INTERVAL` apart, whether older snapshots have closed.
 const SNAPSHOT_CHECKS: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before the next full compaction, if one could not start because older snapshots stayed open or the flush was not possible.
 const POSTPONE_DELAY: Duration = Duration::from_secs(5);
 
 /// Schedules the compactions of a store.
@@ -40,13 +44,14 @@ pub(super) struct Compactions {
 struct State {
     /// The running compactions, by tree ID.
     reservations: HashMap<u64, Reservation>,
-    /// For each tree ID, its version and level 0 threshold at its last leveled compaction. The next runs only after one changes.
+    /// For each tree ID, the tree's version (which identifies its set of tables) and level 0 threshold at the start of its last
+    /// leveled compaction. A tree is not considered for another leveled compaction until one of the two values changes.
     last_leveled: HashMap<u64, (u64, u8)>,
     /// The full compaction to run next.
     proposed: Option<FullCompaction>,
     /// Whether a full compaction is running.
     is_full_running: bool,
-    /// Earliest start times for the next full compaction: the first applies if it is urgent, the second otherwise.
+    /// The earliest start of the next full compaction, as (if urgent, if not urgent). It is urgent if the disk is filling up.
     not_before: Option<(Instant, Instant)>,
 }
 
@@ -72,7 +77,7 @@ impl Compactions {
         state.proposed = proposal.filter(|_| !state.is_full_running);
     }
 
-    /// Measures the running compactions. Returns the disk space that they have reserved, and the part that they have used.
+    /// Measures the running compactions. Returns their disk space in bytes, as (reserved, used).
     pub(super) fn measure(&self, store: &Store) -> (u64, u64) {
         let mut state = self.state.lock();
         for tree in store.managed_trees() {
@@ -130,12 +135,13 @@ impl Compactions {
                 (tree, tree.leveled_compaction_bytes() + HEADROOM_BYTES, tree.keyspace.tree.l0_run_count())
             })
             .filter(|(tree, bytes, _)| can_start(tree, *bytes))
-            .max_by_key(|(tree, _, runs)| (tree.is_behind(), *runs));
+            .max_by_key(|(tree, _, level_0_runs)| (tree.is_behind(), *level_0_runs));
         let full =
             state.proposed.filter(|_| state.proposal_delay() == Some(Duration::ZERO)).and_then(|proposal| {
                 let tree = store.managed_trees().find(|tree| tree.id() == proposal.id)?;
                 can_start(tree, proposal.needed_bytes).then_some((tree, proposal.needed_bytes))
             });
+        // A full compaction has priority, unless the leveled compaction is for a tree that has fallen behind its flushes.
         let is_leveled_behind = leveled.is_some_and(|(tree, _, _)| tree.is_behind());
         if let Some((tree, bytes)) = full.filter(|_| !is_leveled_behind) {
             (state.proposed, state.is_full_running) = (None, true);
@@ -195,14 +201,17 @@ impl State {
     }
 }
 
-/// Flushes a tree, after raising the garbage collection watermark so that its tombstones can be dropped.
-/// Returns `false` if an older snapshot, such as a backup's, stays open. The compaction would then retain the garbage, and its
-/// input tables could not be deleted.
+/// Raises the garbage collection watermark, the sequence number below which a compaction may drop tombstones, and flushes the tree.
+///
+/// Returns `false` if the flush is not possible now, or if an older snapshot, such as a backup's, stays open. With that snapshot open,
+/// the compaction would retain the garbage, and its input tables could not be deleted.
 fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Error> {
     let seqno = store.database.seqno();
     for _ in 0..SNAPSHOT_CHECKS {
+        // This makes fjall raise the watermark.
         store.release_obsolete()?;
         if store.gc_watermark() >= seqno && !store.is_pinned_before(seqno) {
+            // A marker is a dummy entry, which raises the tree's highest sequence number so that fjall can delete old journals.
             return Ok(store.commit_markers(&[tree])? && store.flush(tree)?);
         }
         if !store.lifecycle.is_running() {

@@ -1,7 +1,9 @@
 //! Estimates the disk space that compaction needs, and keeps compaction from filling the disk.
 //!
-//! A compaction writes its output before it deletes its input. fjall starts compactions when it opens a store, and cannot
-//! continue after a compaction has run out of disk space. A store without space for them is therefore opened read-only.
+//! A compaction writes its output before it deletes its input. fjall, the LSM engine, starts compactions when it opens a store, and
+//! cannot continue after one has run out of disk space. A store without space for compaction is therefore opened read-only.
+//!
+//! Each fjall keyspace is one LSM tree. From data level 5 on, the data is split into several trees, the *shards*.
 
 use crate::corruption::{OpenError, read_error};
 use crate::engine::DiskSpace;
@@ -19,20 +21,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// Space that a compaction leaves for flushes, journals and small records.
+/// Disk space that a compaction should leave free for memtable flushes, journals and small metadata records.
 pub(super) const HEADROOM_BYTES: u64 = 16 << 20;
 /// Maximum number of tables below level 0 that a leveled compaction is expected to merge. fjall's actual limit is 50. In a
 /// simulation of its choices, with 1,200 tables and uniformly distributed keys, 6% of the compactions merged more than 12 tables,
-/// and the largest merged 31. Reserving space for those would make unsharded stores read-only. A sharded store
-/// reserves space for a whole shard anyway.
+/// and the largest merged 31. Reserving space for such rare compactions would make unsharded stores read-only. The limit does
+/// not matter for shards, because a sharded store reserves space for compacting a whole shard.
 const MERGED_TABLES_MAX: u64 = 12;
 /// A compaction checks the disk each time it has processed this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
-/// Maximum time by which a compaction may delay closing the store. A compaction that finds only deleted entries never calls
-/// `CompactionGuard`, and runs to completion.
+/// Maximum time by which a compaction may delay closing the store. The exception is a compaction that finds only deleted
+/// entries: it never calls `CompactionGuard`, and runs to completion.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum size of a compaction whose output is synced early, by `CompactionGuard::finish`.
 const SYNC_AHEAD_BYTES_MIN: usize = 4 << 20;
+/// Size of the file that `update_ballast_file` creates.
 const BALLAST_BYTES: i64 = 2 << 20;
 
 /// The disk space requirements of a store, computed from its files before it is opened.
@@ -45,23 +48,24 @@ pub(super) struct TableFiles {
 }
 
 impl TableFiles {
-    /// Measures the files in the engine's directory. `shards` has the IDs of the keyspaces that fjall does not compact.
+    /// Measures the files in the engine's directory. `shards` has the keyspace IDs of the shards. fjall does not compact
+    /// those on its own, so they do not count towards `compaction_bytes`.
     pub(super) fn measure(directory: &Path, shards: &[u64]) -> Result<Self, OpenError> {
         let mut files = Self::default();
         for keyspace in list_keyspaces(&directory.join("keyspaces"))? {
             let tables = manifest::read_tables(&keyspace)?;
             let levels: HashMap<u64, u8> = tables.into_iter().map(|table| (table.id, table.level)).collect();
-            let (tables_directory, mut current) = (keyspace.join("tables"), Vec::new());
+            let (tables_directory, mut live_tables) = (keyspace.join("tables"), Vec::new());
             for file in fs::read_dir(&tables_directory).map_err(read_error(&tables_directory))?.flatten() {
                 let bytes = file.metadata().map_or(0, |metadata| metadata.len());
                 let id = file.file_name().to_str().and_then(|name| name.parse().ok());
                 match id.and_then(|id: u64| levels.get(&id)) {
-                    Some(&level) => current.push((level, bytes)),
+                    Some(&level) => live_tables.push((level, bytes)),
                     None => files.orphan_bytes += bytes,
                 }
             }
             if !shards.iter().any(|id| keyspace.ends_with(id.to_string())) {
-                files.compaction_bytes = files.compaction_bytes.max(leveled_output_bytes(current));
+                files.compaction_bytes = files.compaction_bytes.max(leveled_output_bytes(live_tables));
             }
         }
         Ok(files)
@@ -107,8 +111,8 @@ pub(super) fn update_ballast_file(directory: &Path, has_space: bool) {
     } else if path.exists() {
         Ok(())
     } else {
-        let length = BALLAST_BYTES;
-        fs::File::create(&path).and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, length)?))
+        let (offset, length) = (0, BALLAST_BYTES);
+        fs::File::create(&path).and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), offset, length)?))
     };
     if let Err(error) =
         result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
@@ -123,6 +127,7 @@ pub(super) struct CompactionGuard {
     lifecycle: Arc<Lifecycle>,
     started: SystemTime,
     processed_bytes: usize,
+    /// The value of `processed_bytes` at the last check.
     checked_bytes: usize,
 }
 
@@ -132,7 +137,7 @@ impl CompactionGuard {
         Self { directory: directory.to_owned(), lifecycle, started, processed_bytes: 0, checked_bytes: 0 }
     }
 
-    fn check(&self) -> io::Result<()> {
+    fn check_may_continue(&self) -> io::Result<()> {
         if self.lifecycle.time_since_close().is_some_and(|elapsed| elapsed > CLOSING_TIMEOUT) {
             return Err(io::Error::other("the storage engine is closing"));
         }
@@ -160,14 +165,15 @@ impl CompactionFilter for CompactionGuard {
         self.processed_bytes += item.key().len() + item.value()?.len();
         if self.processed_bytes - self.checked_bytes >= CHECK_INTERVAL_BYTES {
             self.checked_bytes = self.processed_bytes;
-            self.check()?;
+            self.check_may_continue()?;
         }
         Ok(Verdict::Keep)
     }
 
     /// Syncs the compaction's output early. fjall syncs the last table while holding a lock that blocks all reads and commits of
-    /// the tree. This runs just before, so that little is left to sync under the lock. fjall does not identify the tree, so all
-    /// recently modified tables are synced. Errors are ignored, because fjall's own sync reports them.
+    /// the tree. fjall calls this method just before that sync, so little is left to sync under the lock. fjall does not say which
+    /// tree is being compacted, so this method syncs all tables that were modified since the compaction started. Errors are
+    /// ignored, because fjall's own sync reports them.
     fn finish(self: Box<Self>) {
         if self.processed_bytes < SYNC_AHEAD_BYTES_MIN {
             return;
@@ -189,6 +195,7 @@ mod tests {
 
     #[test]
     fn leveled_compaction_needs_space_for_level_0_and_twelve_tables() {
+        // A tree with this many tables of 15 bytes in level 0, and this many of 10 bytes in level 6.
         let tree = |level_0: usize, others: usize| [vec![(0, 15); level_0], vec![(6, 10); others]].concat();
         assert_eq!(leveled_output_bytes(tree(0, 0)), 0);
         assert_eq!(leveled_output_bytes(tree(2, 5)), 80);

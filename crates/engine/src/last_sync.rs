@@ -78,7 +78,7 @@ impl LastSync {
 
     /// Returns the ID of the memtable that received the last recorded commit to `keyspace` in `oldest_journal`. Also forgets the
     /// journals before `oldest_journal`, which have been deleted.
-    pub(super) fn memtable(&self, oldest_journal: u64, keyspace: u64) -> Option<u64> {
+    pub(super) fn memtable_of_last_commit(&self, oldest_journal: u64, keyspace: u64) -> Option<u64> {
         let mut memtable_ids = self.memtable_ids.lock();
         memtable_ids.retain(|(journal, _), _| *journal >= oldest_journal);
         memtable_ids.get(&(oldest_journal, keyspace)).copied()
@@ -124,9 +124,15 @@ mod tests {
         assert_eq!(recorded(), Some(SyncedCommit { journal: 3, seqno: 70 }));
         last_sync.record(last_sync.journal(), 90, [(keyspace, 7)]);
         assert_eq!(recorded(), Some(SyncedCommit { journal: 4, seqno: 90 }));
-        assert_eq!([unused_keyspace, keyspace].map(|id| last_sync.memtable(3, id)), [None, Some(5)]);
-        assert_eq!([unused_keyspace, keyspace].map(|id| last_sync.memtable(4, id)), [None, Some(7)]);
-        assert_eq!(last_sync.memtable(3, keyspace), None, "the journal was deleted");
+        assert_eq!(
+            [unused_keyspace, keyspace].map(|id| last_sync.memtable_of_last_commit(3, id)),
+            [None, Some(5)]
+        );
+        assert_eq!(
+            [unused_keyspace, keyspace].map(|id| last_sync.memtable_of_last_commit(4, id)),
+            [None, Some(7)]
+        );
+        assert_eq!(last_sync.memtable_of_last_commit(3, keyspace), None, "the journal was deleted");
         let mut bytes = fs::read(temp_dir.path().join(FILE)).unwrap();
         bytes[9] ^= 1;
         fs::write(temp_dir.path().join(FILE), bytes).unwrap();

@@ -187,7 +187,8 @@ impl Maintenance {
             // The tree needs the journal if the memtable that received a commit from that journal is still active. The tables
             // cannot show whether the commit was flushed, because compaction may have dropped all of its entries.
             if is_recorded
-                || last_sync.memtable(journal, tree.id()) == Some(tree.keyspace.tree.active_memtable().id())
+                || last_sync.memtable_of_last_commit(journal, tree.id())
+                    == Some(tree.keyspace.tree.active_memtable().id())
             {
                 needed.add(tree.id(), version);
             }

@@ -1,4 +1,7 @@
-//! Creates and opens fjall's database.
+//! Creates and opens the *store*: a database of fjall, the LSM engine.
+//!
+//! The store has one LSM tree for each [`Keyspace`]. From data level 5, the data keyspace is gradually split into [`SHARDS`] more
+//! trees, the *shards*. The [`SplitBoundary`] records how far the split has advanced.
 
 use crate::corruption::{OpenError, is_corruption};
 use crate::engine::Keyspace;
@@ -14,9 +17,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-/// fjall's workers rotate journals, maintain [`Keyspace::Meta`], finish recovery, and flush any memtable that outgrows fjall's
-/// limit. They queue work for each other through a bounded channel, so a single worker could deadlock. With two workers, only one
-/// compacts.
+/// Number of fjall's background threads. They rotate journals, maintain [`Keyspace::Meta`], finish recovery, and flush any memtable
+/// that outgrows fjall's limit. One thread is too few: the threads queue work for each other through a bounded channel, so it could
+/// deadlock. With two threads, fjall runs compactions on only one of them.
 const WORKER_THREADS: usize = 2;
 /// Maximum number of cached file descriptors.
 const FILES_MAX: usize = 900;
@@ -25,15 +28,15 @@ const FILES_MAX: usize = 900;
 pub(super) fn create(directory: &Path) -> Result<(), fjall::Error> {
     let mut name = directory.file_name().unwrap_or_default().to_owned();
     name.push(".new");
-    let new = directory.with_file_name(name);
-    if new.exists() {
-        fs::remove_dir_all(&new)?;
+    let staging = directory.with_file_name(name);
+    if staging.exists() {
+        fs::remove_dir_all(&staging)?;
     }
-    let database = builder(&new).open()?;
-    drop(open_spaces(&database)?);
+    let database = builder(&staging).open()?;
+    drop(open_keyspaces(&database)?);
     drop(database);
-    nix::unistd::syncfs(File::open(&new)?).map_err(std::io::Error::from)?;
-    fs::rename(&new, directory)?;
+    nix::unistd::syncfs(File::open(&staging)?).map_err(std::io::Error::from)?;
+    fs::rename(&staging, directory)?;
     Ok(File::open(directory.parent().unwrap_or(Path::new("/")))?.sync_all()?)
 }
 
@@ -45,6 +48,7 @@ pub(super) fn open(
     is_read_only: bool,
 ) -> Result<OpenedTrees, OpenError> {
     let open = || {
+        // This compaction filter aborts a compaction before the disk is full, and when the store is closed.
         let guard: Arc<dyn Factory> = Arc::new(CompactionGuard::new(directory, lifecycle.clone()));
         let builder = builder(directory)
             .cache_size(cache_bytes)
@@ -67,7 +71,7 @@ pub(super) fn open(
 
 fn builder(directory: &Path) -> DatabaseBuilder<Database> {
     Database::builder(directory)
-        // The maintenance thread limits the size of the journals instead.
+        // Disable fjall's limit, because this crate's maintenance thread limits the size of the journals.
         .max_journaling_size(u64::MAX)
         .worker_threads(WORKER_THREADS)
         .max_cached_files(Some(FILES_MAX))
@@ -75,14 +79,14 @@ fn builder(directory: &Path) -> DatabaseBuilder<Database> {
         .journal_compression(CompressionType::None)
 }
 
-fn open_spaces(database: &Database) -> Result<[Tree; 4], fjall::Error> {
+fn open_keyspaces(database: &Database) -> Result<[Tree; 4], fjall::Error> {
     let open = |space| Tree::open_keyspace(database, space);
     Ok([open(Keyspace::Data)?, open(Keyspace::Hints)?, open(Keyspace::Meta)?, open(Keyspace::Slots)?])
 }
 
-/// Opens all trees. Returns `None` if the stored layout is unreadable, or refers to shards that do not exist.
+/// Opens all trees. Returns `None` if the stored `SplitBoundary` cannot be decoded, or if a shard is missing.
 fn open_trees(database: Database) -> Result<Option<OpenedTrees>, fjall::Error> {
-    let (spaces, shards) = (open_spaces(&database)?, OnceLock::new());
+    let (spaces, shards) = (open_keyspaces(&database)?, OnceLock::new());
     let Some(encoded) = spaces[Keyspace::Meta as usize].keyspace.get(BOUNDARY_KEY)? else {
         return Ok(Some(OpenedTrees { spaces, shards, boundary: SplitBoundary::START, database }));
     };
@@ -92,12 +96,14 @@ fn open_trees(database: Database) -> Result<Option<OpenedTrees>, fjall::Error> {
     Ok(Some(OpenedTrees { spaces, shards: trees.into(), boundary, database }))
 }
 
-/// Flushes recovered memtables, since a read-only store has no workers to do so. With four sealed memtables in one tree, a commit
-/// would block forever.
+/// Flushes each tree that has more than two sealed memtables after recovery. fjall blocks commits to a tree with four, and a
+/// read-only store has no background threads to flush them, so a commit would block forever.
 fn flush_recovered(opened: &OpenedTrees) -> Result<(), fjall::Error> {
+    // A flush may drop overwritten versions below this sequence number.
+    let keep_all_versions = 0;
     let trees = opened.spaces.iter().chain(opened.shards.get().into_iter().flatten());
     for keyspace in trees.map(|tree| &tree.keyspace).filter(|keyspace| keyspace.sealed_memtable_count() > 2) {
-        keyspace.tree.flush(&keyspace.tree.get_flush_lock(), 0)?;
+        keyspace.tree.flush(&keyspace.tree.get_flush_lock(), keep_all_versions)?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! An optional server certificate for client connections, issued by a CA that the clients already trust instead of the cluster's
-//! own.
+//! TLS configuration for client connections. A node can present an optional `ServerCertificate` from a CA that its clients already
+//! trust, instead of the certificate from the cluster's own CA.
 
 use crate::PkiError;
 use crate::pem::{file_reader, parse_certificates, parse_private_key};
@@ -14,11 +14,12 @@ use std::sync::Arc;
 use webpki::{EndEntityCert, KeyUsage};
 
 const HTTP_2: &[u8] = b"h2";
-/// The ALPN protocols offered to clients. gRPC libraries require HTTP/2 to be negotiated. Redis clients request no protocol,
-/// except for sidecars.
+/// The supported ALPN protocols. gRPC libraries require HTTP/2 to be negotiated. Sidecars request `SIDECAR_PROTOCOL`, and other
+/// Redis clients request no protocol.
 const PROTOCOLS: [&[u8]; 2] = [SIDECAR_PROTOCOL, HTTP_2];
-/// The file names, which match the keys of a Kubernetes TLS Secret.
-const FILES: [&str; 2] = ["tls.crt", "tls.key"];
+// The file names match the keys of a Kubernetes TLS Secret.
+const CERTIFICATE_FILE: &str = "tls.crt";
+const KEY_FILE: &str = "tls.key";
 
 /// Returns the TLS configuration for a server that does not request client certificates.
 ///
@@ -35,11 +36,12 @@ pub(crate) fn server_configuration(
     Ok(configuration)
 }
 
-/// The ALPN protocol of sidecars, which use the Redis protocol and fail over to another node when one stops. Nodes always present
-/// the cluster's own certificate to sidecars, because they trust only the cluster's CA.
+/// The ALPN protocol that identifies a sidecar. Sidecars speak the Redis protocol, and fail over when their node stops. They trust
+/// only the cluster's CA, so nodes always present the cluster's own certificate to them.
 pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
 
-/// Returns the TLS configuration for a client that trusts `authorities`, the contents of `ca.crt` in the `ConfigMap` for clients.
+/// Returns the TLS configuration for a sidecar. `authorities` has the CA certificates to trust, in PEM format: the contents of
+/// `ca.crt` in the `ConfigMap` that the operator publishes for clients.
 ///
 /// # Errors
 /// Fails with a [`PkiError`] if the text contains no certificate, or an invalid one.
@@ -51,7 +53,7 @@ pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError>
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder.with_protocol_versions(&[&TLS13])?;
     let mut configuration = builder.with_root_certificates(roots).with_no_client_auth();
-    // The server must support one of the offered protocols, and older nodes support only HTTP/2.
+    // Offer HTTP/2 too: the handshake fails without a common protocol, and older nodes support only HTTP/2.
     configuration.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     Ok(configuration)
 }
@@ -63,7 +65,7 @@ pub struct ServerCertificate {
 }
 
 struct LoadedCertificate {
-    files: [String; 2],
+    file_contents: [String; 2],
     certificate: Arc<CertifiedKey>,
     configuration: Arc<ServerConfig>,
 }
@@ -87,21 +89,21 @@ impl ServerCertificate {
     /// Fails with a [`PkiError`] if the files are unreadable or invalid. The previous certificate then stays in use.
     pub fn reload(&self, now: UnixTime) -> Result<bool, PkiError> {
         let read = file_reader(&self.directory);
-        let files = [read(FILES[0])?, read(FILES[1])?];
+        let file_contents = [read(CERTIFICATE_FILE)?, read(KEY_FILE)?];
         if let Some(current) = self.current.load().as_ref()
-            && current.files == files
+            && current.file_contents == file_contents
         {
             check_validity(&current.certificate, now)?;
             return Ok(false);
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let [certificate, key] = &files;
-        let chain = parse_certificates(FILES[0], certificate)?;
+        let [certificate, key] = &file_contents;
+        let chain = parse_certificates(CERTIFICATE_FILE, certificate)?;
         // Fails if the key does not match the certificate.
         let certificate = Arc::new(CertifiedKey::from_der(chain, parse_private_key(key)?, &provider)?);
         check_validity(&certificate, now)?;
         let configuration = Arc::new(server_configuration(certificate.clone(), provider)?);
-        self.current.store(Some(Arc::new(LoadedCertificate { files, certificate, configuration })));
+        self.current.store(Some(Arc::new(LoadedCertificate { file_contents, certificate, configuration })));
         Ok(true)
     }
 
@@ -119,8 +121,8 @@ fn check_validity(certificate: &CertifiedKey, time: UnixTime) -> Result<(), PkiE
     let leaf = certificate.cert.first().ok_or(rustls::Error::NoCertificatesPresented)?;
     let parsed = EndEntityCert::try_from(leaf).map_err(|_| rustls::Error::from(CertificateError::BadEncoding))?;
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
-    // Without trust anchors, verification always fails. But it checks the validity period first, so the error shows whether that
-    // is the problem.
+    // No trust anchors or intermediates are passed, so verification always fails. But it checks the validity period first, so any
+    // error other than the two below means that the certificate is valid at `time`.
     let verified = parsed.verify_for_usage(algorithms, &[], &[], time, KeyUsage::server_auth(), None, None);
     let error = match verified.err() {
         Some(webpki::Error::CertExpired { time, not_after }) => {

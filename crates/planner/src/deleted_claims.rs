@@ -6,7 +6,7 @@
 //! to the other nodes. A single-node cluster temporarily gets a second node for this.
 
 use super::replace::{replace_volume, unmet_precondition};
-use super::{Action, Desired, Observed, Pod, Reason, Volume, prove};
+use super::{Action, Desired, Observed, Pod, Reason, Volume, prove_removable};
 use dynamo::ring::Ring;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -80,8 +80,10 @@ fn condition_to_await(
     // No data depends on a node that is not a member.
     let member = ring.member_by_incarnation(node.incarnation)?;
     if is_draining {
-        // `prove` succeeds once the leaving member reports that it stores no data.
-        return prove(ring, member, Some(node)).err().map(|_| "the other nodes have its data".to_owned());
+        // `prove_removable` succeeds once the leaving member reports that it stores no data.
+        return prove_removable(ring, member, Some(node))
+            .err()
+            .map(|_| "the other nodes have its data".to_owned());
     }
     let is_rebalancing = ring.target.is_some();
     if is_rebalancing {

@@ -31,7 +31,7 @@ pub use inputs::{
 };
 pub use loss::{LastBackup, Loss};
 pub use processes::{Process, Processes};
-pub use proof::{Proof, prove};
+pub use proof::{Proof, prove_removable};
 pub use reason::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION, rebind_command};
 
 use action::Recovery;

@@ -6,7 +6,7 @@ use dynamo::moves::{self, RemovalBlocker};
 use dynamo::ring::{Member, MemberState, Ring};
 use uuid::Uuid;
 
-/// Proof that a member is in no preference list, has no undelivered hints and stores no data. Only [`prove`] creates one, from
+/// Proof that a member is in no preference list, has no undelivered hints and stores no data. Only [`prove_removable`] creates one, from
 /// the member's own report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
@@ -33,7 +33,7 @@ impl Proof {
 ///
 /// # Errors
 /// Fails with [`RemovalBlocker`], which names the unmet condition.
-pub fn prove(ring: &Ring, member: &Member, node: Option<&ServingNode>) -> Result<Proof, RemovalBlocker> {
+pub fn prove_removable(ring: &Ring, member: &Member, node: Option<&ServingNode>) -> Result<Proof, RemovalBlocker> {
     let node = node.ok_or(RemovalBlocker::NoAnswer)?;
     let status = &node.status;
     // A status without a valid incarnation and cluster UID proves nothing.

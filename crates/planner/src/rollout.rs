@@ -1,10 +1,13 @@
 //! Rolling restarts: one pod at a time, and only while the cluster is otherwise healthy.
+//!
+//! `Workload` describes the `StatefulSet`, and a pod is *outdated* if it was created from an older pod template. `Pod::serving`
+//! returns the status of the pod's node if that node is serving, and `Pod::standby` returns it if the node cannot use its volume.
 
 use super::{Action, Desired, Observed, Pod, Reason, Workload};
 use dynamo::ring::Ring;
 
-/// Restarts an outdated pod whose node is not running or cannot use its volume. Otherwise a template that fails to start could
-/// never be fixed.
+/// Restarts an outdated pod whose node is not running or cannot use its volume. It does not wait for a healthy cluster,
+/// because a pod template whose pods fail to start could then never be replaced.
 pub(super) fn restart_broken(observed: &Observed, workload: &Workload) -> Option<Action> {
     observed
         .pods
@@ -16,22 +19,23 @@ pub(super) fn restart_broken(observed: &Observed, workload: &Workload) -> Option
         .map(restart)
 }
 
-/// Restarts the outdated pod with the highest ordinal, if all other pods are serving, no partition is moving, all nodes reach
-/// each other, and no hints are pending. A pod that is not ready goes first, because the new template may fix it.
+/// Restarts the next outdated pod, if all other pods are serving, no partition is moving, all nodes reach each other, and no hints
+/// are pending. Otherwise, adds the reason to `wait_reasons`. Pods restart from the highest ordinal down, except that a pod that is
+/// not ready goes first, because the new template may fix it.
 pub(super) fn restart_next(
     desired: &Desired,
     observed: &Observed,
     workload: &Workload,
     ring: &Ring,
-    settled: bool,
-    waiting: &mut Vec<Reason>,
+    is_ring_settled: bool,
+    wait_reasons: &mut Vec<Reason>,
 ) -> Option<Action> {
     let outdated = || observed.pods.iter().rev().filter(|pod| is_outdated(observed, pod, workload));
     let pod = outdated().find(|pod| !pod.ready).or_else(|| outdated().next())?;
-    match blocker(desired, observed, workload, ring, settled, pod) {
+    match blocker(desired, observed, workload, ring, is_ring_settled, pod) {
         None => Some(restart(pod)),
         Some(why) => {
-            waiting.push(Reason::RolloutNeeds { why });
+            wait_reasons.push(Reason::RolloutNeeds { why });
             None
         }
     }
@@ -41,8 +45,8 @@ fn is_down(pod: &Pod) -> bool {
     !pod.running && pod.serving().is_none()
 }
 
-/// Whether a pod must be restarted with the current template. Pods that would lose their volume are handled by
-/// [`super::deleted_claims`].
+/// Whether a pod must be restarted with the current template. This excludes a pod whose PVC was deleted, because it
+/// would lose its volume. [`super::deleted_claims`] handles such pods.
 fn is_outdated(observed: &Observed, pod: &Pod, workload: &Workload) -> bool {
     let may_restart = !pod.terminating && !observed.will_lose_volume(pod);
     may_restart && !workload.revision.is_empty() && pod.revision != workload.revision
@@ -58,25 +62,25 @@ fn blocker(
     observed: &Observed,
     workload: &Workload,
     ring: &Ring,
-    settled: bool,
+    is_ring_settled: bool,
     next: &Pod,
 ) -> Option<String> {
-    if !settled {
+    if !is_ring_settled {
         return Some("a rebalance is in progress".to_owned());
     }
     if workload.replicas != desired.replicas {
         return Some("the number of pods is changing".to_owned());
     }
-    // The pod may be unreachable because of its old template. The other nodes then report it as unreachable and hold hints for
-    // it, which must not block its restart.
-    let is_unreachable = !next.ready && next.serving().is_none();
+    // `next` may be unreachable because of its old template. The other nodes then report one unreachable member, and hold hints
+    // for it. The checks below allow both, so that `next` can be restarted.
+    let is_next_unreachable = !next.ready && next.serving().is_none();
     for ordinal in 0..workload.replicas {
         let name = desired.pod(ordinal);
         let Some(pod) = observed.pod(ordinal).filter(|pod| (pod.ready || pod.uid == next.uid) && !pod.terminating)
         else {
             return Some(format!("{name} is not ready"));
         };
-        if is_unreachable && pod.uid == next.uid {
+        if is_next_unreachable && pod.uid == next.uid {
             continue;
         }
         let Some(node) = pod.serving() else {
@@ -86,10 +90,10 @@ fn blocker(
         if status.epoch != ring.epoch {
             return Some(format!("{name} is at ring epoch {}, not {}", status.epoch, ring.epoch));
         }
-        if status.unreachable.len() > usize::from(is_unreachable) {
+        if status.unreachable.len() > usize::from(is_next_unreachable) {
             return Some(format!("{name} cannot reach {} members", status.unreachable.len()));
         }
-        if status.hints > 0 && !is_unreachable {
+        if status.hints > 0 && !is_next_unreachable {
             return Some(format!("{name} still has {} hints to deliver", status.hints));
         }
     }

@@ -5,7 +5,7 @@
 //! pods were removed with a proof. `gone` lists the members whose removal is complete or whose data directory is lost.
 //! `waiting` collects the reasons why the operator cannot proceed, which are shown in the cluster's status.
 
-use super::{Action, Desired, Observed, Pod, Proof, Reason, Scaling, Workload, prove};
+use super::{Action, Desired, Observed, Pod, Proof, Reason, Scaling, Workload, prove_removable};
 use dynamo::moves::RemovalBlocker;
 use dynamo::ring::Ring;
 use std::collections::BTreeSet;
@@ -126,7 +126,7 @@ fn check_removal(
         if gone.contains(&member.incarnation) && ring.listed_partitions(member.index) == 0 {
             continue;
         }
-        let result = prove(ring, member, node);
+        let result = prove_removable(ring, member, node);
         proof = Some(result.map_err(|why| Reason::NoProof { pod: name.clone(), why })?);
     }
     if proof.is_none()

@@ -129,7 +129,7 @@ impl Mailbox {
 
     /// Whether the mailbox has overflowed, which means that messages were lost.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub fn has_overflowed(&self) -> bool {
         self.has_overflowed.load(SeqCst)
     }
 
@@ -139,7 +139,7 @@ impl Mailbox {
         let mut messages = self.messages.lock();
         if self.bytes.load(SeqCst) + bytes > self.bytes_max {
             self.has_overflowed.store(true, SeqCst);
-        } else if !self.is_full() {
+        } else if !self.has_overflowed() {
             self.bytes.fetch_add(bytes, SeqCst);
             messages.push_back(delivery);
         }
@@ -406,6 +406,6 @@ mod tests {
         for _ in 0..3 {
             broker.deliver(&message("a", "x"));
         }
-        assert!(mailbox.is_full() && mailbox.bytes() <= 150);
+        assert!(mailbox.has_overflowed() && mailbox.bytes() <= 150);
     }
 }

@@ -1,5 +1,8 @@
-//! Request retries. A request executes against the current ring, and restarts if the preference lists of its keys change before
-//! it takes effect.
+//! Request retries, and the errors that cause them. Each *attempt* executes a request against the current ring. The request is
+//! retried if the preference lists of its keys change before it takes effect.
+//!
+//! The leader of a hash slot executes transactions in *batches*, and proposes the writes of each batch in its Paxos ballot. A batch
+//! that also writes to other slots first *prepares* them: each stores its writes as an *intent*, which applies only on commit.
 
 use super::{Coordinator, RequestError};
 use crate::config::Limits;
@@ -21,22 +24,23 @@ pub(super) enum AttemptError {
     Retry,
     /// The preference lists of the keys differ in the ring with this epoch. Retry once that ring is installed.
     RingChanged(u64),
-    /// The write's timestamp was rejected. A timestamp just after this one would be accepted.
+    /// The write's timestamp was rejected as too early. Retry with a timestamp later than the one in this variant.
     TimestampRejected(Hlc),
     /// The request failed.
     Request(RequestError),
 }
 
-/// The reason why a ballot ended.
+/// The reason why a leader could not complete a batch in its ballot.
 pub(super) enum BallotError {
-    /// The leader must prepare a higher ballot, because another leader has taken over or a local commit has failed.
+    /// The leader must start a higher ballot, because another leader has taken over or a local disk write has failed.
     Preempted,
-    /// The keys must first be read from a quorum, because other replicas have different copies or the keys' database was flushed.
+    /// The batch must run again on keys read from a quorum. Either the leader's copies differ from those of other replicas, or a
+    /// `FLUSHDB` has removed keys that the batch read.
     CopiesDiffer,
-    /// Too many disks are full. `reason` is the error from one of the replicas. `is_accepted` is true if another replica has
-    /// accepted the batch.
+    /// Too many disks are full. `reason` is the error from one of the replicas. `is_accepted` is true if some replica has accepted
+    /// the batch, which may then still be decided.
     DiskFull { reason: String, is_accepted: bool },
-    /// The slot has an intent whose outcome this node has to learn first.
+    /// The slot has an intent, and the leader must first learn whether it has committed. The condition identifies its transaction.
     InDoubt(CommitCondition),
     /// Other slots that the batch needs are unavailable. Nothing was written.
     Blocked(Blocked),
@@ -46,7 +50,8 @@ pub(super) enum BallotError {
 
 /// Why a batch could not read or prepare other slots.
 pub(super) enum Blocked {
-    /// These slots refused or did not respond. If `error` is set, the transactions that need them fail. Otherwise they retry.
+    /// These slots refused or did not respond. Transactions that need these slots fail with `error` if it is set, and otherwise
+    /// retry.
     Slots { slots: BTreeSet<u16>, error: Option<RequestError> },
     /// The values of the keys exceed the amount that a batch may read.
     TooLarge,
@@ -69,8 +74,8 @@ impl<E: Into<AttemptError>> From<E> for BallotError {
 }
 
 impl AttemptError {
-    /// Adjusts this error for a request that an earlier attempt may have executed. A rejection implies that nothing was executed,
-    /// so it becomes `Unavailable`.
+    /// Adjusts this error for a request that an earlier attempt may have executed. An error that would tell the client that nothing
+    /// was executed becomes `Unavailable`, which leaves the outcome open.
     pub(super) fn after_unknown_outcome(self) -> Self {
         match self {
             Self::Retry
@@ -78,6 +83,7 @@ impl AttemptError {
             | Self::TimestampRejected(_)
             | Self::Request(RequestError::Unavailable { .. } | RequestError::TimedOut(_)) => self,
             Self::Request(error) => {
+                // `missing` is the free text in the message "0 of 1 required replicas responded; missing: …".
                 let missing = format!("{error}; it may have been applied");
                 Self::Request(RequestError::Unavailable { got: 0, need: 1, missing })
             }

@@ -1,9 +1,9 @@
-//! Quorum reads. The coordinator reads its local copy, if it has one, and queries other replicas until it has r responses. It
-//! sends them the hash of the local copy, and they return their copy only if it differs (Cassandra's digest reads). Keys that are
-//! requested together and have the same replicas share these messages.
+//! Quorum reads. The coordinator reads its local copy, if it has one, and queries other replicas until it has r responses. Each
+//! query contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads).
+//! Keys that are requested together and have the same replicas share these messages.
 //!
 //! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few
-//! replicas are up. `large` fetches large objects a few at a time.
+//! replicas are up. `large` fetches large objects a few at a time. `fault_injection` enables deliberate bugs, in tests only.
 
 mod fallbacks;
 mod large;
@@ -37,18 +37,18 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 struct KeyRead {
     key: Bytes,
     token: Token,
-    /// The epoch in which the key's preference list last changed.
+    /// The epoch (version) of the ring in which the key's preference list last changed.
     placement_epoch: u64,
     /// Number of responses required.
     needed: usize,
     /// Whether this node is eligible for a read lease on the key.
     is_lease_eligible: bool,
-    /// `None` if this node is not a replica, or if a transaction on the key remains undecided here.
-    local_copy: Option<ReadPermit>,
+    /// `None` if this node is not a replica, or if it has not learned in time whether a transaction on the key has committed.
+    read_permit: Option<ReadPermit>,
 }
 
-/// Permission to return the local copy of a key. It is valid only while the replica's count of failed commits equals
-/// `failed_commits`, because a failed commit may have rolled back an acknowledged transaction.
+/// Permission to return the local copy of a key. It is valid only while this node's count of failed disk commits equals
+/// `failed_commits`, because a failed disk commit may have rolled back the local copy of an acknowledged transaction.
 #[derive(Clone, Copy)]
 struct ReadPermit {
     failed_commits: u64,
@@ -59,14 +59,14 @@ struct QuorumRead {
     coordinator: Coordinator,
     installed: Arc<InstalledRing>,
     keys: Vec<KeyRead>,
-    /// Whether fallbacks may respond in place of replicas. Only for a single key, because keys with the same replicas may have
-    /// different fallbacks.
+    /// Whether fallbacks may respond in place of replicas. Set only in reads of a single key, because keys with the same
+    /// replicas may have different fallbacks.
     sloppy: bool,
     started: Instant,
     /// The local copy of each key, if this node is a replica. The other replicas send only the copies that differ.
     local_objects: Option<Vec<Hashed>>,
     state: Mutex<State>,
-    /// Held until read repair has finished with the objects that were read.
+    /// Held until read repair has finished. It delays the removal of tombstones, so that read repair cannot resurrect a value.
     operation: OperationGuard,
 }
 
@@ -76,8 +76,9 @@ struct State {
     unqueried: Vec<MemberIndex>,
     /// Each member's objects that differ from the local copies.
     responses: Vec<(MemberIndex, Vec<found::Object>)>,
-    /// Nodes that hold a read lease on one of the keys, granted by a replica that has responded.
+    /// The nodes to which the responding replicas have granted a read lease on any of the keys.
     lease_holders: Vec<NodeId>,
+    /// The name of each failed member with the reason, for the error message.
     failures: Vec<String>,
     /// Replicas that cannot read their disks.
     storage_failed: Vec<MemberIndex>,
@@ -93,7 +94,7 @@ struct State {
     queried: Vec<Arc<Peer>>,
     /// Members whose stream closed during the read. Each is retried once.
     disconnected: Vec<MemberIndex>,
-    /// The epoch of a ring in which the preference lists have changed.
+    /// If set, the read must restart with a ring of at least this epoch, usually because a preference list has changed.
     newer_epoch: Option<u64>,
     /// Wakes the client's task, if it is waiting.
     waker: Option<Waker>,
@@ -107,24 +108,25 @@ impl Coordinator {
 
     async fn attempt_read(&self, key: &Bytes, options: Consistency) -> Result<Object, AttemptError> {
         self.parts.replica.prefetch([key]).await;
-        let local_copy = self.wait_for_local_copy(key).await;
+        let read_permit = self.wait_for_read_permit(key).await;
         self.check_key(key)?;
         let installed = self.installed()?;
-        let key_read = self.key_read(&installed, key, options, local_copy);
+        let key_read = self.key_read(&installed, key, options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
             return Ok(object);
         }
         let quorum_read = QuorumRead::start(self, installed, vec![key_read], options);
         quorum_read.wait_for_quorum().await?;
-        Ok(quorum_read.merge(0, &quorum_read.responses()).finish().await?)
+        let key_index = 0;
+        Ok(quorum_read.merge(key_index, &quorum_read.responses()).finish().await?)
     }
 
     /// Reads a key locally, if that needs no quorum and no waiting.
     pub(crate) fn try_read(&self, key: &Bytes, options: Consistency) -> Option<Object> {
-        let local_copy = self.wait_for_local_copy(key).now_or_never()?;
+        let read_permit = self.wait_for_read_permit(key).now_or_never()?;
         self.check_key(key).ok()?;
         let read = |installed: &_| {
-            let key_read = self.key_read(installed, key, options, local_copy);
+            let key_read = self.key_read(installed, key, options, read_permit);
             if self.parts.replica.needs_prefetch(key_read.token, key) {
                 None
             } else {
@@ -145,13 +147,13 @@ impl Coordinator {
             return vec![self.read(key.clone(), options).await];
         }
         self.parts.replica.prefetch(&keys).await;
-        let mut local_copies = Vec::with_capacity(keys.len());
+        let mut read_permits = Vec::with_capacity(keys.len());
         for key in &keys {
-            local_copies.push(self.wait_for_local_copy(key).await);
+            read_permits.push(self.wait_for_read_permit(key).await);
         }
         let mut results: Vec<_> = keys.iter().map(|_| None).collect();
         let mut merged = Vec::new();
-        for (positions, quorum_read) in self.start_reads(&keys, &local_copies, options, &mut results) {
+        for (positions, quorum_read) in self.start_reads(&keys, &read_permits, options, &mut results) {
             match quorum_read.wait_for_quorum().await {
                 Ok(()) => {
                     let responses = quorum_read.responses();
@@ -159,6 +161,7 @@ impl Coordinator {
                         merged.push((position, quorum_read.merge(index, &responses)));
                     }
                 }
+                // The keys remain without a result, so they are retried below.
                 Err(AttemptError::Retry | AttemptError::RingChanged(_) | AttemptError::TimestampRejected(_)) => {}
                 // Any one of the keys may have caused the failure, so each is retried separately.
                 Err(AttemptError::Request(RequestError::Unavailable { .. })) if positions.len() > 1 => {}
@@ -178,25 +181,28 @@ impl Coordinator {
         results.into_iter().flatten().collect()
     }
 
-    /// Reads locally the keys that need no quorum, and starts quorum reads for the rest. Keys with the same replicas share a
-    /// quorum read if this node is one of those replicas, because the others then have little to send. Returns each quorum read
+    /// Reads the keys that need no quorum locally, into `results`, and starts quorum reads for the rest. Returns each quorum read
     /// with the positions of its keys.
+    ///
+    /// Keys with the same replicas share a quorum read only if this node can read its own copies. The other replicas then send
+    /// only the copies that differ, so their replies stay small.
     fn start_reads(
         &self,
         keys: &[Bytes],
-        local_copies: &[Option<ReadPermit>],
+        read_permits: &[Option<ReadPermit>],
         options: Consistency,
         results: &mut [Option<Result<Object, RequestError>>],
     ) -> Vec<(Vec<usize>, Arc<QuorumRead>)> {
         let Ok(installed) = self.installed() else { return Vec::new() };
         let mut groups: BTreeMap<_, Vec<(usize, KeyRead)>> = BTreeMap::new();
         for (index, key) in keys.iter().enumerate().filter(|(_, key)| self.check_key(key).is_ok()) {
-            let key_read = self.key_read(&installed, key, options, local_copies[index]);
+            let key_read = self.key_read(&installed, key, options, read_permits[index]);
             if let Some(object) = self.read_locally(&installed, &key_read) {
                 results[index] = Some(Ok(object));
                 continue;
             }
-            let group_id = if key_read.local_copy.is_some() { 0 } else { index + 1 };
+            // Keys with a local copy share group 0 of their preference list. Any other key gets a group of its own.
+            let group_id = if key_read.read_permit.is_some() { 0 } else { index + 1 };
             let list = &installed.placement(key_read.token).preference;
             groups.entry((list, group_id)).or_default().push((index, key_read));
         }
@@ -207,8 +213,8 @@ impl Coordinator {
         groups.into_values().map(start).collect()
     }
 
-    /// Waits for an undecided transaction on the key, if there is one.
-    async fn wait_for_local_copy(&self, key: &Bytes) -> Option<ReadPermit> {
+    /// Waits until no transaction on the key is undecided. Returns `None` after a timeout or a storage error.
+    async fn wait_for_read_permit(&self, key: &Bytes) -> Option<ReadPermit> {
         let failed_commits = self.parts.replica.wait_until_readable(key).await.ok()?;
         Some(ReadPermit { failed_commits })
     }
@@ -218,15 +224,16 @@ impl Coordinator {
         installed: &InstalledRing,
         key: &Bytes,
         options: Consistency,
-        local_copy: Option<ReadPermit>,
+        read_permit: Option<ReadPermit>,
     ) -> KeyRead {
         let token = installed.view.token(key);
         let placement = installed.placement(token);
         let list = &placement.preference;
         let needed = read_quorum_size(installed, list, options).clamp(1, list.len());
-        let local_copy = local_copy.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
-        // Use a quorum if the client specifies the number of replicas, or asks for strict reads, which do not rely on clocks.
-        let may_read_locally = local_copy.is_some()
+        let read_permit = read_permit.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
+        // Use no lease if the client specifies r, or asks for strict reads, which must not rely on clocks. Nor does a lease cover
+        // an *unreplicated* write: one that this node has stored as its coordinator, but that may not have reached a quorum yet.
+        let may_use_lease = read_permit.is_some()
             && options.read.is_none()
             && !options.strict
             && !self.parts.replica.may_be_unreplicated(token);
@@ -235,22 +242,25 @@ impl Coordinator {
             token,
             placement_epoch: placement.epoch,
             needed,
-            is_lease_eligible: may_read_locally && self.is_lease_eligible(installed, list, needed),
-            local_copy,
+            is_lease_eligible: may_use_lease && self.is_lease_eligible(installed, list, needed),
+            read_permit,
         }
     }
 
     /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.
     fn read_locally(&self, installed: &InstalledRing, key_read: &KeyRead) -> Option<Object> {
-        let ReadPermit { failed_commits } = key_read.local_copy?;
-        let context = HolderState { epoch: installed.view.epoch(), failed_commits };
-        if key_read.needed > 1 && !(key_read.is_lease_eligible && self.has_lease(key_read.token.slot(), context)) {
+        let ReadPermit { failed_commits } = key_read.read_permit?;
+        let lease_state = HolderState { epoch: installed.view.epoch(), failed_commits };
+        if key_read.needed > 1
+            && !(key_read.is_lease_eligible && self.has_lease(key_read.token.slot(), lease_state))
+        {
             return None;
         }
         let object = self.parts.replica.read(key_read.token, &key_read.key, key_read.placement_epoch).ok()?;
         let object = decode_object(object.unwrap_or_default()).ok()?;
         let is_replicated = key_read.needed == 1 || !self.parts.replica.may_be_unreplicated(key_read.token);
         let is_valid = is_replicated && self.parts.replica.failed_commits() == failed_commits;
+        // `without_flushed` hides the values that `FLUSHDB` or `FLUSHALL` has deleted.
         is_valid.then(|| self.parts.replica.without_flushed(&key_read.key, object))
     }
 }
@@ -262,9 +272,9 @@ impl QuorumRead {
         keys: Vec<KeyRead>,
         options: Consistency,
     ) -> Arc<Self> {
-        // The operation must start before anything is read.
+        // Take the guard before reading anything, so that tombstone removal waits for every value that this read sees.
         let operation = coordinator.parts.replica.grace_period_guard();
-        let KeyRead { token, needed, local_copy, .. } = keys[0];
+        let KeyRead { token, needed, read_permit, .. } = keys[0];
         let list = &installed.placement(token).preference;
         let mut state = State {
             quorum: ReadQuorum::new(list, needed),
@@ -273,7 +283,7 @@ impl QuorumRead {
             lease_holders: Vec::new(),
             failures: Vec::new(),
             storage_failed: Vec::new(),
-            is_any_waiting: local_copy.is_none() && installed.me.is_some_and(|me| list.contains(&me)),
+            is_any_waiting: read_permit.is_none() && installed.me.is_some_and(|me| list.contains(&me)),
             is_any_overloaded: false,
             has_fallbacks: false,
             outstanding: 0,
@@ -282,13 +292,13 @@ impl QuorumRead {
             newer_epoch: None,
             waker: None,
         };
-        let local_objects = installed.me.zip(local_copy).and_then(|(me, ReadPermit { failed_commits })| {
+        let local_objects = installed.me.zip(read_permit).and_then(|(me, ReadPermit { failed_commits })| {
             let read_hashed = |KeyRead { key, token, placement_epoch, .. }: &KeyRead| {
                 let hashed = coordinator.parts.replica.read_hashed(*token, key, *placement_epoch);
                 hashed.map(Option::unwrap_or_default)
             };
             match keys.iter().map(read_hashed).collect::<Result<Vec<_>, _>>() {
-                // A commit has failed. Restart the read, as after a ring change.
+                // A disk commit has failed since the permit was issued. Restart the read, as after a ring change.
                 Ok(_) if coordinator.parts.replica.failed_commits() != failed_commits => {
                     state.newer_epoch = Some(coordinator.parts.ring.epoch());
                 }
@@ -336,6 +346,7 @@ impl QuorumRead {
         let mut next_check = self.started;
         while next_check < deadline {
             next_check = deadline.min(next_check + STALL_CHECK_INTERVAL);
+            // `None` if the read is still in progress at the time of the check.
             let failure = match timeout_at(next_check, self.outcome()).await {
                 Ok(Err(AttemptError::Request(failure))) => Some(failure),
                 Ok(outcome) => return outcome,
@@ -348,6 +359,7 @@ impl QuorumRead {
                     self.query_next(&mut state);
                 }
             }
+            // Probe whether the replicas that have not responded are down. If so, fallbacks may respond in their place.
             // Boxed to keep the future small for reads that need no fallbacks.
             let outage = Box::pin(self.check_outage()).await;
             if outage == Some(Outage::Confirmed) && Box::pin(self.query_fallbacks()).await {
@@ -381,8 +393,8 @@ impl QuorumRead {
         .await
     }
 
-    /// Queries the next reachable member. If none is reachable, it queries the next member anyway, which may be about to
-    /// reconnect.
+    /// Queries the next reachable member. If none is reachable, it queries the next member anyway, because that member may be
+    /// about to reconnect.
     fn query_next(self: &Arc<Self>, state: &mut State) {
         let Some(&first) = state.unqueried.first() else { return };
         let peers = &self.coordinator.parts.peers;
@@ -398,6 +410,7 @@ impl QuorumRead {
             return self.record_failure(state, member, &PeerError::Down);
         };
         if self.keys[0].is_lease_eligible {
+            // A lease from this peer would have saved the query. Recording the miss may request such a lease.
             self.coordinator.record_lease_miss(&peer);
         }
         let (quorum_read, queried) = (self.clone(), peer.clone());
@@ -417,7 +430,8 @@ impl QuorumRead {
         }
     }
 
-    /// Sends the read to a replica. If the objects exceed `bytes_max`, it returns only their size. Zero means no limit.
+    /// Sends the read to a replica. If the objects exceed `bytes_max`, the replica returns only their size. A `bytes_max` of zero
+    /// means no limit.
     fn send(
         &self,
         peer: &Arc<Peer>,
@@ -431,6 +445,7 @@ impl QuorumRead {
         };
         let read = Read { items: self.keys.iter().enumerate().map(item).collect(), bytes_max };
         let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
+        // The keys are in the items, so the request's own key is empty.
         peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply)
     }
 
@@ -446,6 +461,7 @@ impl QuorumRead {
         let mut state = self.state.lock();
         state.outstanding -= 1;
         match response {
+            // A replica omits the objects that equal the local copies. Without local copies, it must send an object for each key.
             Ok(reply::Result::Found(found))
                 if self.local_objects.is_some() || found.objects.len() == self.keys.len() =>
             {
@@ -491,6 +507,7 @@ impl State {
 /// Returns the read quorum for a preference list.
 fn read_quorum_size(installed: &InstalledRing, list: &[MemberIndex], options: Consistency) -> usize {
     let quorums = &installed.view.ring().quorums;
+    // `for_list` returns `(r, w)`, scaled if the length of the list differs from the ring's replication factor.
     let scaled = || match fault_injection::is_enabled("quorums-of-another-list-length") {
         true => usize::from(quorums.r),
         false => quorums.for_list(list.len()).0,

@@ -1,8 +1,11 @@
 //! Plain writes, from the client's request until a quorum has stored them.
 //!
 //! A replica of the key coordinates the write: it stores the new object (`replica/update.rs`) and sends it to the other replicas
-//! (`replicate`). A node that is not a replica forwards the write to one, and retries on the next if there is no response
-//! (`timestamps`). A value that a transaction has written is overwritten in a transaction.
+//! (`replicate.rs`). Any other node forwards the write to a replica, and tries the next replica if there is no response.
+//! `Timestamps` chooses the timestamp of each attempt, so that a retried write does not take effect twice.
+//!
+//! A key that a transaction has written is overwritten in a transaction. Transactions are committed in *batches*; a batch is
+//! *undecided* while this node does not know the outcome of its Paxos proposal.
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::forward::unreachable_error;
@@ -25,30 +28,30 @@ use tokio::time::timeout;
 /// A write that this node has coordinated.
 struct LocalWrite {
     written: Written,
-    /// The timestamp of a later value on another replica, if it came from a clock that is ahead. That value may have been
-    /// acknowledged before this write started.
+    /// Set if another replica has a value with a later timestamp, from a clock that is ahead. That value may have been acknowledged
+    /// before this write started, so this write must be repeated with a timestamp after this one.
     future_timestamp: Option<Hlc>,
 }
 
 impl Coordinator {
-    /// Coordinates the write if this node is a replica of the key, and otherwise forwards it to one. A replica also forwards it,
-    /// if another one is reachable, while its disk is full or while it is still copying the partition and so does not know which
-    /// values the write replaces.
+    /// Coordinates the write if this node is a replica of the key, and otherwise forwards it to a replica. A replica also tries to
+    /// forward the write in two cases: its disk is full, or it is still copying the partition and does not have the values to
+    /// replace.
     ///
-    /// `shared` is the command's timestamp, if the write must share it with the command's other writes.
+    /// `shared_timestamp` is the command's timestamp, if the write must share it with the command's other writes.
     pub(crate) async fn write(
         &self,
         key: &Bytes,
         write: &Write,
         options: Consistency,
-        shared: Option<SharedTimestamp>,
+        shared_timestamp: Option<SharedTimestamp>,
     ) -> Result<Written, RequestError> {
         self.check_key(key)?;
         if let Payload::Bytes(value) = &write.payload {
             self.check_value(value.len())?;
         }
         let replica = &self.parts.replica;
-        let timestamps = Timestamps::new(replica, &write.payload, shared);
+        let timestamps = Timestamps::new(replica, &write.payload, shared_timestamp);
         let attempt = || async {
             let written = self.try_write(key, write, options, &timestamps).await;
             if let Err(AttemptError::TimestampRejected(latest)) = written {
@@ -58,14 +61,15 @@ impl Coordinator {
                 .map_err(|error| if timestamps.may_be_applied() { error.after_unknown_outcome() } else { error })
         };
         let written = self.retry_on_new_ring(attempt).await?;
-        // The write is too old, for example after a long pause of this node. Transactions that did not see it may have later
-        // timestamps.
+        // Do not acknowledge a write whose timestamp is too old, for example after a long pause of this node. The write may have
+        // lost to a transaction that did not see it but has a later timestamp.
         if timestamps.age() >= replica.write_lifetime() {
             return Err(RequestError::TimedOut(self.parts.limits.request_timeout));
         }
         Ok(written)
     }
 
+    /// Makes one attempt at [`Self::write`], with the ring that is currently installed on this node.
     async fn try_write(
         &self,
         key: &Bytes,
@@ -75,15 +79,16 @@ impl Coordinator {
     ) -> Result<Written, AttemptError> {
         let installed = self.installed()?;
         let placement = installed.placement(installed.view.token(key));
-        let serves = installed.me.is_some_and(|me| placement.serves(me));
-        if !serves || !self.parts.replica.committer().has_disk_space() {
+        // `installed.me` is this node's index in the ring, or `None` if this node is not a member.
+        let has_partition = installed.me.is_some_and(|me| placement.serves(me));
+        if !has_partition || !self.parts.replica.committer().has_disk_space() {
             let (replicas, message) = (placement.replicas(), to_message(write, options));
             // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
             let is_repeatable = write.causality == Causality::Overwrite
                 || fault_injection::is_enabled("write-with-context-resent");
             let repeatable = is_repeatable.then_some(timestamps);
-            // Forwarding is boxed to keep the future small for locally coordinated writes.
             let timeout = self.parts.limits.request_timeout;
+            // Forwarding is boxed to keep the future small for locally coordinated writes.
             match Box::pin(
                 self.with_timeout(self.forward(&installed, &replicas, key, &message, repeatable, timeout)),
             )
@@ -92,15 +97,15 @@ impl Coordinator {
                 Some(coordinated) => {
                     let (timestamp, context) =
                         (Hlc(coordinated.timestamp), Context::decode_from_peer(&coordinated.context));
-                    // Otherwise, if the local clock is behind, the replicas would reject the next write.
+                    // Advance the local clock. If it stayed behind, the replicas would reject this node's next write.
                     self.parts.replica.observe(timestamp);
                     let context = context.map_err(decode_error)?;
                     return Ok(Written { timestamp, context, existed: coordinated.existed });
                 }
-                // No replica has responded. A guest fails the write: tombstone collection waits only for members, so a guest's
-                // hints could resurrect deleted keys. A replica coordinates the write itself after all, and any other member
-                // stores it on fallbacks.
+                // No replica has responded. A process outside the ring, such as a backup job, must not use fallbacks: tombstone
+                // collection waits only for members, so its hints could resurrect deleted keys.
                 None if installed.me.is_none() => return Err(unreachable_error(&installed, &replicas).into()),
+                // This node is a replica that tried to forward the write. It coordinates the write itself, below.
                 None if installed.me.is_some_and(|me| placement.contains(me)) => {}
                 None => {
                     let stored = self.store_on_fallbacks(&installed, key, write, options, timestamps.local_mode());
@@ -120,7 +125,8 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
-        match self.coordinate_locally(installed, key, write, options, timestamps.local_mode(), false).await? {
+        let (timestamp_mode, ignore_transactions) = (timestamps.local_mode(), false);
+        match self.coordinate_locally(installed, key, write, options, timestamp_mode, ignore_transactions).await? {
             Some(written) => Ok(written),
             // Boxed to keep the future small for keys that no transaction has written.
             None => Box::pin(self.overwrite_in_transaction(installed, key, write, options, timestamps)).await,
@@ -140,6 +146,8 @@ impl Coordinator {
     ) -> Result<Option<Written>, AttemptError> {
         let attempt = || self.coordinate_once(installed, key, write, options, timestamp_mode, ignore_transactions);
         let Some(LocalWrite { written, future_timestamp }) = attempt().await? else { return Ok(None) };
+        // With `Proposed` and `Final`, the node that received the command has chosen the timestamp, so that node handles the retry.
+        // With `Within`, this replica takes the timestamp from its own clock.
         match (future_timestamp, timestamp_mode) {
             (None, _) => Ok(Some(written)),
             (Some(future), TimestampMode::Proposed(_) | TimestampMode::Final(_)) => {
@@ -167,7 +175,7 @@ impl Coordinator {
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &self.parts.replica;
         replica.prefetch([key]).await;
-        let transactions = match write.causality {
+        let on_transactional_key = match write.causality {
             Causality::Overwrite if ignore_transactions => OnTransactionalKey::Overwrite,
             // A value that a transaction has written, or may have written, must be overwritten in a transaction.
             Causality::Overwrite => {
@@ -177,19 +185,23 @@ impl Coordinator {
                 }
                 OnTransactionalKey::Reject { failed_commits }
             }
-            // Wait only a limited time for an undecided batch, because too few replicas may be up to decide it. After that, the
-            // write becomes a sibling.
+            // Wait for any undecided batch that writes the key, but ignore a timeout: too few replicas may be up to decide the
+            // batch. The write then becomes a sibling of the batch's value.
             Causality::Context(_) => {
                 let _ = replica.wait_until_readable(key).await;
                 OnTransactionalKey::Overwrite
             }
         };
-        // No tombstone is collected until this operation ends. Otherwise an in-flight copy could resurrect the key.
-        let (operation, failed_commits) = (replica.grace_period_guard(), replica.failed_commits());
+        // No tombstone is collected while the grace period guard is held. Otherwise an in-flight copy could resurrect the key.
+        let (grace_guard, failed_commits) = (replica.grace_period_guard(), replica.failed_commits());
+        // Until `unreplicated.end()`, this node does not serve the key under its read lease, because a quorum may lack the write.
         let unreplicated = replica.begin_unreplicated(token);
         // This waits only if the commit queue is full.
         let coordinated = self.with_timeout(async {
-            match replica.coordinate(token, key, write, placement_epoch, transactions, timestamp_mode).await {
+            match replica
+                .coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode)
+                .await
+            {
                 Err(ReplicaError::TransactionalKey) => Ok(None),
                 Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
                 coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
@@ -205,13 +217,13 @@ impl Coordinator {
         let CoordinatedWrite { encoded, object, timestamp, existed } = coordinated;
         let written = Written { timestamp, context: object.context(), existed };
         let (installed, durable) = (installed.clone(), Some(durable));
-        let replication = Replication::start(self, installed, key.clone(), encoded, options, durable, operation);
+        let replication = Replication::start(self, installed, key.clone(), encoded, options, durable, grace_guard);
         replication.wait_for_quorum().await?;
         unreplicated.end();
         if replica.failed_commits() != failed_commits
             && !fault_injection::is_enabled("lease-kept-after-failed-local-write")
         {
-            // The write may exist only on other replicas, so this node must stop serving reads under its leases.
+            // A local disk write has failed, so this write may exist only on other replicas. Stop serving reads under leases.
             replica.read_leases.drop_all_slots();
         }
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
@@ -233,8 +245,8 @@ impl Coordinator {
         Ok(Some(LocalWrite { written, future_timestamp }))
     }
 
-    /// Overwrites, in a transaction, a value that transactions have written, so that the write is ordered with respect to each of
-    /// them. If no majority is available and sloppy quorums are allowed, it falls back to a plain write.
+    /// Overwrites a key that transactions have written. The write runs as a transaction too, so that it is ordered with them. If no
+    /// majority is available and sloppy quorums are allowed, it falls back to a plain write.
     async fn overwrite_in_transaction(
         &self,
         installed: &Arc<InstalledRing>,
@@ -243,6 +255,7 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
+        // `Change::Replace` takes the value without the type prefix of the stored format.
         let bytes = match &write.payload {
             Payload::Bytes(value) => Some(strip_marker(value)),
             Payload::Tombstone => None,
@@ -252,7 +265,7 @@ impl Coordinator {
         let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
         let limits = &self.parts.limits;
         let is_sloppy = installed.view.ring().quorums.sloppy && !options.strict;
-        // Shorter than the forwarding node's timeout, so that it does not retry the write on another replica.
+        // Fall back before a node that has forwarded the write times out and retries it on another replica.
         let time_limit = if is_sloppy { forward_timeout(limits) * 3 / 4 } else { limits.request_timeout };
         let transaction = self.retry_on_new_ring(|| async {
             match self.try_transaction(&keys, &transaction, Some(timestamps)).await {
@@ -274,11 +287,13 @@ impl Coordinator {
             Err(RequestError::Unavailable { .. } | RequestError::Uncertain(_) | RequestError::TimedOut(_))
                 if is_sloppy =>
             {
-                let written =
-                    self.coordinate_locally(installed, key, write, options, timestamps.local_mode(), true).await;
+                let (timestamp_mode, ignore_transactions) = (timestamps.local_mode(), true);
+                let written = self
+                    .coordinate_locally(installed, key, write, options, timestamp_mode, ignore_transactions)
+                    .await;
                 written.map_err(AttemptError::after_unknown_outcome)?.ok_or(AttemptError::Retry)
             }
-            // An overwrite is safe to retry.
+            // Report `Unavailable` instead of `Uncertain`, because the client can safely retry an overwrite.
             Err(RequestError::Uncertain(missing)) => {
                 Err(RequestError::Unavailable { got: 0, need: 1, missing }.into())
             }
@@ -286,8 +301,8 @@ impl Coordinator {
         }
     }
 
-    /// Stores a write on fallbacks when no replica is reachable. The value becomes a sibling of any values that the replicas
-    /// have.
+    /// Stores a write on fallbacks when no replica is reachable. The write is *blind*: this node has no copy of the key, so the
+    /// value becomes a sibling of any values that the replicas have.
     async fn store_on_fallbacks(
         &self,
         installed: &Arc<InstalledRing>,
@@ -296,11 +311,14 @@ impl Coordinator {
         options: Consistency,
         timestamp_mode: TimestampMode,
     ) -> Result<Written, AttemptError> {
-        let operation = self.parts.replica.grace_period_guard();
+        let grace_guard = self.parts.replica.grace_period_guard();
         let CoordinatedWrite { encoded, object, timestamp, .. } =
             self.parts.replica.coordinate_blind(key, write, timestamp_mode)?;
         let (installed, key) = (installed.clone(), key.clone());
-        Replication::start(self, installed, key, encoded, options, None, operation).wait_for_quorum().await?;
+        let no_local_copy = None;
+        Replication::start(self, installed, key, encoded, options, no_local_copy, grace_guard)
+            .wait_for_quorum()
+            .await?;
         Ok(Written { timestamp, context: object.context(), existed: false })
     }
 }
@@ -316,6 +334,7 @@ fn to_message(write: &Write, options: Consistency) -> Operation {
             Causality::Overwrite => coordinate::Causality::Overwrite(true),
             Causality::Context(context) => coordinate::Causality::Context(context.encode()),
         }),
+        // 0 selects the cluster's default write quorum.
         required_acks: u32::from(options.write.unwrap_or(0)),
         strict: options.strict,
         ..Coordinate::default()

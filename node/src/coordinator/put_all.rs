@@ -1,8 +1,8 @@
 //! Plain writes of several keys by one command, such as `MSET`.
 //!
-//! Keys in the same hash slot share a timestamp, so that when two commands race, the same one wins on all of those keys. The
-//! timestamp cannot change after a rejection, because other keys may already have been written with it. It is therefore derived
-//! from a read of the keys, and is final from the start.
+//! Keys in the same hash slot share a timestamp, so that when two commands race, one of them wins on all of those keys. If a
+//! replica rejects the timestamp of a single write as too old, the write is retried with a new one. A shared timestamp cannot
+//! change, because other keys may already have been written with it. It is therefore chosen once, after reading the keys.
 
 use super::timestamps::SharedTimestamp;
 use super::{Consistency, Coordinator, RequestError, Write, Written};
@@ -21,21 +21,24 @@ impl Coordinator {
         options: Consistency,
     ) -> Vec<Result<Written, RequestError>> {
         let slots: Vec<u16> = writes.iter().map(|(key, _)| slot(key)).collect();
-        let mut sorted = slots.clone();
-        sorted.sort_unstable();
-        let is_shared = |index: &usize| {
-            let first = sorted.partition_point(|slot| *slot < slots[*index]);
-            sorted.get(first + 1) == Some(&slots[*index]) && self.parts.replica.uses_single_timestamp()
+        let mut sorted_slots = slots.clone();
+        sorted_slots.sort_unstable();
+        // A write uses the shared timestamp if another write is in the same slot. That requires `uses_single_timestamp`: a data
+        // level at which a write keeps its timestamp across retries.
+        let shares_timestamp = |index: &usize| {
+            let first = sorted_slots.partition_point(|slot| *slot < slots[*index]);
+            sorted_slots.get(first + 1) == Some(&slots[*index]) && self.parts.replica.uses_single_timestamp()
         };
-        let (timestamp, is_shared) = (&OnceCell::new(), &is_shared);
+        let (timestamp, shares_timestamp) = (&OnceCell::new(), &shares_timestamp);
         let write = |index: usize| async move {
-            let keys = || (0..writes.len()).filter(is_shared).map(|index| writes[index].0.clone()).collect();
-            let shared = match is_shared(&index) {
-                // Boxed to keep the future small for the other writes.
-                true => Some(*Box::pin(timestamp.get_or_init(|| self.timestamp_after(keys()))).await),
+            let sharing_keys =
+                || (0..writes.len()).filter(shares_timestamp).map(|index| writes[index].0.clone()).collect();
+            let shared_timestamp = match shares_timestamp(&index) {
+                // Boxed to keep the future small for writes that share no timestamp.
+                true => Some(*Box::pin(timestamp.get_or_init(|| self.timestamp_after(sharing_keys()))).await),
                 false => None,
             };
-            (index, self.write(&writes[index].0, &writes[index].1, options, shared).await)
+            (index, self.write(&writes[index].0, &writes[index].1, options, shared_timestamp).await)
         };
         let mut written: Vec<_> =
             stream::iter(0..writes.len()).map(write).buffer_unordered(OPERATIONS_MAX).collect().await;
@@ -43,8 +46,8 @@ impl Coordinator {
         written.into_iter().map(|(_, written)| written).collect()
     }
 
-    /// Returns a timestamp that is later than the keys' values on a majority. Keys that cannot be read in time are ignored, so
-    /// that writes stay available; for them, only the clock determines the order.
+    /// Reads the keys from a majority of their replicas, and returns a timestamp that is later than all values found. Keys that
+    /// cannot be read in time are ignored, so that writes stay available. For those keys, only the clock orders the writes.
     async fn timestamp_after(&self, keys: Vec<Bytes>) -> SharedTimestamp {
         let majority = self.parts.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
         let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);

@@ -88,7 +88,7 @@ impl Coordinator {
                 wanted_slots = coordinator.slots_to_lease_from(&installed, &grantor);
                 // If the current lease covers a slot that is no longer wanted, let the lease expire, so that writes to that slot
                 // stop waiting for this node.
-                if leases.abandon_unless_within(grantor_id, &wanted_slots, now) {
+                if leases.abandon_if_covers_other_slots(grantor_id, &wanted_slots, now) {
                     return;
                 }
             }

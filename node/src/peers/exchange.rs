@@ -1,4 +1,8 @@
 //! The server side of a peer stream: it receives frames of requests, and sends frames of replies.
+//!
+//! The *sender* is the peer that opened the stream. A node is identified by its *incarnation*, a UUID that changes if the node
+//! loses its volume. An *epoch* is a version of the ring. A request's *placement epoch* is the epoch in which the replicas of its
+//! key last changed, so this node needs a ring at least that new to execute the request.
 
 use super::Peers;
 use super::client::BATCH_BYTES_MAX;
@@ -24,14 +28,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use uuid::Uuid;
 
-/// Maximum number of frames per peer whose writes are not stored yet, or that wait for a newer ring.
+/// Maximum number of unfinished frames per peer. A frame is unfinished while it waits for a newer ring, or for its writes to be
+/// stored.
 const FRAMES_IN_FLIGHT_MAX: usize = 64;
 /// Maximum number of reply frames that are queued for writing.
 const REPLY_FRAMES_MAX: usize = 8;
 
 /// Executes requests from peers.
 pub trait RequestHandler: Send + Sync + 'static {
-    /// Executes one request. Up to their first wait, requests run in the order in which they appear in the frame.
+    /// Executes one request. The returned futures are first polled in the order of the requests in their frame.
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Handled>;
 
     /// Returns the reply to a write once its commit has finished: `ack` on success, and otherwise an error.
@@ -42,7 +47,7 @@ pub trait RequestHandler: Send + Sync + 'static {
 pub enum Handled {
     /// The reply is ready.
     Done(reply::Result),
-    /// The write is queued for commit. This reply is sent once the write is durable.
+    /// The write is queued for commit. `Submitted` resolves when the commit has finished, and `Stored` is the reply on success.
     Storing(Submitted, Stored),
 }
 
@@ -67,69 +72,74 @@ impl PeerService {
         }
         let (reader, writer) = tokio::io::split(io);
         let mut incoming = FrameReader::new(reader);
-        let Ok(Ok(Some(first))) = tokio::time::timeout(SILENCE_MAX, incoming.next()).await else { return };
-        let (sender, is_receiver) = match self.check_handshake(&first) {
-            Ok(checked) => checked,
+        let Ok(Ok(Some(handshake))) = tokio::time::timeout(SILENCE_MAX, incoming.next()).await else { return };
+        let (sender, is_intended_recipient) = match self.check_handshake(&handshake) {
+            Ok(validated) => validated,
             Err(reason) => return tracing::debug!(%reason, "peer stream refused"),
         };
         let (replies, outgoing) = mpsc::channel::<Frame>(REPLY_FRAMES_MAX);
         let _ = replies.try_send(handshake_frame(&self.peers.ring, sender));
-        if !is_receiver {
-            // The sender expected another incarnation, and the handshake tells it which node is here. Its separate stream to this
-            // incarnation stays open.
+        if !is_intended_recipient {
+            // The sender expected another incarnation at this address. Send only the handshake, which identifies this node. Do not
+            // register the stream: that would close any stream that the sender has opened to this node's real incarnation.
             drop(replies);
+            let no_flush_times = Vec::new;
             let _ =
-                tokio::time::timeout(SILENCE_MAX, FrameWriter::new(writer).write_all(outgoing, Vec::new)).await;
+                tokio::time::timeout(SILENCE_MAX, FrameWriter::new(writer).write_all(outgoing, no_flush_times))
+                    .await;
             return;
         }
-        let replaced = self.register_stream(sender);
-        let idle = IdleMode::for_peer(first.hello.is_some_and(|hello| hello.supports_slow_heartbeats));
+        let closed = self.register_stream(sender);
+        let idle_mode = IdleMode::for_peer(handshake.hello.is_some_and(|hello| hello.supports_slow_heartbeats));
         let session = Session {
             peers: self.peers.clone(),
             handler: self.handler.clone(),
             replies,
-            peer_epoch: AtomicU64::new(first.epoch),
+            peer_epoch: AtomicU64::new(handshake.epoch),
             sent_ring_epoch: AtomicU64::new(0),
-            replaced: replaced.clone(),
+            closed: closed.clone(),
         };
-        let _ended = replaced.drop_guard();
-        // Use separate tasks, so that they are not cancelled while starting the requests of a frame.
+        let _close_on_return = closed.drop_guard();
+        // Spawn these futures instead of selecting on them, so that a write error cannot cancel `run` halfway through a frame.
         let (writes_tx, writes_rx) = mpsc::channel(FRAMES_IN_FLIGHT_MAX);
         let session = Arc::new(session);
         tokio::spawn(session.clone().acknowledge_writes(writes_rx));
-        tokio::spawn(session.run(incoming, idle, writes_tx));
-        // Send flush times with the replies, so that the sender neither returns nor builds on flushed data that it reads here.
-        let (replica, mut flushes_sent) = (&self.peers.replica, 0);
-        let flushed = || replica.flush_times_if_changed(&mut flushes_sent);
-        if let Err(error) = FrameWriter::new(writer).write_all(outgoing, flushed).await {
+        tokio::spawn(session.run(incoming, idle_mode, writes_tx));
+        // Send the times of the latest `FLUSHDB`s with the replies. A sender that missed a flush could otherwise return flushed
+        // values that it reads from this node, or compute new values from them.
+        let (replica, mut sent_flush_version) = (&self.peers.replica, 0);
+        let new_flush_times = || replica.flush_times_if_changed(&mut sent_flush_version);
+        if let Err(error) = FrameWriter::new(writer).write_all(outgoing, new_flush_times).await {
             tracing::debug!(%error, "peer stream failed");
         }
     }
 
     /// Validates the handshake. Returns the sender's incarnation, and whether this node is the intended recipient.
-    fn check_handshake(&self, first: &Frame) -> Result<(Uuid, bool), Status> {
-        let hello =
-            first.hello.as_ref().ok_or_else(|| Status::invalid_argument("the first frame is not a handshake"))?;
+    fn check_handshake(&self, handshake: &Frame) -> Result<(Uuid, bool), Status> {
+        let hello = handshake
+            .hello
+            .as_ref()
+            .ok_or_else(|| Status::invalid_argument("the first frame is not a handshake"))?;
         let ring = &self.peers.ring;
         let (ours, theirs) = (ring.cluster(), uuid_from("cluster", &hello.cluster)?);
         if theirs == ours {
-            let is_receiver =
+            let is_intended_recipient =
                 hello.receiver.is_empty() || uuid_from("receiver", &hello.receiver)? == ring.incarnation();
-            return Ok((uuid_from("incarnation", &hello.incarnation)?, is_receiver));
+            return Ok((uuid_from("incarnation", &hello.incarnation)?, is_intended_recipient));
         }
         Err(Status::failed_precondition(format!("this node belongs to cluster {ours}, not to {theirs}")))
     }
 
-    /// Registers a new stream from a sender, and cancels its previous one. Requests left on the old stream must not be started,
-    /// because the sender considers them lost and no longer tracks them.
+    /// Registers a new stream from a sender, and cancels the sender's previous stream. Requests left on the old stream must not be
+    /// started, because the sender considers them lost and no longer tracks them.
     fn register_stream(&self, sender: Uuid) -> CancellationToken {
-        let replaced = CancellationToken::new();
+        let closed = CancellationToken::new();
         let mut streams = self.streams.lock();
         streams.retain(|_, stream| !stream.is_cancelled());
-        if let Some(previous) = streams.insert(sender, replaced.clone()) {
+        if let Some(previous) = streams.insert(sender, closed.clone()) {
             previous.cancel();
         }
-        replaced
+        closed
     }
 
     /// Waits until all currently open streams have closed.
@@ -151,20 +161,22 @@ struct Session {
     /// The newest epoch whose ring was sent on this stream.
     sent_ring_epoch: AtomicU64,
     /// Cancelled when the sender opens a newer stream, or when this one closes.
-    replaced: CancellationToken,
+    closed: CancellationToken,
 }
 
 impl Session {
+    /// Reads frames and starts their requests, and sends heartbeats, until the stream closes.
     async fn run<R: AsyncRead + Unpin>(
         self: Arc<Self>,
         mut incoming: FrameReader<R>,
-        idle: IdleMode,
+        idle_mode: IdleMode,
         writes_tx: mpsc::Sender<PendingWrites>,
     ) {
         let session = self;
+        // Each frame with unfinished requests holds a clone of `outstanding`.
         let (frame_permits, outstanding) = (Arc::new(Semaphore::new(FRAMES_IN_FLIGHT_MAX)), Arc::new(()));
-        let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, idle.heartbeat_interval());
-        let (started, mut idle) = (Instant::now(), IdleTimeout::new(idle));
+        let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
+        let (stream_started, mut idle_timeout) = (Instant::now(), IdleTimeout::new(idle_mode));
         let has_outstanding = || Arc::strong_count(&outstanding) > 1;
         let leaving = session.peers.leaving.cancelled();
         tokio::pin!(leaving);
@@ -172,11 +184,13 @@ impl Session {
         loop {
             let mut frame = tokio::select! {
                 biased;
-                () = heartbeats.next(|| has_outstanding() || session.is_behind()) => {
+                // Heartbeats use the short interval while the closure returns true.
+                () = heartbeats.next(|| has_outstanding() || session.has_older_ring()) => {
                     session.send_heartbeat();
                     continue;
                 }
-                // Announce the shutdown immediately, because the peer closes the stream only when it knows of it.
+                // Announce the shutdown immediately, in a heartbeat: the sender closes the stream only after it has seen the
+                // announcement.
                 () = &mut leaving, if !has_announced_shutdown => {
                     has_announced_shutdown = true;
                     session.send_heartbeat();
@@ -186,15 +200,17 @@ impl Session {
                     Ok(Some(frame)) => frame,
                     Ok(None) | Err(_) => return,
                 },
-                // Closing the stream shows the peer that its messages do not arrive. If only that direction were broken, the peer
-                // would otherwise keep receiving heartbeats, consider the stream healthy, and wait for replies that never come.
-                // `started` suffices as the start time, because a reply is outstanding only for a message that was received.
-                () = idle.expired(|| has_outstanding().then_some(started)) => return,
-                () = session.replaced.cancelled() => return,
+                // Close the stream if the sender has been silent for too long. If only the inbound direction were broken, the
+                // sender would otherwise keep receiving heartbeats, and wait for replies that never come.
+                //
+                // The closure returns the time since which a reply has been outstanding. The earlier `stream_started` gives the
+                // same result, because silence is never counted from before the last message.
+                () = idle_timeout.expired(|| has_outstanding().then_some(stream_started)) => return,
+                () = session.closed.cancelled() => return,
             };
             session.sync_ring(&mut frame).await;
             if frame.requests.is_empty() {
-                idle.record_message();
+                idle_timeout.record_message();
                 continue;
             }
             let permit = tokio::select! {
@@ -203,17 +219,17 @@ impl Session {
                 () = session.send_heartbeats(&mut heartbeats) => return,
             };
             let Ok(permit) = permit else { return };
-            // Reset the timeout only now, because time in which this side was not reading must not count against the peer.
-            idle.record_message();
-            let operation = session.peers.replica.grace_period_guard();
-            // Check only after the operation has started. Tombstone collection, which waits for in-flight operations, then either
+            // Reset the timeout only now, so that the wait for the permit does not count as silence of the sender.
+            idle_timeout.record_message();
+            let grace_period_guard = session.peers.replica.grace_period_guard();
+            // Tombstone collection waits for grace period guards, so take the guard before this check. The collection then either
             // waits for this frame, or the frame is never executed.
-            if session.replaced.is_cancelled() {
+            if session.closed.is_cancelled() {
                 return;
             }
             let (requests, need_new_ring) = split_by_epoch(frame.requests, session.peers.ring.epoch());
             let requests_guard =
-                Arc::new(RequestsGuard { _operation: operation, _outstanding: outstanding.clone() });
+                Arc::new(RequestsGuard { _grace_period: grace_period_guard, _outstanding: outstanding.clone() });
             let frame_guard = FrameGuard { _permit: Arc::new(permit), requests_guard };
             session.start_requests(requests, &writes_tx, &frame_guard).await;
             if !need_new_ring.is_empty() {
@@ -222,7 +238,7 @@ impl Session {
         }
     }
 
-    /// Sends a heartbeat.
+    /// Sends a heartbeat, which may also request the sender's newer ring.
     fn send_heartbeat(&self) {
         let ring_wanted = self.try_start_ring_request();
         // A full channel means that replies are being sent, and they also serve as heartbeats.
@@ -233,7 +249,7 @@ impl Session {
     async fn send_heartbeats(&self, heartbeats: &mut Ticks) {
         loop {
             tokio::select! {
-                () = self.replaced.cancelled() => return,
+                () = self.closed.cancelled() => return,
                 () = heartbeats.next(|| true) => self.send_heartbeat(),
             }
         }
@@ -256,7 +272,7 @@ impl Session {
         }
     }
 
-    fn is_behind(&self) -> bool {
+    fn has_older_ring(&self) -> bool {
         self.peer_epoch.load(Relaxed) > self.peers.ring.epoch()
     }
 
@@ -277,8 +293,8 @@ impl Session {
         self.start_requests(requests, &writes_tx, &frame_guard).await;
     }
 
-    /// Starts all requests of a frame, and replies in one frame to those that complete immediately. The others get their replies
-    /// when their writes are durable, or when they have otherwise completed.
+    /// Starts all requests of a frame, and replies in one frame to those that complete immediately. Each remaining request gets its
+    /// reply when it completes. A write completes when it is durable.
     async fn start_requests(
         self: &Arc<Self>,
         requests: Vec<Request>,
@@ -286,7 +302,7 @@ impl Session {
         frame_guard: &FrameGuard,
     ) {
         let (mut done, mut done_bytes) = (Vec::new(), 0);
-        let (mut durable, mut to_store, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut committing, mut waiting_writes, mut waiting_non_writes) = (Vec::new(), Vec::new(), Vec::new());
         for request in requests {
             let (id, is_write) = (request.id, is_write(&request));
             let mut handled = self.handler.clone().handle(request);
@@ -303,24 +319,24 @@ impl Session {
                         done_bytes = 0;
                     }
                 }
-                Some(Handled::Storing(submitted, ack)) => durable.push((id, submitted, ack)),
-                None if is_write => to_store.push((id, handled)),
-                None => waiting.push((id, handled)),
+                Some(Handled::Storing(submitted, ack)) => committing.push((id, submitted, ack)),
+                None if is_write => waiting_writes.push((id, handled)),
+                None => waiting_non_writes.push((id, handled)),
             }
         }
         self.send(&mut done).await;
-        if !durable.is_empty() {
-            let _ = writes_tx.send(PendingWrites { durable, _frame_guard: frame_guard.clone() }).await;
+        if !committing.is_empty() {
+            let _ = writes_tx.send(PendingWrites { committing, _frame_guard: frame_guard.clone() }).await;
         }
-        if !to_store.is_empty() {
-            tokio::spawn(self.clone().reply_when_done(to_store, frame_guard.clone()));
+        if !waiting_writes.is_empty() {
+            tokio::spawn(self.clone().reply_when_done(waiting_writes, frame_guard.clone()));
         }
-        if !waiting.is_empty() {
-            tokio::spawn(self.clone().reply_when_done(waiting, frame_guard.requests_guard.clone()));
+        if !waiting_non_writes.is_empty() {
+            tokio::spawn(self.clone().reply_when_done(waiting_non_writes, frame_guard.requests_guard.clone()));
         }
     }
 
-    /// Acknowledges writes when they are durable. All writes that one disk sync has covered share a frame.
+    /// Acknowledges writes when they are durable. The replies to all writes of one disk sync are sent in one frame.
     async fn acknowledge_writes(self: Arc<Self>, mut frames: mpsc::Receiver<PendingWrites>) {
         let mut replies = Vec::new();
         loop {
@@ -332,12 +348,12 @@ impl Session {
                     frame
                 }
             };
-            for (id, mut durable, ack) in frame.durable {
-                let outcome = match (&mut durable).now_or_never() {
+            for (id, mut commit, ack) in frame.committing {
+                let outcome = match (&mut commit).now_or_never() {
                     Some(outcome) => outcome,
                     None => {
                         self.send(&mut replies).await;
-                        durable.await
+                        commit.await
                     }
                 };
                 replies.push(Reply { id, result: Some(self.handler.reply_to_write(outcome, ack)) });
@@ -375,8 +391,8 @@ impl Session {
         let mut frame = self.empty_frame();
         if replies.iter().any(stale) {
             let newest = ring_frame(&self.peers.ring);
-            // Attach the ring, because the sender cannot request it on this stream. Once is enough: a frame either arrives or the
-            // stream closes.
+            // The sender's ring is stale. Attach the current ring, because the sender cannot request it on this stream. Send each
+            // ring only once: a frame is lost only if the stream closes.
             if self.sent_ring_epoch.fetch_max(newest.epoch, Relaxed) < newest.epoch {
                 frame = newest;
             }
@@ -393,18 +409,20 @@ fn split_by_epoch(requests: Vec<Request>, epoch: u64) -> (Vec<Request>, Vec<Requ
     requests.into_iter().partition(|request| request.placement_epoch <= epoch)
 }
 
-/// Whether a request contains data that this node must store. Only such requests apply backpressure. The others may be waiting
-/// for later messages on the same stream, so it must still be read, and only the sender limits their number.
+/// Whether a request contains data that this node must store. Only such requests count against `FRAMES_IN_FLIGHT_MAX` while they
+/// run. Any other request may be waiting for a later message on the same stream, so it must not stop this node from reading the
+/// stream. Only the sender limits the number of those other requests.
 fn is_write(request: &Request) -> bool {
     matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Paxos(_)))
 }
 
-/// A request that has started but not completed.
+/// The ID and the future of a request that has started but not completed.
 type Waiting = (u64, BoxFuture<'static, Handled>);
 
 /// The requests of one frame whose writes are being committed, in the order of the commit queue.
 struct PendingWrites {
-    durable: Vec<(u64, Submitted, Stored)>,
+    /// The ID, the commit and the acknowledgement of each request.
+    committing: Vec<(u64, Submitted, Stored)>,
     _frame_guard: FrameGuard,
 }
 
@@ -417,6 +435,6 @@ struct FrameGuard {
 
 /// Held until all requests of a frame have completed.
 struct RequestsGuard {
-    _operation: OperationGuard,
+    _grace_period: OperationGuard,
     _outstanding: Arc<()>,
 }

@@ -1,8 +1,8 @@
 //! Peer health: drives the failure detector with the clock, and times out silent streams.
 //!
-//! While a reply is outstanding on a stream, both ends send frequent heartbeats, so that a failure is detected quickly. On an
-//! idle stream heartbeats are rare, because every node pays that cost for every other node. Version 0.3.0 and earlier always
-//! send frequent heartbeats.
+//! A *stream* is this node's connection to a peer. While a reply is outstanding on a stream, both ends send frequent heartbeats, so
+//! that a failure is detected quickly. On an idle stream heartbeats are rare, because every node sends them to every other node.
+//! Nodes of version 0.3.0 and earlier always send frequent heartbeats.
 
 use dynamo::detector::{Detector, SilenceTimer};
 use parking_lot::Mutex;
@@ -20,21 +20,22 @@ const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) const SUSPECTED_AFTER: Duration = Duration::from_millis(750);
 /// A stream with no message for this long (four heartbeats) is closed.
 pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1000);
+/// Replaces `SILENCE_MAX` while a stream is idle and its heartbeats are slow.
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(16);
-/// A peer that replies to no request for this long is avoided. This is longer than a sync on a busy disk.
+/// A peer is also suspected if it should reply quickly, but sends no reply for this long. A sync on a busy disk takes less time.
 const STALL_MAX: Duration = Duration::from_millis(2000);
 
 /// The heartbeat mode of both ends of a stream while no reply is outstanding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IdleMode {
-    /// Heartbeats continue at the normal rate.
+    /// Heartbeats continue at `HEARTBEAT_INTERVAL`.
     Normal,
-    /// Heartbeats are rare.
+    /// Heartbeats slow down to `IDLE_HEARTBEAT_INTERVAL`.
     Slow,
 }
 
 impl IdleMode {
-    /// Returns the mode to use with a peer. The argument is the flag from its hello.
+    /// Returns the mode to use with a peer. The argument comes from the peer's handshake message.
     pub(super) fn for_peer(supports_slow_heartbeats: bool) -> Self {
         if supports_slow_heartbeats { Self::Slow } else { Self::Normal }
     }
@@ -52,6 +53,7 @@ impl IdleMode {
 /// This node's view of one peer's health.
 #[derive(Debug)]
 pub struct PeerHealth {
+    /// The origin of the times that are passed to the detector, which has no clock.
     started: Instant,
     state: Mutex<(Detector, IdleMode)>,
 }
@@ -61,7 +63,7 @@ impl PeerHealth {
         Self { started: Instant::now(), state: Mutex::new((Detector::new(Duration::ZERO), IdleMode::Normal)) }
     }
 
-    /// Resets the detector after a stream has closed, because its state says nothing about the next stream.
+    /// Resets the detector after a stream has closed, because the old state says nothing about the next stream.
     pub(super) fn reset(&self) {
         self.state.lock().0 = Detector::new(self.started.elapsed());
     }
@@ -77,7 +79,7 @@ impl PeerHealth {
         self.state.lock().0.record_message(self.started.elapsed());
     }
 
-    /// Records that a request is being sent. `is_prompt` is true if the peer should reply quickly. It must be followed by
+    /// Records that a request is being sent. `is_prompt` is true if the peer should reply quickly. Each call must be followed by
     /// [`PeerHealth::record_response`] or [`PeerHealth::record_abandoned`], unless the stream closes.
     pub(super) fn record_request(&self, is_prompt: bool) {
         self.state.lock().0.record_request(is_prompt, self.started.elapsed());
@@ -113,7 +115,7 @@ impl PeerHealth {
         silent < SUSPECTED_AFTER && detector.stalled_for(now) < STALL_MAX
     }
 
-    /// Returns how long the peer has gone without replying while requests are waiting.
+    /// Returns how long the peer has gone without replying to requests that it should answer quickly, or zero if none is waiting.
     #[must_use]
     pub fn stalled_for(&self) -> Duration {
         self.state.lock().0.stalled_for(self.started.elapsed())
@@ -124,14 +126,16 @@ impl PeerHealth {
 pub(super) struct IdleTimeout {
     started: Instant,
     silence: SilenceTimer,
-    /// A single timer for all messages. Messages do not reset it; it is rearmed when it fires.
+    /// Wakes the task to check `silence`. A message does not reset this timer. If it fires too early, it is set again.
     timer: Pin<Box<Sleep>>,
 }
 
 impl IdleTimeout {
     pub(super) fn new(idle: IdleMode) -> Self {
         let started = Instant::now();
-        let silence = SilenceTimer::new(SILENCE_MAX, idle.silence_max(), HEARTBEAT_INTERVAL, Duration::ZERO);
+        // If a check is more than `lateness_max` late, `SilenceTimer` assumes that this process was paused.
+        let (lateness_max, now) = (HEARTBEAT_INTERVAL, Duration::ZERO);
+        let silence = SilenceTimer::new(SILENCE_MAX, idle.silence_max(), lateness_max, now);
         Self { started, silence, timer: Box::pin(sleep_until(started + idle.silence_max())) }
     }
 
@@ -178,12 +182,13 @@ mod tests {
         sleep(Duration::from_secs(3)).await;
         assert!(slow.is_alive() && !slow.was_heard_within(SUSPECTED_AFTER));
         assert!(!normal.is_alive(), "a peer that should send frequent heartbeats is suspected");
-        slow.record_request(false);
+        let is_prompt = false;
+        slow.record_request(is_prompt);
         sleep(SUSPECTED_AFTER - Duration::from_millis(1)).await;
         assert!(slow.is_alive());
         sleep(Duration::from_millis(1)).await;
         assert!(!slow.is_alive());
-        slow.record_response(false);
+        slow.record_response(is_prompt);
         assert!(slow.is_alive());
     }
 

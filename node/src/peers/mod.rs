@@ -1,4 +1,8 @@
 //! Communication with the other members: one long-lived stream to each, which carries batches of requests and batches of replies.
+//! *Bulk calls*, such as those that copy partitions, use gRPC on a separate connection.
+//!
+//! A member is identified by its *incarnation*, a UUID that changes if the node loses its volume. An *epoch* is a version of the
+//! ring.
 
 mod client;
 mod exchange;
@@ -52,6 +56,7 @@ pub struct Peers {
     replica: Arc<Replica>,
     connector: Connector,
     limits: Arc<Limits>,
+    /// Aligns the heartbeats of all streams to the same instants.
     ticker: Ticker,
     /// Total size of the outstanding requests to all peers.
     outstanding_bytes: Arc<AtomicUsize>,
@@ -59,6 +64,7 @@ pub struct Peers {
     last_ring_request: Mutex<Option<(Instant, u64)>>,
     /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
+    /// Cancelled to close the streams to all peers.
     shutdown: CancellationToken,
 }
 
@@ -137,7 +143,7 @@ impl Peers {
     pub async fn follow_ring(self: Arc<Self>) {
         let mut epochs = self.ring.watch();
         loop {
-            self.refresh();
+            self.update_peers();
             tokio::select! {
                 () = self.shutdown.cancelled() => return,
                 changed = epochs.changed() => if changed.is_err() { return },
@@ -169,7 +175,7 @@ impl Peers {
         self.peers.read().get(&incarnation).cloned()
     }
 
-    /// The peer whose incarnation ends with these 64 bits.
+    /// The peer with this node ID, which is the low 64 bits of its incarnation.
     #[must_use]
     pub fn by_node_id(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.read().values().find(|peer| peer.node_id() == id).cloned()
@@ -205,24 +211,27 @@ impl Peers {
 
     /// Returns the peers that are unreachable now. Idle peers that have not been heard from recently are pinged.
     pub async fn unreachable(&self) -> Vec<Arc<Peer>> {
-        let asked = self.all().into_iter().map(|peer| async { (!peer.check_reachable().await).then_some(peer) });
-        join_all(asked).await.into_iter().flatten().collect()
+        let checks = self.all().into_iter().map(|peer| async { (!peer.check_reachable().await).then_some(peer) });
+        join_all(checks).await.into_iter().flatten().collect()
     }
 
-    /// Installs a ring document if it is newer than the current one.
+    /// Installs a ring if it is newer than the current one. Failures are only logged.
     pub async fn offer_ring(&self, ring: SignedRing) {
+        // `fence_writers` waits until all writes that were admitted under the previous ring are in the commit queue.
         if let Err(error) = self.ring.install(ring, || self.replica.fence_writers()).await {
             tracing::warn!(%error, "cannot install a ring received from a peer");
         }
     }
 
-    /// Records the database flush times that a peer has reported.
-    async fn record_flushes(&self, until: &[u64]) {
-        if until.is_empty() {
+    /// Applies the `FLUSHDB` timestamps that a peer has reported, one for each database. Values written up to those times are
+    /// hidden.
+    async fn record_flushes(&self, flush_times: &[u64]) {
+        if flush_times.is_empty() {
             return;
         }
-        // Do not make the replies on this stream wait for the disk. Any write that they cause is queued behind the flush.
-        let stored = self.replica.begin_flush(until).await;
+        // Store the timestamps in the background, so that the peer's replies do not wait for the disk. This is safe because any
+        // write that those replies cause is committed after the timestamps.
+        let stored = self.replica.begin_flush(flush_times).await;
         tokio::spawn(async move {
             if let Err(error) = stored.await {
                 tracing::warn!(%error, "cannot store the flush timestamps of databases");
@@ -230,7 +239,7 @@ impl Peers {
         });
     }
 
-    /// Installs the ring from a frame with this epoch. It is ignored unless the epoch is newer.
+    /// Installs a ring that arrived on a stream, if its `epoch` is newer than this node's.
     async fn install_ring_if_newer(&self, epoch: u64, ring: SignedRing) {
         if epoch > self.ring.epoch() {
             self.offer_ring(ring).await;
@@ -244,16 +253,17 @@ impl Peers {
         if peer_epoch <= own_epoch {
             return false;
         }
-        let mut asked = self.last_ring_request.lock();
+        let mut last_request = self.last_ring_request.lock();
         let is_pending =
-            asked.is_some_and(|(at, epoch)| epoch == own_epoch && at.elapsed() < RING_REQUEST_TIMEOUT);
+            last_request.is_some_and(|(at, epoch)| epoch == own_epoch && at.elapsed() < RING_REQUEST_TIMEOUT);
         if !is_pending {
-            *asked = Some((Instant::now(), own_epoch));
+            *last_request = Some((Instant::now(), own_epoch));
         }
         !is_pending
     }
 
-    fn refresh(self: &Arc<Self>) {
+    /// Connects to the new members of the ring, and closes the streams to members that have left or changed their address.
+    fn update_peers(self: &Arc<Self>) {
         let Some(installed) = self.ring.load() else { return };
         let members = &installed.view.ring().members;
         let mut peers = self.peers.write();
@@ -291,11 +301,12 @@ impl Peers {
         is_recipient: fn(&Peer) -> bool,
     ) -> Vec<reply::Result> {
         let peers = self.all();
-        let asked = peers.iter().filter(|peer| peer.is_up() && is_recipient(peer)).map(|peer| {
-            let request = peer.request(Bytes::new(), 0, operation.clone());
+        let requests = peers.iter().filter(|peer| peer.is_up() && is_recipient(peer)).map(|peer| {
+            let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+            let request = peer.request(no_key, no_placement_epoch, operation.clone());
             async { tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok() }
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 }
 

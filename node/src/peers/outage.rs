@@ -14,21 +14,23 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum number of other peers that are pinged. One reply is enough.
+/// Maximum number of peers to ping, to check that this node is not isolated. One reply is enough.
 const WITNESSES_MAX: usize = 4;
 /// Interval between checks of a peer that is being probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A probe that takes longer than this is inconclusive, because this node was paused for part of it.
+/// A probe waits for the peer for at most `SILENCE_MAX` (one second). If the wait lasts longer than `PROBE_MAX`, this node must
+/// have been paused, and the probe is inconclusive.
 const PROBE_MAX: Duration = Duration::from_millis(1500);
 
 impl Peers {
-    /// Probes a peer that is not up, which takes up to a second. A confirmed outage is cached until the peer responds again.
+    /// Checks whether a peer is down. Unless the peer is known to be up, this probes it, which takes up to a second. A confirmed
+    /// outage is cached until the peer responds again.
     pub async fn check_outage(&self, peer: &Arc<Peer>) -> Outage {
         if peer.is_up() {
             return Outage::Unconfirmed;
         }
         let requested_at = Instant::now();
-        // Requests that arrive during a probe share its result.
+        // The lock is held during a probe. Callers that wait for the lock reuse the result of that probe.
         let mut last_probe = peer.probe.last.lock().await;
         if peer.probe.is_confirmed.load(Relaxed) {
             return Outage::Confirmed;
@@ -50,6 +52,7 @@ impl Peers {
             return Outage::Unconfirmed;
         }
         let outages = join_all(peers.iter().map(|peer| self.check_outage(peer))).await;
+        // The variants are ordered: `Confirmed` < `Isolated` < `Unconfirmed`.
         outages.into_iter().max().unwrap_or(Outage::Confirmed)
     }
 
@@ -69,7 +72,7 @@ impl Peers {
         }
     }
 
-    /// Whether a round trip to any peer succeeds now.
+    /// Whether any peer answers a ping within `SUSPECTED_AFTER`, the time after which a silent peer no longer counts as up.
     async fn can_reach_any_peer(&self) -> bool {
         let witnesses = self.all().into_iter().filter(|peer| peer.is_up()).take(WITNESSES_MAX);
         let pings: Vec<_> = witnesses.map(|peer| Box::pin(async move { peer.ping().await })).collect();
@@ -77,7 +80,8 @@ impl Peers {
     }
 }
 
-/// Waits until the peer is up, and returns true. Returns false as soon as a connection attempt that started after `since` fails.
+/// Waits until the peer is up, and returns true. Returns false as soon as a connection attempt fails, unless that attempt started
+/// before `since`.
 async fn wait_until_up(peer: &Peer, since: Instant) -> bool {
     let mut has_requested_reconnect = false;
     while !peer.is_up() {

@@ -1,9 +1,10 @@
 //! Tracks timestamps that were ahead of this node's wall clock when it received them.
 //!
-//! They come from a clock that is fast or, below data level 5, from a retried write. A coordinator that has missed such a value
-//! would give a later write an earlier timestamp, and that write would be lost. So replicas report such values, and the
-//! coordinator repeats the write with a later timestamp. Other newer values are not reported: they were written concurrently, so
-//! either write may win.
+//! Such a *future timestamp* comes from a clock that is fast or, below data level 5, from a retried write. A coordinator that has
+//! missed a value with a future timestamp would give the next write an earlier timestamp, and the new write would be lost. So replicas
+//! report future timestamps in their replies, and the coordinator repeats its write with a later timestamp.
+//!
+//! A value that is newer than the write, but has no future timestamp, is not reported. It was written concurrently, so either may win.
 
 use super::Replica;
 use dynamo::hlc::{Clock, Hlc};
@@ -13,14 +14,16 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// Maximum skew between correctly synchronized clocks, in milliseconds.
 pub const SKEW_TOLERANCE_MS: u64 = 50;
-/// Maximum time after its timestamp for which a write may still be in flight, in milliseconds.
+/// Maximum time from the assignment of a write's timestamp until the write reaches a replica, in milliseconds.
 const IN_FLIGHT_MS_MAX: u64 = 10_000;
 
-/// The latest timestamp that was ahead of the wall clock, in Unix milliseconds.
+/// The latest timestamp that was ahead of the wall clock, in Unix milliseconds. Zero if there has been none.
 #[derive(Default)]
 pub(super) struct FutureTimestamps(AtomicU64);
 
 impl FutureTimestamps {
+    /// Records a timestamp that leads the wall clock by at least `SKEW_TOLERANCE_MS`. A lead above `Clock::DRIFT_MAX_MS` is
+    /// ignored, as it is by the hybrid logical clock (HLC).
     pub(super) fn record(&self, timestamp: Hlc, wall_ms: u64) {
         if (SKEW_TOLERANCE_MS..=Clock::DRIFT_MAX_MS).contains(&timestamp.millis().saturating_sub(wall_ms)) {
             self.0.fetch_max(timestamp.millis(), SeqCst);
@@ -29,17 +32,19 @@ impl FutureTimestamps {
 }
 
 impl Replica {
-    /// Returns a key's newest timestamp if it may have been ahead of the wall clock. In that case, a write with an earlier
-    /// timestamp may have started after that value was acknowledged.
+    /// Returns a key's newest timestamp if it may have been a future timestamp. A write with an earlier timestamp is then not
+    /// necessarily older: it may have started after the key's newest value was acknowledged.
+    ///
+    /// `placement_epoch` is the version of the key's preference lists at the sender. Returns `None` if it differs from this node's.
     #[must_use]
     pub fn future_timestamp(&self, token: Token, key: &[u8], placement_epoch: u64) -> Option<Hlc> {
-        let ahead_ms = self.future_timestamps.0.load(SeqCst);
-        if ahead_ms == 0 || ahead_ms + IN_FLIGHT_MS_MAX < self.now_ms() {
+        let latest_future_ms = self.future_timestamps.0.load(SeqCst);
+        if latest_future_ms == 0 || latest_future_ms + IN_FLIGHT_MS_MAX < self.now_ms() {
             return None;
         }
         let object = Object::decode(self.read(token, key, placement_epoch).ok()??).ok()?;
-        // Allow for the tolerance: a logical clock that is ahead stands still until the wall clock catches up, and its timestamps
-        // are no longer recorded once they are within the tolerance.
-        object.max_timestamp().filter(|newest| newest.millis() <= ahead_ms + SKEW_TOLERANCE_MS)
+        // The last future timestamps may be up to `SKEW_TOLERANCE_MS` later than the recorded one, because `record` ignores timestamps
+        // once the wall clock is that close to them. (An HLC that is ahead stands still until the wall clock catches up.)
+        object.max_timestamp().filter(|newest| newest.millis() <= latest_future_ms + SKEW_TOLERANCE_MS)
     }
 }

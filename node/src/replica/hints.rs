@@ -1,7 +1,8 @@
 //! Storage for hinted handoff: objects stored on behalf of unreachable members (Dynamo §4.6).
 //!
-//! A hint's key is the target's incarnation followed by the storage key, and its value is the merged object. So there is at most
-//! one hint per member and key, and delivering it twice is harmless.
+//! The member for which a hint is stored is its *target*, identified by its *incarnation*: the UUID of its data directory. A hint's
+//! key consists of that UUID, the token of the object's key, and the object's key. A new object for the same key is merged into
+//! the existing hint, so there is at most one hint per target and key. Delivering a hint twice is harmless.
 
 use super::{Objects, Prefetch, ReplicaError, split_storage_key, storage_key, token_and_key};
 use crate::config::Limits;
@@ -18,13 +19,16 @@ use uuid::Uuid;
 
 /// Maximum size of a page of hints, which is read in a single scan.
 const PAGE_BYTES_MAX: usize = 256 << 10;
+/// Size of the target's UUID at the start of a hint key.
+const TARGET_BYTES: usize = 16;
 
 /// The hints that this node stores.
 pub struct Hints {
+    /// The engine's keyspace for hints, with an in-memory overlay of the writes that are not committed yet.
     objects: Objects,
     counters: Arc<HintCounters>,
     bytes_max: u64,
-    /// The time of the oldest hint, as of the last full scan. Zero if that scan found none.
+    /// The write time of the oldest hint that a delivery pass has left undelivered, or zero if there is none.
     oldest_ms: AtomicU64,
 }
 
@@ -68,7 +72,7 @@ impl Hints {
         let counters = Arc::new(HintCounters::new());
         objects.overlay.on_rollback({
             let (counters, engine) = (counters.clone(), objects.reader.engine().clone());
-            Box::new(move |key, counted| counters.correct(engine.as_ref(), key, counted))
+            Box::new(move |key, rolled_back| counters.recount_key(engine.as_ref(), key, rolled_back))
         });
         objects.reader.engine().visit(Keyspace::Hints, &ScanRange::everything(), &mut |key, value| {
             counters.adjust(key, 1, signed(key.len() + value.len()));
@@ -85,15 +89,15 @@ impl Hints {
         (u64::try_from(count).unwrap_or(0), u64::try_from(bytes).unwrap_or(0))
     }
 
-    /// Returns the time of the oldest hinted write, in Unix milliseconds. Returns `None` if there are no hints, or no scan has
-    /// seen them yet.
+    /// Returns the time of the oldest hinted write, in Unix milliseconds. Returns `None` if there are no hints, or if no
+    /// delivery pass has seen them yet.
     #[must_use]
     pub fn oldest_ms(&self) -> Option<u64> {
         let oldest = Some(self.oldest_ms.load(Ordering::Relaxed));
         oldest.filter(|&oldest_ms| oldest_ms > 0 && self.usage().0 > 0)
     }
 
-    /// Records the time of the oldest write that a full scan of the hints found.
+    /// Records the write time of the oldest hint that a delivery pass has left undelivered.
     pub fn set_oldest_ms(&self, oldest_ms: Option<u64>) {
         self.oldest_ms.store(oldest_ms.unwrap_or(0), Ordering::Relaxed);
     }
@@ -104,7 +108,8 @@ impl Hints {
         self.counters.slots.get(usize::from(token.slot())).is_none_or(|count| count.load(Ordering::Acquire) > 0)
     }
 
-    /// Stores a hint for a member. Returns `None` if an equal or newer hint is already stored.
+    /// Stores a hint for a member. Returns a future that resolves when the hint is durable, or `None` if an equal or newer hint
+    /// is already durable.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
@@ -120,12 +125,13 @@ impl Hints {
             return Err(ReplicaError::HintsFull { bytes, bytes_max: self.bytes_max });
         }
         self.prefetch(target, token, key).await;
-        let reservation = self.objects.committer.reserve(16 + key.len() + incoming.len()).await?;
+        let reservation = self.objects.committer.reserve(TARGET_BYTES + key.len() + incoming.len()).await?;
         let hint_key = hint_key(target, token, key);
-        let counted = hint_key.clone();
+        let counter_key = hint_key.clone();
+        // The closure returns the new value, or `None` to keep the current one.
         let ((), submitted) = self.objects.update(hint_key, reservation, |current| {
             let Some(current) = current else {
-                self.counters.adjust(&counted, 1, signed(counted.len() + incoming.len()));
+                self.counters.adjust(&counter_key, 1, signed(counter_key.len() + incoming.len()));
                 return Ok((Some(incoming), ()));
             };
             let local = Object::decode(current.clone())?;
@@ -134,7 +140,7 @@ impl Hints {
                 return Ok((None, ()));
             }
             let encoded = merged.encode();
-            self.counters.adjust(&counted, 0, signed(encoded.len()) - signed(current.len()));
+            self.counters.adjust(&counter_key, 0, signed(encoded.len()) - signed(current.len()));
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
         Ok(submitted)
@@ -163,11 +169,11 @@ impl Hints {
         for hint in hints {
             let reservation = self.objects.committer.reserve_maintenance().await;
             let removed = self.objects.remove_if(&hint.hint_key, reservation, |newest| {
-                let same = *newest == hint.object;
-                if same {
+                let is_unchanged = *newest == hint.object;
+                if is_unchanged {
                     self.counters.adjust(&hint.hint_key, -1, -signed(hint.hint_key.len() + hint.object.len()));
                 }
-                same
+                is_unchanged
             })?;
             removals.extend(removed);
         }
@@ -228,20 +234,20 @@ impl HintCounters {
         }
     }
 
-    /// Corrects a key's counters after a failed commit, to match the engine's contents. A wrong count would prevent a departing
-    /// node from ever proving that it has delivered all its hints.
-    fn correct(&self, engine: &dyn Engine, key: &Bytes, counted: Option<&Bytes>) {
+    /// Corrects the counters after a failed commit, which still include the key's `rolled_back` value, to match the engine's
+    /// contents. With a wrong count, a node that is leaving the ring could never report that it has delivered all its hints.
+    fn recount_key(&self, engine: &dyn Engine, key: &Bytes, rolled_back: Option<&Bytes>) {
         // If the engine cannot be read, it will be reopened, and all hints are recounted then.
         let Ok(actual) = engine.get(Keyspace::Hints, key) else { return };
-        let number = |value: Option<&Bytes>| i32::from(value.is_some());
+        let count = |value: Option<&Bytes>| i32::from(value.is_some());
         let size = |value: Option<&Bytes>| value.map_or(0, |value| signed(key.len() + value.len()));
         let actual = actual.as_ref();
-        self.adjust(key, number(actual) - number(counted), size(actual) - size(counted));
+        self.adjust(key, count(actual) - count(rolled_back), size(actual) - size(rolled_back));
     }
 }
 
 fn hint_key(target: Uuid, token: Token, key: &[u8]) -> Bytes {
-    let mut bytes = Vec::with_capacity(24 + key.len());
+    let mut bytes = Vec::with_capacity(TARGET_BYTES + size_of::<Token>() + key.len());
     bytes.extend_from_slice(target.as_bytes());
     bytes.extend_from_slice(&storage_key(token, key));
     Bytes::from(bytes)
@@ -253,7 +259,7 @@ pub(super) fn target_and_token(hint_key: &[u8]) -> Option<(Uuid, Token)> {
 }
 
 pub(super) fn split_hint_key(hint_key: Bytes, object: Bytes) -> Option<StoredHint> {
-    let (token, key) = split_storage_key(&hint_key.slice(16.min(hint_key.len())..))?;
+    let (token, key) = split_storage_key(&hint_key.slice(TARGET_BYTES.min(hint_key.len())..))?;
     Some(StoredHint { hint_key, token, key, object })
 }
 

@@ -1,9 +1,13 @@
-//! Accounts for every change of an object: in the counters, in the anti-entropy checksums, and in the change log, from which
-//! [`checkpoint`](super::checkpoint) restores both after a crash.
+//! Updates the per-slot counters and the anti-entropy checksums on every change of an object. Each update is also appended to the
+//! change log, from which [`checkpoint`](super::checkpoint) restores the counters and checksums after a crash.
+//!
+//! A log entry names a *leaf*: a token range with one checksum. The fields from `hash` to `dead` are deltas: of the leaf's checksum,
+//! and of the slot's bytes, live keys, live keys outside database 0, objects, and dead objects such as tombstones. `due_ms` is when
+//! the garbage collector must scan the slot. An object is *hidden* if `FLUSHDB` has deleted it, but it is still on disk.
 //!
 //! ```text
 //! entry = leaf:u16  hash:u64  bytes:i32  live:i8  live_other_dbs:i8  items:i8  dead:i8  flags:u8  [due_ms:u64]  little endian
-//!         flags bits 0 to 5: the database; bit 6: due_ms is present; bit 7: a flush hides the object
+//!         flags bits 0 to 5: the database; bit 6: due_ms is present; bit 7: the object is hidden
 //! ```
 
 use super::counters::Delta;
@@ -15,7 +19,7 @@ use dynamo::anti_entropy::{leaf, leaf_tokens};
 use dynamo::token::Token;
 use std::sync::Arc;
 
-const DATABASE: u8 = 0x3f;
+const DATABASE_MASK: u8 = 0x3f;
 const HAS_DUE: u8 = 0x40;
 const IS_HIDDEN: u8 = 0x80;
 
@@ -24,11 +28,13 @@ const IS_HIDDEN: u8 = 0x80;
 pub(super) struct Ledger {
     pub(super) counters: Arc<Counters>,
     pub(super) leaves: Arc<Leaves>,
+    /// The time of each database's last `FLUSHDB`, or zero if there was none.
     pub(super) flushed: Arc<FlushTimes>,
 }
 
 impl Ledger {
-    /// Accounts for a change, and appends its entry to a log record. Call it under the key's lock.
+    /// Updates the counters and checksums for an object that changes from `before` to `after`, and appends an entry to `log`. Call it
+    /// under the key's lock.
     pub(super) fn record(
         &self,
         storage_key: &[u8],
@@ -40,18 +46,18 @@ impl Ledger {
         let [old, new] =
             [before, after].map(|object| ObjectStats::of_stored(key, object.map(|object| &object.value)));
         let [old_hash, new_hash] = [before, after].map(|object| object.map_or(0, |object| object.hash));
-        let hash = new_hash.wrapping_sub(old_hash);
-        self.leaves.add(leaf(token), hash);
+        let hash_delta = new_hash.wrapping_sub(old_hash);
+        self.leaves.add(leaf(token), hash_delta);
         let mut delta = self.counters.replace(token, old, new);
-        // The page may be an orphan of a deleted collection. The garbage collector tracks that only in memory, so the log must
-        // schedule a scan.
+        // A page (a part of a large collection, under its own key) is garbage if its collection has been deleted. The garbage
+        // collector tracks such pages only in memory, so the entry makes a scan of the slot due immediately after a crash.
         if after.is_some() && is_page(key) {
             delta.due_ms = Some(0);
         }
         let is_hidden =
             after.is_some() && new.written() <= self.flushed.time_of(key) && self.flushed.time_of(key).0 > 0;
         log.put_u16_le(u16::try_from(leaf(token)).unwrap_or(u16::MAX));
-        log.put_u64_le(hash);
+        log.put_u64_le(hash_delta);
         log.put_int_le(delta.bytes, 4);
         [delta.live, delta.live_other_dbs, delta.items, delta.dead]
             .into_iter()
@@ -61,8 +67,10 @@ impl Ledger {
     }
 }
 
-/// Applies the entries of a log record. If a flush hides an entry's object, resets `cleared_until` for that database. Returns
-/// `None` if the record is truncated.
+/// Applies the entries of a log record. Returns `None` if the record is truncated.
+///
+/// `cleared_until` has, for each database, the time of the last `FLUSHDB` whose keys have all been removed from the disk. An entry
+/// of a hidden object resets that time to zero, because the database has such a key on disk again.
 pub(super) fn replay(
     mut record: &[u8],
     counters: &Counters,
@@ -70,14 +78,14 @@ pub(super) fn replay(
     cleared_until: &mut [u64],
 ) -> Option<()> {
     while !record.is_empty() {
-        let (leaf, hash) = (usize::from(record.try_get_u16_le().ok()?), record.try_get_u64_le().ok()?);
+        let (leaf, hash_delta) = (usize::from(record.try_get_u16_le().ok()?), record.try_get_u64_le().ok()?);
         let bytes = record.try_get_i32_le().ok()?.into();
         let mut count = || record.try_get_i8().ok().map(i64::from);
         let (live, live_other_dbs, items, dead) = (count()?, count()?, count()?, count()?);
         let flags = record.try_get_u8().ok()?;
         let due_ms = if flags & HAS_DUE == 0 { None } else { Some(record.try_get_u64_le().ok()?) };
-        leaves.add(leaf, hash);
-        let delta = Delta { live, live_other_dbs, database: flags & DATABASE, items, bytes, dead, due_ms };
+        leaves.add(leaf, hash_delta);
+        let delta = Delta { live, live_other_dbs, database: flags & DATABASE_MASK, items, bytes, dead, due_ms };
         counters.apply(Token(leaf_tokens(leaf).0).slot(), &delta);
         if let Some(until) = cleared_until.get_mut(usize::from(delta.database)).filter(|_| flags & IS_HIDDEN != 0)
         {

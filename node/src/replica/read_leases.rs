@@ -1,20 +1,21 @@
 //! Read leases (Gray and Cheriton, SOSP 1989), which let one replica serve reads locally, without a quorum or a leader.
 //!
 //! One replica of a hash slot, the *holder*, serves reads from its local copy while it has a lease from another replica, the
-//! *grantor*. During the lease, no write to the slot is acknowledged until the holder has it. The grantor first registers the
-//! lease for the slot, and only then compares its checksum with the holder's. So every write that the grantor acknowledges either
-//! was covered by the comparison, or arrived after the registration. In the second case, the grantor's reply names the holder,
-//! and the coordinator waits for the holder too.
+//! *grantor*. During the lease, no write to the slot is acknowledged until the holder has it. The grantor first registers the lease
+//! for the slot, and only then performs the *comparison*: it checks that both replicas have the same checksum for the slot. A write
+//! that the grantor stored before the registration is therefore included in the comparison. For any later write, the grantor's reply
+//! names the holder, and the write's coordinator waits for the holder too.
 //!
 //! A holder has one lease per grantor, which covers all slots whose checksums matched. The lease expires earlier for the holder
 //! than for the grantor, so clocks may have any offset, and their rates may differ by 5%. A lease that is granted after the
 //! previous one has expired gets a new ID, which invalidates all earlier comparisons.
 //!
-//! The holder is the first reachable replica, and the grantor is the replica that it would query in a quorum read. One request
-//! covers thousands of slots. While any of them is being read, the holder renews the lease every 200 ms. A holder that delays
-//! writes loses the lease for the slot; if it does not respond, the lease expires after 360 ms. A node waits that long before it
-//! serves after a start, and before it reports a new ring to the operator, so that no lease outlives the preference lists under
-//! which it was granted.
+//! The holder is the first reachable replica. The grantor is the other replica that the holder would query in a quorum read. One
+//! lease covers thousands of slots, and the holder renews it every 200 ms while any of them is being read. If the holder delays writes
+//! to a slot, the grantor revokes the lease for that slot. If the holder does not confirm, the whole lease expires within 360 ms.
+//!
+//! A node waits 360 ms after it starts before it serves requests, and 360 ms after it installs a ring before it reports that ring to
+//! the operator. As a result, no lease outlives the preference lists under which it was granted.
 
 use crate::fault_injection;
 use dynamo::token::SLOTS;
@@ -34,7 +35,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before retrying a rejected renewal while the lease is still valid, since the rejection may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The low 64 bits of a node's incarnation.
+/// The low 64 bits of a node's incarnation, which is the UUID that identifies it in the ring.
 pub type NodeId = u64;
 
 /// The leases that a node has granted, and those that it holds.
@@ -64,9 +65,10 @@ struct HeldLease {
     until: Instant,
     /// The earliest time for the next request to the grantor.
     renew_at: Instant,
-    /// Until this time, a second lease miss triggers a request to the grantor. A single read does not justify a comparison.
+    /// A *miss* is a read that had to query the grantor for lack of a lease. One miss does not justify a comparison, so a lease is
+    /// requested only if another miss occurs before this time.
     miss_window_end: Instant,
-    /// Whether reads have missed the lease since slots were last compared.
+    /// Whether there have been repeated misses since slots were last compared.
     has_misses: bool,
     /// The number of reachable peers at the last comparison. If it changes, this node may be the holder of different slots.
     peers_up: usize,
@@ -77,8 +79,8 @@ struct HeldLease {
 
 /// The last lease request that was sent to a grantor.
 struct LeaseRequest {
-    at: Instant,
-    /// The slots that the grantor was asked to compare, minus those that have been dropped since.
+    sent_at: Instant,
+    /// The slots that the grantor was asked to compare, minus those that `drop_slot` or `drop_all_slots` has removed since.
     slots: SlotSet,
     state: HolderState,
 }
@@ -87,9 +89,10 @@ struct LeaseRequest {
 /// must be compared again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HolderState {
-    /// The epoch of the current ring.
+    /// The epoch (version) of the current ring.
     pub epoch: u64,
-    /// The number of failed commits. Another failure may roll back data that was part of the comparison.
+    /// The number of commits that have failed in the storage engine. Another failure may roll back data that was part of the
+    /// comparison.
     pub failed_commits: u64,
 }
 
@@ -115,12 +118,15 @@ impl ReadLeases {
         let mut granted = self.granted.lock();
         // Read the clock only after taking the lock, because a lease may have expired while this thread was stalled.
         let now = now();
+        // Remove expired leases. A lease with an unconfirmed revocation stays for `DENIAL_PERIOD`, which blocks a new grant.
         granted.retain(|_, lease| {
             lease.until + if lease.revoking > 0 { DENIAL_PERIOD } else { Duration::ZERO } >= now
         });
-        let id = || if fault_injection::is_enabled("lease-id-reused-after-expiry") { 0 } else { rand::random() };
-        let new = || GrantedLease { id: id(), until: now, slots: SlotSet::default(), revoking: 0 };
-        let lease = granted.entry(holder).or_insert_with(new);
+        // Fault injection enables deliberate bugs, to prove that the tests detect them.
+        let new_id =
+            || if fault_injection::is_enabled("lease-id-reused-after-expiry") { 0 } else { rand::random() };
+        let new_lease = || GrantedLease { id: new_id(), until: now, slots: SlotSet::default(), revoking: 0 };
+        let lease = granted.entry(holder).or_insert_with(new_lease);
         if lease.revoking > 0 {
             return None;
         }
@@ -132,12 +138,12 @@ impl ReadLeases {
     /// Returns the nodes that hold a lease for a slot from this node.
     pub fn holders(&self, slot: u16, now: Instant) -> Vec<NodeId> {
         let granted = self.granted.lock();
-        let reads = |(_, lease): &(&NodeId, &GrantedLease)| lease.until >= now && lease.slots.contains(slot);
-        granted.iter().filter(reads).map(|(holder, _)| *holder).collect()
+        let covers_slot = |(_, lease): &(&NodeId, &GrantedLease)| lease.until >= now && lease.slots.contains(slot);
+        granted.iter().filter(covers_slot).map(|(holder, _)| *holder).collect()
     }
 
-    /// Starts revoking a holder's lease for one slot. Returns the lease's ID, and the time at which it expires if the holder does
-    /// not [confirm](Self::confirm_revocation) the revocation.
+    /// Suspends renewals of a holder's lease until the holder [confirms](Self::confirm_revocation) that it has dropped a slot. Returns
+    /// the lease's ID, and the time at which the lease expires without that confirmation.
     pub fn start_revocation(&self, holder: NodeId) -> Option<(u64, Instant)> {
         let mut granted = self.granted.lock();
         let lease = granted.get_mut(&holder)?;
@@ -153,8 +159,7 @@ impl ReadLeases {
         }
     }
 
-    /// Returns whether this node holds a valid lease for a slot, which guarantees that it has all acknowledged writes to the
-    /// slot.
+    /// Returns whether this node holds a valid lease for a slot. If so, this node has all acknowledged writes to the slot.
     pub fn status(&self, slot: u16, state: HolderState, now: Instant) -> LeaseStatus {
         let mut held = self.held.lock();
         let lease = held.0.iter_mut().find(|lease| lease.is_valid(state, now) && lease.slots.contains(slot));
@@ -172,7 +177,7 @@ impl ReadLeases {
     /// now.
     pub fn record_miss(&self, grantor: NodeId, now: Instant) -> bool {
         let mut held = self.held.lock();
-        let lease = held.lease(grantor, now);
+        let lease = held.get_or_insert(grantor, now);
         lease.has_misses = now < lease.miss_window_end;
         lease.miss_window_end = now + HOLDER_VALIDITY;
         let is_due = lease.has_misses && now >= lease.renew_at;
@@ -185,63 +190,64 @@ impl ReadLeases {
     /// Returns whether the next lease request to a grantor must compare slots, rather than only renew the lease.
     pub fn needs_comparison(&self, grantor: NodeId, state: HolderState, peers_up: usize, now: Instant) -> bool {
         let mut held = self.held.lock();
-        let lease = held.lease(grantor, now);
+        let lease = held.get_or_insert(grantor, now);
         let is_peer_count_unchanged = std::mem::replace(&mut lease.peers_up, peers_up) == peers_up;
         std::mem::take(&mut lease.has_misses) || lease.state != state || !is_peer_count_unchanged
     }
 
-    /// Lets a lease expire if it covers any slot outside `slots`, for example because that slot's first replica has recovered.
-    /// Otherwise writes to that slot would wait for this node for as long as the lease is renewed. Returns whether the lease is
-    /// abandoned.
-    pub fn abandon_unless_within(&self, grantor: NodeId, slots: &[u16], now: Instant) -> bool {
+    /// Abandons the lease if it covers any slot outside `wanted_slots`, for example because that slot's first replica has recovered.
+    /// An abandoned lease is no longer used or renewed. Otherwise writes to the unwanted slot would keep waiting for this node.
+    /// Returns whether the lease was abandoned.
+    pub fn abandon_if_covers_other_slots(&self, grantor: NodeId, wanted_slots: &[u16], now: Instant) -> bool {
         let mut held = self.held.lock();
-        let lease = held.lease(grantor, now);
-        let is_honored = now < lease.until + (READ_LEASE_TERM - HOLDER_VALIDITY);
-        let has_others = is_honored && !lease.slots.is_subset(&slots.iter().copied().collect());
-        if has_others {
+        let lease = held.get_or_insert(grantor, now);
+        let is_honored_by_grantor = now < lease.until + (READ_LEASE_TERM - HOLDER_VALIDITY);
+        let covers_unwanted_slots =
+            is_honored_by_grantor && !lease.slots.is_subset(&wanted_slots.iter().copied().collect());
+        if covers_unwanted_slots {
             (lease.slots, lease.renew_at) = (SlotSet::default(), now + READ_LEASE_TERM + RETRY_DELAY);
         }
-        has_others
+        covers_unwanted_slots
     }
 
     /// Records a lease request that is sent to a grantor at `now`. Returns the `slots` that the lease does not cover yet, which
-    /// the grantor must compare. Call it before reading their checksums.
+    /// the grantor must compare. Call this method before reading the checksums of those slots.
     pub fn start_request(&self, grantor: NodeId, state: HolderState, now: Instant, slots: Vec<u16>) -> Vec<u16> {
         let mut held = self.held.lock();
         held.0.retain(|lease| now < lease.until.max(lease.renew_at).max(lease.miss_window_end));
-        let lease = held.lease(grantor, now);
+        let lease = held.get_or_insert(grantor, now);
         let is_valid = lease.is_valid(state, now);
         let to_compare: Vec<u16> =
             slots.into_iter().filter(|slot| !(is_valid && lease.slots.contains(*slot))).collect();
-        lease.request = LeaseRequest { at: now, slots: to_compare.iter().copied().collect(), state };
+        lease.request = LeaseRequest { sent_at: now, slots: to_compare.iter().copied().collect(), state };
         to_compare
     }
 
-    /// Processes the reply to the lease request that was sent at `at`. `id` is the lease's ID if it was granted, and `different`
-    /// lists the slots whose checksums did not match.
+    /// Processes the reply to the lease request that was sent at `sent_at`. `id` is the lease's ID if it was granted, and
+    /// `mismatched_slots` lists the slots whose checksums did not match.
     pub fn handle_reply(
         &self,
         grantor: NodeId,
-        at: Instant,
+        sent_at: Instant,
         id: Option<u64>,
-        different: impl IntoIterator<Item = u16>,
+        mismatched_slots: impl IntoIterator<Item = u16>,
     ) {
         let mut held = self.held.lock();
-        let is_requested = |lease: &&mut HeldLease| lease.grantor == grantor && lease.request.at == at;
+        let is_requested = |lease: &&mut HeldLease| lease.grantor == grantor && lease.request.sent_at == sent_at;
         let Some(lease) = held.0.iter_mut().find(is_requested) else { return };
         let Some(id) = id else {
-            lease.renew_at = at + if at < lease.until { RETRY_DELAY } else { RENEWAL_INTERVAL };
+            lease.renew_at = sent_at + if sent_at < lease.until { RETRY_DELAY } else { RENEWAL_INTERVAL };
             return;
         };
-        lease.renew_at = at + RENEWAL_INTERVAL;
+        lease.renew_at = sent_at + RENEWAL_INTERVAL;
         let mut matching = std::mem::take(&mut lease.request.slots);
-        different.into_iter().for_each(|slot| matching.remove(slot));
+        mismatched_slots.into_iter().for_each(|slot| matching.remove(slot));
         if (lease.id, lease.state) == (id, lease.request.state) {
             lease.slots.extend(&matching);
         } else {
             (lease.id, lease.state, lease.slots) = (id, lease.request.state, matching);
         }
-        lease.until = at + HOLDER_VALIDITY;
+        lease.until = sent_at + HOLDER_VALIDITY;
     }
 
     /// Returns whether this node holds any unexpired lease.
@@ -259,8 +265,8 @@ impl ReadLeases {
         }
     }
 
-    /// Removes all slots from this node's leases and in-flight requests. Used when a write that this node may lack has been
-    /// acknowledged.
+    /// Removes all slots from this node's leases and in-flight requests. Call it when this node may have failed to store
+    /// a write that other replicas have acknowledged.
     pub fn drop_all_slots(&self) {
         for lease in &mut self.held.lock().0 {
             (lease.slots, lease.request.slots) = Default::default();
@@ -270,8 +276,8 @@ impl ReadLeases {
 
 impl HeldLeases {
     /// Returns the lease from a grantor. If there is none, creates an entry that is not granted yet.
-    fn lease(&mut self, grantor: NodeId, now: Instant) -> &mut HeldLease {
-        let at = self.0.iter().position(|lease| lease.grantor == grantor).unwrap_or_else(|| {
+    fn get_or_insert(&mut self, grantor: NodeId, now: Instant) -> &mut HeldLease {
+        let index = self.0.iter().position(|lease| lease.grantor == grantor).unwrap_or_else(|| {
             self.0.push(HeldLease {
                 grantor,
                 id: 0,
@@ -282,11 +288,11 @@ impl HeldLeases {
                 peers_up: 0,
                 slots: SlotSet::default(),
                 state: HolderState::default(),
-                request: LeaseRequest { at: now, slots: SlotSet::default(), state: HolderState::default() },
+                request: LeaseRequest { sent_at: now, slots: SlotSet::default(), state: HolderState::default() },
             });
             self.0.len() - 1
         });
-        &mut self.0[at]
+        &mut self.0[index]
     }
 }
 
@@ -353,17 +359,19 @@ mod tests {
 
     const HOLDER: NodeId = 1;
     const GRANTOR: NodeId = 2;
+    const PEERS_UP: usize = 2;
     const STATE: HolderState = HolderState { epoch: 1, failed_commits: 0 };
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
-    /// Has a holder obtain a lease for `slots`, with checksums that all match.
-    fn lease(holder: &ReadLeases, grantor: &ReadLeases, slots: &[u16], now: Instant) -> Option<u64> {
+    /// Performs the whole exchange in which `holder` obtains a lease for `slots`. All checksums match.
+    fn obtain_lease(holder: &ReadLeases, grantor: &ReadLeases, slots: &[u16], now: Instant) -> Option<u64> {
+        // It takes up to two misses to trigger a request.
         assert!(holder.record_miss(GRANTOR, now) || holder.record_miss(GRANTOR, now));
         assert!(!holder.record_miss(GRANTOR, now + ms(299)), "only one request is in flight");
-        assert!(holder.needs_comparison(GRANTOR, STATE, 2, now));
+        assert!(holder.needs_comparison(GRANTOR, STATE, PEERS_UP, now));
         let to_compare = holder.start_request(GRANTOR, STATE, now, slots.to_vec());
         let id = grantor.grant(HOLDER, to_compare, || now);
         holder.handle_reply(GRANTOR, now, id, []);
@@ -378,7 +386,7 @@ mod tests {
     #[test]
     fn matching_slots_are_read_locally_while_the_lease_is_valid() {
         let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        lease(&holder, &grantor, &[7, 9], start).unwrap();
+        obtain_lease(&holder, &grantor, &[7, 9], start).unwrap();
         assert_eq!(holder.status(7, STATE, start), LeaseStatus::Valid);
         assert_eq!(holder.status(8, STATE, start), LeaseStatus::Missing);
         assert_eq!(holder.status(7, HolderState { failed_commits: 1, ..STATE }, start), LeaseStatus::Missing);
@@ -395,11 +403,11 @@ mod tests {
     #[test]
     fn renewal_covers_all_slots_and_compares_only_new_ones() {
         let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        let id = lease(&holder, &grantor, &[7, 8], start);
-        assert!(!holder.needs_comparison(GRANTOR, STATE, 2, start));
-        assert!(holder.needs_comparison(GRANTOR, HolderState { epoch: 2, ..STATE }, 2, start));
+        let id = obtain_lease(&holder, &grantor, &[7, 8], start);
+        assert!(!holder.needs_comparison(GRANTOR, STATE, PEERS_UP, start));
+        assert!(holder.needs_comparison(GRANTOR, HolderState { epoch: 2, ..STATE }, PEERS_UP, start));
         assert_eq!(holder.start_request(GRANTOR, STATE, start + ms(50), vec![7, 8, 9]), [9]);
-        assert_eq!(lease(&holder, &grantor, &[7, 8, 9], start + ms(200)), id);
+        assert_eq!(obtain_lease(&holder, &grantor, &[7, 8, 9], start + ms(200)), id);
         for slot in [7, 8, 9] {
             assert_ne!(holder.status(slot, STATE, start + ms(499)), LeaseStatus::Missing);
         }
@@ -408,15 +416,15 @@ mod tests {
     #[test]
     fn substitute_holder_gives_up_its_lease_when_the_first_replica_recovers() {
         let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        lease(&holder, &grantor, &[7, 8], start);
-        assert!(!holder.abandon_unless_within(GRANTOR, &[7, 8, 9], start));
+        obtain_lease(&holder, &grantor, &[7, 8], start);
+        assert!(!holder.abandon_if_covers_other_slots(GRANTOR, &[7, 8, 9], start));
         // The first replica of slot 8 has recovered.
-        assert!(holder.needs_comparison(GRANTOR, STATE, 3, start + ms(100)));
-        assert!(holder.abandon_unless_within(GRANTOR, &[7], start + ms(100)));
+        assert!(holder.needs_comparison(GRANTOR, STATE, PEERS_UP + 1, start + ms(100)));
+        assert!(holder.abandon_if_covers_other_slots(GRANTOR, &[7], start + ms(100)));
         assert_eq!(holder.status(8, STATE, start + ms(100)), LeaseStatus::Missing);
         assert!([200, 300, 400].iter().all(|at| !holder.record_miss(GRANTOR, start + ms(*at))));
         let later = start + ms(560);
-        lease(&holder, &grantor, &[7], later);
+        obtain_lease(&holder, &grantor, &[7], later);
         assert!(grantor.holders(8, later).is_empty() && grantor.holders(7, later) == [HOLDER]);
     }
 
@@ -448,10 +456,10 @@ mod tests {
     #[test]
     fn lease_expiry_invalidates_earlier_comparisons() {
         let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
-        let id = lease(&holder, &grantor, &[7], start);
+        let id = obtain_lease(&holder, &grantor, &[7], start);
         assert_eq!(grantor.grant(HOLDER, [], || start + ms(360)), id);
         let later = start + ms(1000);
-        assert_ne!(lease(&holder, &grantor, &[8], later), id);
+        assert_ne!(obtain_lease(&holder, &grantor, &[8], later), id);
         assert_eq!(
             [7, 8].map(|slot| holder.status(slot, STATE, later)),
             [LeaseStatus::Missing, LeaseStatus::Valid]

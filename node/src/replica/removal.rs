@@ -1,4 +1,6 @@
 //! Removes objects: leftovers of partitions that this node no longer replicates, and garbage-collected tombstones.
+//!
+//! A *leaf* is the smallest token range that anti-entropy compares. Its checksum is the sum of the hashes of its objects.
 
 use super::{Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
@@ -7,9 +9,11 @@ use bytes::Bytes;
 use dynamo::anti_entropy::{item_hash, leaf};
 
 impl Replica {
-    /// Removes an object of a partition that this node no longer replicates, provided that the replicas have confirmed that they
-    /// have it. `confirmed` holds the local checksums of the leaves from `first_leaf` on, taken before that confirmation. Nothing
-    /// is removed from a leaf that has changed since.
+    /// Removes an object of a partition that this node no longer replicates. Returns the pending removal, or `None` if the object
+    /// is kept or does not exist.
+    ///
+    /// The caller first records this node's checksums of the leaves from `first_leaf` on, in `confirmed_checksums`, and then has the
+    /// partition's replicas confirm that they have the data. If the object's leaf has changed since, the object is kept.
     ///
     /// # Errors
     /// Fails if the engine cannot be read. Nothing is removed in that case.
@@ -17,29 +21,31 @@ impl Replica {
         &self,
         storage_key: &Bytes,
         first_leaf: usize,
-        confirmed: &mut [u64],
+        confirmed_checksums: &mut [u64],
     ) -> Result<Option<Submitted>, ReplicaError> {
         let reservation = self.committer().reserve_maintenance().await;
         let Some((token, _)) = token_and_key(storage_key) else { return Ok(None) };
         Ok(self.objects.remove_if(storage_key, reservation, |value| {
             // Check the ring under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
-            let Some(installed) = self.ring.load() else { return false };
-            let is_replica = installed.me.is_some_and(|me| installed.placement(token).contains(me));
+            let Some(ring) = self.ring.load() else { return false };
+            let is_replica = ring.me.is_some_and(|me| ring.placement(token).contains(me));
+            // `is_replica` covers the old and new replicas of a moving partition. Tests can inject a bug that skips this check.
             if is_replica && !fault_injection::is_enabled("leftovers-ignore-pending-list") {
                 return false;
             }
             let leaf = leaf(token);
-            let confirmed = leaf.checked_sub(first_leaf).and_then(|at| confirmed.get_mut(at));
+            let confirmed = leaf.checked_sub(first_leaf).and_then(|index| confirmed_checksums.get_mut(index));
             let Some(confirmed) = confirmed.filter(|sum| self.leaves.checksums(leaf..leaf + 1).eq([**sum])) else {
                 return false;
             };
+            // This removal changes the leaf's checksum. Adjust the recorded checksum, so that it matches for the next object.
             *confirmed = confirmed.wrapping_sub(item_hash(storage_key, value));
             true
         })?)
     }
 
-    /// Removes an object if the ring is still at `epoch` and `decide` returns `true` for its current value. Returns `None` if the
-    /// object is kept or does not exist.
+    /// Removes an object if the ring is still at `epoch` and `is_garbage` returns `true` for its current value. Returns the pending
+    /// removal, or `None` if the object is kept or does not exist.
     ///
     /// # Errors
     /// Fails if the engine cannot be read. Nothing is removed in that case.
@@ -47,12 +53,12 @@ impl Replica {
         &self,
         storage_key: &Bytes,
         epoch: u64,
-        decide: impl FnOnce(&Bytes) -> bool,
+        is_garbage: impl FnOnce(&Bytes) -> bool,
     ) -> Result<Option<Submitted>, ReplicaError> {
         let reservation = self.committer().reserve_maintenance().await;
         // Check the epoch under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
         Ok(self
             .objects
-            .remove_if(storage_key, reservation, |current| self.ring.epoch() == epoch && decide(current))?)
+            .remove_if(storage_key, reservation, |current| self.ring.epoch() == epoch && is_garbage(current))?)
     }
 }

@@ -138,7 +138,7 @@ impl WaitQueueTable {
         let mut queues = self.queues.lock();
         let due =
             queues.iter().filter(|(_, queue)| queue.has_woken()).map(|(awaited, _)| awaited.clone()).collect();
-        queues.retain(|_, queue| !queue.is_empty_at(now_ms));
+        queues.retain(|_, queue| !queue.expire_and_check_empty(now_ms));
         self.has_queues.store(!queues.is_empty(), Ordering::SeqCst);
         if !queues.is_empty() {
             self.sweep_within(if queues.values().any(WaitQueue::has_woken) {

@@ -1,5 +1,5 @@
-//! The HTTP front end: metrics for Prometheus, health probes for Kubernetes, and a web page that shows the ring. The page
-//! requires authentication if clients do.
+//! The HTTP front end: metrics for Prometheus, health probes for Kubernetes, and a web page that shows the ring. If Redis clients
+//! must authenticate, so must visitors of the page.
 
 mod ring_page;
 
@@ -42,44 +42,49 @@ pub async fn serve(
     serve_routes(incoming, router(store, acl, metrics), connections_max, shutdown).await;
 }
 
-/// Serves the routes in `pages` until `shutdown` is cancelled. At the connection limit, the oldest connection is closed, so that
+/// Serves `routes` until `shutdown` is cancelled. At the connection limit, the oldest connection is closed, so that
 /// probes always get through.
-pub async fn serve_routes(incoming: Incoming, pages: Router, connections_max: usize, shutdown: CancellationToken) {
+pub async fn serve_routes(
+    incoming: Incoming,
+    routes: Router,
+    connections_max: usize,
+    shutdown: CancellationToken,
+) {
     let limiter = ConnectionLimiter::new(connections_max);
-    let service = pages.into_make_service_with_connect_info::<RemoteAddress>();
-    let served = axum::serve(Connections { incoming, limiter }, service);
-    // Only `accept` could produce an error, and it never does.
-    let _ = served.with_graceful_shutdown(shutdown.cancelled_owned()).await;
+    let service = routes.into_make_service_with_connect_info::<RemoteAddress>();
+    let server = axum::serve(Connections { incoming, limiter }, service);
+    // The result is always `Ok`, because `Connections::accept` handles errors itself.
+    let _ = server.with_graceful_shutdown(shutdown.cancelled_owned()).await;
 }
 
-/// `/metrics`, `/healthz`, `/readyz`, `/ui` and `/ui/ring.json`.
+/// Builds the routes `/metrics`, `/healthz`, `/readyz`, `/ui` and `/ui/ring.json`.
 fn router(store: Arc<dyn ClusterStatistics>, acl: Arc<Acl>, metrics: Metrics) -> Router {
-    let pages = Router::new()
+    let ui_routes = Router::new()
         .route("/ui", get(async || ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], ring_page::html())))
         .route("/ui/ring.json", get(ring_json))
         .route_layer(middleware::from_fn_with_state((acl, metrics.clone()), require_login));
-    let metrics = move || std::future::ready(metrics_response(metrics.encode()));
+    let metrics_handler = move || std::future::ready(metrics_response(metrics.encode()));
     Router::new()
-        .merge(pages)
+        .merge(ui_routes)
         .route("/", get(async || Redirect::temporary("/ui")))
-        .route("/metrics", get(metrics))
+        .route("/metrics", get(metrics_handler))
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .with_state(store)
 }
 
-/// Requires a user name and password, for which browsers prompt.
+/// Checks HTTP Basic credentials against the ACL. A rejection makes browsers prompt for a user name and password.
 async fn require_login(
     State((acl, metrics)): State<(Arc<Acl>, Metrics)>,
     request: Request,
     next: Next,
 ) -> Response {
     let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
-    let from = request
+    let remote_address = request
         .extensions()
         .get::<ConnectInfo<RemoteAddress>>()
-        .and_then(|ConnectInfo(RemoteAddress(from))| *from);
-    if auth::authenticate(&acl, &metrics.client_metrics.audit, "http", from, authorization).is_some() {
+        .and_then(|ConnectInfo(RemoteAddress(address))| *address);
+    if auth::authenticate(&acl, &metrics.client_metrics.audit, "http", remote_address, authorization).is_some() {
         return next.run(request).await;
     }
     let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"Annulus\", charset=\"UTF-8\"")];
@@ -99,6 +104,7 @@ async fn readyz(State(store): State<Arc<dyn ClusterStatistics>>) -> Response {
     if overview.ready {
         return "ready\n".into_response();
     }
+    // A node's incarnation is its unique ID in the ring, and the epoch is the ring's version.
     let reason = match store.ring() {
         None => String::from("not ready: no ring has been received yet\n"),
         Some(view) if view.ring().member_by_incarnation(overview.incarnation).is_none() => {
@@ -131,6 +137,7 @@ impl Connected<IncomingStream<'_, Connections>> for RemoteAddress {
 }
 
 impl Listener for Connections {
+    // `()`: HTTP keeps no state per connection.
     type Io = LimitedConnection<()>;
     type Addr = RemoteAddress;
 
@@ -139,9 +146,10 @@ impl Listener for Connections {
             match self.incoming.next().await {
                 Some(Ok(io)) => {
                     let remote = RemoteAddress(io.addresses().remote);
-                    // HTTP authenticates requests, not connections, so the limiter can always evict a connection to admit a new
-                    // one.
-                    if let Some(limited) = LimitedConnection::new(io, &self.limiter, Duration::MAX, |_, _| ()) {
+                    // The limiter evicts only unauthenticated connections. HTTP authenticates requests, not connections, so any
+                    // connection can be evicted to admit a new one, and there is no login timeout.
+                    let login_timeout = Duration::MAX;
+                    if let Some(limited) = LimitedConnection::new(io, &self.limiter, login_timeout, |_, _| ()) {
                         return (limited, remote);
                     }
                 }

@@ -1,4 +1,5 @@
-//! Bulk operations between nodes, which are too large for the shared request stream.
+//! Bulk operations between nodes. Each has its own gRPC call, because it is too large for the one stream that carries all ordinary
+//! requests to a peer.
 
 use crate::parts::NodeParts;
 use crate::replica::Replica;
@@ -18,8 +19,10 @@ use tonic::{Request, Response, Status, Streaming};
 pub(crate) struct BulkService {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
+    /// Copies data from peers.
     puller: Arc<Puller>,
     snapshots: Arc<Snapshots>,
+    /// The garbage collector for tombstones.
     collector: Arc<Collector>,
 }
 
@@ -37,24 +40,29 @@ impl BulkService {
 
 #[tonic::async_trait]
 impl Peer for BulkService {
+    /// Returns one page of a partition's keys, for a client's scan.
     async fn page(&self, request: Request<PageRequest>) -> Result<Response<PageReply>, Status> {
         sync::serve_page(&self.ring, &self.replica, request.into_inner()).await.map(Response::new)
     }
 
+    /// Compares checksums, to find the token ranges in which the caller's data differs from this node's.
     async fn compare(&self, request: Request<CompareRequest>) -> Result<Response<CompareReply>, Status> {
         sync::serve_compare(&self.puller, request.into_inner()).await.map(Response::new)
     }
 
+    /// Returns a batch of the objects that the caller lacks.
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullReply>, Status> {
         sync::serve_pull(&self.puller, request.into_inner()).await.map(Response::new)
     }
 
+    /// Makes this node pull a partition from the caller, which does not replicate that partition.
     async fn take(&self, request: Request<TakeRequest>) -> Result<Response<TakeReply>, Status> {
         sync::serve_take(&self.puller, request.into_inner()).await.map(Response::new)
     }
 
     type ExportStream = ReceiverStream<Result<PageReply, Status>>;
 
+    /// Streams this node's data in some hash slots to a backup.
     async fn export(
         &self,
         requests: Request<Streaming<ExportRequest>>,
@@ -62,10 +70,12 @@ impl Peer for BulkService {
         sync::serve_export(&self.puller, &self.snapshots, requests.into_inner()).await.map(Response::new)
     }
 
+    /// Executes one step in taking, retaining or releasing a snapshot for a backup.
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<SnapshotReply>, Status> {
         self.snapshots.handle(request.get_ref()).await.map(Response::new)
     }
 
+    /// Executes one stage of the garbage collection of tombstones and expired keys.
     async fn collect(&self, request: Request<CollectRequest>) -> Result<Response<CollectReply>, Status> {
         self.collector.handle_request(request.get_ref()).await.map(Response::new)
     }

@@ -1,4 +1,5 @@
-//! Prometheus metrics about this node's data and its peers. Adding a metric takes one line here.
+//! Prometheus metrics about this node's data and its peers. To add a metric, add its name, help text and value to `gauges` or
+//! `counters` in `encode`.
 
 use super::statistics::Statistics;
 use crate::coordinator::Coordinator;
@@ -18,9 +19,10 @@ use std::sync::Arc;
 /// A node's metrics, computed on each scrape.
 pub(crate) struct NodeMetrics {
     replica: Arc<Replica>,
+    /// Copies data between nodes.
     puller: Arc<Puller>,
     anti_entropy: Arc<AntiEntropy>,
-    collector: Arc<tombstones::Collector>,
+    tombstone_collector: Arc<tombstones::Collector>,
     coordinator: Coordinator,
     statistics: Arc<Statistics>,
 }
@@ -31,7 +33,7 @@ impl NodeMetrics {
             replica: parts.replica.clone(),
             puller: parts.puller.clone(),
             anti_entropy: parts.anti_entropy.clone(),
-            collector: parts.collector.clone(),
+            tombstone_collector: parts.collector.clone(),
             coordinator: parts.coordinator.clone(),
             statistics,
         }
@@ -47,9 +49,9 @@ impl fmt::Debug for NodeMetrics {
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let (node, slots) = (self.statistics.overview(), self.coordinator.slot_statistics());
-        let (replica, repair, collector) = (&self.replica, self.anti_entropy.stats(), self.collector.stats());
-        let hints_since_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
-        let hint_age_seconds = replica.now_ms().saturating_sub(hints_since_ms) / 1000;
+        let (replica, repair, gc) = (&self.replica, self.anti_entropy.stats(), self.tombstone_collector.stats());
+        let oldest_hint_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
+        let hint_age_seconds = replica.now_ms().saturating_sub(oldest_hint_ms) / 1000;
         let gauges = [
             ("annulus_ready", "Whether this node is ready for requests", u64::from(node.ready)),
             ("annulus_ring_epoch", "Epoch of the installed ring", node.epoch),
@@ -78,6 +80,7 @@ impl Collector for NodeMetrics {
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
             gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
+        // A batch is a group of transactions that commit together. An intent is a prepared write in two-phase commit.
         let counters = [
             ("annulus_repair_comparisons", "Anti-entropy comparisons started", repair.comparisons),
             ("annulus_repair_failures", "Anti-entropy comparisons that failed", repair.failed),
@@ -88,13 +91,13 @@ impl Collector for NodeMetrics {
                 replica.siblings_refused(),
             ),
             ("annulus_evicted_keys", "Keys that this node has evicted from all replicas", node.evicted),
-            ("annulus_collected", "Deleted or expired keys removed from all replicas", collector.collected),
-            ("annulus_collect_failures", "Failed attempts to remove deleted or expired keys", collector.failed),
+            ("annulus_collected", "Deleted or expired keys removed from all replicas", gc.collected),
+            ("annulus_collect_failures", "Failed attempts to remove deleted or expired keys", gc.failed),
             ("annulus_repair_bytes", "Bytes received by this node through anti-entropy", repair.pulled.bytes),
             ("annulus_cross_slot_commits", "Committed batches of cross-slot transactions", slots.commits.get()),
             (
                 "annulus_cross_slot_retries",
-                "Attempts of cross-slot batches that were blocked by another hash slot",
+                "Retries of cross-slot transactions that were blocked by another hash slot",
                 slots.retries.get(),
             ),
             (

@@ -1,4 +1,4 @@
-//! Pub/Sub across nodes.
+//! Pub/Sub across nodes. Each node's `Broker` manages the subscriptions of that node's clients.
 
 use crate::parts::NodeParts;
 use crate::peers::Peers;
@@ -32,8 +32,10 @@ impl PubSub {
         local + counts.sum::<u64>()
     }
 
-    /// Counts the subscribers on all reachable nodes. For a cluster client, which queries every node itself, it counts only the
-    /// local ones. A peer that knows the client as a cluster client sets `is_cluster_client`.
+    /// Counts the subscribers of each channel or pattern on all reachable nodes, for the client at the address `client`.
+    ///
+    /// A *cluster client* is one that has requested the cluster topology. It queries every node and adds up the results itself, so it
+    /// gets only this node's counts. It may have requested the topology from a peer, which then replies with `is_cluster_client`.
     pub(crate) async fn count_subscribers(
         &self,
         subscription: Subscription,
@@ -56,7 +58,7 @@ impl PubSub {
         };
         let client = client.map_or_else(String::new, |client| client.to_string());
         let request = Subscribers { kind: kind.into(), names, pattern, client };
-        let mut all = local.clone();
+        let mut totals = local.clone();
         for response in self.peers.broadcast(&Operation::Subscribers(request)).await {
             let reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client }) = response
             else {
@@ -65,9 +67,9 @@ impl PubSub {
             if is_cluster_client {
                 return local;
             }
-            names.into_iter().zip(counts).for_each(|(name, count)| *all.entry(name).or_default() += count);
+            names.into_iter().zip(counts).for_each(|(name, count)| *totals.entry(name).or_default() += count);
         }
-        all
+        totals
     }
 
     /// Delivers a message that was published on another node.
@@ -76,7 +78,7 @@ impl PubSub {
         reply::Result::Delivered(self.broker.deliver(&Message { channel, payload, sharded }))
     }
 
-    /// Returns this node's subscriptions in reply to a peer.
+    /// Returns this node's subscriber counts, in reply to a peer's `count_subscribers`.
     pub(crate) fn handle_subscribers(&self, request: &Subscribers) -> reply::Result {
         let subscription = match request.kind() {
             subscribers::Kind::Channels => Subscription::Channel,

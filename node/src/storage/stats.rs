@@ -13,7 +13,8 @@ use std::time::Duration;
 /// Number of histogram buckets. Each upper bound is twice the previous one.
 const BUCKETS: u32 = 24;
 
-/// The metrics of a committer since it started.
+/// The metrics of the *committer*, which writes queued changes (puts and deletes) to disk in batches, with one sync for each batch.
+/// The help texts in `encode` describe the fields.
 #[derive(Debug)]
 pub struct StorageStats {
     commits: Counter,
@@ -27,8 +28,8 @@ pub struct StorageStats {
 
 impl Default for StorageStats {
     fn default() -> Self {
-        let doubling = |first_bound: f64| {
-            Histogram::new((0..BUCKETS).map(move |times| f64::from(1u32 << times) * first_bound))
+        let doubling_histogram = |first_bound: f64| {
+            Histogram::new((0..BUCKETS).map(move |doublings| f64::from(1u32 << doublings) * first_bound))
         };
         Self {
             commits: Counter::default(),
@@ -36,14 +37,14 @@ impl Default for StorageStats {
             bytes: Counter::default(),
             refused: Counter::default(),
             failed: Counter::default(),
-            commit_seconds: doubling(1e-6),
-            batch_changes: doubling(1.0),
+            commit_seconds: doubling_histogram(1e-6),
+            batch_changes: doubling_histogram(1.0),
         }
     }
 }
 
 impl StorageStats {
-    pub(super) fn committed(&self, changes: usize, bytes: usize, duration: Duration) {
+    pub(super) fn record_commit(&self, changes: usize, bytes: usize, duration: Duration) {
         self.commits.inc();
         self.changes.inc_by(changes as u64);
         self.bytes.inc_by(bytes as u64);
@@ -54,14 +55,14 @@ impl StorageStats {
 
 impl Collector for StorageStats {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let duration = "Time to commit a batch, including the disk sync";
+        let duration_help = "Time to commit a batch, including the disk sync";
         let metrics: [(&str, &str, &dyn EncodeMetric); 7] = [
             ("annulus_commits", "Batches committed to disk", &self.commits),
             ("annulus_committed_changes", "Changes committed to disk", &self.changes),
             ("annulus_committed_bytes", "Bytes of keys and values committed to disk", &self.bytes),
             ("annulus_commits_refused", "Writes and batches refused because the disk is full", &self.refused),
             ("annulus_commits_failed", "Batches that failed for reasons other than a full disk", &self.failed),
-            ("annulus_commit_duration_seconds", duration, &self.commit_seconds),
+            ("annulus_commit_duration_seconds", duration_help, &self.commit_seconds),
             ("annulus_commit_changes", "Changes in a batch", &self.batch_changes),
         ];
         encode_all(&mut encoder, &metrics)
@@ -130,8 +131,8 @@ mod tests {
     #[test]
     fn commit_metrics_export_duration_and_batch_size_histograms() {
         let stats = StorageStats::default();
-        stats.committed(8, 100, Duration::from_micros(3000));
-        stats.committed(9, 100, Duration::from_secs(3600));
+        stats.record_commit(8, 100, Duration::from_micros(3000));
+        stats.record_commit(9, 100, Duration::from_secs(3600));
         let mut registry = Registry::default();
         registry.register_collector(Box::new(stats));
         let mut text = String::new();
@@ -147,7 +148,7 @@ mod tests {
             r#"annulus_commit_changes_bucket{le="16.0"} 2"#,
             "annulus_commit_changes_sum 17.0",
         ] {
-            assert!(text.lines().any(|known| known == line), "{line} in {text}");
+            assert!(text.lines().any(|exported| exported == line), "{line} in {text}");
         }
     }
 }

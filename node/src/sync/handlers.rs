@@ -1,4 +1,9 @@
-//! Request handlers for peers that compare their data with this node's, pull from it, or hand data over to it.
+//! Request handlers for anti-entropy and rebalancing. The *sender* of a request is a peer that compares its data with this node's,
+//! pulls data from this node, or hands data over to this node. The `Puller` provides this node's ring, data and bandwidth limits.
+//!
+//! A *span* is a range of Merkle tree leaves in one partition. A partition's *placement epoch* is the epoch (version) of the ring in
+//! which its preference lists last changed. An *incarnation* is the UUID of a node's data directory. A pull is answered in *pages*,
+//! one for each request.
 
 use super::packed::Packer;
 use super::pull::Puller;
@@ -20,21 +25,24 @@ const SCANNED_BYTES_MAX: usize = 8 << 20;
 /// Bytes counted for each scanned item in addition to its key and object.
 const ITEM_OVERHEAD_BYTES: usize = 128;
 
-/// Returns the parts of some spans in which this node has data that differs from the sender's.
+/// Compares checksums. The sender has split each span into equal parts, with one checksum for each. Returns the indexes of the
+/// parts in which this node has data that differs from the sender's, counted across all spans.
 ///
 /// # Errors
-/// Fails with `UNAVAILABLE` while this node has an older ring, and `FAILED_PRECONDITION` if its preference lists differ or it is
-/// not the intended node.
+/// Fails with `UNAVAILABLE` while this node has an older ring, and with `FAILED_PRECONDITION` if the two nodes have
+/// different preference lists or the request is addressed to another node.
 pub async fn serve_compare(puller: &Puller, request: CompareRequest) -> Result<CompareReply, Status> {
     let Puller { ring, replica, .. } = puller;
     let newest_epoch = request.spans.iter().map(|span| span.placement_epoch).max().unwrap_or_default();
     let installed = ring_for_request(ring, &request.cluster, &request.incarnation, newest_epoch).await?;
+    // Instead of spans, a request may have a single checksum over all shared partitions. That checksum has index 0.
     if let Some(theirs) = request.all {
         let sender = uuid_from("sender", &request.sender)?;
         let member = installed.view.ring().member_by_incarnation(sender).map(|member| member.index);
         let shared = member.map_or(&[][..], |member| installed.partitions_shared_with(member));
         let equal = combined_checksum(replica, &installed.view, shared) == theirs;
         if !equal && !shared.is_empty() {
+            // The sender may also have data that this node lacks.
             puller.record_difference(sender);
         }
         return Ok(CompareReply { differing: if equal { Vec::new() } else { vec![0] } });
@@ -47,6 +55,7 @@ pub async fn serve_compare(puller: &Puller, request: CompareRequest) -> Result<C
         }
         for (part, theirs) in span.split(requested.checksums.len()).zip(&requested.checksums) {
             let ours = part.checksum(replica);
+            // A checksum of zero means that this node has no data in the part, so there is nothing to pull.
             if ours != 0 && ours != *theirs {
                 differing.push(index);
             }
@@ -56,8 +65,8 @@ pub async fn serve_compare(puller: &Puller, request: CompareRequest) -> Result<C
     Ok(CompareReply { differing })
 }
 
-/// Returns the items in some token ranges that the sender lacks or has in a different version. This covers every write that this
-/// node accepted before the preference lists last changed.
+/// Returns the items in some token ranges that the sender lacks or has in a different version. The result includes every write
+/// that this node accepted before the preference lists last changed.
 ///
 /// # Errors
 /// Fails in the same cases as [`serve_compare`], and with `INTERNAL` if the engine cannot be read.
@@ -75,7 +84,8 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
         replica.committer().barrier().await?;
     }
     let read = move |engine: &dyn Engine| {
-        let mut page = PageBuilder { packer: Packer::new(request.bytes_max), scanned_bytes: 0, last: Vec::new() };
+        let mut page =
+            PageBuilder { packer: Packer::new(request.bytes_max), scanned_bytes: 0, last_key: Vec::new() };
         for range in &request.ranges {
             if page.add(engine, range, &request.after)? {
                 return Ok((page, true));
@@ -85,25 +95,27 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
     };
     let (page, more) = replica.reader().run(Work::Scan, read).await.map_err(read_error_status)?;
     if more {
+        // A sender that pulls several pages is catching up, so its data is older than this node's.
         puller.record_fetch(sender);
     }
     limits.sending.consume(page.packer.bytes() as u64);
     let (packed, checksum) = page.packer.finish();
-    Ok(PullReply { packed, checksum, after: if more { page.last.into() } else { Bytes::new() } })
+    Ok(PullReply { packed, checksum, after: if more { page.last_key.into() } else { Bytes::new() } })
 }
 
 /// A page that is being built for a reply.
 struct PageBuilder {
+    /// Encodes the items to send.
     packer: Packer,
     /// Total size of the items scanned so far.
     scanned_bytes: usize,
     /// Storage key of the last scanned item.
-    last: Vec<u8>,
+    last_key: Vec<u8>,
 }
 
 impl PageBuilder {
-    /// Adds the items of a range that the sender lacks, starting after the storage key `after`. Returns whether more remain than
-    /// fit in the page.
+    /// Adds the items of a range that the sender lacks, starting after the storage key `after`. Returns `true` if the page
+    /// became full before the end of the range.
     fn add(
         &mut self,
         engine: &dyn Engine,
@@ -111,8 +123,8 @@ impl PageBuilder {
         after: &Bytes,
     ) -> Result<bool, crate::storage::EngineError> {
         let (hashes, _) = requested.hashes.as_chunks::<8>();
-        let mut known: Vec<u64> = hashes.iter().map(|hash| u64::from_le_bytes(*hash)).collect();
-        known.sort_unstable();
+        let mut sender_hashes: Vec<u64> = hashes.iter().map(|hash| u64::from_le_bytes(*hash)).collect();
+        sender_hashes.sort_unstable();
         let is_resuming = token_and_key(after).is_some_and(|(token, _)| requested.first_token <= token.0);
         let range = ScanRange::tokens(requested.first_token, requested.last_token);
         let range = ScanRange { after: is_resuming.then(|| after.clone()), ..range };
@@ -123,10 +135,11 @@ impl PageBuilder {
                 return ControlFlow::Break(());
             }
             self.scanned_bytes += storage_key.len() + object.len() + ITEM_OVERHEAD_BYTES;
-            self.last.clear();
-            self.last.extend_from_slice(storage_key);
-            let is_known = !known.is_empty() && known.binary_search(&item_hash(storage_key, object)).is_ok();
-            if let Some((_, key)) = token_and_key(storage_key).filter(|_| !is_known) {
+            self.last_key.clear();
+            self.last_key.extend_from_slice(storage_key);
+            let sender_has_item =
+                !sender_hashes.is_empty() && sender_hashes.binary_search(&item_hash(storage_key, object)).is_ok();
+            if let Some((_, key)) = token_and_key(storage_key).filter(|_| !sender_has_item) {
                 self.packer.push(key, object);
             }
             ControlFlow::Continue(())
@@ -135,8 +148,8 @@ impl PageBuilder {
     }
 }
 
-/// Pulls a partition's data from a sender that is in none of its preference lists. On success, all of that data is durable on
-/// this node.
+/// Takes over a partition's data from a sender that is not a replica of the partition, by pulling the data from it. On success,
+/// all of that data is durable on this node.
 ///
 /// # Errors
 /// Fails in the same cases as [`serve_compare`], with `RESOURCE_EXHAUSTED` if the disk is full, and with `UNAVAILABLE` if the
@@ -151,7 +164,7 @@ pub async fn serve_take(puller: &Puller, request: TakeRequest) -> Result<TakeRep
     let sender = installed.view.ring().member_by_incarnation(sender).map(|member| member.index);
     let sender = sender.ok_or_else(|| Status::failed_precondition("the sender is not a member"))?;
     let span = Span::of_partition(&installed.view, partition);
-    let pulled = puller.pull(&installed.view, vec![span], sender, Purpose::Rebalancing, |_| {}).await;
+    let pulled = puller.pull(&installed.view, vec![span], sender, Purpose::Rebalancing, |_progress| {}).await;
     pulled.map(|()| TakeReply {}).map_err(|error| match error.is_disk_full() {
         true => Status::resource_exhausted(error.to_string()),
         false => Status::unavailable(error.to_string()),

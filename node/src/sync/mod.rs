@@ -1,9 +1,11 @@
 //! Moves data to the nodes that the ring assigns it to, and keeps replicas in sync.
 //!
 //! Apart from client requests and hints, data moves between nodes in only one way: a node [pulls](Puller) the data that it lacks
-//! in some partitions from a peer. New replicas pull from the old ones ([`PartitionCopier`]), and replicas pull from each other
-//! ([`AntiEntropy`]). A node with leftover data of a partition that it does not replicate asks the replicas to pull it
-//! ([`Handover`]). Backups read the data that a node [exports](serve_export).
+//! from a peer. New replicas pull from the old ones ([`PartitionCopier`]), and replicas pull from each other ([`AntiEntropy`]). If
+//! a node still has data of a partition that it does not replicate, it asks the replicas to pull that data ([`Handover`]).
+//!
+//! This module also delivers hints ([`HintedHandoff`]), serves client scans one page of keys at a time ([`serve_page`]), and streams
+//! a node's data to backups ([`serve_export`]).
 
 mod anti_entropy;
 mod export;

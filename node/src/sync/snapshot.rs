@@ -1,5 +1,7 @@
-//! Snapshots of all of this node's data, from which a backup reads a consistent state. `annulus_backup` explains the protocol,
-//! in which each node briefly *pauses* cross-slot transactions.
+//! Snapshots of all of this node's data, from which a backup reads a consistent state.
+//!
+//! A backup sends three steps to each node: `Pause`, `Take` and `Confirm` (see `annulus_backup`). During the brief *pause*, the
+//! node rejects new *intents*, the prepared writes of cross-slot transactions, so that no such transaction is captured halfway.
 
 use super::handlers::ring_for_request;
 use crate::fault_injection;
@@ -21,18 +23,21 @@ use tonic::Status;
 const SNAPSHOTS_MAX: usize = 3;
 /// How long an unused snapshot is retained, so that a backup can resume.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Interval between checks of whether a snapshot must be dropped.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A snapshot retains overwritten data on disk. It is dropped once the free space above the reserve is below both
-/// 1/`FREE_SPACE_DIVISOR` of the disk and `FREE_BYTES_MIN`.
+// A snapshot keeps overwritten data on disk, so it is dropped if the free space is below both of the following limits. Free space
+// excludes `disk_reserve_bytes`.
+/// The relative limit: the disk's size divided by this number.
 const FREE_SPACE_DIVISOR: u64 = 10;
+/// The absolute limit.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// A point-in-time view of this node's data.
 pub(super) struct Snapshot {
     pub(super) data: Box<dyn RangeSnapshot>,
-    /// The flush cutoff of each database at that time.
+    /// The timestamp of the last `FLUSHDB` of each database, as of the snapshot. Values up to that timestamp count as deleted.
     pub(super) flushed_until: Vec<u64>,
-    /// The ring at that time, or a later one.
+    /// The ring that was installed when the snapshot was taken, or a later ring.
     pub(super) installed: Arc<InstalledRing>,
 }
 
@@ -52,8 +57,8 @@ struct Retained {
 }
 
 impl Snapshot {
-    /// Takes a snapshot of a range of slots. It includes every previously acknowledged write in which this node took part, and
-    /// includes each batch either completely or not at all.
+    /// Takes a snapshot of an inclusive range of hash slots. It includes every write that this node has acknowledged so far. It
+    /// includes the writes of a transaction to one slot either completely or not at all.
     pub(super) async fn take(
         ring: &RingState,
         replica: &Replica,
@@ -81,6 +86,7 @@ impl Snapshots {
     /// Fails with `ABORTED` if the pause has ended or the ring has changed, `UNAVAILABLE` if a transaction is not decided within
     /// the pause, `RESOURCE_EXHAUSTED` if the disk is nearly full, and `NOT_FOUND` if the snapshot is not retained.
     pub async fn handle(self: &Arc<Self>, request: &SnapshotRequest) -> Result<SnapshotReply, Status> {
+        // Check that the request is addressed to this node, and wait for the ring with the request's epoch.
         let installed =
             ring_for_request(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
         let (id, pauses) = (request.id, &self.replica.pauses);
@@ -93,6 +99,7 @@ impl Snapshots {
             Step::Take => self.take(id).await?,
             Step::Confirm => {
                 let mut retained = self.retained.lock();
+                // `end` returns whether the pause was still in effect.
                 let is_uninterrupted =
                     pauses.end(id) || fault_injection::is_enabled("snapshot-ignores-interrupted-pause");
                 let confirmed = retained.get_mut(&id).filter(|_| is_uninterrupted);
@@ -110,20 +117,20 @@ impl Snapshots {
 
     /// Returns a confirmed snapshot, and marks it as used.
     pub(super) fn get(&self, id: u64) -> Result<Arc<Snapshot>, Status> {
-        let mut all = self.retained.lock();
-        let retained = all.get_mut(&id).filter(|retained| retained.is_confirmed);
+        let mut snapshots = self.retained.lock();
+        let retained = snapshots.get_mut(&id).filter(|retained| retained.is_confirmed);
         let retained = retained.ok_or_else(|| Status::not_found("this node does not have the snapshot"))?;
         retained.used_at = Instant::now();
         Ok(retained.snapshot.clone())
     }
 
-    /// Makes this node reject new intents, and waits until the outcomes of those that it has accepted are decided.
+    /// Makes this node reject new intents, and waits until the intents that it has already accepted are decided.
     async fn pause(&self, id: u64) -> Result<(), Status> {
         if self.is_disk_nearly_full() {
             return Err(Status::resource_exhausted("the disk is too full to retain a snapshot"));
         }
         let deadline = self.replica.pauses.start(id);
-        // Also wait for any intent that is being accepted right now.
+        // Wait for writes that are being admitted right now, because one of them may be an intent.
         self.replica.fence_writers();
         if fault_injection::is_enabled("snapshot-without-draining-intents") {
             return Ok(());
@@ -134,13 +141,13 @@ impl Snapshots {
     async fn take(self: &Arc<Self>, id: u64) -> Result<(), Status> {
         let deadline = self.replica.pauses.expiry(id).ok_or_else(pause_expired_error)?;
         let snapshot = Arc::new(Snapshot::take(&self.ring, &self.replica, (0, SLOTS - 1), deadline).await?);
-        let mut all = self.retained.lock();
-        let oldest = all.iter().min_by_key(|(_, retained)| retained.used_at).map(|(id, _)| *id);
-        if let Some(oldest) = oldest.filter(|_| all.len() >= SNAPSHOTS_MAX) {
-            all.remove(&oldest);
+        let mut snapshots = self.retained.lock();
+        let oldest = snapshots.iter().min_by_key(|(_, retained)| retained.used_at).map(|(id, _)| *id);
+        if let Some(oldest) = oldest.filter(|_| snapshots.len() >= SNAPSHOTS_MAX) {
+            snapshots.remove(&oldest);
         }
-        all.insert(id, Retained { snapshot, is_confirmed: false, used_at: Instant::now() });
-        tokio::spawn(expire(Arc::downgrade(self), id));
+        snapshots.insert(id, Retained { snapshot, is_confirmed: false, used_at: Instant::now() });
+        tokio::spawn(drop_when_expired(Arc::downgrade(self), id));
         Ok(())
     }
 
@@ -152,10 +159,10 @@ impl Snapshots {
     }
 
     /// Drops a snapshot if it has expired. Returns whether it is still retained.
-    fn check_retention(&self, id: u64) -> bool {
+    fn retain_or_drop(&self, id: u64) -> bool {
         let is_disk_nearly_full = self.is_disk_nearly_full();
-        let mut all = self.retained.lock();
-        let Some(retained) = all.get(&id) else { return false };
+        let mut snapshots = self.retained.lock();
+        let Some(retained) = snapshots.get(&id) else { return false };
         let why = match retained.is_confirmed {
             _ if is_disk_nearly_full => "the disk is nearly full",
             true if retained.used_at.elapsed() > IDLE_TIMEOUT => "it is no longer used",
@@ -163,13 +170,13 @@ impl Snapshots {
             _ => return true,
         };
         tracing::info!(why, "dropping the snapshot of a backup");
-        all.remove(&id);
+        snapshots.remove(&id);
         false
     }
 }
 
-async fn expire(snapshots: Weak<Snapshots>, id: u64) {
-    while snapshots.upgrade().is_some_and(|snapshots| snapshots.check_retention(id)) {
+async fn drop_when_expired(snapshots: Weak<Snapshots>, id: u64) {
+    while snapshots.upgrade().is_some_and(|snapshots| snapshots.retain_or_drop(id)) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

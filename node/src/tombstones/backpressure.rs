@@ -1,7 +1,8 @@
-//! Delays the writes of clients while eviction or compaction is behind on any node of a cache.
+//! In cache mode, delays clients' writes while any node's disk is nearly full because eviction or compaction is behind.
 //!
 //! A write fills the disks of its replicas, whichever node the client is connected to. A node whose disk is nearly full therefore
-//! asks all its peers to delay their clients too. Each request expires, so the delay also ends if that node crashes.
+//! sends all its peers a *request* to delay their clients too. A request expires unless it is renewed, so the delay ends if its
+//! sender crashes.
 
 use crate::peers::Peers;
 use annulus_proto::v1::{DelayWrites, request::Operation};
@@ -15,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 /// A node delays writes for this long after a peer has requested it.
 const REQUEST_LIFETIME: Duration = Duration::from_millis(500);
+/// Interval at which a nearly full node renews its request.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that stays nearly full for this long stops its requests, so that one faulty disk does not slow down the whole ring.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 pub struct Backpressure {
     peers: Arc<Peers>,
     delay_max: Duration,
-    /// Mirrors `state`, so that writes need no lock.
+    /// The latest result of `State::is_active`, so that writes need not lock `state`.
     is_active: AtomicBool,
     state: Mutex<State>,
 }
@@ -44,7 +46,7 @@ impl Backpressure {
         Arc::new(Self { peers, delay_max, is_active: AtomicBool::new(false), state: Mutex::default() })
     }
 
-    /// Returns the delay that a write must wait for, if there is any.
+    /// Returns a future that a write must await first, or `None` if writes are not being delayed.
     #[must_use]
     pub fn write_delay(self: &Arc<Self>) -> Option<BoxFuture<'static, ()>> {
         let backpressure = self.is_active.load(Relaxed).then(|| self.clone())?;
@@ -71,8 +73,9 @@ impl Backpressure {
         drop(state);
         if is_request_due {
             for peer in self.peers.all().into_iter().filter(|peer| peer.is_up()) {
-                // If a request fails, its renewal replaces it.
-                let _ = peer.send(Bytes::new(), 0, Operation::DelayWrites(DelayWrites {}), drop);
+                let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+                // Ignore errors and the reply: the request is sent again after `RENEWAL_INTERVAL`.
+                let _ = peer.send(no_key, no_placement_epoch, Operation::DelayWrites(DelayWrites {}), drop);
             }
         }
     }

@@ -40,7 +40,7 @@ pub struct Collector {
     /// Sweeps of unused pages and expired hash fields.
     pub(crate) collection_sweeps: SweepQueue,
     /// Sweeps of cross-slot moves. They have their own queue because clients wait for them.
-    pub(crate) move_sweeps: SweepQueue,
+    pub(crate) transfer_sweeps: SweepQueue,
     /// Slots with unused pages for which no sweep is queued.
     pub(super) unswept: SlotSet,
     /// Slots whose pending work may be recorded only in memory. They are scanned again after a restart.
@@ -84,7 +84,7 @@ impl Collector {
             stats: Mutex::default(),
             removals: Removals::default(),
             collection_sweeps: SweepQueue::default(),
-            move_sweeps: SweepQueue::default(),
+            transfer_sweeps: SweepQueue::default(),
             unswept: SlotSet::default(),
             tracked: SlotSet::default(),
             dead_keys: DeadKeyQueue::default(),
@@ -134,7 +134,7 @@ impl Collector {
     /// sweep again.
     pub(super) fn queue_sweep(&self, slot: u16, sweep: Sweep) -> bool {
         self.tracked.insert(slot);
-        let queue = if sweep.is_for_move() { &self.move_sweeps } else { &self.collection_sweeps };
+        let queue = if sweep.is_for_transfer() { &self.transfer_sweeps } else { &self.collection_sweeps };
         queue.push(slot, sweep).unwrap_or_else(|rejected| {
             self.retry_later(slot, &rejected);
             false

@@ -11,7 +11,7 @@
 use super::collector::{Collector, OwnedSlots, is_moving};
 use super::expiry::{DeadKey, ExpiringKeys, Expiry, Schedule, Upcoming};
 use super::handlers::{is_dead, is_removable};
-use super::pages::{Pages, RetainedMoves};
+use super::pages::{Pages, RetainedTransfers};
 use super::scan::{Budget, ScannedObject, SlotReader, scan_cost};
 use super::sweep_queue::Sweep;
 use crate::fault_injection;
@@ -71,7 +71,7 @@ struct Findings {
     /// Unused pages and expired hash fields.
     pages: Pages,
     /// Finished transfers whose data is retained for backups.
-    retained: RetainedMoves,
+    retained: RetainedTransfers,
 }
 
 impl<'a> DueScanner<'a> {

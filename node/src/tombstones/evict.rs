@@ -1,11 +1,11 @@
 //! Cache mode: evicts keys while this node's live data is above the threshold of the ring's eviction policy.
 //!
-//! A node reads its data in token order, one sample after the other, and evicts the first eighth of each sample in the order of
-//! the policy. Tokens are hashes, so samples are alike, and all nodes arrive at about the same cut-off time without exchanging
-//! it. Neither reads nor writes maintain an index. An eviction is a conditional delete on all replicas, so it also relieves the
-//! other nodes.
-//!
+//! A node reads its data in token order, in *samples* of consecutive keys. It ranks each sample by the policy (time of last write, or
+//! of expiry), and evicts the lowest-ranked eighth. Tokens are hashes, so each sample is representative, and all nodes evict keys of
+//! similar rank without coordination or an index. An eviction is a conditional delete on all replicas, so it frees their space too.
 //! If writers outrun eviction or compaction, their commands are delayed (`backpressure`), so that the disk does not fill.
+//!
+//! A large collection stores its elements in separate objects, its *pages*. After an eviction, a background *sweep* deletes them.
 
 use super::backpressure::Backpressure;
 use super::scan::ScannedObject;
@@ -28,22 +28,26 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// The inverse of the fraction of a sample that is evicted. A larger fraction is less accurate, and a smaller one needs more reads.
+/// 1/`EVICTED_DIVISOR` of a sample is evicted. A larger fraction follows the policy less accurately, and a smaller one needs more
+/// reads.
 const EVICTED_DIVISOR: usize = 8;
-/// A sample is complete at the upper bound, or at the lower bound once `SAMPLE_BYTES` have been read.
+/// A sample is complete when it has `SAMPLE_KEYS.end` candidates.
 const SAMPLE_KEYS: std::ops::Range<usize> = 64..1024;
+/// A sample is also complete when this many bytes have been read, provided that it has `SAMPLE_KEYS.start` candidates.
 const SAMPLE_BYTES: u64 = 16 << 20;
-/// Maximum number of large collections whose sizes are tracked, per sample and while their pages are being deleted.
+/// Maximum number of large collections whose sizes a sample tracks. Also, eviction pauses while this many await their sweep.
 const COLLECTIONS_MAX: usize = 16_384;
-/// After this time, the pages of an evicted collection count as live data again, even if they are still there.
+/// How long the pages of an evicted collection are counted as already freed. Pages that remain after that count as live data again.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 const SCAN_ITEMS_MAX: usize = 256;
 const SCAN_BYTES_MAX: usize = 2 << 20;
-/// Maximum bytes read by concurrent evictions, and the minimum charged to each.
+/// Maximum total size of the objects that concurrent evictions read: half of the limit for one transaction.
 const IN_FLIGHT_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
+/// Each transaction counts as at least this many bytes in flight, which limits their number to 128.
 const TRANSACTION_BYTES_MIN: usize = IN_FLIGHT_BYTES_MAX / 128;
-/// Intervals between checks of the disk, with and without an eviction policy.
+/// Interval between checks of the disk while there is an eviction policy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks while there is no eviction policy.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Writes are delayed when less than 1/`DELAY_DIVISOR` of the space above the threshold is free.
 const DELAY_DIVISOR: u64 = 3;
@@ -62,6 +66,7 @@ pub struct Evictor {
 struct Candidate {
     /// Lower ranks are evicted first.
     rank: u64,
+    /// The key and a hash of its state. The key is evicted only if that state is unchanged.
     version: Version,
     slot: u16,
     /// The size of its object.
@@ -73,11 +78,12 @@ struct Candidate {
 #[derive(Default)]
 struct Sample {
     candidates: Vec<Candidate>,
-    /// The size of the pages of large collections, by their first pages.
+    /// The total size of the pages of each large collection. A collection is identified by its first page.
     page_bytes: BTreeMap<PageKey, u64>,
 }
 
-/// A large collection that was evicted, and whose pages still count as live data.
+/// A large collection that was evicted, but whose pages have not been swept yet. Their size is subtracted from the excess, so that
+/// no further keys are evicted to free the same space.
 struct Unswept {
     first_page: PageKey,
     bytes: u64,
@@ -127,7 +133,6 @@ impl Evictor {
     }
 
     async fn evict_excess(&self, store: &dyn KeyValue, shutdown: &CancellationToken) {
-        // Nodes that hold the same keys start at different tokens, so that they rarely choose the same ones.
         let (mut cursor, mut unswept) = (None::<Bytes>, Vec::<Unswept>::new());
         while !shutdown.is_cancelled() {
             self.replica.prefetch(unswept.iter().map(|evicted| evicted.first_page.stored_key())).await;
@@ -145,6 +150,7 @@ impl Evictor {
                 }
                 Some(_) if unswept.len() >= COLLECTIONS_MAX => CHECK_INTERVAL,
                 Some((policy, excess_bytes)) => {
+                    // Start at a random token, so that replicas of the same keys rarely choose the same keys to evict.
                     let random_token = || Bytes::copy_from_slice(&store.random_number().to_be_bytes());
                     let (started, cursor) = (Instant::now(), cursor.get_or_insert_with(random_token));
                     let Some(sample) = shutdown.run_until_cancelled(self.sample(policy.order, cursor)).await
@@ -161,7 +167,7 @@ impl Evictor {
                     } else {
                         Duration::ZERO
                     };
-                    let has_evicted = self.evict_first(store, sample, excess_bytes, &mut unswept).await;
+                    let has_evicted = self.evict_lowest_ranked(store, sample, excess_bytes, &mut unswept).await;
                     if has_evicted { backoff } else { backoff.max(CHECK_INTERVAL) }
                 }
             };
@@ -185,7 +191,8 @@ impl Evictor {
                     *cursor = key;
                     continue;
                 };
-                // A sample ends between two slots if it can, because the pages of a collection are in the slot of its key.
+                // End a sample between two hash slots if possible. A collection's pages are in the same slot as its key, so the
+                // sample then includes both.
                 let is_next_slot = last_slot.replace(item.token.slot()) != Some(item.token.slot());
                 let count = sample.candidates.len();
                 let is_complete =
@@ -194,6 +201,7 @@ impl Evictor {
                     return Ok(sample);
                 }
                 read_bytes += item.bytes() as u64;
+                // Skip keys that a FLUSHDB has already deleted.
                 if !self.replica.is_flushed(&item.key, &item.object) {
                     sample.add(order, &item, now_ms);
                 }
@@ -209,8 +217,8 @@ impl Evictor {
         }
     }
 
-    /// Evicts the first keys of a sample, until that frees `excess_bytes`. Returns whether any were evicted.
-    async fn evict_first(
+    /// Evicts keys from the lowest-ranked eighth of a sample, until that frees `excess_bytes`. Returns whether any were evicted.
+    async fn evict_lowest_ranked(
         &self,
         store: &dyn KeyValue,
         sample: Sample,
@@ -218,20 +226,21 @@ impl Evictor {
         unswept: &mut Vec<Unswept>,
     ) -> bool {
         let Sample { mut candidates, page_bytes } = sample;
-        let pages_of = |candidate: &Candidate| {
+        let page_bytes_of = |candidate: &Candidate| {
             candidate.first_page.and_then(|first| page_bytes.get(&first)).copied().unwrap_or(0)
         };
         candidates.sort_unstable_by_key(|candidate| candidate.rank);
         candidates.truncate(candidates.len().div_ceil(EVICTED_DIVISOR));
-        // Evict a minimum number of bytes, because reading the sample costs more than evicting small keys.
-        let mut left_bytes = excess_bytes.max(SAMPLE_BYTES / EVICTED_DIVISOR as u64);
+        // Even if the excess is tiny, free a minimum number of bytes, because reading a sample costs more than evicting small keys.
+        let mut bytes_to_free = excess_bytes.max(SAMPLE_BYTES / EVICTED_DIVISOR as u64);
         candidates.retain(|candidate| {
-            let is_needed = left_bytes > 0;
-            left_bytes = left_bytes.saturating_sub(candidate.bytes as u64 + pages_of(candidate));
+            let is_needed = bytes_to_free > 0;
+            bytes_to_free = bytes_to_free.saturating_sub(candidate.bytes as u64 + page_bytes_of(candidate));
             is_needed
         });
         candidates.sort_unstable_by_key(|candidate| candidate.slot);
         let in_flight = Semaphore::new(IN_FLIGHT_BYTES_MAX);
+        // Small keys of one slot share a transaction. Even the largest possible batch of them fits in `IN_FLIGHT_BYTES_MAX`.
         let is_small = |candidate: &Candidate| {
             candidate.bytes <= IN_FLIGHT_BYTES_MAX / (2 * SAMPLE_KEYS.end / EVICTED_DIVISOR)
         };
@@ -240,13 +249,14 @@ impl Evictor {
         let evicted = join_all(batches.map(|batch| self.evict_batch(store, batch, &in_flight))).await.concat();
         self.evicted.fetch_add(evicted.len() as u64, Relaxed);
         for candidate in &evicted {
-            let (bytes, since) = (pages_of(candidate), Instant::now());
+            let (bytes, since) = (page_bytes_of(candidate), Instant::now());
             unswept.extend(candidate.first_page.map(|first_page| Unswept { first_page, bytes, since }));
         }
         !evicted.is_empty()
     }
 
-    /// Evicts keys of one slot, and returns the evicted ones. If any has changed, retries them individually.
+    /// Evicts keys of one slot in one transaction, and returns the evicted keys. If any key has changed since it was sampled, the
+    /// transaction aborts, and each key is retried in its own transaction.
     async fn evict_batch<'a>(
         &self,
         store: &dyn KeyValue,
@@ -286,7 +296,9 @@ impl Evictor {
         let engine = self.replica.engine();
         let writable_bytes = engine.disk().ok()?.bytes_free.saturating_sub(self.reserve_bytes);
         let volume_limit = policy.volume_bytes.unwrap_or(u64::MAX).saturating_sub(self.reserve_bytes);
-        let live_bytes = self.replica.counters().total().bytes + self.replica.hints.usage().1;
+        let data_bytes = self.replica.counters().total().bytes;
+        let (_hint_count, hint_bytes) = self.replica.hints.usage();
+        let live_bytes = data_bytes + hint_bytes;
         Some(CacheSpace {
             live_bytes,
             usable_bytes: (engine.usage().table_bytes + writable_bytes).min(volume_limit),
@@ -296,7 +308,7 @@ impl Evictor {
     }
 }
 
-/// Returns the active policy. A standby evicts nothing, because it must match the backups that it follows.
+/// Returns the active policy. A read-only cluster evicts nothing, because a standby must match the backups that it restores.
 fn policy(store: &dyn KeyValue) -> Option<Eviction> {
     let policy = store.policy();
     policy.eviction.filter(|_| !policy.read_only)
@@ -328,7 +340,7 @@ impl Sample {
 #[derive(Clone, Copy, Debug)]
 struct CacheSpace {
     live_bytes: u64,
-    /// Maximum size of the tables before writes are refused.
+    /// Maximum size of the LSM tables before writes are refused.
     usable_bytes: u64,
     /// The free part of `usable_bytes`. Garbage counts as used until it has been compacted.
     writable_bytes: u64,
@@ -345,7 +357,8 @@ impl CacheSpace {
     }
 
     fn is_nearly_full(self) -> bool {
-        // Cap the margin: with a low threshold, writes would be delayed before compaction becomes urgent.
+        // Cap `spare_percent` at its value for the default threshold. Otherwise a low threshold would delay writes while there is
+        // still so much free space that the engine does not treat compaction as urgent.
         let spare_percent =
             (100 - self.threshold_percent).min(100 - u64::from(Eviction::THRESHOLD_PERCENT_DEFAULT));
         let left_bytes = self.writable_bytes.min(self.usable_bytes.saturating_sub(self.live_bytes));

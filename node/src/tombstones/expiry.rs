@@ -1,7 +1,8 @@
 //! Key expiry: the schedule of keys that expire soon, and the bookkeeping for `expired` events.
 //!
-//! A scan of a hash slot schedules as many of its next expiries as fit in memory. The slot is scanned again only when an
-//! unscheduled key expires. Writes therefore maintain no index, and a key is usually scanned only once.
+//! A background scan of a hash slot finds the keys that expire next, and adds as many as fit to the in-memory schedule. The slot is
+//! scanned again only when a key expires that was not scheduled. Writes therefore maintain no expiry index, and a key is usually
+//! scanned only once.
 
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::token::Token;
@@ -13,15 +14,16 @@ use tokio::sync::Notify;
 const HORIZON_MS: u64 = 600_000;
 /// No event is published for expiries and deletions that are older than this many milliseconds.
 pub(super) const EVENT_AGE_MAX_MS: u64 = 60_000;
-/// Maximum memory for the expiries that one scan sorts, and for events that wait to be published.
+/// Maximum memory of one `Upcoming`.
 const UPCOMING_BYTES_MAX: usize = 8 << 20;
+/// Maximum memory of the `DeadKeyQueue`.
 const DEAD_KEYS_BYTES_MAX: usize = 8 << 20;
-/// Memory overhead of each key in those two buffers.
+/// Memory overhead of each key in an `Upcoming` or the `DeadKeyQueue`.
 const KEY_OVERHEAD_BYTES: usize = 64;
 /// Size of the header (expiry time and key length) before each key in the schedule.
 const HEADER_BYTES: usize = 12;
 
-/// When a key expires. The token orders keys that expire in the same millisecond.
+/// When a key expires. The key's token (its position on the ring) orders keys that expire in the same millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Expiry {
     pub at_ms: u64,
@@ -33,7 +35,7 @@ pub(super) struct Expiry {
 pub(super) struct Upcoming {
     keys: BinaryHeap<(Expiry, Bytes)>,
     bytes: usize,
-    /// The earliest expiry that was left out. All of `keys` are earlier.
+    /// The earliest expiry that was left out, because it is beyond `HORIZON_MS` or did not fit. Every expiry in `keys` is earlier.
     first_omitted: Option<Expiry>,
 }
 
@@ -64,15 +66,17 @@ pub(super) type ExpiringKeys = Vec<(u64, Bytes)>;
 pub(super) struct Scheduled {
     /// Keys that have expired already. They are not in the schedule.
     pub expired: ExpiringKeys,
-    /// The number of keys in the schedule, or zero if the slot's previous schedule was not exhausted.
+    /// The number of keys that were scheduled. Zero if the slot's previous schedule still had unexpired keys, so that a rescan does
+    /// not count the same keys again.
     pub new_keys: usize,
-    /// The expiry time of the first key that is neither expired nor scheduled.
+    /// When to scan the slot again: the expiry time of the first key that is neither in `expired` nor in the schedule.
     pub rescan_at_ms: Option<u64>,
 }
 
 /// The next expiries of each slot. A key may have changed since it was scheduled.
 pub(super) struct Schedule {
-    /// For each slot, a buffer of (time, key length, key) in ascending order of time, and the buffer's original size.
+    /// For each slot, a buffer and its allocated size. The buffer holds records (time, key length, key) in ascending order of time.
+    /// Expired records are removed from its front, but its memory is freed only when it is empty.
     slots: BTreeMap<u16, (Bytes, usize)>,
     bytes: usize,
     bytes_max: usize,
@@ -83,19 +87,20 @@ impl Schedule {
         Self { slots: BTreeMap::new(), bytes: 0, bytes_max }
     }
 
-    /// Replaces the schedule of a slot. `share` is the fraction of the memory that the slot may use.
+    /// Replaces the schedule of a slot. `share` is the fraction of `bytes_max` that the slot may use.
     pub fn replace(&mut self, slot: u16, upcoming: Upcoming, now_ms: u64, share: f64) -> Scheduled {
+        // Discard the expired keys of the old schedule, to see whether any others remain.
         self.take_expired(slot, now_ms);
         let was_exhausted = !self.slots.contains_key(&slot);
         self.remove(slot);
-        let allowed = ((self.bytes_max as f64 * share) as usize).min(self.bytes_max - self.bytes);
+        let allowed_bytes = ((self.bytes_max as f64 * share) as usize).min(self.bytes_max - self.bytes);
         let rescan_at_ms = upcoming.first_omitted.map(|expiry| expiry.at_ms);
         let (mut scheduled, mut packed) =
             (Scheduled { expired: Vec::new(), new_keys: 0, rescan_at_ms }, Vec::new());
         for (Expiry { at_ms, .. }, key) in upcoming.keys.into_sorted_vec() {
             if at_ms <= now_ms {
                 scheduled.expired.push((at_ms, key));
-            } else if packed.len() + HEADER_BYTES + key.len() <= allowed {
+            } else if packed.len() + HEADER_BYTES + key.len() <= allowed_bytes {
                 packed.put_u64(at_ms);
                 packed.put_u32(key.len() as u32);
                 packed.put_slice(&key);
@@ -146,10 +151,10 @@ fn is_first_expired(packed: &[u8], now_ms: u64) -> bool {
 
 /// For each slot, the latest expiry for which an event was published.
 ///
-/// Every node announces the expiries of a slot in ascending order. One watermark per slot therefore detects all duplicates, even
-/// when two nodes announce them, as during a failover.
+/// A node announces the expiries of a slot to the other nodes in ascending order. One watermark per slot therefore detects all
+/// duplicates, even when two nodes announce the same expiry, as during a failover.
 pub(super) struct Watermarks {
-    /// Events for earlier expiries may have been published before this process started.
+    /// When this process started. Earlier expiries are ignored, because their events may already have been published.
     started_ms: u64,
     slots: Mutex<BTreeMap<u16, Expiry>>,
 }
@@ -159,22 +164,22 @@ impl Watermarks {
         Self { started_ms, slots: Mutex::default() }
     }
 
-    /// Whether the event for an expiry has not been published yet.
+    /// Returns whether an expiry still needs an event: it is recent, and above the watermark of its slot.
     pub fn is_new(&self, expiry: Expiry, now_ms: u64) -> bool {
-        self.is_above(self.slots.lock().get(&expiry.token.slot()), expiry, now_ms)
+        self.is_recent_and_above(self.slots.lock().get(&expiry.token.slot()), expiry, now_ms)
     }
 
-    /// Raises the watermark to an expiry if that [is new](Self::is_new), and returns whether it was.
+    /// If the expiry [is new](Self::is_new), raises its slot's watermark to it and returns `true`.
     pub fn advance(&self, expiry: Expiry, now_ms: u64) -> bool {
         let mut slots = self.slots.lock();
-        let is_new = self.is_above(slots.get(&expiry.token.slot()), expiry, now_ms);
+        let is_new = self.is_recent_and_above(slots.get(&expiry.token.slot()), expiry, now_ms);
         if is_new {
             slots.insert(expiry.token.slot(), expiry);
         }
         is_new
     }
 
-    fn is_above(&self, watermark: Option<&Expiry>, expiry: Expiry, now_ms: u64) -> bool {
+    fn is_recent_and_above(&self, watermark: Option<&Expiry>, expiry: Expiry, now_ms: u64) -> bool {
         // Ignore a watermark from a clock that was far ahead. It would suppress events until the other clocks caught up.
         let watermark = watermark.filter(|watermark| watermark.at_ms <= now_ms.saturating_add(EVENT_AGE_MAX_MS));
         let is_recent = expiry.at_ms > self.started_ms.min(now_ms).max(now_ms.saturating_sub(EVENT_AGE_MAX_MS));
@@ -185,7 +190,7 @@ impl Watermarks {
 /// A key that has expired or was deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadKey {
-    /// The key in its stored form.
+    /// The key as it is stored, which also encodes its database.
     pub key: Bytes,
     /// When the key expired, in milliseconds since 1970, or `None` if it was deleted.
     pub expired_at_ms: Option<u64>,
@@ -225,13 +230,16 @@ impl DeadKeyQueue {
 mod tests {
     use super::*;
 
+    /// The current time in the tests of the schedule.
+    const NOW_MS: u64 = 100;
+
     fn at(at_ms: u64) -> Expiry {
         Expiry { at_ms, token: Token(7) }
     }
 
     fn upcoming(times: impl IntoIterator<Item = u64>, key: &[u8]) -> Upcoming {
         let mut upcoming = Upcoming::default();
-        times.into_iter().for_each(|at_ms| upcoming.add(at(at_ms), key, 100));
+        times.into_iter().for_each(|at_ms| upcoming.add(at(at_ms), key, NOW_MS));
         upcoming
     }
 
@@ -241,24 +249,26 @@ mod tests {
 
     #[test]
     fn slot_is_rescanned_at_the_first_unscheduled_expiry() {
+        // The schedule has space for four keys. The last argument of `replace` is the share of that space for the slot.
         let mut schedule = Schedule::new(4 * (HEADER_BYTES + 3));
-        let first = schedule.replace(1, upcoming([400, 90, 300, 200, 100], b"key"), 100, 0.5);
+        let first = schedule.replace(1, upcoming([400, 90, 300, 200, 100], b"key"), NOW_MS, 0.5);
         assert_eq!((times(&first.expired), first.new_keys, first.rescan_at_ms), (vec![90, 100], 2, Some(400)));
-        let second = schedule.replace(2, upcoming([250, 350, 450], b"key"), 100, 1.0);
+        let second = schedule.replace(2, upcoming([250, 350, 450], b"key"), NOW_MS, 1.0);
         assert_eq!((second.new_keys, second.rescan_at_ms), (2, Some(450)), "the schedule is full");
         assert_eq!(schedule.due_slots(200), [1]);
         assert_eq!(schedule.take_expired(1, 299), [(200, Bytes::from_static(b"key"))]);
         assert_eq!(times(&schedule.take_expired(1, 1000)), [300]);
-        let far = 101 + HORIZON_MS;
-        let third = schedule.replace(3, upcoming([far + 1, 500, far, far + 2], b"key"), 100, 1.0);
+        let far = NOW_MS + 1 + HORIZON_MS;
+        let third = schedule.replace(3, upcoming([far + 1, 500, far, far + 2], b"key"), NOW_MS, 1.0);
         assert_eq!((third.new_keys, third.rescan_at_ms), (1, Some(far)));
-        assert_eq!(schedule.replace(3, upcoming([500], b"key"), 100, 1.0).new_keys, 0, "a rescan adds nothing");
+        assert_eq!(schedule.replace(3, upcoming([500], b"key"), NOW_MS, 1.0).new_keys, 0, "a rescan adds nothing");
     }
 
     #[test]
     fn scan_keeps_the_earliest_expiries_within_its_memory_limit() {
+        // Two such keys fill an `Upcoming`.
         let key = vec![0; UPCOMING_BYTES_MAX / 2 - KEY_OVERHEAD_BYTES];
-        let scheduled = Schedule::new(0).replace(1, upcoming([50, 30, 40, 10, 45], &key), 100, 1.0);
+        let scheduled = Schedule::new(0).replace(1, upcoming([50, 30, 40, 10, 45], &key), NOW_MS, 1.0);
         assert_eq!((times(&scheduled.expired), scheduled.rescan_at_ms), (vec![10, 30], Some(40)));
     }
 
@@ -269,7 +279,10 @@ mod tests {
         assert_eq!(events, [false, true, false, false, true]);
         assert!(watermarks.advance(Expiry { token: Token(8), ..at(1600) }, 2000), "another key at that time");
         assert!(watermarks.advance(Expiry { token: Token(u64::MAX), ..at(1100) }, 2000), "another slot");
-        assert!(!watermarks.is_new(at(1700), 1700 + EVENT_AGE_MAX_MS), "it is too old");
-        assert!(watermarks.advance(at(3_600_000), 2000) && watermarks.advance(at(1800), 2000), "a wrong clock");
+        assert!(!watermarks.is_new(at(1700), 1700 + EVENT_AGE_MAX_MS), "the expiry is too old");
+        assert!(
+            watermarks.advance(at(3_600_000), 2000) && watermarks.advance(at(1800), 2000),
+            "a watermark far in the future is ignored"
+        );
     }
 }

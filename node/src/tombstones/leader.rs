@@ -1,8 +1,9 @@
-//! Leads *GC attempts*: runs of the protocol that removes objects from all replicas. In each stage of an attempt, the leader
-//! sends the same request to all members. See `dynamo::collect`.
+//! Leads *GC attempts*: runs of the protocol that removes dead objects (tombstones and expired values) from all replicas. In each
+//! stage of an attempt, the leader sends the same request to all members of the ring. Each member replies with the objects that it
+//! *refuses*, because it is not safe to remove them. `dynamo::collect` defines the stages.
 //!
-//! An attempt costs as many messages for one key as for a thousand. An *owner*, the node that collects a slot's garbage,
-//! therefore delegates small batches to the first member of the ring, which combines them into one attempt.
+//! An attempt costs as many messages for one key as for a thousand. An *owner*, the node that collects a hash slot's garbage,
+//! therefore delegates small batches to the *first member*, the one with the lowest index, which combines them into one attempt.
 
 use super::handlers::{OBJECTS_MAX, handle_stage};
 use crate::peers::{CallError, Peers, call};
@@ -27,23 +28,23 @@ use tonic::{Code, Response, Status};
 
 /// Timeout for one stage on a member, which may itself have to wait for its peers.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for objects that are delegated to the first member. It covers that member's batching delay and one or two attempts.
+/// Timeout for objects that are delegated to the first member. It covers the batching delay and one or two attempts.
 const DELEGATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the keys and version-vector entries in one attempt, unless a single object is larger.
 const KEYS_BYTES_MAX: usize = 1 << 20;
-/// Maximum size of the keys that an owner delegates. With more, its own attempt costs little per key.
+/// Maximum size of the keys that an owner delegates. Above this size it leads its own attempt, which costs little per key.
 const DELEGATION_BYTES_MAX: usize = 64 << 10;
 /// Interval between checks that all members are still reachable during a removal.
 const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of owners whose objects wait for the next attempt.
 const DELEGATIONS_MAX: usize = 256;
-/// The delay after an attempt is `DELAY_FACTOR` times its duration, which leaves most of the machine to other work. It is
-/// capped at `DELAY_MULTIPLE_MAX` times the minimum delay.
+/// The delay after an attempt is this many times its duration, which leaves most of the machine to other work.
 const DELAY_FACTOR: u32 = 20;
+/// The delay after an attempt is at most this many times the `delay_min` of `Leader::run_delegated`.
 const DELAY_MULTIPLE_MAX: u32 = 5;
 
-/// The reason why an attempt failed. Either nothing was removed, or some replicas have removed objects that the others will
-/// remove later.
+/// The reason why an attempt failed. If it failed in the last stage, only some replicas may have removed the objects. A later
+/// attempt then completes the removal.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CollectError {
     #[error("{0} is unreachable")]
@@ -57,11 +58,12 @@ pub(super) struct Leader {
     pub ring: Arc<RingState>,
     pub replica: Arc<Replica>,
     pub peers: Arc<Peers>,
+    /// Queues delegations for `run_delegated`, which takes `receiver` when it starts.
     sender: mpsc::Sender<Delegation>,
     receiver: Mutex<Option<mpsc::Receiver<Delegation>>>,
 }
 
-/// Dead objects from an owner, and the channel on which it waits for the positions of those that were not removed.
+/// Dead objects from an owner, and the channel for the reply: the positions of the objects that were not removed.
 struct Delegation {
     objects: Vec<DeadObject>,
     refused: oneshot::Sender<Result<Vec<u32>, Status>>,
@@ -73,21 +75,21 @@ impl Leader {
         Self { ring, replica, peers, sender, receiver: Mutex::new(Some(receiver)) }
     }
 
-    /// Executes one stage of an attempt on this node.
+    /// Executes one stage of an attempt on this node, or accepts delegated objects if the request's stage is `Lead`.
     pub async fn handle_request(&self, request: &CollectRequest) -> Result<CollectReply, Status> {
         let accept_delegated = async { self.accept_delegated(request.objects.clone()).await };
         handle_stage(&self.ring, &self.replica, &self.peers, request, accept_delegated).await
     }
 
     /// Removes objects from all replicas, and returns for each whether it was removed. With `may_wait`, a small batch may be
-    /// delegated to the first member, where it waits for those of other owners.
+    /// delegated to the first member, where it waits for the batches of other owners.
     pub async fn remove(
         &self,
         installed: &InstalledRing,
         objects: &[DeadObject],
         may_wait: bool,
     ) -> Result<Vec<bool>, CollectError> {
-        // Without this, a member that hangs would stall the caller until a call times out.
+        // Keep checking reachability. Otherwise, a member that hangs would stall the caller until a call times out.
         let unreachable = async {
             loop {
                 if let Err(error) = self.check_all_reachable(installed) {
@@ -103,7 +105,8 @@ impl Leader {
         }
     }
 
-    /// Delegates a few objects to the first member, or leads concurrent attempts for many.
+    /// Delegates the objects to the first member if they are few and `may_wait` is set. Otherwise, or if the first member cannot
+    /// accept them, leads concurrent attempts on this node.
     async fn delegate_or_lead(
         &self,
         installed: &InstalledRing,
@@ -135,7 +138,7 @@ impl Leader {
     }
 
     /// Asks the first member to collect these objects together with those of other owners. Returns the positions of the objects
-    /// that were not removed, or `None` if that member cannot accept them.
+    /// that were not removed, or `None` if the first member cannot accept them.
     async fn delegate(
         &self,
         installed: &InstalledRing,
@@ -146,7 +149,7 @@ impl Leader {
         };
         let stage = collect_request::Stage::Lead;
         let peer = self.peers.by_incarnation(first.incarnation);
-        // Version 0.3.0 and earlier do not collect for other owners.
+        // Nodes of version 0.3.0 and earlier do not collect for other owners.
         if installed.me != Some(first.index) && !peer.is_some_and(|peer| peer.hello().supports_gc_lead) {
             return Ok(None);
         }
@@ -169,36 +172,41 @@ impl Leader {
         reply.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping")))
     }
 
-    /// Collects delegated objects, forever. After the first batch arrives, it waits so that batches from other owners can join
-    /// it.
+    /// Collects delegated objects, forever. After a delegation arrives, it waits at least `delay_min`, so that delegations from
+    /// other owners can share the attempt.
     pub async fn run_delegated(&self, delay_min: Duration) {
         let Some(mut receiver) = self.receiver.lock().take() else { return };
         let mut delay = delay_min;
         while let Some(first) = receiver.recv().await {
             tokio::time::sleep(delay).await;
-            let mut all = vec![first];
-            all.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
+            let mut delegations = vec![first];
+            delegations.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
             let started = Instant::now();
-            while !all.is_empty() {
-                let rest = all.split_off(count_fitting(&all));
-                self.lead_combined(std::mem::replace(&mut all, rest)).await;
+            while !delegations.is_empty() {
+                let rest = delegations.split_off(count_fitting(&delegations));
+                self.lead_combined(std::mem::replace(&mut delegations, rest)).await;
             }
             delay = delay_after(started.elapsed(), delay_min);
         }
     }
 
     /// Leads one attempt for several owners.
-    async fn lead_combined(&self, owners: Vec<Delegation>) {
+    async fn lead_combined(&self, delegations: Vec<Delegation>) {
         let Some(installed) = self.ring.load() else { return };
-        let objects: Vec<DeadObject> = owners.iter().flat_map(|owner| owner.objects.clone()).collect();
+        let objects: Vec<DeadObject> =
+            delegations.iter().flat_map(|delegation| delegation.objects.clone()).collect();
         let removed = self.lead(&installed, &objects).await;
         let removed = removed.map_err(|error| Status::unavailable(error.to_string()));
-        let mut first = 0;
-        for Delegation { objects, refused } in owners {
-            let own = first..first + objects.len();
-            first = own.end;
+        let mut offset = 0;
+        for Delegation { objects, refused } in delegations {
+            let owner_positions = offset..offset + objects.len();
+            offset = owner_positions.end;
             let not_removed = |removed: &BTreeSet<usize>| {
-                (0u32..).zip(own).filter(|(_, position)| !removed.contains(position)).map(|(at, _)| at).collect()
+                (0u32..)
+                    .zip(owner_positions)
+                    .filter(|(_, position)| !removed.contains(position))
+                    .map(|(at, _)| at)
+                    .collect()
             };
             // The owner may have stopped waiting.
             let _ = refused.send(removed.as_ref().map(not_removed).map_err(Clone::clone));
@@ -212,6 +220,7 @@ impl Leader {
         objects: &[DeadObject],
     ) -> Result<BTreeSet<usize>, CollectError> {
         self.check_all_reachable(installed)?;
+        // Unlike the check above, this pings idle peers that have not been heard from recently.
         if let Some(peer) = self.peers.unreachable().await.first() {
             return Err(CollectError::Unreachable(peer.name().to_owned()));
         }
@@ -220,7 +229,7 @@ impl Leader {
         while attempt.stage() != Stage::Done {
             let positions: Vec<usize> = attempt.remaining().collect();
             let remaining: Vec<DeadObject> = positions.iter().map(|&position| objects[position].clone()).collect();
-            let stage = message_stage(attempt.stage());
+            let stage = proto_stage(attempt.stage());
             let pending: Vec<MemberIndex> = attempt.pending().collect();
             let recipients = members.iter().filter(|member| pending.contains(&member.index));
             let mut replies: FuturesUnordered<_> = recipients
@@ -235,6 +244,8 @@ impl Leader {
         Ok(attempt.remaining().collect())
     }
 
+    /// Sends the request for a stage to a member, which may be this node. Returns the member's index, and the positions of the
+    /// objects that it refuses.
     async fn call_member(
         &self,
         installed: &InstalledRing,
@@ -243,6 +254,7 @@ impl Leader {
         objects: Vec<DeadObject>,
         timeout: Duration,
     ) -> Result<(MemberIndex, Vec<u32>), CallError> {
+        // `Settle` only waits for operations in flight, so it needs no objects.
         let objects = if stage == collect_request::Stage::Settle { Vec::new() } else { objects };
         let request = CollectRequest {
             cluster: uuid_bytes(self.ring.cluster()),
@@ -260,15 +272,15 @@ impl Leader {
     }
 }
 
-/// Returns how many of the first owners fit into one attempt, which is at least one.
-fn count_fitting(owners: &[Delegation]) -> usize {
+/// Returns how many delegations, counted from the front, fit into one attempt. The result is at least 1.
+fn count_fitting(delegations: &[Delegation]) -> usize {
     let (mut objects, mut bytes) = (0, 0);
-    let fits = |owner: &&Delegation| {
-        objects += owner.objects.len();
-        bytes += keys_bytes(&owner.objects);
+    let fits = |delegation: &&Delegation| {
+        objects += delegation.objects.len();
+        bytes += keys_bytes(&delegation.objects);
         objects <= OBJECTS_MAX && bytes <= KEYS_BYTES_MAX
     };
-    owners.iter().take_while(fits).count().max(1)
+    delegations.iter().take_while(fits).count().max(1)
 }
 
 /// Splits objects into batches that each fit into one attempt.
@@ -288,7 +300,7 @@ fn keys_bytes(objects: &[DeadObject]) -> usize {
     objects.iter().map(object_bytes).sum()
 }
 
-/// Returns the size of an object's key and version-vector entries.
+/// Returns the size of an object's key, plus that of the obsolete version-vector entries to prune from it, if any.
 pub(super) fn object_bytes(object: &DeadObject) -> usize {
     object.key.len() + object.context_to_prune.as_ref().map_or(0, Bytes::len)
 }
@@ -298,7 +310,7 @@ fn delay_after(duration: Duration, delay_min: Duration) -> Duration {
     (duration * DELAY_FACTOR).clamp(delay_min, delay_min * DELAY_MULTIPLE_MAX)
 }
 
-fn message_stage(stage: Stage) -> collect_request::Stage {
+fn proto_stage(stage: Stage) -> collect_request::Stage {
     match stage {
         Stage::Confirm => collect_request::Stage::Confirm,
         Stage::Settle | Stage::SettleAgain => collect_request::Stage::Settle,
@@ -325,18 +337,18 @@ mod tests {
     }
 
     #[test]
-    fn collection_includes_as_many_owners_as_fit() {
-        let owner = |objects: usize, key_bytes: usize| Delegation {
+    fn attempt_combines_as_many_delegations_as_fit() {
+        let delegation = |objects: usize, key_bytes: usize| Delegation {
             objects: vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, context_to_prune: None }; objects],
             refused: oneshot::channel().0,
         };
-        assert_eq!(count_fitting(&[owner(OBJECTS_MAX, 1), owner(1, 1)]), 1);
-        assert_eq!(count_fitting(&[owner(1000, 1), owner(24, 1), owner(1, 1)]), 2);
+        assert_eq!(count_fitting(&[delegation(OBJECTS_MAX, 1), delegation(1, 1)]), 1);
+        assert_eq!(count_fitting(&[delegation(1000, 1), delegation(24, 1), delegation(1, 1)]), 2);
         assert_eq!(
-            count_fitting(&[owner(1, KEYS_BYTES_MAX + 1), owner(1, 1)]),
+            count_fitting(&[delegation(1, KEYS_BYTES_MAX + 1), delegation(1, 1)]),
             1,
             "an oversized batch gets its own attempt"
         );
-        assert_eq!(count_fitting(&[owner(3, 1000), owner(4, 1000)]), 2);
+        assert_eq!(count_fitting(&[delegation(3, 1000), delegation(4, 1000)]), 2);
     }
 }

@@ -39,7 +39,7 @@ const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// The finished moves that a slot retains for backups.
 #[derive(Default)]
-pub(super) struct RetainedMoves {
+pub(super) struct RetainedTransfers {
     /// The keys of the records that no backup needs any more.
     obsolete: Vec<Bytes>,
     /// Whether a backup that may still be running needs any of the moves.
@@ -47,7 +47,7 @@ pub(super) struct RetainedMoves {
     bytes: usize,
 }
 
-impl RetainedMoves {
+impl RetainedTransfers {
     /// Adds a move, given the key of its record. `is_needed` means that its backup may still be running.
     pub fn add(&mut self, record: Bytes, is_needed: bool) {
         self.is_any_needed |= is_needed;
@@ -81,7 +81,7 @@ impl RetainedMoves {
         let backups = self
             .is_any_needed
             .then(|| Sweep::Backups { has_space: is_within_limit && available_disk().is_none_or(has_free_space) });
-        let obsolete = (!self.obsolete.is_empty()).then_some(Sweep::RetainedMoves(self.obsolete));
+        let obsolete = (!self.obsolete.is_empty()).then_some(Sweep::RetainedTransfers(self.obsolete));
         obsolete.into_iter().chain(backups)
     }
 }
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn data_retained_for_backups_is_bounded_and_does_not_fill_the_disk() {
         let has_space = |moves, bytes_free| {
-            let mut retained = RetainedMoves::default();
+            let mut retained = RetainedTransfers::default();
             let (is_needed, page_bytes) = (true, 0);
             (0..moves).for_each(|_| retained.add(Bytes::new(), is_needed));
             let sweeps: Vec<_> =

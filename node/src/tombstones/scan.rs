@@ -1,5 +1,6 @@
-//! Scans hash slots for garbage, at a cost that is proportional to the garbage found. Costs are measured in *units*.
-//! Each pass of a loop has a budget of units, and earns more by finding garbage.
+//! Scans hash slots for garbage, at a cost that is proportional to the garbage found. Each background task of the garbage collector
+//! scans in periodic *passes*. A pass has a `Budget`, measured in *units*: one unit is the cost of scanning one small object.
+//! Finding garbage increases the budget.
 
 use crate::replica::{Replica, split_storage_key};
 use crate::storage::{EngineError, Keyspace, ScanRange};
@@ -14,11 +15,11 @@ use std::collections::BTreeSet;
 
 const BATCH_ITEMS_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 2 << 20;
-/// Scanning an object costs one unit, plus its size divided by this.
+/// Scanning an object costs one unit, plus one unit for each `UNIT_BYTES` of its size.
 const UNIT_BYTES: usize = 2048;
-/// Number of units that a pass may scan without finding any work.
+/// Number of units that a pass may scan without finding any garbage.
 const PASS_UNITS: i64 = 32_768;
-/// A large slot overdraws the budget. At most this many passes are skipped to compensate.
+/// Scanning a large slot can make the budget negative. At most this many passes are then skipped to compensate.
 const SKIPPED_PASSES_MAX: i64 = 4;
 /// Each unit of garbage earns this many units of scanning. At any write rate, garbage therefore cannot grow much beyond
 /// 1/`UNITS_PER_GARBAGE` of the data.
@@ -28,16 +29,17 @@ const YIELD_UNITS: i64 = 1024;
 /// Units of work for a lookup, or for the start of a scan.
 const SEEK_UNITS: i64 = 8;
 
-/// Limits how much one loop scans in a pass, and remembers where it stopped.
+/// Limits how much one background task scans in a pass, and remembers the slot at which the next pass starts.
 #[derive(Default)]
 pub(super) struct Budget {
+    /// The units that remain in this pass. Negative if the pass has exceeded its budget.
     units: i64,
     units_since_yield: i64,
     next_slot: u16,
 }
 
 impl Budget {
-    /// Starts a pass. Reorders ascending `slots` so that they continue where the last pass stopped.
+    /// Starts a pass. Rotates `slots`, which must be in ascending order, so that they start where the last pass stopped.
     pub fn start_pass(&mut self, slots: &mut [u16]) {
         self.units = self.units.clamp(-SKIPPED_PASSES_MAX * PASS_UNITS, 0) + PASS_UNITS;
         slots.rotate_left(slots.partition_point(|&slot| slot < self.next_slot));
@@ -47,7 +49,7 @@ impl Budget {
         self.units <= 0
     }
 
-    /// Adds budget to the pass for garbage that cost this many units to scan.
+    /// Increases the budget as a reward for finding garbage. `units` is the cost of scanning that garbage.
     pub fn credit(&mut self, units: i64) {
         self.units += units * UNITS_PER_GARBAGE;
     }
@@ -97,7 +99,7 @@ impl ScannedObject {
         Bytes::copy_from_slice(&self.key)
     }
 
-    /// Returns a removal request for exactly this version of the object.
+    /// Returns a request to remove exactly this version of the object. `context_to_prune` is unset: it applies to live objects.
     pub fn removal_request(&self) -> DeadObject {
         DeadObject {
             key: self.owned_key(),
@@ -134,23 +136,25 @@ impl<'a> SlotReader<'a> {
         budget.units_since_yield += cost;
         let items: Vec<_> =
             batch.items.into_iter().filter_map(|(key, encoded)| ScannedObject::decode(key, encoded)).collect();
+        // Prefetching is worthwhile only while disk reads are slow.
         if self.replica.reader().is_slow() {
-            self.prefetch_owners(&items).await;
+            self.prefetch_collections(&items).await;
         }
         Ok(Some(items))
     }
 
-    /// Prefetches the keys that own these pages. The first page of a collection contains its key.
-    async fn prefetch_owners(&self, items: &[ScannedObject]) {
+    /// Prefetches the collections to which the pages among `items` belong. A *page* is a B-tree node of a large collection, stored
+    /// under a hidden key of its own. Page 0 of each collection contains the collection's key.
+    async fn prefetch_collections(&self, items: &[ScannedObject]) {
         let pages = items.iter().filter_map(|item| PageKey::from_stored(&item.key));
         let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored_key()).collect();
         self.replica.prefetch(&first_pages).await;
-        let owner = |page: &Bytes| {
+        let collection_key = |page: &Bytes| {
             let page = Object::decode(self.replica.local_copy(page).ok()?.item.object).ok()?;
             Some(page.visible_ignoring_expiry()?.string())
         };
-        let owners: Vec<Bytes> = first_pages.iter().filter_map(owner).collect();
-        self.replica.prefetch(owners).await;
+        let collection_keys: Vec<Bytes> = first_pages.iter().filter_map(collection_key).collect();
+        self.replica.prefetch(collection_keys).await;
     }
 }
 
@@ -177,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn garbage_extends_a_round_and_a_large_slot_skips_only_a_few_rounds() {
+    fn garbage_extends_a_pass_and_a_large_slot_skips_only_a_few_passes() {
         let mut budget = Budget { next_slot: 5, ..Budget::default() };
         let mut slots = [1, 4, 5, 9];
         budget.start_pass(&mut slots);

@@ -40,7 +40,7 @@ pub async fn run_sweeps(store: Arc<dyn KeyValue>, collector: Arc<Collector>, shu
     };
     tokio::join!(
         sweeper.run_all(&collector.collection_sweeps, COLLECTIONS_IN_FLIGHT_MAX),
-        sweeper.run_all(&collector.move_sweeps, TRANSFERS_IN_FLIGHT_MAX)
+        sweeper.run_all(&collector.transfer_sweeps, TRANSFERS_IN_FLIGHT_MAX)
     );
 }
 
@@ -81,7 +81,7 @@ impl Sweeper {
     async fn run(&self, queue: &SweepQueue, slot: u16, sweep: Sweep) {
         let follow_up =
             self.execute(&sweep).await.inspect_err(|error| tracing::debug!(%error, slot, "sweep failed"));
-        if follow_up.is_err() && !sweep.is_for_move() {
+        if follow_up.is_err() && !sweep.is_for_transfer() {
             self.sleep(FAILURE_BACKOFF).await;
         }
         queue.finish(slot, &sweep);
@@ -126,10 +126,10 @@ impl Sweeper {
             // Finish a transfer that was interrupted, for example by a node failure.
             Sweep::Transfer(record) => self.across_slots.complete_transfer(record).await?,
             // Delete finished transfers that were kept for backups, once those backups have ended.
-            Sweep::RetainedMoves(records) => self.across_slots.delete_retained(records).await?,
+            Sweep::RetainedTransfers(records) => self.across_slots.delete_retained(records).await?,
             // Find a backup number below which all backups have ended. If the disk lacks space, end all backups first.
             Sweep::Backups { has_space } => {
-                let number = BackupRegistry::ended_below(&*self.store, *has_space).await?;
+                let number = BackupRegistry::expire_and_get_lowest_number(&*self.store, *has_space).await?;
                 self.collector.backups_ended_below.store(number, Relaxed);
             }
         }

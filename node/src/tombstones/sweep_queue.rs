@@ -35,7 +35,7 @@ pub(crate) enum Sweep {
     /// Finish an interrupted transfer, given the key of its record.
     Transfer(Bytes),
     /// Delete what finished transfers have retained, now that their backups have ended. Contains the keys of their records.
-    RetainedMoves(Vec<Bytes>),
+    RetainedTransfers(Vec<Bytes>),
     /// Determine which backups have ended. If `has_space` is false, there is no room to retain more data, so all backups count as
     /// ended.
     Backups { has_space: bool },
@@ -62,15 +62,15 @@ enum SweepId {
     Pages(PageKey),
     Key(Bytes),
     /// Contains the hash slot.
-    RetainedMoves(u16),
+    RetainedTransfers(u16),
     Backups {
         has_space: bool,
     },
 }
 
 impl Sweep {
-    pub(super) fn is_for_move(&self) -> bool {
-        matches!(self, Self::Transfer(_) | Self::RetainedMoves(_) | Self::Backups { .. })
+    pub(super) fn is_for_transfer(&self) -> bool {
+        matches!(self, Self::Transfer(_) | Self::RetainedTransfers(_) | Self::Backups { .. })
     }
 
     fn id(&self, slot: u16) -> SweepId {
@@ -79,7 +79,7 @@ impl Sweep {
             Self::Unused { list: key, .. } | Self::Fields { key, .. } | Self::Transfer(key) => {
                 SweepId::Key(key.clone())
             }
-            Self::RetainedMoves(_) => SweepId::RetainedMoves(slot),
+            Self::RetainedTransfers(_) => SweepId::RetainedTransfers(slot),
             Self::Backups { has_space } => SweepId::Backups { has_space: *has_space },
         }
     }
@@ -90,7 +90,9 @@ impl Sweep {
                 key.as_ref().map_or(0, Bytes::len) + size_of_val(&pages[..])
             }
             Self::Unused { list: key, .. } | Self::Fields { key, .. } | Self::Transfer(key) => key.len(),
-            Self::RetainedMoves(records) => records.iter().map(|record| record.len() + size_of::<Bytes>()).sum(),
+            Self::RetainedTransfers(records) => {
+                records.iter().map(|record| record.len() + size_of::<Bytes>()).sum()
+            }
             Self::Backups { .. } => 0,
         };
         QUEUED_OVERHEAD_BYTES + bytes

@@ -334,7 +334,7 @@ async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
         };
         // Write directly to the internal key. The scan below must not return this value.
         let writer_id = 9;
-        store.put_blind(&stored, internal_value, writer_id);
+        store.add_sibling(&stored, internal_value, writer_id);
     }
     let mut found = 0;
     for partition in 0..PARTITIONS {

@@ -32,7 +32,7 @@ const PRELOAD_ACTOR: u64 = 1;
 const PRELOAD_NODE_ID: u64 = 9;
 
 async fn start_ring() -> VirtualRing {
-    let mut ring = VirtualRing::with(NODES, PARTITIONS);
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
     ring.start().await;
     ring
 }
@@ -228,7 +228,7 @@ async fn two_slots_in_doubt_about_each_other_are_both_resolved() {
     let value = Value { timestamp: Hlc(7), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
     let record_after_commit = Object::default().overwrite(ballot.actor, value);
     for has_first_committed in [false, true] {
-        let mut ring = VirtualRing::with(NODES, PARTITIONS);
+        let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
         let keys = [key_led_by(&ring, 0), key_led_by(&ring, 1)];
         let slots = keys.each_ref().map(|key| slot(key.as_bytes()));
         for (key, home) in [(&keys[0], slots[1]), (&keys[1], slots[0])] {
@@ -312,7 +312,7 @@ async fn fill_disks(ring: &VirtualRing, nodes: &[usize]) {
 
 #[tokio::test(start_paused = true)]
 async fn full_disks_refuse_a_transaction_as_a_whole_and_allow_deletions() {
-    let mut ring = VirtualRing::with(3, PARTITIONS);
+    let mut ring = VirtualRing::with_size(3, PARTITIONS);
     ring.limits.disk_reserve_bytes = 128 << 20;
     ring.start().await;
     let keys: Vec<String> = (0..3).map(|node| key_led_by(&ring, node)).collect();
@@ -337,7 +337,7 @@ async fn full_disks_refuse_a_transaction_as_a_whole_and_allow_deletions() {
 /// commit once the move completes.
 #[tokio::test(start_paused = true)]
 async fn outcome_is_unknown_if_only_a_new_replica_has_space_for_a_transaction() {
-    let mut ring = VirtualRing::with(NODES, PARTITIONS);
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
     ring.limits.disk_reserve_bytes = 128 << 20;
     let (serving, mut moving) = (replicas(&ring, "key"), ring.view.ring().clone());
     let placement = &mut moving.partitions[ring.view.partition(ring.view.token(b"key")) as usize];

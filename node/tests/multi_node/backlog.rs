@@ -1,6 +1,6 @@
 //! The garbage collector keeps up with clients, and garbage that it cannot remove yet does not delay its other work.
 //!
-//! A `VirtualRing` runs three nodes on tokio's paused clock, so all durations are virtual. Its `stored()` is the highest number of
+//! A `VirtualRing` runs three nodes on tokio's paused clock, so all durations are virtual. Its `max_object_count()` is the highest number of
 //! objects on any node, including tombstones and *pages*: the separate objects into which a large collection is divided.
 
 use super::cluster::{with_payload, with_value};
@@ -79,10 +79,14 @@ async fn expired_sessions_are_removed_within_seconds_without_rescans() {
         }
         writes.exec_async(&mut client).await.unwrap();
         sleep(SECOND).await;
-        assert!(ring.stored() <= (TTL + 4) * PER_SECOND, "{} objects after {second} s", ring.stored());
+        assert!(
+            ring.max_object_count() <= (TTL + 4) * PER_SECOND,
+            "{} objects after {second} s",
+            ring.max_object_count()
+        );
     }
     sleep(SECOND * (TTL as u32 + 4)).await;
-    assert_eq!(ring.stored(), 0);
+    assert_eq!(ring.max_object_count(), 0);
     let scanned: u64 = ring.engines.iter().map(|engine| engine.scan_stats(Keyspace::Data).items).sum();
     let keys = (3 * TTL * PER_SECOND) as u64;
     assert!(scanned <= 3 * keys, "{scanned} objects were scanned to remove {keys}");
@@ -104,12 +108,12 @@ async fn expiry_follows_ttl_changes_and_survives_a_restart() {
     client.set_ex::<_, _, ()>("{a}short", "value", 1).await.unwrap();
     sleep(8 * SECOND).await;
     assert_eq!(received(&mut subscriber).await, ["{a}first", "{a}short"]);
-    assert_eq!(ring.stored(), 3);
+    assert_eq!(ring.max_object_count(), 3);
     drop((client, subscriber));
     ring.stop().await;
     ring.start().await;
     sleep(60 * SECOND).await;
-    assert_eq!(ring.stored(), 1);
+    assert_eq!(ring.max_object_count(), 1);
     ring.stop().await;
 }
 
@@ -129,7 +133,7 @@ async fn assert_pages_are_removed(delete: impl FnOnce(&[String]) -> redis::Cmd, 
     let left = stored_bytes(&ring);
     assert!(left < before / 20, "{left} of {before} bytes are left");
     sleep(10 * SECOND).await;
-    assert_eq!(ring.stored(), 0);
+    assert_eq!(ring.max_object_count(), 0);
     ring.stop().await;
 }
 
@@ -151,7 +155,7 @@ async fn pages_are_removed_even_if_a_slot_overflows_the_collectors_queue() {
     ring.preload(pages, &with_value(&Object::default(), PRELOAD_WRITER, PRELOAD_TIME_MS, b"page"));
     ring.start().await;
     sleep(15 * SECOND).await;
-    assert_eq!(ring.stored(), 0);
+    assert_eq!(ring.max_object_count(), 0);
     ring.stop().await;
 }
 
@@ -182,7 +186,7 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     assert_eq!(received(&mut subscriber).await, [""; 0]);
     // The expired keys may remain. Node 2 has missed them, so they cannot be removed until anti-entropy copies them to node 2, and
     // anti-entropy does not run in this test.
-    assert!(ring.stored() <= keys.len() + 1, "{} objects are left", ring.stored());
+    assert!(ring.max_object_count() <= keys.len() + 1, "{} objects are left", ring.max_object_count());
     ring.stop().await;
 }
 
@@ -243,7 +247,7 @@ async fn events_around_a_pause(delay: Duration) -> [usize; 2] {
     sleep(10 * SECOND).await;
     let after = received(&mut subscriber).await;
     assert!(keys.iter().all(|key| during.contains(key) || after.contains(key)));
-    assert_eq!(ring.stored(), 0);
+    assert_eq!(ring.max_object_count(), 0);
     ring.stop().await;
     [during.len(), after.len()]
 }

@@ -1,4 +1,7 @@
-//! Client-side caching: no cached key outlives a change, whatever happens to the client's node or connection.
+//! Client-side caching: a client gets an invalidation for every cached key that changes, even if its node is cut off or its
+//! connection is blocked.
+//!
+//! A `VirtualRing` is an in-process cluster on a simulated clock. Its field `isolated` selects a node to cut off from the others.
 
 use super::virtual_time::{VirtualRing, query};
 use futures::FutureExt;
@@ -7,6 +10,14 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::sleep;
 
+/// The node to which the caching client connects.
+const TRACKER_NODE: usize = 2;
+/// The node to which the writing client connects.
+const WRITER_NODE: usize = 0;
+/// A node to which no client connects.
+const OTHER_NODE: usize = 1;
+
+/// The start of every invalidation message.
 const INVALIDATE: &str = ">2\r\n$10\r\ninvalidate\r\n";
 const INVALIDATE_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 
@@ -37,7 +48,7 @@ impl Tracker {
     }
 
     /// Removes from `stale` the keys that are invalidated within `time`.
-    async fn invalidate(&mut self, stale: &mut BTreeSet<String>, time: Duration) {
+    async fn apply_invalidations(&mut self, stale: &mut BTreeSet<String>, time: Duration) {
         let received = self.received_within(time).await;
         if received.contains(INVALIDATE_ALL) {
             stale.clear();
@@ -52,7 +63,8 @@ fn invalidation(key: &str) -> String {
 
 /// Starts five nodes, so that the client's node is not a replica of some keys.
 async fn start_ring() -> VirtualRing {
-    let mut ring = VirtualRing::with(5, 16);
+    let (nodes, partitions) = (5, 16);
+    let mut ring = VirtualRing::with_size(nodes, partitions);
     ring.start().await;
     ring
 }
@@ -60,25 +72,27 @@ async fn start_ring() -> VirtualRing {
 #[tokio::test(start_paused = true)]
 async fn keys_that_change_while_a_node_is_cut_off_are_invalidated() {
     const KEYS: u32 = 200;
-    // The gaps are just shorter than the timeouts for a stream, for contact with a peer, and for a subscription, and then longer
-    // than all three.
-    for (options, gap_ms) in [("BCAST", 600), ("BCAST", 1800), ("BCAST", 4000), ("BCAST", 9000), ("", 4000)] {
+    // Each outage but the longest ends before one timeout: of the stream to a peer (1 s), of contact with a peer (2 s), or of the
+    // subscription to a peer's changes (5 s). The longest outage exceeds all three.
+    for (options, outage_ms) in [("BCAST", 600), ("BCAST", 1800), ("BCAST", 4000), ("BCAST", 9000), ("", 4000)] {
         let mut ring = start_ring().await;
-        let (mut tracker, writer) = (Tracker::connect(&ring, 2, options).await, ring.client(0).await);
+        let (mut tracker, writer) =
+            (Tracker::connect(&ring, TRACKER_NODE, options).await, ring.client(WRITER_NODE).await);
         let keys: Vec<String> = (0..KEYS).map(|key| format!("key:{key}")).collect();
         tracker.send(&format!("MGET {}", keys.join(" "))).await;
-        // Without BCAST, a key is cached only until its first invalidation.
+        // Without BCAST, each key is invalidated only once, possibly before its write, so all keys count as stale from the start. With
+        // BCAST, a key becomes stale when it is written.
         let mut stale: BTreeSet<String> = keys.iter().filter(|_| options.is_empty()).cloned().collect();
-        ring.isolated.send_replace(Some(2));
+        ring.isolated.send_replace(Some(TRACKER_NODE));
         for key in keys {
             let (mut writer, line) = (writer.clone(), format!("SET {key} new"));
             tokio::spawn(async move { query::<()>(&mut writer, &line).await });
             stale.extend((!options.is_empty()).then_some(key));
-            tracker.invalidate(&mut stale, Duration::from_millis(gap_ms) / KEYS).await;
+            tracker.apply_invalidations(&mut stale, Duration::from_millis(outage_ms) / KEYS).await;
         }
         ring.isolated.send_replace(None);
-        tracker.invalidate(&mut stale, Duration::from_secs(5)).await;
-        assert!(stale.is_empty(), "{} keys are stale with {options:?} after {gap_ms} ms", stale.len());
+        tracker.apply_invalidations(&mut stale, Duration::from_secs(5)).await;
+        assert!(stale.is_empty(), "{} keys are stale with {options:?} after {outage_ms} ms", stale.len());
         ring.stop().await;
     }
 }
@@ -86,8 +100,9 @@ async fn keys_that_change_while_a_node_is_cut_off_are_invalidated() {
 #[tokio::test(start_paused = true)]
 async fn a_cache_is_invalidated_during_a_partition_and_usable_afterwards() {
     let mut ring = start_ring().await;
-    let (mut tracker, mut writer) = (Tracker::connect(&ring, 2, "BCAST").await, ring.client(0).await);
-    ring.isolated.send_replace(Some(2));
+    let (mut tracker, mut writer) =
+        (Tracker::connect(&ring, TRACKER_NODE, "BCAST").await, ring.client(WRITER_NODE).await);
+    ring.isolated.send_replace(Some(TRACKER_NODE));
     for _ in 0..3 {
         assert!(tracker.received_within(Duration::from_secs(3)).await.contains(INVALIDATE_ALL));
     }
@@ -99,12 +114,14 @@ async fn a_cache_is_invalidated_during_a_partition_and_usable_afterwards() {
     ring.stop().await;
 }
 
-/// The other replicas report changes to its keys. Some clients cannot parse an invalidation of all keys.
+/// The remaining replicas report changes to the lost node's keys. Needless invalidations of all keys are avoided, because some
+/// clients cannot parse that message.
 #[tokio::test(start_paused = true)]
 async fn the_loss_of_one_other_node_does_not_empty_a_cache() {
     let mut ring = start_ring().await;
-    let (mut tracker, mut writer) = (Tracker::connect(&ring, 2, "BCAST").await, ring.client(0).await);
-    ring.isolated.send_replace(Some(1));
+    let (mut tracker, mut writer) =
+        (Tracker::connect(&ring, TRACKER_NODE, "BCAST").await, ring.client(WRITER_NODE).await);
+    ring.isolated.send_replace(Some(OTHER_NODE));
     assert_eq!(tracker.received_within(Duration::from_secs(10)).await, "");
     for key in 0..20 {
         let () = query(&mut writer, &format!("SET key:{key} new")).await;
@@ -118,7 +135,7 @@ async fn the_loss_of_one_other_node_does_not_empty_a_cache() {
 #[tokio::test(start_paused = true)]
 async fn a_blocked_client_receives_invalidations() {
     let mut ring = start_ring().await;
-    let mut writer = ring.client(0).await;
+    let mut writer = ring.client(WRITER_NODE).await;
     for (options, lines, write) in [
         ("", "GET a\r\nXREAD BLOCK 0 STREAMS stream $", "SET a 1"),
         ("", "GET b\r\nBLPOP list 0", "SET b 1"),
@@ -126,10 +143,10 @@ async fn a_blocked_client_receives_invalidations() {
         ("", "LLEN d\r\nBLMOVE list d LEFT LEFT 0", "RPUSH d 1"),
         ("BCAST", "XREAD BLOCK 0 STREAMS stream $", "SET e 1"),
     ] {
-        let mut tracker = Tracker::connect(&ring, 2, options).await;
+        let mut tracker = Tracker::connect(&ring, TRACKER_NODE, options).await;
         tracker.send(lines).await;
         let () = query(&mut writer, write).await;
-        // With BCAST, each replica reports the key.
+        // With BCAST, each replica reports the key, so the client may get several invalidations.
         let key = format!("\r\n$1\r\n{}\r\n", write.split(' ').nth(1).unwrap());
         let received = tracker.received_within(Duration::from_millis(1100)).await;
         assert!(received.starts_with(INVALIDATE) && received.contains(&key), "{lines:?}: {received:?}");
@@ -138,10 +155,11 @@ async fn a_blocked_client_receives_invalidations() {
     ring.stop().await;
 }
 
+/// Without BCAST, the node invalidates a key one second after the client has read it, whether or not the key has changed.
 #[tokio::test(start_paused = true)]
-async fn a_key_is_invalidated_a_second_after_a_read_and_immediately_after_an_own_write() {
+async fn a_key_is_invalidated_one_second_after_a_read_or_when_the_client_writes_it() {
     let mut ring = start_ring().await;
-    let mut tracker = Tracker::connect(&ring, 2, "").await;
+    let mut tracker = Tracker::connect(&ring, TRACKER_NODE, "").await;
     assert_eq!(tracker.send("GET a").await, "_\r\n");
     assert_eq!(tracker.received_within(Duration::from_millis(850)).await, "");
     assert_eq!(tracker.received_within(Duration::from_millis(100)).await, invalidation("a"));

@@ -88,7 +88,7 @@ fn random_command(random: &mut StdRng) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn restored_counts_equal_a_recount() {
-    let mut ring = VirtualRing::with(NODES, PARTITIONS);
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
     ring.start().await;
     let mut random = StdRng::seed_from_u64(1);
     for round in 0..8 {
@@ -120,7 +120,7 @@ async fn restored_counts_equal_a_recount() {
 
 #[tokio::test(start_paused = true)]
 async fn the_log_is_folded_into_the_checkpoint() {
-    let mut ring = VirtualRing::with(NODES, PARTITIONS);
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
     ring.start().await;
     let mut client = ring.client(0).await;
     for number in 0..10_000 {

@@ -194,7 +194,7 @@ async fn node_that_missed_a_flush_learns_of_it_before_replying() {
 
 /// Starts a ring with keys in databases 0 and 5.
 async fn start_filled_ring(nodes: usize) -> VirtualRing {
-    let mut ring = VirtualRing::with(nodes, PARTITIONS);
+    let mut ring = VirtualRing::with_size(nodes, PARTITIONS);
     ring.start().await;
     let mut client = ring.client(0).await;
     for database in [5, 0] {

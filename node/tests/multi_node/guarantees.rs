@@ -32,7 +32,7 @@ struct Scenario {
 
 impl Scenario {
     async fn start() -> Self {
-        let mut ring = VirtualRing::with(NODES, PARTITIONS);
+        let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
         ring.start().await;
         let partition = ring.view.partition(ring.view.token(b"k"));
         let list = &ring.view.placement(partition).unwrap().preference;

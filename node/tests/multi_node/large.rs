@@ -1,4 +1,5 @@
-//! Collections of many pages: all nodes serve them, and the pages of deleted ones are removed.
+//! Large collections, which are stored as trees of *pages*, with a hidden key for each page. All nodes must serve these collections,
+//! and must remove the pages of a deleted collection.
 
 use super::cluster::{Cluster, wait_until};
 use super::linearizable::start_cluster_with;
@@ -16,8 +17,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const NODES: usize = 3;
+/// Interval of garbage collection and of anti-entropy.
 const INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// An offset for the nodes' clocks after which a TTL of 1000 seconds has expired.
+const PAST_EXPIRY_MS: u64 = 2_000_000;
 
 async fn start_cluster() -> Cluster {
     start_cluster_with(Limits {
@@ -38,23 +42,24 @@ fn elements(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("element-{number}")).collect()
 }
 
-/// Waits until the nodes have more than `threshold` pages on disk. A write is acknowledged when it is decided, and replicas apply it
-/// afterwards.
+/// Waits until the nodes have more than `threshold` pages on disk in total, and returns the number of pages. Waiting is necessary
+/// because replicas store the pages of a transaction only after it has been acknowledged.
 async fn wait_for_pages(cluster: &Cluster, threshold: usize) -> usize {
-    wait_until("pages are written", TIMEOUT, async || pages(cluster) > threshold).await;
-    pages(cluster)
+    wait_until("pages are written", TIMEOUT, async || page_count(cluster) > threshold).await;
+    page_count(cluster)
 }
 
 /// Returns the total number of pages on the nodes' disks.
-fn pages(cluster: &Cluster) -> usize {
+fn page_count(cluster: &Cluster) -> usize {
     let pages_on = |node: usize| {
         let (mut range, mut pages) = (ScanRange::tokens(0, u64::MAX), 0);
         loop {
-            let page = cluster.engines[node].scan(Keyspace::Data, &range, 10_000, usize::MAX).unwrap();
-            let keys = page.items.iter().filter_map(|(key, _)| split_storage_key(key));
+            let (items_max, bytes_max) = (10_000, usize::MAX);
+            let scanned = cluster.engines[node].scan(Keyspace::Data, &range, items_max, bytes_max).unwrap();
+            let keys = scanned.items.iter().filter_map(|(key, _)| split_storage_key(key));
             pages += keys.filter(|(_, key)| is_page(key)).count();
-            match page.items.last() {
-                Some((last, _)) if page.more => range.after = Some(last.clone()),
+            match scanned.items.last() {
+                Some((last, _)) if scanned.more => range.after = Some(last.clone()),
                 _ => return pages,
             }
         }
@@ -66,9 +71,9 @@ fn pages(cluster: &Cluster) -> usize {
 async fn each_element_of_a_long_queue_is_popped_once() {
     const LENGTH: usize = 20_000;
     let mut cluster = start_cluster().await;
-    let mut first = client(&cluster, 0).await;
+    let mut producer = client(&cluster, 0).await;
     for part in elements(LENGTH).chunks(2000) {
-        first.rpush::<_, _, ()>("queue", part).await.unwrap();
+        producer.rpush::<_, _, ()>("queue", part).await.unwrap();
     }
     wait_for_pages(&cluster, 100).await;
     let mut consumers = Vec::new();
@@ -80,15 +85,15 @@ async fn each_element_of_a_long_queue_is_popped_once() {
                 popped.push(client.lpop::<_, String>("queue", None).await.unwrap());
                 let length: usize = client.llen("queue").await.unwrap();
                 assert!((LENGTH - 600..LENGTH).contains(&length));
-                let at: Option<String> = client.lindex("queue", step * 150).await.unwrap();
-                assert!(at.is_some());
+                let element: Option<String> = client.lindex("queue", step * 150).await.unwrap();
+                assert!(element.is_some());
             }
             popped
         }));
     }
     let mut popped = BTreeSet::new();
-    for client in consumers {
-        popped.extend(client.await.unwrap());
+    for consumer in consumers {
+        popped.extend(consumer.await.unwrap());
     }
     assert_eq!(popped, elements(600).into_iter().collect());
     for node in 0..NODES {
@@ -106,13 +111,14 @@ async fn pages_of_removed_collections_are_deleted() {
     for key in ["deleted", "replaced", "expired", "trimmed", "stays"] {
         client.rpush::<_, _, ()>(key, &elements).await.unwrap();
     }
-    let before = wait_for_pages(&cluster, 300).await;
+    let pages_before = wait_for_pages(&cluster, 300).await;
     client.del::<_, ()>("deleted").await.unwrap();
     client.set::<_, _, ()>("replaced", "string").await.unwrap();
     client.expire::<_, ()>("expired", 1000).await.unwrap();
     client.ltrim::<_, ()>("trimmed", 0, 9).await.unwrap();
-    cluster.clock_offset_ms.store(2_000_000, Ordering::Relaxed);
-    wait_until("pages are deleted", TIMEOUT, async || pages(&cluster) < before / 5 + NODES * 10).await;
+    cluster.clock_offset_ms.store(PAST_EXPIRY_MS, Ordering::Relaxed);
+    // Of the five lists, only "stays" keeps its pages. Allow ten more pages on each node.
+    wait_until("pages are deleted", TIMEOUT, async || page_count(&cluster) < pages_before / 5 + NODES * 10).await;
     let stays: Vec<String> = client.lrange("stays", 0, -1).await.unwrap();
     assert_eq!(stays, elements);
     let trimmed: Vec<String> = client.lrange("trimmed", 0, -1).await.unwrap();
@@ -126,15 +132,15 @@ async fn pages_of_removed_collections_are_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_fields_are_removed_from_disk_and_others_remain() {
-    // Few fields remain, because each one retains its page.
-    const LEFT: usize = 3;
+    // The number of fields that do not expire. It is small, because each of them keeps its page on disk.
+    const PERMANENT_FIELDS: usize = 3;
     let mut cluster = start_cluster().await;
     let mut client = client(&cluster, 1).await;
     let elements = elements(10_000);
     let fields: Vec<(&String, &str)> = elements.iter().map(|field| (field, "value")).collect();
     client.hset_multiple::<_, _, _, ()>("hash", &fields).await.unwrap();
-    let before = wait_for_pages(&cluster, 60).await;
-    for part in elements[LEFT..].chunks(2000) {
+    let pages_before = wait_for_pages(&cluster, 60).await;
+    for part in elements[PERMANENT_FIELDS..].chunks(2000) {
         redis::cmd("HEXPIRE")
             .arg(&["hash", "1000", "FIELDS", &part.len().to_string()])
             .arg(part)
@@ -142,28 +148,30 @@ async fn expired_fields_are_removed_from_disk_and_others_remain() {
             .await
             .unwrap();
     }
-    cluster.clock_offset_ms.store(2_000_000, Ordering::Relaxed);
+    cluster.clock_offset_ms.store(PAST_EXPIRY_MS, Ordering::Relaxed);
     for round in 0.. {
-        // Expired fields disappear immediately for clients, whether or not their pages have been removed.
+        // Expired fields disappear immediately for clients, whether or not their pages have been removed. After the first
+        // round, the hash also has the field "new".
         let left: usize = client.hlen("hash").await.unwrap();
-        assert_eq!(left, LEFT + round.min(1));
+        assert_eq!(left, PERMANENT_FIELDS + round.min(1));
         client.hset::<_, _, _, ()>("hash", "new", "value").await.unwrap();
-        if pages(&cluster) < before / 5 + NODES * 10 {
+        if page_count(&cluster) < pages_before / 5 + NODES * 10 {
             break;
         }
-        assert!(round < 600, "{} of {before} pages are left", pages(&cluster));
+        assert!(round < 600, "{} of {pages_before} pages are left", page_count(&cluster));
         tokio::time::sleep(INTERVAL / 2).await;
     }
     let left: Vec<String> = client.hkeys("hash").await.unwrap();
-    assert!(elements[..LEFT].iter().all(|field| left.contains(field)));
+    assert!(elements[..PERMANENT_FIELDS].iter().all(|field| left.contains(field)));
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raising_a_ring_to_data_level_3_preserves_its_data() {
-    let mut cluster = Cluster::new(NODES, 16);
-    let level = |ring: &Ring, level| Ring { level, epoch: ring.epoch + 1, ..ring.clone() };
-    cluster.view = RingView::new(level(cluster.view.ring(), DATA_LEVEL_3 - 1)).unwrap();
+    let partitions = 16;
+    let mut cluster = Cluster::new(NODES, partitions);
+    let with_level = |ring: &Ring, level| Ring { level, epoch: ring.epoch + 1, ..ring.clone() };
+    cluster.view = RingView::new(with_level(cluster.view.ring(), DATA_LEVEL_3 - 1)).unwrap();
     for node in 0..NODES {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }
@@ -180,14 +188,14 @@ async fn raising_a_ring_to_data_level_3_preserves_its_data() {
     let refused = expire("small").await.unwrap_err();
     assert!(refused.contains("spec.dataLevel"), "{refused}");
 
-    let raised = SignedRing::unsigned(to_json(&level(cluster.view.ring(), DATA_LEVEL_3)));
+    let raised = SignedRing::unsigned(to_json(&with_level(cluster.view.ring(), DATA_LEVEL_3)));
     for node in 0..NODES {
         let install = InstallRingRequest { ring: Some(raised.clone()) };
         cluster.control(node).await.install_ring(install).await.unwrap();
     }
     assert_eq!([expire("small").await, expire("large").await], [Ok(vec![1]), Ok(vec![1])]);
     assert_eq!(client.hlen::<_, usize>("large").await.unwrap(), 2000);
-    cluster.clock_offset_ms.store(2_000_000, Ordering::Relaxed);
+    cluster.clock_offset_ms.store(PAST_EXPIRY_MS, Ordering::Relaxed);
     assert_eq!(client.hlen::<_, usize>("large").await.unwrap(), 1999);
     assert!(!client.exists::<_, bool>("small").await.unwrap());
     cluster.stop().await;

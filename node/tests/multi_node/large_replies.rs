@@ -18,7 +18,7 @@ const CLIENTS: usize = 60;
 /// with a small value.
 async fn start_ring() -> (VirtualRing, String, String) {
     let (nodes, partitions) = (4, 16);
-    let mut ring = VirtualRing::with(nodes, partitions);
+    let mut ring = VirtualRing::with_size(nodes, partitions);
     let is_elsewhere = |tag: &String| {
         let placement = ring.view.placement(ring.view.partition(ring.view.token(tag.as_bytes())));
         !placement.unwrap().preference.contains(&MemberIndex(0))

@@ -86,7 +86,7 @@ async fn read_balance(ring: &VirtualRing, id: u64, key: &str) -> i64 {
 #[tokio::test(start_paused = true)]
 async fn snapshots_taken_during_one_pause_contain_no_partial_transaction() {
     const NODES: usize = 6;
-    let mut ring = VirtualRing::with(NODES, PARTITIONS);
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
     ring.start().await;
     ring.network.latency_ms.store(5, Relaxed);
     let pairs: Vec<[String; 2]> =
@@ -126,7 +126,7 @@ async fn snapshots_taken_during_one_pause_contain_no_partial_transaction() {
 
 #[tokio::test(start_paused = true)]
 async fn snapshot_of_an_expired_pause_is_never_readable() {
-    let mut ring = VirtualRing::with(3, PARTITIONS);
+    let mut ring = VirtualRing::with_size(3, PARTITIONS);
     ring.start().await;
     try_join_all((0..3).map(|node| run_step(&ring, node, 1, Step::Pause))).await.unwrap();
     run_step(&ring, 0, 1, Step::Take).await.unwrap();
@@ -142,7 +142,7 @@ async fn snapshot_of_an_expired_pause_is_never_readable() {
 
 #[tokio::test(start_paused = true)]
 async fn snapshots_are_dropped_when_they_are_too_many_or_unused_or_the_disk_fills() {
-    let mut ring = VirtualRing::with(3, PARTITIONS);
+    let mut ring = VirtualRing::with_size(3, PARTITIONS);
     ring.start().await;
     // A node retains three snapshots, and evicts the least recently used.
     for id in 1..=4 {
@@ -165,7 +165,7 @@ async fn snapshots_are_dropped_when_they_are_too_many_or_unused_or_the_disk_fill
 /// If the node ignored the excess keys instead of failing, the backup would conclude that those keys do not exist.
 #[tokio::test(start_paused = true)]
 async fn export_rejects_a_request_for_too_many_keys() {
-    let mut ring = VirtualRing::with(3, PARTITIONS);
+    let mut ring = VirtualRing::with_size(3, PARTITIONS);
     ring.start().await;
     take_snapshot(&ring, 1).await;
     let (key, keys_max) = (Bytes::from_static(b"a"), 4096);

@@ -13,7 +13,7 @@ const PARTITIONS: u32 = 16;
 
 /// Starts a cluster, and waits until its nodes are connected and anti-entropy has found their replicas equal.
 async fn start_cluster(nodes: usize, partitions: u32) -> VirtualRing {
-    let mut cluster = VirtualRing::with(nodes, partitions);
+    let mut cluster = VirtualRing::with_size(nodes, partitions);
     // `VirtualRing` defaults to an interval of an hour. Use the production interval.
     cluster.limits.anti_entropy_interval = Limits::default().anti_entropy_interval;
     cluster.start().await;
@@ -66,7 +66,7 @@ async fn delete_keys(cluster: &VirtualRing, keys: usize) -> Traffic {
     }
     let (before, started) = (Traffic::of(cluster), Instant::now());
     let () = query(&mut client, &format!("DEL {}", keys.join(" "))).await;
-    while cluster.stored() > 0 {
+    while cluster.max_object_count() > 0 {
         assert!(started.elapsed() < Duration::from_secs(30), "the keys are not removed");
         sleep(Duration::from_millis(50)).await;
     }
@@ -116,7 +116,7 @@ async fn an_idle_stream_carries_one_heartbeat_each_way_every_four_seconds() {
 async fn without_read_leases_every_read_queries_another_node() {
     const READS: u64 = 100;
     for read_leases in [true, false] {
-        let mut cluster = VirtualRing::with(3, PARTITIONS);
+        let mut cluster = VirtualRing::with_size(3, PARTITIONS);
         cluster.limits.read_leases = read_leases;
         cluster.start().await;
         // Connect to the key's first replica, which is the only one that may hold a lease.
@@ -138,7 +138,7 @@ async fn without_read_leases_every_read_queries_another_node() {
 #[tokio::test(start_paused = true)]
 async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
     const LATENCY_MS: u64 = 20;
-    let mut cluster = VirtualRing::with(3, PARTITIONS);
+    let mut cluster = VirtualRing::with_size(3, PARTITIONS);
     cluster.start().await;
     // Connect to the key's first replica, which leads its hash slot.
     let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();

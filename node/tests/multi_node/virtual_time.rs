@@ -70,10 +70,10 @@ pub struct Network {
 impl VirtualRing {
     /// Creates a ring of three nodes, which are not started yet.
     pub fn new() -> Self {
-        Self::with(3, DesiredRing::default().partitions.get())
+        Self::with_size(3, DesiredRing::default().partitions.get())
     }
 
-    pub fn with(nodes: usize, partitions: u32) -> Self {
+    pub fn with_size(nodes: usize, partitions: u32) -> Self {
         let member = |node: usize| DesiredMember {
             // An incarnation is the UUID of a node's data directory. `CLUSTER` is the UUID of the test cluster.
             incarnation: incarnation(node),
@@ -152,7 +152,7 @@ impl VirtualRing {
     }
 
     /// Returns the number of objects on the node that has the most.
-    pub fn stored(&self) -> usize {
+    pub fn max_object_count(&self) -> usize {
         self.engines.iter().map(|engine| engine.len(Keyspace::Data)).max().unwrap()
     }
 

@@ -7,7 +7,7 @@ use crate::build;
 use crate::crd::KeyValueCluster;
 use crate::observe::query_node;
 use crate::ownership;
-use annulus_planner::{Observation, Proof, StoredRing, prove};
+use annulus_planner::{Observation, Proof, StoredRing, prove_removable};
 use dynamo::moves::RemovalBlocker;
 use dynamo::ring::Ring;
 use futures::future::join_all;
@@ -104,6 +104,6 @@ impl ActionExecutor<'_> {
             return Err(RemovalBlocker::NoAnswer);
         };
         let member = ring.member_by_incarnation(proof.incarnation()).ok_or(RemovalBlocker::OtherIncarnation)?;
-        prove(ring, member, Some(&node_status)).map(|_| ())
+        prove_removable(ring, member, Some(&node_status)).map(|_| ())
     }
 }

@@ -158,7 +158,11 @@ pub(super) fn cached_stable_objects(operator: &Operator, cluster: &KeyValueClust
 
 /// Adds two time-dependent facts to `snapshot`: whether an epoch was just published, and whether the Kubernetes objects are due to be
 /// reapplied. Reapplying them reverts manual edits.
-pub(super) fn add_timing(operator: &Operator, cluster: &KeyValueCluster, snapshot: &mut Snapshot) {
+pub(super) fn add_time_based_observations(
+    operator: &Operator,
+    cluster: &KeyValueCluster,
+    snapshot: &mut Snapshot,
+) {
     let template = cluster.spec.auth.as_ref().and_then(|auth| auth.secret_template.clone());
     let (last_publish, applied_at) = operator.with_cache(cluster, |cache| {
         // Force a reapply if the template has changed. Unlike other objects, the Secret has no hash annotation that would show this.

@@ -4,8 +4,8 @@
 //! the assignment of data to nodes. A *predecessor* is a deleted cluster of the same name whose pods still exist.
 
 use super::cache::{
-    ClusterCache, add_timing, cached_stable_objects, credentials, publish_delay, record_observations,
-    requeue_delay,
+    ClusterCache, add_time_based_observations, cached_stable_objects, credentials, publish_delay,
+    record_observations, requeue_delay,
 };
 use super::jobs::{self, JobsOutcome};
 use super::report::{record_action, report_status};
@@ -86,7 +86,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
         desired_objects.block_evictions();
     }
     let pods_error = compare_objects(operator, cluster, &mut snapshot, &mut desired_objects, &mut desired);
-    add_timing(operator, cluster, &mut snapshot);
+    add_time_based_observations(operator, cluster, &mut snapshot);
     let desired_if_plannable = desired.as_ref().ok().filter(|_| credentials_error.is_none());
     let mut plan = plan_action(desired_if_plannable, &snapshot, &nodes);
 

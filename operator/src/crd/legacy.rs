@@ -1,18 +1,18 @@
-//! Reads the status that operator version 0.1.0 wrote, in which the `targetEpoch` of a rebalance is named `since`. It is needed
-//! while upgrades from that version are supported: see "Deprecated and removed" in `docs/upgrade.md`.
+//! Reads the status that operator version 0.1.0 wrote, in which the `targetEpoch` of a rebalance is named `since`. This module is
+//! needed as long as upgrades from 0.1.0 are supported: see "Deprecated and removed" in `docs/upgrade.md`.
 
 use super::KeyValueClusterStatus;
 
 impl KeyValueClusterStatus {
     /// Fills in each renamed field under both its old and its new name, because the release that wrote the status may have set
-    /// only one.
+    /// only one of them. A missing field is zero.
     #[must_use]
     pub fn with_renamed_fields(mut self) -> Self {
         let running = self.rebalance.as_mut().map(|running| (&mut running.target_epoch, &mut running.since));
         let last = self.last_rebalance.as_mut().map(|last| (&mut last.target_epoch, &mut last.since));
         for (target_epoch, since) in running.into_iter().chain(last) {
-            let known = (*target_epoch).max(*since);
-            (*target_epoch, *since) = (known, known);
+            let epoch = (*target_epoch).max(*since);
+            (*target_epoch, *since) = (epoch, epoch);
         }
         self
     }

@@ -64,7 +64,7 @@ pub struct KeyValueClusterSpec {
     #[serde(default = "default_three")]
     #[schemars(range(min = 1, max = 15))]
     pub replication_factor: i32,
-    /// Number of ring partitions (Q), a power of two. Can be increased online, which moves no data. Cannot be decreased.
+    /// Number of ring partitions, a power of two. Can be increased online, which moves no data. Cannot be decreased.
     #[serde(default = "default_partitions")]
     #[x_kube(
         validation = Rule::new("self in [16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384]")

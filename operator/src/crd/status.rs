@@ -1,4 +1,7 @@
 //! The status of a `KeyValueCluster`.
+//!
+//! An *incarnation* is the ID of a node's data directory. If all replicas of some data are lost, an administrator *confirms* the
+//! loss by listing the lost incarnations in the annotation `annulus.dev/give-up`.
 
 use super::{BackupStatus, JobStatus, KeyValueCluster, RequestStatus, RestoreStatus};
 use annulus_planner::GIVE_UP_ANNOTATION;
@@ -42,7 +45,8 @@ pub struct KeyValueClusterStatus {
     /// Disk use of the fullest volume, such as `43%`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_use: Option<String>,
-    /// The disk use of each node, from its latest report. Updated when a value changes by 1% of the capacity, or by both 25% and 1 MiB.
+    /// The disk use of each node, from its latest report. A value is updated when it changes by 1% of the capacity, or by 25% of
+    /// its previous value and at least 1 MiB.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<NodeDisk>,
     /// The currently published ring.
@@ -96,7 +100,7 @@ pub struct RingStatus {
     /// Version of the ring, which increases with each change. Once it is above zero, the operator never creates a new ring for
     /// this cluster.
     pub epoch: i64,
-    /// Number of ring partitions (Q).
+    /// Number of ring partitions.
     pub partitions: i32,
     /// Number of ring members, including those that are leaving.
     pub members: i32,
@@ -217,7 +221,7 @@ pub struct LastRebalance {
 impl KeyValueCluster {
     /// Returns the incarnations whose data an administrator has abandoned with the `annulus.dev/give-up` annotation.
     #[must_use]
-    pub fn given_up(&self) -> BTreeSet<Uuid> {
+    pub fn abandoned_incarnations(&self) -> BTreeSet<Uuid> {
         let listed = self.annotations().get(GIVE_UP_ANNOTATION).map(String::as_str).unwrap_or_default();
         listed.split(',').filter_map(|incarnation| Uuid::parse_str(incarnation.trim()).ok()).collect()
     }
@@ -225,18 +229,19 @@ impl KeyValueCluster {
     /// Returns the data loss that the status reports, unless an administrator has since confirmed it.
     #[must_use]
     pub fn lost_data(&self) -> Option<&LostData> {
-        let (lost, given_up) = (self.status.as_ref()?.lost_data.as_ref()?, self.given_up());
-        let is_abandoned = |incarnation: Uuid| given_up.contains(&incarnation);
-        let mut listed = lost.incarnations.iter().filter_map(|text| Uuid::parse_str(text).ok());
-        (!listed.all(is_abandoned)).then_some(lost)
+        let (lost, abandoned_incarnations) =
+            (self.status.as_ref()?.lost_data.as_ref()?, self.abandoned_incarnations());
+        let is_abandoned = |incarnation: Uuid| abandoned_incarnations.contains(&incarnation);
+        let mut lost_incarnations = lost.incarnations.iter().filter_map(|text| Uuid::parse_str(text).ok());
+        (!lost_incarnations.all(is_abandoned)).then_some(lost)
     }
 
-    /// Returns when the unconfirmed data loss was detected.
+    /// Returns when the data loss was detected, or `None` if there is no unconfirmed loss.
     #[must_use]
     pub fn lost_at(&self) -> Option<&Time> {
         let is_lost = |condition: &&Condition| condition.type_ == DATA_LOST && condition.status == "True";
-        let lost = self.lost_data().and(self.status.as_ref())?.conditions.iter().find(is_lost)?;
-        Some(&lost.last_transition_time)
+        let condition = self.lost_data().and(self.status.as_ref())?.conditions.iter().find(is_lost)?;
+        Some(&condition.last_transition_time)
     }
 
     /// Returns the last successful backup. While a data loss is unconfirmed, returns the last one from before the loss.
@@ -245,11 +250,11 @@ impl KeyValueCluster {
         let last = self.status.as_ref()?.backup.as_ref().and_then(|backup| backup.last_success.clone());
         let last = last.filter(|job| !job.after_loss);
         let Some(lost) = self.lost_data() else { return last };
-        // Earlier releases neither record the last backup before a loss nor mark later backups, so fall back to comparing times.
-        let is_from_before = |job: &JobStatus| {
+        // A status that an earlier release wrote has neither `lost.last_backup` nor `job.after_loss`, so fall back to comparing times.
+        let is_before_loss = |job: &JobStatus| {
             let times = job.finished_at.as_ref().zip(self.lost_at());
-            times.is_some_and(|(finished, lost)| finished.0 <= lost.0)
+            times.is_some_and(|(finished_at, lost_at)| finished_at.0 <= lost_at.0)
         };
-        lost.last_backup.clone().or_else(|| last.filter(is_from_before))
+        lost.last_backup.clone().or_else(|| last.filter(is_before_loss))
     }
 }

@@ -41,7 +41,7 @@ pub struct ObservedJob {
     pub task: String,
     /// Whether the cluster's spec asked for this single Job. False for a Job of the backup `CronJob` or of a `kubectl annulus`
     /// command.
-    pub is_one_off: bool,
+    pub is_from_spec: bool,
     /// Progress of the Job.
     pub status: JobStatus,
     /// Whether the Job flags its backup as taken after the cluster lost data, so that the backup is not mistaken for a complete one.
@@ -118,13 +118,13 @@ pub async fn jobs(
                 None => None,
             };
             // Scheduled Jobs are controlled by the `CronJob`, and Jobs for `kubectl annulus` commands have a TTL.
-            let is_one_off = ownership::controls(cluster, &job.metadata)
+            let is_from_spec = ownership::controls(cluster, &job.metadata)
                 && job.spec.as_ref().is_some_and(|spec| spec.ttl_seconds_after_finished.is_none());
             ObservedJob {
                 name: job.name_any(),
                 uid: job.uid().unwrap_or_default(),
                 task: job.labels().get(TASK_LABEL).cloned().unwrap_or_default(),
-                is_one_off,
+                is_from_spec,
                 marks_data_loss: build::marks_data_loss(job),
                 is_reachable: pod.and_then(running_ip).map(|_| reported.is_some()),
                 status: state::status(job, pod, reported, now),

@@ -183,7 +183,7 @@ pub async fn observe(
         orphaned_workload,
         loss: loss(cluster),
         last_backup: last_backup(cluster),
-        abandoned: cluster.given_up(),
+        abandoned: cluster.abandoned_incarnations(),
         released,
     };
     let has_user_secret_owners =

@@ -1,4 +1,5 @@
-//! Converts Kubernetes objects to the planner's types, in which a `StatefulSet` is called a workload.
+//! Converts Kubernetes objects to the input types of the *planner*, which decides the operator's next action. The planner calls a
+//! `StatefulSet` a *workload*. A *node* is an Annulus process, and a Kubernetes Node is called a *host*.
 
 use super::stable::StableObjects;
 use crate::build::{
@@ -22,16 +23,18 @@ const EXIT_MESSAGE_BYTES_MAX: usize = 300;
 const OVERDUE_SECONDS: u64 = 30;
 /// Time within which a cleanly stopped node is expected to be up again, including an image pull.
 const STARTING_SECONDS_MAX: u64 = 120;
-/// How long an OOM kill of a node is reported.
+/// For how long after an OOM kill of a node the operator reports it.
 const OOM_KILL_REPORT_SECONDS: i64 = 600;
 
+/// Converts a `StatefulSet`. The caller fills in `refused`: the reason why Kubernetes does not create more pods.
 pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     let annotations = stateful_set.annotations();
     let replicas = stateful_set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     let status = stateful_set.status.as_ref();
-    // Until the controller has observed this generation, its reported revision may be that of an older template.
+    // Until the StatefulSet controller has observed this generation, its reported revision may be that of an older template.
     let is_observed = status.and_then(|status| status.observed_generation) == stateful_set.metadata.generation;
     let revision = status.and_then(|status| status.update_revision.clone()).filter(|_| is_observed);
+    // The annotation lists the data directory IDs of the nodes whose pods were removed after handing off their data.
     let decommissioned = annotations.get(PROVEN_ANNOTATION).map(String::as_str).unwrap_or_default();
     Workload {
         replicas: u32::try_from(replicas).unwrap_or(0),
@@ -47,7 +50,7 @@ pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     }
 }
 
-/// Describes a `StatefulSet` that an earlier cluster left behind, and the PVCs that would be deleted with it.
+/// Describes a `StatefulSet` that a deleted cluster left behind, and the PVCs that would be deleted with the `StatefulSet`.
 pub(super) fn orphaned_workload(stateful_set: &StatefulSet, claims: &[PersistentVolumeClaim]) -> OrphanedWorkload {
     let uid = stateful_set.uid().unwrap_or_default();
     let policy = stateful_set
@@ -63,6 +66,8 @@ pub(super) fn orphaned_workload(stateful_set: &StatefulSet, claims: &[Persistent
     }
 }
 
+/// Converts a pod, or returns `None` if its name is not `CLUSTER-ORDINAL`. `stable` provides the cached zones of the hosts. The
+/// pod's node is marked as unreachable, until the caller queries it.
 pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Timestamp) -> Option<Pod> {
     let name = pod.name_any();
     let ordinal = name.strip_prefix(cluster)?.strip_prefix('-')?.parse().ok()?;
@@ -111,8 +116,8 @@ fn node_container(status: &PodStatus) -> Option<&ContainerStatus> {
     status.container_statuses.iter().flatten().find(|container| container.name == NODE_CONTAINER)
 }
 
-/// Explains from the pod's status why it does not respond: the kubelet's reason for a container that does not start, and the last
-/// termination message, if any.
+/// Explains from the pod's status why its node does not respond. If a container is waiting to start, the message has the kubelet's
+/// reason and the last termination message, if any.
 fn unresponsive_message(status: &PodStatus) -> String {
     let containers = status.init_container_statuses.iter().flatten().chain(node_container(status));
     let waiting = |container: &ContainerStatus| container.state.as_ref()?.waiting.clone();
@@ -124,7 +129,7 @@ fn unresponsive_message(status: &PodStatus) -> String {
         let exit_message =
             containers.filter_map(|container| container.last_state.as_ref()?.terminated.as_ref()).next_back();
         let exit_message = exit_message.and_then(|ended| ended.message.as_deref()).map(message_tail);
-        return exit_message.map_or(summary.clone(), |words| format!("{summary}; it exited with: {words}"));
+        return exit_message.map_or(summary.clone(), |tail| format!("{summary}; it exited with: {tail}"));
     }
     let unmet = status.conditions.iter().flatten().find(|condition| condition.status == "False");
     match unmet.and_then(|condition| condition.message.as_ref()) {
@@ -176,13 +181,14 @@ fn capacity(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.status.as_ref()?.capacity.as_ref()?.get("storage")
 }
 
-/// Returns a wait reason if a volume has not yet been expanded to the size that its PVC requests. The target is capped at the
-/// spec's `size`: Kubernetes does not allow lowering a request back to the volume's capacity, so a PVC may keep requesting more.
-pub(super) fn expansion_reason(claim: &PersistentVolumeClaim, size: &str) -> Option<Reason> {
+/// Returns a reason to wait if a volume is still smaller than its PVC requests. A request above `size_max`, the largest size that
+/// the cluster's spec allows, counts as `size_max`. Such a request can remain after the spec's size was lowered, because Kubernetes
+/// does not allow lowering a request back to the volume's capacity.
+pub(super) fn expansion_reason(claim: &PersistentVolumeClaim, size_max: &str) -> Option<Reason> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-    let (has, wanted) = (capacity(claim)?, requests.get("storage")?);
-    let target_bytes = quantity::bytes(&wanted.0)?.min(quantity::bytes(size).unwrap_or(u128::MAX));
-    if quantity::bytes(&has.0)? >= target_bytes {
+    let (actual, requested) = (capacity(claim)?, requests.get("storage")?);
+    let target_bytes = quantity::bytes(&requested.0)?.min(quantity::bytes(size_max).unwrap_or(u128::MAX));
+    if quantity::bytes(&actual.0)? >= target_bytes {
         return None;
     }
     let conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -194,12 +200,14 @@ pub(super) fn expansion_reason(claim: &PersistentVolumeClaim, size: &str) -> Opt
     };
     Some(Reason::VolumeGrowing {
         volume: claim.name_any(),
-        size: has.0.clone(),
-        desired_size: wanted.0.clone(),
+        size: actual.0.clone(),
+        desired_size: requested.0.clone(),
         why,
     })
 }
 
+/// Converts a PVC, or returns `None` if its name is not `data-CLUSTER-ORDINAL`. The caller fills in `stranded`: the reason why no
+/// host can reach the volume.
 pub(super) fn volume(cluster: &str, claim: &PersistentVolumeClaim) -> Option<Volume> {
     let name = claim.name_any();
     let ordinal = name.strip_prefix("data-")?.strip_prefix(cluster)?.strip_prefix('-')?.parse().ok()?;
@@ -228,7 +236,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn host_is_unresponsive_if_pod_is_unready_but_its_containers_are_ready() {
+    fn host_is_unreachable_if_pod_is_unready_but_its_containers_are_ready() {
         let unreachable_host = |ready: &str, containers: &str| {
             let conditions =
                 json!([{"type": "Ready", "status": ready}, {"type": "ContainersReady", "status": containers}]);

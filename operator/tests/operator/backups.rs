@@ -83,14 +83,14 @@ impl JobsWorld {
         let is_resync_due = false;
         let plan = plan(&self.cluster, &desired, &self.observed, has_ring, is_resync_due);
         // A one-off Job comes from the spec. Unlike the Job of a request, it has no TTL.
-        let is_one_off = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
+        let is_from_spec = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
         for job in &plan.create {
             let task = job.labels()["annulus.dev/task"].clone();
             let created = ObservedJob::just_created(job.name_any());
             let marks_data_loss = marks_data_loss(job);
             self.observed.jobs.push(ObservedJob {
                 task,
-                is_one_off: is_one_off(job),
+                is_from_spec: is_from_spec(job),
                 uid: job.name_any(),
                 marks_data_loss,
                 ..created

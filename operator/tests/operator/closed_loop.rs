@@ -278,10 +278,10 @@ fn recreated_cluster_that_may_lack_writes_requires_confirmation() {
     let missing = plan.waiting.iter().find(|reason| reason.code() == "VolumesMissing").unwrap();
     let advice = format!("annotate this resource with annulus.dev/give-up={},{}", lost[0], lost[1]);
     assert!(plan.action.is_none() && missing.to_string().ends_with(&advice), "{missing}");
-    // `given_up` holds the incarnations in that annotation.
-    world.given_up.insert(lost[0]);
+    // `abandoned_incarnations` holds the incarnations in that annotation.
+    world.abandoned_incarnations.insert(lost[0]);
     assert!(world.tick().action.is_none(), "both incarnations must be listed");
-    world.given_up.insert(lost[1]);
+    world.abandoned_incarnations.insert(lost[1]);
     world.converge();
 }
 

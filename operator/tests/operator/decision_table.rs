@@ -209,8 +209,8 @@ fn adoption_rows() -> Vec<(&'static str, Situation)> {
         world
     };
     let mut abandoned = without_volumes(&[0, 1]);
-    // `given_up` lists the incarnations whose data an administrator has declared lost.
-    abandoned.given_up = abandoned.destroyed.clone();
+    // `abandoned_incarnations` lists the incarnations whose data an administrator has declared lost.
+    abandoned.abandoned_incarnations = abandoned.destroyed.clone();
     let mut adopted = recreated(3);
     adopted.tick();
     vec![
@@ -542,7 +542,7 @@ fn data_loss_rows() -> Vec<(&'static str, Situation)> {
         ),
         ("`PersistentVolumes` of deleted claims remain, and an administrator has abandoned them", {
             let mut world = claims_deleted_and_volumes_retained();
-            world.given_up = world.released.values().map(|volume| volume.node.incarnation).collect();
+            world.abandoned_incarnations = world.released.values().map(|volume| volume.node.incarnation).collect();
             situation(&world)
         }),
     ]

@@ -1,5 +1,5 @@
-//! A fake API server that stores the objects that it receives, and records the permissions that requests need. It enforces the
-//! admission plugin `OwnerReferencesPermissionEnforcement` against the chart's role, as OpenShift does.
+//! A fake Kubernetes API server. It stores objects, and records the RBAC permissions that each request needs. Like OpenShift, it
+//! runs the admission plugin `OwnerReferencesPermissionEnforcement`, with the permissions that the Helm chart grants the operator.
 
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-/// UID of the cluster `demo`.
+/// UID of `demo`, the `KeyValueCluster` that the tests use.
 pub const UID: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
 
-const CHART: &str = include_str!("../../../charts/annulus/templates/rbac.yaml");
+const CHART_RBAC: &str = include_str!("../../../charts/annulus/templates/rbac.yaml");
 
 /// Collections that return an empty list instead of 404 if nothing is stored for them.
-const LISTS: [&str; 12] = [
+const LIST_PATH_SUFFIXES: [&str; 12] = [
     "/pods",
     "/persistentvolumeclaims",
     "/persistentvolumes",
@@ -38,9 +38,11 @@ pub struct ApiServer(Arc<Mutex<State>>);
 struct State {
     /// Stored objects, by path.
     objects: BTreeMap<String, Value>,
+    /// The method, path and body of each accepted write, excluding deletions.
     writes: Vec<(Method, String, Value)>,
     /// Writes to this path are rejected.
     rejected_path: Option<String>,
+    /// The resource and verb of each permission that a request has needed.
     permissions: BTreeSet<(String, &'static str)>,
 }
 
@@ -57,7 +59,7 @@ impl ApiServer {
                     std::future::pending::<()>().await;
                 }
                 let respond = || server.respond(&head.method, head.uri.path(), &body);
-                Ok::<_, std::convert::Infallible>(server.admit(&head, &body).unwrap_or_else(respond))
+                Ok::<_, std::convert::Infallible>(server.admission_rejection(&head, &body).unwrap_or_else(respond))
             }
         });
         Client::new(service, "default")
@@ -66,14 +68,16 @@ impl ApiServer {
     /// Records the permission that a request needs, and returns its verb.
     fn record_permission(&self, request: &http::request::Parts) -> &'static str {
         if !request.uri.path().starts_with("/api") {
-            // Every account may read the token issuer's discovery endpoints.
+            // These are the OIDC discovery endpoints for ServiceAccount tokens, which every account may read.
             return "get";
         }
         let mut state = self.0.lock().unwrap();
         let (resource, verb) = required_permission(&request.method, &request.uri);
-        let applies = request.headers.get("content-type").is_some_and(|is| is == "application/apply-patch+yaml");
+        let is_apply =
+            request.headers.get("content-type").is_some_and(|value| value == "application/apply-patch+yaml");
         // Applying a missing object also needs `create`, except for a subresource.
-        if applies && !state.objects.contains_key(request.uri.path()) && !request.uri.path().ends_with("/status") {
+        if is_apply && !state.objects.contains_key(request.uri.path()) && !request.uri.path().ends_with("/status")
+        {
             state.permissions.insert((resource.clone(), "create"));
         }
         state.permissions.insert((resource, verb));
@@ -81,21 +85,21 @@ impl ApiServer {
     }
 
     /// Applies the admission plugin to a write, and returns the rejection, if any. Changing the owners of an existing object
-    /// needs `delete` on the object. A new `blockOwnerDeletion` needs `update` on the owner's finalizers.
-    fn admit(&self, request: &http::request::Parts, body: &[u8]) -> Option<Response<Body>> {
+    /// needs `delete` on the object. Adding an owner with `blockOwnerDeletion` needs `update` on that owner's finalizers.
+    fn admission_rejection(&self, request: &http::request::Parts, body: &[u8]) -> Option<Response<Body>> {
         let object: Value = serde_json::from_slice(body).ok().filter(|_| request.method != Method::DELETE)?;
         let mut state = self.0.lock().unwrap();
         let owners = |object: &Value| object["metadata"]["ownerReferences"].as_array().cloned();
-        let before = state.objects.get(request.uri.path()).filter(|_| request.method != Method::POST);
-        let before = before.map(|before| owners(before).unwrap_or_default());
-        // A patch without owners does not change them.
-        let after = owners(&object).or_else(|| (request.method == Method::PUT).then(Vec::new))?;
+        let stored = state.objects.get(request.uri.path()).filter(|_| request.method != Method::POST);
+        let old_owners = stored.map(|stored| owners(stored).unwrap_or_default());
+        // If the body has no owners, a `PUT` removes the stored ones. Any other write changes no owners, and is admitted.
+        let new_owners = owners(&object).or_else(|| (request.method == Method::PUT).then(Vec::new))?;
         let mut needed = BTreeSet::new();
-        if before.as_ref().is_some_and(|before| *before != after) {
+        if old_owners.as_ref().is_some_and(|old_owners| *old_owners != new_owners) {
             needed.insert((required_permission(&request.method, &request.uri).0, "delete"));
         }
-        let is_new = |owner: &&Value| before.iter().flatten().all(|known| known != *owner);
-        for owner in after.iter().filter(is_new).filter(|owner| owner["blockOwnerDeletion"] == true) {
+        let is_new = |owner: &&Value| old_owners.iter().flatten().all(|known| known != *owner);
+        for owner in new_owners.iter().filter(is_new).filter(|owner| owner["blockOwnerDeletion"] == true) {
             let (api, kind) = (owner["apiVersion"].as_str().unwrap(), owner["kind"].as_str().unwrap());
             let group = api.rfind('/').map_or("", |slash| &api[..=slash]);
             needed.insert((format!("{group}{}s/finalizers", kind.to_lowercase()), "update"));
@@ -117,10 +121,10 @@ impl ApiServer {
             return Response::builder().status(StatusCode::UNPROCESSABLE_ENTITY).body(body).unwrap();
         }
         let found = if *method == Method::GET {
-            let list = LISTS.iter().any(|kind| path.ends_with(kind));
+            let is_list = LIST_PATH_SUFFIXES.iter().any(|kind| path.ends_with(kind));
             let empty =
                 json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": []});
-            state.objects.get(path).cloned().or_else(|| list.then_some(empty))
+            state.objects.get(path).cloned().or_else(|| is_list.then_some(empty))
         } else if *method == Method::DELETE {
             state.objects.remove(path)
         } else {
@@ -142,7 +146,7 @@ impl ApiServer {
         Response::builder().status(code).body(body).unwrap()
     }
 
-    /// Stores an existing object with this owner.
+    /// Stores an object that has only metadata, with this owner, as if it had existed before the test.
     pub fn put(&self, path: &str, name: &str, owner: &Value) {
         let metadata =
             json!({"name": name, "uid": "there-already", "resourceVersion": "1", "ownerReferences": [owner]});
@@ -176,9 +180,10 @@ impl ApiServer {
     }
 }
 
-/// Returns the permissions that the chart grants, as resource and verb, excluding the role for leader election.
+/// Returns the permissions that the chart grants the operator, as resource and verb, excluding the role for leader election.
 pub fn granted() -> BTreeSet<(String, &'static str)> {
-    let (cluster_role, _) = CHART.split_once("}}-lease").unwrap();
+    // Read the template only up to the role for leader election, whose name ends with `-lease`.
+    let (cluster_role, _) = CHART_RBAC.split_once("}}-lease").unwrap();
     let mut granted = BTreeSet::new();
     let (mut group, mut resources) = ("", Vec::new());
     for line in cluster_role.lines() {
@@ -208,14 +213,14 @@ fn required_permission(method: &Method, uri: &http::Uri) -> (String, &'static st
     if path.first() == Some(&"namespaces") {
         path.drain(..2);
     }
-    let (resource, named) = match path[..] {
+    let (resource, has_name) = match path[..] {
         [resource] => (resource.to_owned(), false),
         [resource, _] => (resource.to_owned(), true),
-        [resource, _, part] => (format!("{resource}/{part}"), true),
+        [resource, _, subresource] => (format!("{resource}/{subresource}"), true),
         _ => panic!("{uri}"),
     };
     let watches = uri.query().is_some_and(|query| query.contains("watch=true"));
-    let verb = match (method.as_str(), named) {
+    let verb = match (method.as_str(), has_name) {
         ("GET", true) => "get",
         ("GET", false) if watches => "watch",
         ("GET", false) => "list",

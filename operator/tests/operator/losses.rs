@@ -5,7 +5,7 @@
 //! indexed by ordinal, and a `silent` pod does not respond.
 //!
 //! An *incarnation* is the ID of a node's data directory. `world.destroyed` holds the incarnations whose data no longer exists, and
-//! `world.given_up` holds the ones that an administrator has abandoned with `GIVE_UP_ANNOTATION`.
+//! `world.abandoned_incarnations` holds the ones that an administrator has abandoned with `GIVE_UP_ANNOTATION`.
 
 use crate::world::node::PARTS;
 use crate::world::{PARTITIONS, World};
@@ -64,7 +64,7 @@ fn total_data_loss_is_reported_until_confirmed() {
     world.desired.paused = true;
     assert!(world.tick().waiting.iter().any(|reason| reason.code() == "DataLost"));
     world.desired.paused = false;
-    world.given_up = world.destroyed.clone();
+    world.abandoned_incarnations = world.destroyed.clone();
     world.converge();
     assert_eq!(world.loss, None);
 }
@@ -166,8 +166,8 @@ fn released_volumes_can_be_abandoned() {
     world.converge();
     world.release_volumes();
     (0..10).for_each(|_| drop(world.tick()));
-    world.given_up = world.released.values().map(|volume| volume.node.incarnation).collect();
-    world.destroyed = world.given_up.clone();
+    world.abandoned_incarnations = world.released.values().map(|volume| volume.node.incarnation).collect();
+    world.destroyed = world.abandoned_incarnations.clone();
     world.converge();
 }
 
@@ -265,8 +265,8 @@ fn possible_last_copy_is_never_abandoned_automatically() {
 fn corrupt_node_is_rebuilt_once_the_other_replicas_are_complete() {
     let mut world = World::new(4, 29);
     world.converge();
-    let damaged = world.volumes[&1].node.incarnation;
-    world.volumes.get_mut(&1).unwrap().node.damaged = true;
+    let corrupt = world.volumes[&1].node.incarnation;
+    world.volumes.get_mut(&1).unwrap().node.corrupt = true;
     world.pods.get_mut(&3).unwrap().silent = true;
     let waits_for = |world: &mut World, description: &str| {
         let plan = world.tick();
@@ -279,7 +279,7 @@ fn corrupt_node_is_rebuilt_once_the_other_replicas_are_complete() {
     world.volumes.get_mut(&3).unwrap().node.hints = 2;
     waits_for(&mut world, "once demo-3 has delivered its hints");
     world.converge();
-    assert!(world.ring().unwrap().member_by_incarnation(damaged).is_none());
+    assert!(world.ring().unwrap().member_by_incarnation(corrupt).is_none());
     assert_eq!(world.actions.iter().filter(|action| **action == "ReplaceVolume").count(), 1);
 }
 
@@ -288,14 +288,14 @@ fn two_corrupt_nodes_require_manual_action() {
     let mut world = World::new(3, 30);
     world.converge();
     for ordinal in [0, 1] {
-        world.volumes.get_mut(&ordinal).unwrap().node.damaged = true;
+        world.volumes.get_mut(&ordinal).unwrap().node.corrupt = true;
     }
     for _ in 0..60 {
         assert!(world.tick().action.is_none());
     }
-    world.given_up.insert(world.volumes[&0].node.incarnation);
+    world.abandoned_incarnations.insert(world.volumes[&0].node.incarnation);
     world.converge();
-    assert!(world.volumes.values().all(|volume| !volume.node.damaged));
+    assert!(world.volumes.values().all(|volume| !volume.node.corrupt));
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn data_loss_is_reported_even_if_one_replica_was_abandoned_earlier() {
     let mut world = World::new(3, 41);
     world.converge();
     world.lose_volume(0);
-    world.given_up = world.destroyed.clone();
+    world.abandoned_incarnations = world.destroyed.clone();
     // Lose volumes 1 and 2 after the ring has marked node 0's data as destroyed (`gone`), but before its replacement has copied the
     // data.
     while !world.ring().unwrap().members.iter().any(|member| member.gone) {
@@ -318,7 +318,7 @@ fn data_loss_is_reported_even_if_one_replica_was_abandoned_earlier() {
 fn ready_node_is_not_abandoned_after_one_missed_response() {
     let mut world = World::new(3, 42);
     world.converge();
-    world.given_up = world.volumes.values().map(|volume| volume.node.incarnation).collect();
+    world.abandoned_incarnations = world.volumes.values().map(|volume| volume.node.incarnation).collect();
     world.pods.get_mut(&1).unwrap().silent = true;
     let mut observed = world.observe();
     observed.pods.iter_mut().for_each(|pod| pod.ready = true);

@@ -1,31 +1,41 @@
 //! Tests every pair of changes, with the second one interrupting the first at several points.
 //!
-//! At each action, `World` checks that nothing is removed without proof, and that every listed member has its partitions. This
-//! test also checks that the cluster converges to the last spec, and that reverting a change copies no more data than the change
-//! had copied.
+//! `World` is an in-memory cluster that the operator's planner runs against. At each action, it checks that no pod is removed while
+//! its node still has data, and that every member of a preference list has that partition's data. This test also checks that the
+//! cluster converges to the last spec, and that reverting a change copies no more data than the change had copied.
 
 use crate::world::{self, PARTITIONS, World};
 use dynamo::ring::Quorums;
 use dynamo::token::PartitionCount;
 use std::collections::BTreeMap;
 
+/// The initial `spec.replicas`: the number of nodes.
 const REPLICAS: u32 = 6;
+/// Ordinal of the pod that loses its volume or its host.
+const FAILING_POD: u32 = 1;
 /// Numbers of reconciliations after which the first change is interrupted.
 const INTERRUPTION_POINTS: [u32; 7] = [1, 2, 4, 7, 12, 20, 35];
 
 /// A spec change or failure that is applied to a converged cluster of six nodes with n = 3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
+    /// Returns to the initial spec.
     Revert,
     ScaleOutBy1,
     ScaleOutBy3,
     ScaleInBy1,
     ScaleInBy3,
+    /// Raises the replication factor n to 5.
     FactorUp,
+    /// Lowers n to 2.
     FactorDown,
+    /// Doubles the number of partitions.
     Split,
+    /// Spreads replicas over zones.
     Zones,
+    /// Like `Zones`, but gives one zone a larger weight.
     Weights,
+    /// Changes the pod template, which causes a rolling restart.
     Restart,
     GrowVolumes,
     LoseVolume,
@@ -52,8 +62,8 @@ const CHANGES: [Change; 14] = [
 ];
 
 impl Change {
-    /// Makes this change the only difference from the initial spec. Irreversible changes, which are more partitions and larger
-    /// volumes, are kept.
+    /// Resets the spec to the initial one, and then applies this change. The partition count and the volume size are not reset,
+    /// because they cannot be reduced.
     fn apply(self, world: &mut World) {
         let (partitions, volume_bytes) = (world.desired.partitions, world.desired.volume_bytes);
         world.desired = world::desired(REPLICAS, quorums(3));
@@ -78,8 +88,8 @@ impl Change {
                 world.objects_current = false;
             }
             GrowVolumes => world.desired.volume_bytes *= 2,
-            LoseVolume => world.lose_volume(1),
-            LoseHost => world.lose_host(1),
+            LoseVolume => world.lose_volume(FAILING_POD),
+            LoseHost => world.lose_host(FAILING_POD),
         }
     }
 
@@ -95,7 +105,8 @@ fn quorums(n: u8) -> Quorums {
     Quorums { n, r: majority, w: majority, sloppy: true }
 }
 
-/// Runs one pair of changes. Returns the amount of data copied before and after the second change, in parts of the ring.
+/// Applies `first`, and applies `second` after `reconciles` reconciliations. Returns the amount of data copied before and after
+/// `second`, in *parts*: 256ths of the ring.
 fn run(first: Change, second: Change, reconciles: u32, seed: u64) -> (u64, u64) {
     let mut world = World::new(REPLICAS, seed);
     world.converge();
@@ -103,14 +114,14 @@ fn run(first: Change, second: Change, reconciles: u32, seed: u64) -> (u64, u64) 
     for _ in 0..reconciles {
         world.tick();
     }
-    let before = world.copied();
+    let copied_before = world.copied();
     // Skip a second loss, because only one of a key's three replicas may be lost at a time.
     if !(matches!(first, LoseVolume | LoseHost) && matches!(second, LoseVolume | LoseHost)) {
         second.apply(&mut world);
     }
     world.converge();
     check(&world, second);
-    (before, world.copied() - before)
+    (copied_before, world.copied() - copied_before)
 }
 
 /// Checks that the cluster matches the last spec.
@@ -123,6 +134,7 @@ fn check(world: &World, second: Change) {
     let revision = &world.workload.as_ref().unwrap().revision;
     assert!(world.pods.values().all(|pod| pod.revision == *revision), "a pod of an older template is left");
     let volumes = world.volumes.iter().filter(|(ordinal, _)| **ordinal < desired.replicas);
+    // A volume is stranded if its host is lost.
     assert!(volumes.clone().all(|(_, volume)| volume.bytes == desired.volume_bytes && !volume.stranded));
     if second == Zones {
         for placement in &ring.partitions {
@@ -137,22 +149,24 @@ fn check(world: &World, second: Change) {
 #[test]
 fn every_pair_of_changes_converges() {
     println!("| first change | runs | parts copied before the second change | parts copied after it |");
-    for (at, first) in CHANGES.into_iter().enumerate().skip(1) {
-        let (mut pairs, mut before, mut after) = (0, 0, 0);
+    // Skip `Revert`, which changes nothing as the first change.
+    for (index, first) in CHANGES.into_iter().enumerate().skip(1) {
+        let (mut runs, mut total_before, mut total_after) = (0, 0, 0);
         for second in CHANGES.into_iter().filter(|second| *second != first) {
             for reconciles in INTERRUPTION_POINTS {
-                let seed = u64::from(reconciles) * 1000 + at as u64;
-                let (moved, moved_after) = run(first, second, reconciles, seed);
+                let seed = u64::from(reconciles) * 1000 + index as u64;
+                let (copied_before, copied_after) = run(first, second, reconciles, seed);
                 if second == Revert && first.is_cheap_to_revert() {
                     assert!(
-                        moved_after <= moved,
-                        "{first:?} reverted after {reconciles} reconciles: {moved} copied, then {moved_after}"
+                        copied_after <= copied_before,
+                        "{first:?} reverted after {reconciles} reconciles: {copied_before} copied, then {copied_after}"
                     );
                 }
-                (pairs, before, after) = (pairs + 1, before + moved, after + moved_after);
+                (runs, total_before, total_after) =
+                    (runs + 1, total_before + copied_before, total_after + copied_after);
             }
         }
-        println!("| {first:?} | {pairs} | {before} | {after} |");
+        println!("| {first:?} | {runs} | {total_before} | {total_after} |");
     }
     assert_eq!(PARTITIONS, 32, "INTERRUPTION_POINTS assumes 32 partitions, of which eight move at a time");
 }

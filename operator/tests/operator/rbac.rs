@@ -1,5 +1,8 @@
 //! Checks that the chart grants exactly the RBAC permissions that the operator uses. Every operation runs once against a fake API
 //! server, which records the permission that each request needs.
+//!
+//! `granted()` returns the permissions in the chart, and `UID` is the UID of the test cluster. `World` simulates a cluster, and is
+//! used here only to obtain a valid ring.
 
 use crate::fake_api::{ApiServer, UID, granted, owner};
 use crate::world::World;
@@ -20,7 +23,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const CLUSTERS: &str = "/apis/annulus.dev/v1alpha1";
+const API_GROUP_PATH: &str = "/apis/annulus.dev/v1alpha1";
 /// Minimum run time, so that the operator has a chance to make unexpected requests.
 const RUN_MIN: Duration = Duration::from_secs(2);
 const RUN_MAX: Duration = Duration::from_secs(60);
@@ -39,17 +42,17 @@ fn defaults() -> Defaults {
 
 /// Stores a cluster in the fake API server.
 fn store_cluster(server: &ApiServer, cluster: &KeyValueCluster) {
-    let path = format!("{CLUSTERS}/namespaces/default/keyvalueclusters/demo");
+    let path = format!("{API_GROUP_PATH}/namespaces/default/keyvalueclusters/demo");
     server.insert(&path, serde_json::to_value(cluster).unwrap());
     let list =
         json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": [cluster]});
-    server.insert(&format!("{CLUSTERS}/keyvalueclusters"), list);
+    server.insert(&format!("{API_GROUP_PATH}/keyvalueclusters"), list);
 }
 
 /// Exercises the watches and the requests of a normal reconciliation.
 async fn exercise_controller(server: &ApiServer) {
     store_cluster(server, &cluster(json!({})));
-    // Incomplete credentials are replaced, which exercises updating a Secret.
+    // Store an empty Secret that the cluster owns. The operator fills in the credentials, which exercises updating a Secret.
     let secret = "/api/v1/namespaces/default/secrets/demo-peers";
     server.put(secret, "demo-peers", &owner("KeyValueCluster", UID));
     let user = json!({
@@ -57,15 +60,15 @@ async fn exercise_controller(server: &ApiServer) {
         "spec": {"cluster": {"name": "demo"}, "rules": "~* +@all"},
     });
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": [user]});
-    server.insert(&format!("{CLUSTERS}/keyvalueusers"), list);
-    // Only a running operator uses these permissions.
+    server.insert(&format!("{API_GROUP_PATH}/keyvalueusers"), list);
+    // Run until the operator has used these permissions, which the other steps of the test do not exercise.
     let mut awaited = granted();
     awaited.retain(|(resource, verb)| *verb == "watch" || resource == "secrets" || resource.ends_with("/status"));
-    run(server, |_| server.permissions_used().is_superset(&awaited)).await;
+    run_operator(server, |_| server.permissions_used().is_superset(&awaited)).await;
 }
 
-/// Runs an operator for at least `RUN_MIN`, and on a busy machine until `is_done` accepts its metrics. Returns the metrics.
-async fn run(server: &ApiServer, is_done: impl Fn(&str) -> bool) -> String {
+/// Runs an operator for `RUN_MIN`, and then until `is_done` returns true for its metrics or `RUN_MAX` has passed. Returns the metrics.
+async fn run_operator(server: &ApiServer, is_done: impl Fn(&str) -> bool) -> String {
     let (timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
     let mut operator = Operator::new(server.client(), timeout, defaults(), metrics.clone());
     operator.requeue_interval = Duration::from_millis(20);
@@ -82,40 +85,43 @@ async fn run(server: &ApiServer, is_done: impl Fn(&str) -> bool) -> String {
     metrics.text().unwrap()
 }
 
-/// An alert detects clusters whose reconciliations all fail, for example with the RBAC roles of an earlier release.
+/// An alert relies on this metric to detect that all reconciliations of a cluster fail, for example because the RBAC roles are still
+/// those of an earlier release.
 #[tokio::test]
 async fn failure_to_read_the_cluster_counts_as_a_reconcile_error() {
     let server = ApiServer::default();
     let list = json!({
         "kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": [cluster(json!({}))],
     });
-    server.insert(&format!("{CLUSTERS}/keyvalueclusters"), list);
-    server.insert(&format!("{CLUSTERS}/namespaces/default/keyvalueclusters/demo"), json!("no object"));
+    server.insert(&format!("{API_GROUP_PATH}/keyvalueclusters"), list);
+    // The cluster is listed, but reading it returns something that cannot be parsed.
+    server.insert(&format!("{API_GROUP_PATH}/namespaces/default/keyvalueclusters/demo"), json!("no object"));
     let count = |metrics: &str, name: &str| {
         let name = format!("annulus_operator_{name}_total{{namespace=\"default\",name=\"demo\"}} ");
         metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok())
     };
     let has_reconciles = |metrics: &str| count(metrics, "reconciles").is_some_and(|reconciles| reconciles > 0);
-    let metrics = run(&server, has_reconciles).await;
+    let metrics = run_operator(&server, has_reconciles).await;
     assert!(has_reconciles(&metrics), "{metrics}");
     assert_eq!(count(&metrics, "reconciles"), count(&metrics, "reconcile_errors"));
 }
 
-/// While each reconciliation has another action to perform, as in a rebalance, unchanged objects are not rewritten.
+/// An unchanged `CronJob` is not rewritten, even if every reconciliation performs some other action, as it does during a rebalance.
 #[tokio::test]
 async fn cron_job_is_not_rewritten_in_each_reconciliation() {
     let server = ApiServer::default();
     let backup = json!({"to": "s3://backups/demo", "schedule": "0 3 * * *"});
     store_cluster(&server, &cluster(json!({"backup": backup})));
-    let writes = |end: &str| server.writes().iter().filter(|(_, path, _)| path.ends_with(end)).count();
-    run(&server, |_| writes("/cronjobs/demo-backup") > 0).await;
-    // The pod is relabelled in each reconciliation, because the fake list never changes.
+    let writes =
+        |path_suffix: &str| server.writes().iter().filter(|(_, path, _)| path.ends_with(path_suffix)).count();
+    run_operator(&server, |_| writes("/cronjobs/demo-backup") > 0).await;
+    // Add a node's pod that lacks its labels. Every reconciliation labels it again, because the fake pod list never changes.
     let node = json!({"name": "node", "args": ["--cluster", UID]});
     let pods = json!([{"metadata": {"name": "astray", "uid": "7"}, "spec": {"containers": [node]}}]);
     let list = json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": "1"}, "items": pods});
     server.insert("/api/v1/namespaces/default/pods", list);
     let before = writes("/cronjobs/demo-backup");
-    run(&server, |_| writes("/pods/astray") > 1 && writes("/cronjobs/demo-backup") > before).await;
+    run_operator(&server, |_| writes("/pods/astray") > 1 && writes("/cronjobs/demo-backup") > before).await;
     assert!(writes("/pods/astray") > 1, "the cluster was not reconciled repeatedly");
     assert_eq!(writes("/cronjobs/demo-backup"), before + 1, "a new operator writes it only once");
 }
@@ -166,17 +172,19 @@ async fn back_up(server: &ApiServer) {
         snapshot: &snapshot,
         desired_objects: &built,
     };
-    let found = jobs(&client, &cluster, Duration::from_millis(100)).await.unwrap();
-    let job_plan = plan(&cluster, &DesiredJobs::of(&cluster, &defaults()), &found, true, false);
+    let observed = jobs(&client, &cluster, Duration::from_millis(100)).await.unwrap();
+    let (has_ring, is_resync_due) = (true, false);
+    let job_plan = plan(&cluster, &DesiredJobs::of(&cluster, &defaults()), &observed, has_ring, is_resync_due);
     let applied = executor.apply_jobs(&job_plan).await.unwrap();
     assert_eq!(applied.created.len(), 1);
     let delete = applied.created.into_iter().map(|name| (name, "given-by-the-server".to_owned())).collect();
     executor.apply_jobs(&JobPlan { delete, remove_cron_job: true, ..JobPlan::default() }).await.unwrap();
-    let left = jobs(&client, &cluster, Duration::from_millis(100)).await.unwrap();
-    assert!(left.cron_job.is_none());
+    let remaining = jobs(&client, &cluster, Duration::from_millis(100)).await.unwrap();
+    assert!(remaining.cron_job.is_none());
 }
 
-/// Adds an unschedulable pod whose volume may be unreachable, and a pod on a host whose zone must be read.
+/// Adds two pods that make the operator read cluster-scoped objects. `demo-0` is unschedulable, so the operator reads its volume.
+/// `demo-1` is scheduled, so the operator reads the zone of its Kubernetes node.
 fn add_problem_pods(server: &ApiServer) {
     let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
     let unscheduled =
@@ -190,20 +198,27 @@ fn add_problem_pods(server: &ApiServer) {
     server.insert("/api/v1/namespaces/default/persistentvolumeclaims", list(claims));
 }
 
+/// Returns a simulated cluster of three nodes that has formed its ring.
+fn converged_world() -> World {
+    let (replicas, seed) = (3, 1);
+    let mut world = World::new(replicas, seed);
+    world.converge();
+    world
+}
+
 /// Adopts objects that were left behind by a cluster deleted with `--cascade=orphan`.
 async fn adopt(server: &ApiServer) {
     let labels = json!({"annulus.dev/cluster": "demo", "app.kubernetes.io/managed-by": "annulus-operator"});
-    for (kind, name) in [
+    for (collection, name) in [
         ("/api/v1/namespaces/default/secrets", "demo-user"),
         ("/api/v1/namespaces/default/services", "demo"),
         ("/api/v1/namespaces/default/configmaps", "demo-ring"),
         ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", "demo"),
     ] {
         let metadata = json!({"name": name, "uid": "left", "resourceVersion": "7", "labels": labels});
-        server.insert(&format!("{kind}/{name}"), json!({"metadata": metadata}));
+        server.insert(&format!("{collection}/{name}"), json!({"metadata": metadata}));
     }
-    let mut world = World::new(3, 1);
-    world.converge();
+    let world = converged_world();
     apply_action(server, json!({}), Action::ApplyObjects { replicas: 3, decommissioned: BTreeSet::new() }).await;
     apply_action(server, json!({}), Action::CreateRing(Box::new(world.ring().unwrap().clone()))).await;
 }
@@ -214,8 +229,7 @@ async fn chart_grants_exactly_the_permissions_in_use() {
     exercise_controller(&server).await;
     add_problem_pods(&server);
     let zones = json!({"zones": {"topologyKey": "zone"}});
-    let mut world = World::new(3, 1);
-    world.converge();
+    let world = converged_world();
     let ring = || Box::new(world.ring().unwrap().clone());
     let (name, uid) = ("demo-0".to_owned(), "0".to_owned());
     let decommissioned = BTreeSet::new();
@@ -235,21 +249,23 @@ async fn chart_grants_exactly_the_permissions_in_use() {
     ] {
         apply_action(&server, zones.clone(), action).await;
     }
-    // Request a certificate, and then remove it from the spec.
+    // Request a cert-manager certificate.
     let issuer = json!({"tls": {"issuerRef": {"name": "company"}}});
     apply_action(&server, issuer, Action::ApplyObjects { replicas: 3, decommissioned: decommissioned.clone() })
         .await;
+    // Remove the certificate from the spec again, and make the operator delete an existing NetworkPolicy.
     let policy = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies/demo";
     server.put(policy, "demo", &owner("KeyValueCluster", UID));
     apply_action(&server, json!({"networkPolicy": false}), Action::ApplyObjects { replicas: 3, decommissioned })
         .await;
+    // List the volumes that have no PVC.
     unclaimed(&server.client(), &cluster(json!({}))).await.unwrap();
     publish_event_twice(&server).await;
     back_up(&server).await;
-    let orphans = ApiServer::default();
-    adopt(&orphans).await;
+    let server_with_orphans = ApiServer::default();
+    adopt(&server_with_orphans).await;
 
-    let (granted, used) = (granted(), &server.permissions_used() | &orphans.permissions_used());
+    let (granted, used) = (granted(), &server.permissions_used() | &server_with_orphans.permissions_used());
     let missing: Vec<_> = used.difference(&granted).collect();
     let unused: Vec<_> = granted.difference(&used).collect();
     assert!(missing.is_empty() && unused.is_empty(), "missing: {missing:?}\nunused: {unused:?}");

@@ -176,7 +176,10 @@ fn standby_stays_closed_if_restore_is_removed_before_promotion() {
         );
     }
     let reason = JobReport::previous(&world.cluster).waiting(&world.cluster).pop().unwrap();
-    assert!(reason.needs_help() && reason.to_string().contains("add it back without follow"), "{reason}");
+    assert!(
+        reason.needs_help() && reason.to_string().contains("add it back without spec.restore.follow"),
+        "{reason}"
+    );
     assert!(!reason.to_string().contains("or remove spec.restore"), "{reason}");
     world.cluster.spec.restore = restore;
     world.cluster.spec.restore.as_mut().unwrap().follow = false;

@@ -349,8 +349,8 @@ fn member_volume_stays_in_the_status_until_the_member_is_replaced() {
         assert_eq!(update_status(&world, &mut cluster, now_seconds).volumes, before);
     }
     // An administrator abandons the original volumes, so the operator replaces their members.
-    world.given_up = world.released.values().map(|volume| volume.node.incarnation).collect();
-    world.destroyed = world.given_up.clone();
+    world.abandoned_incarnations = world.released.values().map(|volume| volume.node.incarnation).collect();
+    world.destroyed = world.abandoned_incarnations.clone();
     world.converge();
     let after = update_status(&world, &mut cluster, 200).volumes;
     assert!(after.len() == 3 && after.iter().all(|volume| !before.contains(volume)), "{after:?}");

@@ -1,5 +1,9 @@
 # shellcheck shell=bash
-# etcd, the API server, the controller manager and the scheduler.
+# Starts the test cluster's control plane: etcd, the API server, the controller manager and the scheduler.
+#
+# From settings.sh: $run is the cluster's state directory, $bin has the Kubernetes binaries, and $netns is the network namespace.
+# From processes.sh: `spawn NAME CGROUP COMMAND...` starts a daemon, `weigh CGROUP SHARES` sets CPU shares, and
+# `await NAME SECONDS STATE PROBE...` waits until the command PROBE succeeds. STATE is only a word for its error message.
 
 control_plane=(etcd kube-apiserver kube-controller-manager kube-scheduler)
 
@@ -24,8 +28,8 @@ start_etcd() {
 etcd_answers() { in_netns bash -c 'exec 3<>/dev/tcp/127.0.0.1/2379'; }
 
 # --kubelet-preferred-address-types: node names are not in DNS, so logs and exec must use IP addresses.
-# MutatingAdmissionPolicy is enabled by default only since 1.36.
-# OpenShift enables OwnerReferencesPermissionEnforcement by default.
+# MutatingAdmissionPolicy: enabled here, because it is on by default only since Kubernetes 1.36.
+# OwnerReferencesPermissionEnforcement: enabled here, because it is on by default in OpenShift.
 start_api_server() {
   spawn kube-apiserver control-plane "$bin/kube-apiserver" \
     --etcd-servers=http://127.0.0.1:2379 \

@@ -1,22 +1,27 @@
 # shellcheck shell=bash
-# Each node has its own containerd, kubelet, address, pod subnet, volumes, log directory and cgroup root. (Kubelets that shared a
-# cgroup root would remove each other's pods, and with a shared log directory, each other's logs.) Nodes share only the kernel and
-# the network namespace.
+# Starts and crashes the test cluster's Kubernetes nodes. They share only the kernel and the network namespace. Each has its own
+# containerd, kubelet, address, pod subnet, volumes, log directory and cgroup root. Kubelets would remove each other's pods if
+# they shared a cgroup root, and each other's logs if they shared a log directory.
+#
+# Unless a function says otherwise, $1 is the node's number. From settings.sh: $run is the cluster's state directory.
+# From processes.sh: `spawn NAME CGROUP COMMAND...` starts a daemon, `weigh CGROUP SHARES` sets CPU shares, and
+# `await NAME SECONDS STATE PROBE...` waits until the command PROBE succeeds. STATE is only a word for its error message.
 
 zone_of() {
   local zones=abcdefghi
   echo "${zones:$1-1:1}"
 }
 
-cni_programs() {
-  local folder
-  for folder in /usr/lib/cni /opt/cni/bin; do
-    [[ -x $folder/ptp ]] && echo "$folder" && return
+cni_bin_dir() {
+  local dir
+  for dir in /usr/lib/cni /opt/cni/bin; do
+    [[ -x $dir/ptp ]] && echo "$dir" && return
   done
 }
 
-# restrict_oom_score_adj: a container may not get a lower OOM score than this shell has. Without this setting, runc fails with an
-# unhelpful message.
+# write_containerd_config NODE_DIR
+# restrict_oom_score_adj keeps containers from requesting a lower OOM score than this shell has. Without this setting, runc fails
+# with an unhelpful message.
 write_containerd_config() {
   cat >"$1/containerd.toml" <<EOF
 version = 2
@@ -30,13 +35,14 @@ state = "$1/containerd/state"
   sandbox_image = "localhost/pause:1"
   restrict_oom_score_adj = true
   [plugins."io.containerd.grpc.v1.cri".cni]
-    bin_dir = "$(cni_programs)"
+    bin_dir = "$(cni_bin_dir)"
     conf_dir = "$1/cni"
   [plugins."io.containerd.grpc.v1.cri".containerd]
     snapshotter = "overlayfs"
 EOF
 }
 
+# write_pod_network NODE_DIR NUMBER
 # Each pod is connected to its node by its own veth pair (ptp), not by a bridge. All its packets are therefore routed: Services
 # work between pods on one node without br_netfilter, a pod's source address is preserved, and a test can partition any two pods
 # with one iptables rule in FORWARD.
@@ -59,6 +65,7 @@ write_pod_network() {
 EOF
 }
 
+# write_kubelet_config NODE_DIR NUMBER
 # Images are never pulled, so they must not be garbage-collected. A full host disk must not cause evictions. The restart backoff
 # is short, so that a test that crashes a container repeatedly does not wait five minutes.
 write_kubelet_config() {
@@ -100,13 +107,14 @@ make_node() {
 
 containerd_answers() { ctr --address "$run/node-$1/containerd.sock" --connect-timeout 1s version; }
 
+# load_image NUMBER ARCHIVE
 load_image() {
   local loaded
   loaded=$(ctr --address "$run/node-$1/containerd.sock" --namespace k8s.io images import "$2" 2>&1) ||
     die "node-$1 cannot load $2: $loaded"
 }
 
-# Call start_containerd K, and then start_kubelet K. They also restart a crashed node.
+# To start a new node or restart a crashed one, call start_containerd and then start_kubelet.
 start_containerd() {
   [[ -e $run/node-$1/kubelet.conf ]] || make_node "$1"
   add_node_address "$1"
@@ -125,22 +133,22 @@ start_kubelet() {
     --node-labels="topology.kubernetes.io/region=local,topology.kubernetes.io/zone=$(zone_of "$1")"
 }
 
-# The node must be reported ready by the current kubelet, because the API server retains a crashed kubelet's last status for a
-# while.
+# Whether the node is Ready, with a heartbeat that is no older than the kubelet's PID file. The status alone is not enough, because
+# the API server retains a crashed kubelet's last status for a while.
 node_ready() {
-  local status heard
-  read -r status heard < <(kubectl get node "node-$1" -o \
+  local status heartbeat_time
+  read -r status heartbeat_time < <(kubectl get node "node-$1" -o \
     'jsonpath={range .status.conditions[?(@.type=="Ready")]}{.status} {.lastHeartbeatTime}{end}') || true
-  [[ $status == True && $(date -d "$heard" +%s) -ge $(stat -c %Y "$run/pids/kubelet-node-$1") ]]
+  [[ $status == True && $(date -d "$heartbeat_time" +%s) -ge $(stat -c %Y "$run/pids/kubelet-node-$1") ]]
 }
 
 # Container shims have their sockets outside containerd's directory. The address of each shim is stored next to its container,
 # until containerd restarts and finds the container gone.
 remove_shim_sockets() {
-  local note socket
-  for note in "$run/node-$1"/containerd/state/io.containerd.runtime.v2.task/k8s.io/*/address; do
-    [[ -e $note ]] || continue
-    socket=$(<"$note")
+  local address_file socket
+  for address_file in "$run/node-$1"/containerd/state/io.containerd.runtime.v2.task/k8s.io/*/address; do
+    [[ -e $address_file ]] || continue
+    socket=$(<"$address_file")
     rm -f "${socket#unix://}"
   done
 }

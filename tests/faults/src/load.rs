@@ -140,7 +140,7 @@ async fn verify_locally(address: &str, ledger: &Ledger) -> anyhow::Result<(u64, 
         let values: Vec<Option<Vec<u8>>> = get.query_async(&mut connection).await?;
         ensure!(values.len() == keys.len(), "MGET of {} keys gave {} values", keys.len(), values.len());
         for (key, value) in keys.iter().zip(values) {
-            match ledger.judge(key, value.as_deref()) {
+            match ledger.check_read(key, value.as_deref()) {
                 Verdict::Good => {}
                 Verdict::Lost => lost += 1,
                 Verdict::Wrong => invented += 1,

@@ -255,7 +255,7 @@ impl Disk {
     ///
     /// # Errors
     /// Fails if that file does not exist.
-    pub fn free_space(&self) -> anyhow::Result<()> {
+    pub fn undo_fill(&self) -> anyhow::Result<()> {
         Ok(std::fs::remove_file(self.ballast())?)
     }
 

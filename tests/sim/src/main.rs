@@ -1,4 +1,5 @@
-//! `annulus-sim` runs each seed in its own process, so that no state carries over between runs.
+//! The command line of `annulus-sim`, the deterministic cluster simulator. A seed determines the requests and faults of a run. Each
+//! seed runs in its own process, so that no state carries over between runs.
 
 use annulus_sim::scenario::Scenario;
 use annulus_sim::scripted::ScriptedScenario;
@@ -72,20 +73,23 @@ enum Command {
 }
 
 fn main() {
-    let outcome = match Arguments::parse().command {
+    let (no_seed_limit, no_time_limit) = (None, None);
+    let result = match Arguments::parse().command {
         Command::One { seed, scripted, verbose } => run_one(seed, scripted, verbose),
         Command::Planted { seeds, only, jobs } => runner::find_planted_bugs(seeds, &only, jobs),
-        Command::Run { seeds, first, jobs } => runner::run_seeds(first, Some(seeds), None, jobs),
-        Command::Soak { minutes, first, jobs } => runner::run_seeds(first, None, Some(minutes * 60), jobs),
+        Command::Run { seeds, first, jobs } => runner::run_seeds(first, Some(seeds), no_time_limit, jobs),
+        Command::Soak { minutes, first, jobs } => {
+            runner::run_seeds(first, no_seed_limit, Some(minutes * 60), jobs)
+        }
     };
     // Print the error without a backtrace, which would show only this function.
-    if let Err(error) = outcome {
+    if let Err(error) = result {
         eprintln!("{error:#}");
         std::process::exit(1);
     }
 }
 
-/// Runs a seed, and prints a one-line summary followed by any findings.
+/// Runs a seed, and prints a one-line summary followed by any *findings*: the violations that the checkers have detected.
 fn run_one(seed: u64, scripted: Option<ScriptedScenario>, verbose: bool) -> anyhow::Result<()> {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         tracing_subscriber::fmt()
@@ -97,21 +101,22 @@ fn run_one(seed: u64, scripted: Option<ScriptedScenario>, verbose: bool) -> anyh
             .with(filter.parse::<Targets>()?)
             .init();
     }
+    // `mad_turmoil` replaces the operating system's random numbers and clocks with simulated ones.
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(seed));
-    // Use a new thread, so that the hash keys of its hash maps are drawn from the seeded generator.
-    let outcome = std::thread::Builder::new().name("world".to_owned()).stack_size(16 << 20).spawn(move || {
+    // Use a new thread: each thread draws the random keys for its `HashMap`s once, and they must come from the seeded generator.
+    let thread = std::thread::Builder::new().name("world".to_owned()).stack_size(16 << 20).spawn(move || {
         let _clock = mad_turmoil::time::SimClocksGuard::init();
         world::run(scripted.map_or_else(|| Scenario::from_seed(seed), |scripted| scripted.scenario(seed)), verbose)
     })?;
-    let outcome = outcome.join().map_err(|_| anyhow::anyhow!("seed {seed}: the run panicked"))?;
-    print(seed, &outcome);
+    let outcome = thread.join().map_err(|_| anyhow::anyhow!("seed {seed}: the run panicked"))?;
+    print_summary(seed, &outcome);
     if !outcome.findings.is_empty() {
         std::process::exit(1);
     }
     Ok(())
 }
 
-fn print(seed: u64, outcome: &Outcome) {
+fn print_summary(seed: u64, outcome: &Outcome) {
     let faults: u32 = outcome.faults.values().sum();
     println!(
         "seed={seed} trace={:016x} events={} simulated_ms={} operations={} acknowledged={} reads={} transactions={} written={} epochs={} faults={faults} findings={}",

@@ -1,4 +1,6 @@
 //! Checks that an object's metadata stays bounded, however often nodes restart, slot leaders change and keys are written.
+//!
+//! An *object* is the stored form of a key: its values, plus metadata such as a version vector.
 
 use crate::check;
 use crate::host::VECTOR_ENTRIES_MAX;
@@ -12,13 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Number of restarts of all nodes, and how far their clocks advance at each. Metadata of that age may be garbage-collected.
+/// Number of rounds. Each round restarts all nodes, and then writes all keys.
 const ROUNDS: i64 = 5;
+/// How far all clocks advance in each round: 100 days, after which metadata may be garbage-collected.
 const ROUND_MS: i64 = 100 * 24 * 3_600_000;
-/// Number of times that each node writes each key in a round.
-const WRITES: usize = 2;
+/// Number of times that each node receives all `COMMANDS` in a round.
+const REPETITIONS: usize = 2;
 /// Maximum stored size of an object with a value of a few bytes.
-const BYTES_MAX: usize = 1024;
+const OBJECT_BYTES_MAX: usize = 1024;
+/// Maximum wait for the garbage collection of metadata, after the last round.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The keys, and the commands that write them.
@@ -29,12 +33,13 @@ const COMMANDS: [(&str, &[&[&str]]); 4] = [
     ("weighed-list", &[&["RPUSH", "weighed-list", "1"], &["LPOP", "weighed-list"]]),
 ];
 
-/// Repeatedly restarts all nodes and writes, and then checks the size of the objects. `settle` waits until the cluster has
-/// settled.
+/// Repeatedly restarts all nodes and writes, and then checks the size of the objects. `shared` is the state of the simulation.
+/// `settle` waits until the cluster is stable again, and returns `false` if it times out.
 pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool) {
     let nodes = shared.desired_nodes();
     for round in 1..=ROUNDS {
         (0..NODES_MAX).for_each(|node| shared.set_skew_ms(node, round * ROUND_MS));
+        // Shut down all nodes. They are restarted automatically.
         for pod in &*shared.pods.lock() {
             pod.shutdown.iter().for_each(CancellationToken::cancel);
         }
@@ -42,7 +47,7 @@ pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool)
             return;
         }
         let mut connections = Connections::new(shared);
-        for &node in nodes.iter().cycle().take(WRITES * nodes.len()) {
+        for &node in nodes.iter().cycle().take(REPETITIONS * nodes.len()) {
             for command in COMMANDS.iter().flat_map(|(_, commands)| *commands) {
                 let arguments: Vec<&[u8]> = command.iter().map(|word| word.as_bytes()).collect();
                 let reply = connections.call(node, &arguments).await;
@@ -55,11 +60,12 @@ pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool)
             }
         }
     }
-    // Restarts add metadata to an object, but writes must not.
-    if let Some(message) = find_oversized(shared, |encoded, _| encoded.len() > BYTES_MAX) {
+    // Each restart may add some metadata to an object. If each write did too, the object would exceed the limit.
+    if let Some(message) = find_oversized(shared, |encoded, _| encoded.len() > OBJECT_BYTES_MAX) {
         return shared.report_violation("metadata-bounded", message);
     }
-    // The metadata from restarts must be collected, except for one version vector entry per replica.
+    // Advance the clocks once more. The metadata from restarts must now be collected, except for one version vector entry per replica.
+    // The simulated nodes do not prune an object that has at most `VECTOR_ENTRIES_MAX` obsolete entries.
     (0..NODES_MAX).for_each(|node| shared.set_skew_ms(node, (ROUNDS + 1) * ROUND_MS));
     let deadline = trace::now() + SHRINK_TIMEOUT;
     let has_excess_entries = |encoded: &Bytes, replicas: usize| {
@@ -77,7 +83,8 @@ pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool)
     }
 }
 
-/// Describes the first copy that is too large. `is_too_large` gets the encoded object and the number of replicas.
+/// Searches all replicas of the test keys for a copy that is too large, and describes the first such copy.
+/// `is_too_large` gets the encoded object and the number of replicas.
 fn find_oversized(shared: &Shared, is_too_large: impl Fn(&Bytes, usize) -> bool) -> Option<String> {
     COMMANDS.iter().find_map(|(key, _)| {
         let copies = check::replica_copies(shared, key.as_bytes());

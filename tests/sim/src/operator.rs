@@ -1,10 +1,11 @@
-//! The simulated operator. Like the real one, it queries the nodes, runs the planner and distributes the ring.
+//! The simulated operator. Like the real one, it queries the nodes, runs the *planner*, which chooses the next action, and
+//! distributes the ring.
 //!
-//! Its decisions are stored durably, as Kubernetes would store them, and everything else is observed again in each reconcile, so
-//! it may crash at any time. `nemesis.rs` starts and stops nodes, as Kubernetes does with pods.
+//! The operator may crash at any time: its decisions are stored in `shared.processes`, which stands in for the Kubernetes API, and
+//! each reconcile observes everything else again. `nemesis.rs`, the fault injector, starts and stops nodes as a kubelet would.
 
 use crate::check;
-use crate::host::{PEER_PORT, RESP_PORT, name};
+use crate::host::{self, PEER_PORT, RESP_PORT};
 use crate::links::OPERATOR;
 use crate::scenario::NODES_MAX;
 use crate::shared::{Phase, Shared};
@@ -27,7 +28,7 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// Allows for a node that waits for peers from which it has not heard recently.
+/// Timeout of calls to nodes. It is long enough for a status call in which the node first pings its silent peers.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Minimum interval between reconciles once the faults have ended and nothing is left to do.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,6 +59,7 @@ pub async fn run(shared: Arc<Shared>) -> anyhow::Result<()> {
         *shared.settled.lock() = if remaining.is_empty() { Ok(()) } else { Err(remaining.join("; ")) };
         distribute_ring(&shared, &connections, &nodes).await;
         let interval = shared.scenario.reconcile_interval;
+        // Faults are injected only in `Phase::Chaos`.
         let is_idle = remaining.is_empty() && shared.phase() > Phase::Chaos;
         tokio::time::sleep(if is_idle { interval.max(IDLE_INTERVAL) } else { interval }).await;
     }
@@ -67,12 +69,19 @@ fn desired(shared: &Shared) -> anyhow::Result<Desired> {
     let state = shared.desired.lock().clone();
     let (replicas, partitions) = (state.replicas, PartitionCount::new(shared.scenario.partitions)?);
     let copy_bytes_per_second = shared.scenario.copy_bytes_per_second;
-    let desired =
-        Desired::for_processes(shared.cluster, "n", replicas, partitions, state.quorums, copy_bytes_per_second);
+    let name_prefix = "n";
+    let desired = Desired::for_processes(
+        shared.cluster,
+        name_prefix,
+        replicas,
+        partitions,
+        state.quorums,
+        copy_bytes_per_second,
+    );
     Ok(Desired { delete_on_scale_in: shared.scenario.deletes_volumes, level: shared.scenario.level, ..desired })
 }
 
-/// Queries the status of all nodes.
+/// Queries the status of all nodes that should be running. Returns a `Process` for each: the planner's view of a node.
 async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut Connections) -> Vec<Process> {
     let ordinals: Vec<usize> = {
         let pods = shared.pods.lock();
@@ -97,8 +106,8 @@ async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut 
         .zip(statuses)
         .map(|(ordinal, status)| Process {
             ordinal: u32::try_from(ordinal).unwrap_or(u32::MAX),
-            peer_address: format!("{}:{PEER_PORT}", name(ordinal)),
-            client_address: format!("{}:{RESP_PORT}", name(ordinal)),
+            peer_address: format!("{}:{PEER_PORT}", host::name(ordinal)),
+            client_address: format!("{}:{RESP_PORT}", host::name(ordinal)),
             status,
         })
         .collect()
@@ -113,9 +122,9 @@ fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
         (0..pods.len()).filter(has_volume).filter_map(|ordinal| u32::try_from(ordinal).ok()).collect()
     };
     let mut processes = shared.processes.lock();
-    // Only the first ring needs a hash key.
-    let key = if processes.ring.is_none() { shared.random().to_be_bytes() } else { [0; 16] };
-    let plan = annulus_planner::plan(desired, &processes.observed(desired, nodes, volumes), HashKey(key));
+    // The hash key, which maps keys to tokens, is used only to create the first ring.
+    let hash_key = if processes.ring.is_none() { shared.random().to_be_bytes() } else { [0; 16] };
+    let plan = annulus_planner::plan(desired, &processes.observed(desired, nodes, volumes), HashKey(hash_key));
     let Some(action) = &plan.action else { return plan };
     processes.apply(action);
     shared.trace.log(|| format!("the operator decides: {}", action.code()));
@@ -124,8 +133,10 @@ fn decide(shared: &Shared, desired: &Desired, nodes: Vec<Process>) -> Plan {
             shared.trace.log(|| format!("epoch {}: {}", ring.epoch, describe(ring)));
             drop(processes);
             if let Some(ring) = shared.view() {
+                // The oracle records what really happened, for the checkers.
                 shared.oracle.lock().record_ring(ring);
             }
+            // Check that every read quorum of the new preference lists has the acknowledged writes.
             check::lists_hold_writes(shared);
         }
         Action::DeleteVolume { name, .. } => {
@@ -147,6 +158,7 @@ fn cut_power_after_copy(shared: &Shared, nodes: &[Process]) {
     }
     for (node, status) in nodes.iter().filter_map(|node| Some((node, node.status.as_ref()?))) {
         let Some(incarnation) = incarnation(status) else { continue };
+        // An incarnation identifies a node until it loses its volume. A placement epoch identifies a step in a partition's move.
         let mut copied = shared.copied.lock();
         let is_new = |synced: &&Synced| copied.insert((incarnation, synced.partition, synced.placement_epoch));
         let newly_copied = status.synced.iter().filter(is_new).count();
@@ -162,20 +174,22 @@ fn apply_planted_bugs(shared: &Shared, mut nodes: Vec<Process>) -> Vec<Process> 
     let Some(ring) = &processes.ring else { return nodes };
     if fault_injection::is_enabled("old-list-dropped-early") {
         for member in &ring.members {
-            let Some(node) = nodes.iter_mut().find(|node| name(node.ordinal as usize) == member.name) else {
+            let Some(node) = nodes.iter_mut().find(|node| host::name(node.ordinal as usize) == member.name) else {
                 continue;
             };
-            // Treat a node that does not respond as having the current epoch, but not as removable.
-            let silent = || NodeStatus {
+            // Pretend that every member has the current ring, even if it does not respond. A silent member is given a leftover
+            // partition (data that it has yet to hand off), so that the planner does not remove it.
+            let fake_status = || NodeStatus {
                 incarnation: Bytes::copy_from_slice(member.incarnation.as_bytes()),
                 cluster: Bytes::copy_from_slice(ring.cluster.as_bytes()),
                 leftover_partitions: 1,
                 ..NodeStatus::default()
             };
-            node.status.get_or_insert_with(silent).epoch = ring.epoch;
+            node.status.get_or_insert_with(fake_status).epoch = ring.epoch;
         }
     }
     if fault_injection::is_enabled("new-list-served-early") {
+        // Pretend that every node has finished copying every partition that is moving.
         let moving = (0..).zip(&ring.partitions).filter(|(_, placement)| placement.pending.is_some());
         let synced: Vec<Synced> =
             moving.map(|(partition, placement)| Synced { partition, placement_epoch: placement.epoch }).collect();
@@ -191,7 +205,7 @@ fn remaining_work(shared: &Shared, nodes: &[Process]) -> Vec<String> {
     let epoch = shared.epoch();
     let mut remaining = Vec::new();
     for node in nodes {
-        let name = name(node.ordinal as usize);
+        let name = host::name(node.ordinal as usize);
         let Some(status) = &node.status else {
             remaining.push(format!("{name} does not answer"));
             continue;
@@ -233,7 +247,7 @@ async fn distribute_ring(shared: &Shared, connections: &Connections, nodes: &[Pr
 }
 
 async fn connect(connector: &Connector, ordinal: usize) -> Option<ControlClient<Channel>> {
-    let address = format!("{}:{PEER_PORT}", name(ordinal));
+    let address = format!("{}:{PEER_PORT}", host::name(ordinal));
     let channel = net::channel(connector, &address, CALL_TIMEOUT).await.ok()?;
     Some(ControlClient::new(channel).max_decoding_message_size(RING_BYTES_MAX))
 }

@@ -1,4 +1,10 @@
-//! Every scripted scenario runs to its end without a violation.
+//! Runs each scripted scenario, a fixed sequence of requests and faults, in the simulator, and checks that no invariant is violated.
+//!
+//! When a partition moves, it has an old and a new preference *list*. The old list is *retiring* while it still receives writes, but
+//! reads already use the new list. A *dot* is the unique ID of a write.
+//!
+//! In a transaction across hash slots, each slot other than the home slot first stores its writes as an *intent*. The home slot's
+//! *commit record* then decides whether the intents are applied.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -6,6 +12,7 @@ use std::process::Command;
 
 fn run_scripted(name: &str) {
     let program = env!("CARGO_BIN_EXE_annulus-sim");
+    // The subcommand `one` runs a single seed.
     let output = Command::new(program).args(["one", "--seed", "1", "--scenario", name]).output().unwrap();
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(output.status.success(), "{stdout}{stderr}replay with: make sim SEED=1 SCENARIO={name}");
@@ -17,7 +24,7 @@ fn new_nodes_copy_writes_that_one_replica_lacks() {
 }
 
 #[test]
-fn a_copy_is_repeated_after_a_failed_commit() {
+fn a_new_node_copies_data_again_if_its_storage_commit_fails() {
     run_scripted("failed-commit-during-copy");
 }
 
@@ -27,7 +34,7 @@ fn writes_during_a_move_reach_the_new_list() {
 }
 
 #[test]
-fn a_retiring_list_retains_its_data() {
+fn replicas_in_a_retiring_list_retain_their_data() {
     run_scripted("retiring-list");
 }
 
@@ -37,12 +44,12 @@ fn an_old_list_retires_only_when_it_cannot_serve_stale_reads() {
 }
 
 #[test]
-fn stray_copies_are_handed_over_before_they_are_dropped() {
+fn a_node_hands_over_keys_that_it_does_not_own_before_dropping_them() {
     run_scripted("stray-copies");
 }
 
 #[test]
-fn a_returning_volume_does_not_resurrect_deleted_keys() {
+fn a_node_that_returns_with_an_old_volume_does_not_resurrect_deleted_keys() {
     run_scripted("returning-volume");
 }
 
@@ -67,12 +74,12 @@ fn transactions_that_lock_in_opposite_orders_do_not_deadlock() {
 }
 
 #[test]
-fn undeclared_key_is_not_read_from_a_stale_copy() {
+fn a_script_does_not_read_an_undeclared_key_from_a_stale_copy() {
     run_scripted("stale-undeclared-key");
 }
 
 #[test]
-fn reads_under_a_lost_lock_are_not_used() {
+fn a_transaction_discards_its_reads_after_losing_a_slot_lock() {
     run_scripted("lost-lock");
 }
 
@@ -82,7 +89,7 @@ fn an_aborted_intent_is_never_applied() {
 }
 
 #[test]
-fn a_commit_that_was_reported_as_aborted_is_never_recovered() {
+fn a_transaction_that_was_reported_as_aborted_never_commits_later() {
     run_scripted("lost-commit");
 }
 
@@ -92,12 +99,12 @@ fn a_commit_whose_acknowledgements_are_lost_is_not_repeated() {
 }
 
 #[test]
-fn leader_that_lacks_its_intent_does_not_serve_lease_reads() {
+fn a_leader_that_has_not_stored_its_own_intent_does_not_serve_lease_reads() {
     run_scripted("leader-without-intent");
 }
 
 #[test]
-fn two_slots_in_doubt_about_each_other_are_resolved() {
+fn intents_are_resolved_when_two_slots_are_home_to_each_others_transaction() {
     run_scripted("mutually-dependent-intents");
 }
 

@@ -23,7 +23,7 @@ async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, St
         halfway();
     });
     let manifest = manifest.unwrap();
-    check(&temp_dir, &manifest);
+    assert_has_all_keys(&temp_dir, &manifest);
     let files = std::fs::read_dir(temp_dir.path().join(name)).unwrap().count();
     // The additional file is the manifest.
     assert_eq!(files, manifest.files.len() + 1, "files of an earlier cut are left");
@@ -33,7 +33,13 @@ async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, St
 
 /// Returns the IDs of the cuts that were read, in order, each with its number of exports. `None` stands for the live data.
 fn exports_by_cut(cluster: &Shared) -> Vec<(Option<u64>, usize)> {
-    cluster.0.read.lock().chunk_by(|left, right| left == right).map(|run| (run[0], run.len())).collect()
+    cluster
+        .0
+        .exported_snapshots
+        .lock()
+        .chunk_by(|left, right| left == right)
+        .map(|run| (run[0], run.len()))
+        .collect()
 }
 
 fn slow_cluster() -> Arc<Shared> {

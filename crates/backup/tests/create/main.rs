@@ -55,7 +55,7 @@ fn keys_of(temp_dir: &tempfile::TempDir, manifest: &Manifest) -> BTreeMap<Bytes,
 }
 
 /// Asserts that a backup has as many keys as the cluster, and spot-checks their values.
-fn check(temp_dir: &tempfile::TempDir, manifest: &Manifest) {
+fn assert_has_all_keys(temp_dir: &tempfile::TempDir, manifest: &Manifest) {
     let keys = keys_of(temp_dir, manifest);
     assert_eq!((keys.len(), manifest.keys), (KEYS, KEYS as u64));
     for number in [0, 1, KEYS - 1] {
@@ -72,7 +72,7 @@ async fn backup_has_each_key_once_although_a_replica_is_killed() {
             create(cluster(pages_left, Duration::ZERO), &to, &options("one"), &Progress::default()).await;
         let manifest = manifest.unwrap();
         assert!(manifest.files.len() > 5, "{} files", manifest.files.len());
-        check(&temp_dir, &manifest);
+        assert_has_all_keys(&temp_dir, &manifest);
         assert_eq!(verify(&to.child("one"), &manifest, None).await.unwrap().len(), 0);
         let files = std::fs::read_dir(temp_dir.path().join("one")).unwrap().count();
         assert_eq!(files, manifest.files.len() + 1, "only the data files and the manifest remain");
@@ -115,7 +115,7 @@ async fn killed_backup_is_not_listed_and_is_resumed_by_the_next_attempt() {
     let first_written_at = modified("00001.rdb.gz");
     assert!(entries.len() > 2);
     let manifest = create(cluster, &to, &backup_options, &Progress::default()).await.unwrap();
-    check(&temp_dir, &manifest);
+    assert_has_all_keys(&temp_dir, &manifest);
     assert_eq!(modified("00001.rdb.gz"), first_written_at, "a complete file is not written again");
     let left: Vec<_> = std::fs::read_dir(temp_dir.path().join("one")).unwrap().collect();
     assert_eq!(left.len(), manifest.files.len() + 1, "{left:?}");
@@ -136,7 +136,7 @@ async fn backup_whose_registration_is_dropped_completes_with_a_warning() {
         cluster.0.number.store(2, Relaxed);
     });
     let manifest = ended.unwrap();
-    check(&temp_dir, &manifest);
+    assert_has_all_keys(&temp_dir, &manifest);
     assert_eq!(manifest.registration, None);
     assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
 }
@@ -147,7 +147,7 @@ async fn cluster_that_rejects_writes_is_still_backed_up() {
     let (cluster, progress) = (cluster_at(DATA_LEVEL_4, NO_FAILURE, Duration::ZERO), Progress::default());
     // Zero makes the cluster reject the write that registers the backup.
     cluster.0.number.store(0, Relaxed);
-    check(&temp_dir, &create(cluster, &to, &options("one"), &progress).await.unwrap());
+    assert_has_all_keys(&temp_dir, &create(cluster, &to, &options("one"), &progress).await.unwrap());
     assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
 }
 
@@ -358,6 +358,6 @@ async fn backup_stops_when_another_process_has_resumed_it() {
     let error = first.unwrap_err();
     assert!(error.is_permanent() && error.to_string().contains("another process"), "{error}");
     let manifest = second.unwrap();
-    check(&temp_dir, &manifest);
+    assert_has_all_keys(&temp_dir, &manifest);
     assert_eq!(verify(&to.child("one"), &manifest, None).await.unwrap().len(), 0);
 }

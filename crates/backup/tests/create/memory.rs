@@ -41,7 +41,7 @@ pub(crate) struct Memory {
     /// Snapshot steps that fail, each with its replica.
     pub(crate) failing: Mutex<Vec<(u16, SnapshotStep)>>,
     /// For each export, the ID of the snapshot that it has read, or `None` if it has read the live data.
-    pub(crate) read: Mutex<Vec<Option<u64>>>,
+    pub(crate) exported_snapshots: Mutex<Vec<Option<u64>>>,
 }
 
 struct Export {
@@ -89,7 +89,7 @@ impl Cluster for Shared {
         if snapshot.is_some_and(|id| !self.0.snapshots.lock().contains(&(member.0, id))) {
             return Err(String::from("no such snapshot"));
         }
-        self.0.read.lock().push(snapshot);
+        self.0.exported_snapshots.lock().push(snapshot);
         let (first, last) = (slot_tokens(*slots.start()).0, slot_tokens(*slots.end()).1);
         let all = &self.0.replicas[usize::from(member.0)];
         let of_slots = all.iter().filter(|((token, _), _)| (first..=last).contains(&token.0));
@@ -183,7 +183,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
     let (exports, number) = (Mutex::default(), AtomicU64::new(1));
-    let (snapshots, failing, read) = Default::default();
+    let (snapshots, failing, exported_snapshots) = Default::default();
     Arc::new(Shared(Arc::new(Memory {
         view,
         replicas,
@@ -194,6 +194,6 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
         number,
         snapshots,
         failing,
-        read,
+        exported_snapshots,
     })))
 }

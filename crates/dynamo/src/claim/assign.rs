@@ -10,7 +10,7 @@ use super::matching::Matching;
 use super::optimize::Random;
 use super::problem::Problem;
 use super::sequence::{sequence, shuffled};
-use super::steal::take;
+use super::steal::take_from_donors;
 use crate::preference::{DenseId, UNOWNED};
 
 /// Returns the owner of each partition, such that every member is at its quota. The seed rotates the starting position on the ring.
@@ -23,7 +23,7 @@ pub(super) fn assign(problem: &Problem, seed: u64) -> Vec<DenseId> {
     assigner.assign_rest();
     let Assigner { mut owners, deficit, surplus, start, .. } = assigner;
     // Members with a deficit take partitions from members with a surplus.
-    take(problem, &mut owners, deficit, surplus, start, &mut Random::new(seed));
+    take_from_donors(problem, &mut owners, deficit, surplus, start, &mut Random::new(seed));
     owners
 }
 

@@ -11,7 +11,7 @@ use crate::preference::DenseId;
 
 /// Changes `owners` so that each member gains its `deficit` and loses its `surplus`. Both are numbers of partitions, indexed by
 /// member, and their sums must be equal. The first transfer is near partition `start`.
-pub(super) fn take(
+pub(super) fn take_from_donors(
     problem: &Problem,
     owners: &mut [DenseId],
     deficit: Vec<usize>,

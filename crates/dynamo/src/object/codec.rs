@@ -1,16 +1,19 @@
 //! The binary format of objects and contexts, on disk and between nodes. It must never change: a new format needs a new version
 //! byte.
 //!
+//! An *object* is a key's version vector with its sibling values, and a *context* is a version vector alone. Each entry counts the
+//! writes of one *actor*: a node's ID (`incarnation`) plus a number that the node never reuses (`birth`). An object's *structure*
+//! is any state that cannot be derived from its entries, such as the increments of a counter.
+//!
 //! ```text
 //! object   = version:u8 (1)  entries:varint  entry*              entries ascending by actor, no duplicates
-//!          | version:u8 (2)  entries:varint  entry*  structure   see `structure_codec.rs`; only if the structure
-//!                                                                cannot be derived from the entries
+//!          | version:u8 (2)  entries:varint  entry*  structure   only if it has a structure: see `structure_codec.rs`
 //! entry    = actor  counter:varint (≥ 1)  values:varint (≤ counter)  value*
-//!                                            the values of counter, counter − 1, …: newest first
+//!                                            newest first: the values of writes number counter, counter − 1, …
 //! actor    = incarnation:u64 little endian  birth:varint
 //! value    = flags:u8  timestamp:u64 little endian  [expires_at_ms:varint]  [length:varint  bytes]
 //!            flags bit 0: a tombstone, without length and bytes; bit 1: expires_at_ms is present; other bits zero
-//! context  = nothing, if empty; else version:u8 (1)  actors:varint  (actor  counter:varint)*    as in an object
+//! context  = nothing, if empty; else version:u8 (1)  actors:varint  (actor  counter:varint)*    ascending by actor
 //! varint   = unsigned LEB128: 7 bits per byte, lowest first, top bit set if more follow; shortest form only
 //! ```
 //!
@@ -25,16 +28,21 @@ use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// First byte of every encoded context, change, outcome and Paxos message, and of every encoded object that is a plain string.
+/// First byte of every encoded context, change, outcome and Paxos message, and of every encoded object without a structure.
 pub(crate) const VERSION: u8 = 1;
-/// First byte of an encoded object that has more structure: a counter, a set or a hash.
+/// First byte of an encoded object with a structure, such as a counter, a set or a hash in the legacy formats.
 const VERSION_STRUCTURED: u8 = 2;
 
+// The bits in the flags of a value.
 const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
-/// Minimum encoded sizes of an actor, an entry without values, and a value. They bound the counts in untrusted input.
+
+// The following minimum sizes limit how many elements untrusted input can claim to contain.
+/// An actor: 8 bytes of incarnation and a varint.
 pub(super) const ACTOR_BYTES_MIN: usize = 9;
+/// An entry without values: an actor and two varints.
 const ENTRY_BYTES_MIN: usize = ACTOR_BYTES_MIN + 2;
+/// A tombstone: the flags and the timestamp.
 const VALUE_BYTES_MIN: usize = 9;
 
 /// The reason why the input is not a valid encoding.
@@ -61,7 +69,8 @@ impl Object {
     pub fn encoded_len(&self) -> usize {
         let entries = self.entries.iter().map(|entry| {
             let values = entry.values.iter().map(value_len).sum::<usize>();
-            ACTOR_BYTES_MIN - 1
+            let incarnation_len = ACTOR_BYTES_MIN - 1;
+            incarnation_len
                 + varint_len(entry.actor.birth)
                 + varint_len(entry.counter)
                 + varint_len(entry.values.len() as u64)
@@ -112,7 +121,7 @@ impl Object {
             entries.push(Entry { actor, counter, values });
         }
         let mut object = Self { entries, ..Self::default() };
-        object.replaced_at = object.newest_sibling();
+        object.replaced_at = object.newest_sibling_timestamp();
         if structured {
             object.decode_structure(&mut reader)?;
         }
@@ -120,14 +129,15 @@ impl Object {
         Ok(object)
     }
 
-    /// Returns the newest sibling's timestamp, which is the value of `replaced_at` unless the encoding states another.
-    fn newest_sibling(&self) -> Hlc {
+    /// Returns the default for `replaced_at`, the time of the last write that replaced the whole key. Any other value of
+    /// `replaced_at` is encoded in the structure.
+    fn newest_sibling_timestamp(&self) -> Hlc {
         self.siblings().map(|(_, value)| value.timestamp).max().unwrap_or_default()
     }
 
     /// Returns whether the object has state that cannot be derived from its entries.
     fn is_structured(&self) -> bool {
-        !self.is_plain() || self.replaced_at != self.newest_sibling()
+        !self.is_plain() || self.replaced_at != self.newest_sibling_timestamp()
     }
 }
 
@@ -181,12 +191,12 @@ impl<B: Buf> Reader<B> {
         }
     }
 
-    /// Reads an actor, which must be greater than `before`.
-    pub(crate) fn actor(&mut self, before: Option<Actor>) -> Result<Actor, CodecError> {
+    /// Reads an actor, which must sort after `previous`.
+    pub(crate) fn actor(&mut self, previous: Option<Actor>) -> Result<Actor, CodecError> {
         let incarnation = self.fixed_u64()?;
         let birth = self.varint()?;
         let actor = Actor { incarnation, birth };
-        if before.is_some_and(|before| before >= actor) {
+        if previous.is_some_and(|previous| previous >= actor) {
             return Err(CodecError::NotCanonical);
         }
         Ok(actor)
@@ -199,6 +209,7 @@ impl<B: Buf> Reader<B> {
         }
     }
 
+    /// Checks that no input remains.
     pub(crate) fn end(self) -> Result<(), CodecError> {
         match self.rest.remaining() {
             0 => Ok(()),
@@ -219,7 +230,8 @@ impl<B: Buf> Reader<B> {
 
     /// Reads a length-prefixed byte string.
     pub(crate) fn bytes(&mut self) -> Result<Bytes, CodecError> {
-        let length = self.count(1)?;
+        let element_bytes = 1;
+        let length = self.count(element_bytes)?;
         // On `Bytes`, this does not copy.
         Ok(self.rest.copy_to_bytes(length))
     }
@@ -237,7 +249,7 @@ impl<B: Buf> Reader<B> {
         for shift in (0..u64::BITS).step_by(7) {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7f);
-            // The tenth byte has room for one bit.
+            // The first nine bytes hold 63 bits, so the tenth may have only its lowest bit set.
             if shift == 63 && byte > 1 {
                 return Err(CodecError::NotCanonical);
             }
@@ -273,9 +285,9 @@ fn put_value(bytes: &mut BytesMut, value: &Value) {
     }
 }
 
-pub(crate) fn put_bytes(bytes: &mut BytesMut, written: &[u8]) {
-    put_varint(bytes, written.len() as u64);
-    bytes.put_slice(written);
+pub(crate) fn put_bytes(bytes: &mut BytesMut, content: &[u8]) {
+    put_varint(bytes, content.len() as u64);
+    bytes.put_slice(content);
 }
 
 pub(crate) fn put_actor(bytes: &mut BytesMut, actor: Actor) {

@@ -1,30 +1,33 @@
 //! Pruning of obsolete version vector entries: those whose values have all been replaced.
 //!
-//! An entry without values records that an actor's events have been replaced. It is needed as long as a copy that still has one
-//! of those values can arrive. A node creates a new actor at each start, and a transaction leader for each ballot, so such
-//! entries accumulate. The members jointly [prove](crate::collect) that no such copy exists, and then drop the entries.
+//! Each entry counts the writes (*events*) of one *actor*. An actor is a node's ID (`incarnation`) plus a number that the node
+//! never reuses (`birth`). Nodes take new actors when they restart, and leaders for each Paxos ballot, so entries accumulate. An
+//! obsolete entry is needed as long as a stale copy with one of its values can arrive. The members jointly [prove](crate::collect)
+//! that no such copy exists, and then drop the entry.
 //!
-//! Only a replica of the key may reuse an actor that it finds in the object, namely its own actor with the highest birth. That
-//! entry is kept, so that its counter continues.
+//! A replica of the key may continue to write as its newest actor in the object, so that actor's entry and counter are always kept.
 
 use super::Context;
 use super::siblings::{Entry, Object};
 
 impl Object {
-    /// Returns the number of obsolete entries: version vector entries without values, and tallies that predate the last overwrite.
+    /// Returns the number of obsolete entries, plus the number of tallies that predate the last overwrite. A *tally* is the sum of
+    /// one actor's increments to a counter.
     #[must_use]
     pub fn obsolete_entries(&self) -> usize {
         let replaced = self.entries.iter().filter(|entry| entry.values.is_empty()).count();
         replaced + self.tallies.0.iter().filter(|tally| tally.latest.timestamp < self.replaced_at).count()
     }
 
-    /// Returns whether obsolete entries may be pruned. They must stay if the object has no values, or if it has cells, whose dots
-    /// refer to such entries.
+    /// Returns whether obsolete entries may be pruned. They must stay if the object has no values. They must also stay if the
+    /// object has *cells* (set members or hash fields in the legacy format), because cells refer to the events of entries without
+    /// values.
     fn can_prune(&self) -> bool {
         self.cells.is_empty() && self.entries.iter().any(|entry| !entry.values.is_empty())
     }
 
-    /// Returns the events of up to `actors_max` obsolete entries, omitting the actors that a replica of the key may reuse.
+    /// Returns the actors and counters of up to `actors_max` obsolete entries, except for the newest actor of each replica.
+    /// `is_replica` returns whether the node with an incarnation is a replica of the key.
     #[must_use]
     pub fn prunable_entries(&self, is_replica: impl Fn(u64) -> bool, actors_max: usize) -> Context {
         if !self.can_prune() {
@@ -36,8 +39,9 @@ impl Object {
 
     fn is_prunable(&self, at: usize, is_replica: impl Fn(u64) -> bool) -> bool {
         let Entry { actor, values, .. } = &self.entries[at];
-        let next = self.entries.get(at + 1).map(|next| next.actor.incarnation);
-        values.is_empty() && (next == Some(actor.incarnation) || !is_replica(actor.incarnation))
+        // Entries are sorted by incarnation and then by birth, so any newer actor of the same node comes next.
+        let next_incarnation = self.entries.get(at + 1).map(|next| next.actor.incarnation);
+        values.is_empty() && (next_incarnation == Some(actor.incarnation) || !is_replica(actor.incarnation))
     }
 
     /// Returns whether the object has seen all the given events and has replaced all their values.
@@ -50,8 +54,8 @@ impl Object {
         events.iter().all(replaced)
     }
 
-    /// Returns a copy without the obsolete entries that match `events` exactly, except for actors that a replica may reuse. Also
-    /// drops the tallies that predate the last overwrite, which are never incremented again.
+    /// Returns a copy without the obsolete entries that have the same counter in `events`, except for the newest actor of each
+    /// replica. Also drops the tallies that predate the last overwrite, because they are never incremented again.
     #[must_use]
     pub fn pruned(&self, events: &Context, is_replica: impl Fn(u64) -> bool) -> Self {
         if !self.can_prune() {

@@ -1,13 +1,18 @@
-//! The binary format of an object's state other than its siblings. See `codec.rs` for the rest.
+//! The binary format of an object's *structure*: all its state except the entries, which `codec.rs` encodes.
+//!
+//! An *entry* is the part of the version vector, with its siblings, that belongs to one *actor* (a writing node). A *dot* identifies
+//! one write, by its actor and that actor's counter. `replaced_at` is the time of the newest write that replaced the whole key.
+//! Old data levels store counters, sets and hashes as CRDTs. A *cell* is a set member or a hash field. A *tally* has two *marks* of
+//! the sum of one actor's increments: the `latest` sum, and the sum that was `cleared` when the counter was last overwritten.
 //!
 //! ```text
 //! structure = replaced_at:u64 little endian  expiry  tallies  cells:varint  cell*   cells ascending by kind and name
 //! expiry    = 0 | 1 timestamp:u64 little endian | 2 timestamp expires_at_ms:varint
 //! tallies   = count:varint  (actor  mark  mark)*          latest, cleared; ascending by actor
 //! mark      = timestamp:u64 little endian  sum:varint     the sum in zigzag
-//! cell      = kind:u8 (0 member, 1 field)  length:varint  name  values:varint  cellvalue*  [tallies, of a field]
-//! cellvalue = entry:varint  counter:varint  timestamp:u64 little endian  [length:varint  bytes, of a field]
-//!                                                     ascending by dot; its actor is that of the object's entry
+//! cell      = kind:u8 (0 member, 1 field)  length:varint  name  values:varint  cellvalue*  [tallies, if a field]
+//! cellvalue = entry:varint  counter:varint  timestamp:u64 little endian  [length:varint  bytes, if a field]
+//!                                                     ascending by dot; `entry` is the index of the entry of the dot's actor
 //! ```
 
 use super::codec::{ACTOR_BYTES_MIN, CodecError, Reader, put_actor, put_bytes, put_varint, varint_len};
@@ -18,7 +23,9 @@ use super::{Actor, Dot};
 use crate::hlc::Hlc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-const TALLY_BYTES_MIN: usize = ACTOR_BYTES_MIN + 18;
+// Minimum encoded sizes, which bound the counts in untrusted input.
+const MARK_BYTES_MIN: usize = 9;
+const TALLY_BYTES_MIN: usize = ACTOR_BYTES_MIN + 2 * MARK_BYTES_MIN;
 const CELL_BYTES_MIN: usize = 3;
 const CELL_VALUE_BYTES_MIN: usize = 10;
 
@@ -34,17 +41,17 @@ impl Object {
     }
 
     fn cell_len(&self, cell: &Cell) -> usize {
-        let field = cell.kind == CellKind::Field;
+        let is_field = cell.kind == CellKind::Field;
         let values = cell.values.iter().map(|value| {
-            let bytes = if field { prefixed_len(&value.bytes) } else { 0 };
-            varint_len(self.entry_of(value.dot.actor)) + varint_len(value.dot.counter) + 8 + bytes
+            let bytes = if is_field { prefixed_len(&value.bytes) } else { 0 };
+            varint_len(self.entry_index(value.dot.actor)) + varint_len(value.dot.counter) + 8 + bytes
         });
-        let tallies = if field { tallies_len(&cell.tallies) } else { 0 };
+        let tallies = if is_field { tallies_len(&cell.tallies) } else { 0 };
         1 + prefixed_len(&cell.name) + varint_len(cell.values.len() as u64) + values.sum::<usize>() + tallies
     }
 
     /// Returns the index of the actor's entry. Every actor with a cell value has an entry; decoding would fail otherwise.
-    fn entry_of(&self, actor: Actor) -> u64 {
+    fn entry_index(&self, actor: Actor) -> u64 {
         self.entries.partition_point(|entry| entry.actor < actor) as u64
     }
 
@@ -63,27 +70,28 @@ impl Object {
         put_tallies(bytes, &self.tallies);
         put_varint(bytes, self.cells.0.len() as u64);
         for cell in &self.cells.0 {
-            let field = cell.kind == CellKind::Field;
-            bytes.put_u8(u8::from(field));
+            let is_field = cell.kind == CellKind::Field;
+            bytes.put_u8(u8::from(is_field));
             put_bytes(bytes, &cell.name);
             put_varint(bytes, cell.values.len() as u64);
             for value in &cell.values {
-                put_varint(bytes, self.entry_of(value.dot.actor));
+                put_varint(bytes, self.entry_index(value.dot.actor));
                 put_varint(bytes, value.dot.counter);
                 bytes.put_u64_le(value.timestamp.0);
-                if field {
+                if is_field {
                     put_bytes(bytes, &value.bytes);
                 }
             }
-            if field {
+            if is_field {
                 put_tallies(bytes, &cell.tallies);
             }
         }
     }
 
-    /// Decodes the structure into an object whose entries have been read, and whose `replaced_at` has been derived from them.
+    /// Decodes the structure into `self`. The entries must already be decoded, and `self.replaced_at` must be the timestamp of the
+    /// newest sibling.
     pub(super) fn decode_structure<B: Buf>(&mut self, reader: &mut Reader<B>) -> Result<(), CodecError> {
-        let newest_sibling = std::mem::replace(&mut self.replaced_at, Hlc(reader.fixed_u64()?));
+        let newest_sibling_at = std::mem::replace(&mut self.replaced_at, Hlc(reader.fixed_u64()?));
         self.collection_expiry = match reader.byte()? {
             0 => None,
             1 => Some(CollectionExpiry { timestamp: Hlc(reader.fixed_u64()?), at_ms: None }),
@@ -95,16 +103,17 @@ impl Object {
         self.cells.0.reserve(count);
         for _ in 0..count {
             let cell = self.decode_cell(reader)?;
-            let before = self.cells.0.last();
-            if before.is_some_and(|before| (before.kind, &before.name) >= (cell.kind, &cell.name)) {
+            let previous = self.cells.0.last();
+            if previous.is_some_and(|previous| (previous.kind, &previous.name) >= (cell.kind, &cell.name)) {
                 return Err(CodecError::NotCanonical);
             }
             self.cells.0.push(cell);
         }
         let replaced_at = self.replaced_at;
-        let canonical = newest_sibling <= replaced_at
+        // The last condition rejects a redundant structure: one that has nothing but the `replaced_at` that the siblings imply.
+        let canonical = newest_sibling_at <= replaced_at
             && self.collection_expiry.is_none_or(|collection_expiry| collection_expiry.timestamp >= replaced_at)
-            && (!self.is_plain() || newest_sibling != replaced_at);
+            && (!self.is_plain() || newest_sibling_at != replaced_at);
         if canonical { Ok(()) } else { Err(CodecError::NotCanonical) }
     }
 
@@ -122,8 +131,9 @@ impl Object {
             let entry = entry.ok_or(CodecError::NotCanonical)?;
             let dot = Dot { actor: entry.actor, counter: reader.counter()? };
             let timestamp = Hlc(reader.fixed_u64()?);
-            let seen = dot.counter <= entry.counter && timestamp >= self.replaced_at;
-            if !seen || values.last().is_some_and(|before| before.dot >= dot) {
+            // The version vector must cover the dot, and the value must not predate the last replacement of the key.
+            let is_valid = dot.counter <= entry.counter && timestamp >= self.replaced_at;
+            if !is_valid || values.last().is_some_and(|previous| previous.dot >= dot) {
                 return Err(CodecError::NotCanonical);
             }
             let bytes = if kind == CellKind::Field { reader.bytes()? } else { Bytes::new() };
@@ -142,21 +152,22 @@ fn read_tallies<B: Buf>(reader: &mut Reader<B>) -> Result<Tallies, CodecError> {
     let mut tallies: Vec<Tally> = Vec::with_capacity(count);
     for _ in 0..count {
         let actor = reader.actor(tallies.last().map(|tally| tally.actor))?;
-        tallies.push(Tally { actor, latest: mark(reader)?, cleared: mark(reader)? });
+        tallies.push(Tally { actor, latest: read_mark(reader)?, cleared: read_mark(reader)? });
     }
     Ok(Tallies(tallies))
 }
 
-fn mark<B: Buf>(reader: &mut Reader<B>) -> Result<Mark, CodecError> {
+fn read_mark<B: Buf>(reader: &mut Reader<B>) -> Result<Mark, CodecError> {
     Ok(Mark { timestamp: Hlc(reader.fixed_u64()?), sum: unzigzag(reader.varint()?) })
 }
 
 fn tallies_len(tallies: &Tallies) -> usize {
-    let mark = |mark: &Mark| 8 + varint_len(zigzag(mark.sum));
-    let tally = |tally: &Tally| {
-        ACTOR_BYTES_MIN - 1 + varint_len(tally.actor.birth) + mark(&tally.latest) + mark(&tally.cleared)
+    let mark_len = |mark: &Mark| 8 + varint_len(zigzag(mark.sum));
+    // The actor's size is variable only in `birth`, a varint for which `ACTOR_BYTES_MIN` counts one byte.
+    let tally_len = |tally: &Tally| {
+        ACTOR_BYTES_MIN - 1 + varint_len(tally.actor.birth) + mark_len(&tally.latest) + mark_len(&tally.cleared)
     };
-    varint_len(tallies.0.len() as u64) + tallies.0.iter().map(tally).sum::<usize>()
+    varint_len(tallies.0.len() as u64) + tallies.0.iter().map(tally_len).sum::<usize>()
 }
 
 fn put_tallies(bytes: &mut BytesMut, tallies: &Tallies) {

@@ -1,18 +1,22 @@
-//! The binary format of records, messages and answers, on disk and between nodes. It is versioned, and decoding rejects any
-//! non-canonical input.
+//! The binary format of `CASPaxos` state and messages. It is versioned, and decoding rejects any non-canonical input.
+//!
+//! A `Record` is a replica's acceptor state on disk. A `Message` is a request from a leader, and an `Answer` is a replica's response.
+//! A proposal carries a *batch* of writes. A proposal with a condition is an *intent*: it takes effect only if its cross-slot
+//! transaction commits in the `home` slot. `placement_epoch` is the version of the slot's preference lists.
 //!
 //! ```text
 //! record    = version:u8 (1)  promised:ballot  decided:u8  accepted:optional proposal
 //! message   = version:u8 (1)  kind:u8  fields                 see `encode`
 //! answer    = version:u8 (1)  kind:u8  fields
-//! ballot    = counter:varint (≤ 2^62)  actor                  as in an object
+//! ballot    = counter:varint (≤ 2^62)  actor
+//! actor     = incarnation:u64  birth:varint                   a node ID, and a number that the node never reuses
 //! batch_id  = ballot  number:varint
-//! proposal  = ballot  number:varint  placement_epoch:varint  id:batch_id  items  [2 condition]
+//! proposal  = ballot  number:varint  placement_epoch:varint  id:batch_id  items  [CONDITION_TAG condition]
 //!             previous_batch:optional batch_id  previous_writes:items
 //! condition = home:varint (< 16384)  ballot  counter:varint   from data level 5
 //! items     = count:varint  (key:bytes  object:bytes)*
 //! bytes     = length:varint  bytes
-//! optional  = 0 | 1 …
+//! optional  = 0 | 1 value
 //! ```
 
 use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, Record};
@@ -20,8 +24,14 @@ use crate::object::{CodecError, Context, Reader, VERSION, put_actor, put_bytes, 
 use crate::token::SLOTS;
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The tag before an intent's condition. Earlier releases reject it, because they expect the 0 or 1 of an optional field.
-const CONDITION: u8 = 2;
+/// The byte before an intent's condition. Earlier releases reject it, because they expect the 0 or 1 that starts `previous_batch`.
+const CONDITION_TAG: u8 = 2;
+/// Minimum encoded size of an optional value: its flag.
+const OPTIONAL_BYTES_MIN: usize = 1;
+/// Minimum encoded size of a key with its hash: the length of the key, and eight bytes of hash.
+const KEY_HASH_BYTES_MIN: usize = 9;
+/// Minimum encoded size of an item: the lengths of its key and its object.
+const ITEM_BYTES_MIN: usize = 2;
 
 type Input = Reader<Bytes>;
 
@@ -42,8 +52,8 @@ impl Record {
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         decode_all(encoded, |reader| {
-            let (promised, decided) = (ballot(reader)?, reader.flag()?);
-            Ok(Self { promised, decided, accepted: read_optional(reader, proposal)? })
+            let (promised, decided) = (read_ballot(reader)?, reader.flag()?);
+            Ok(Self { promised, decided, accepted: read_optional(reader, read_proposal)? })
         })
     }
 }
@@ -64,8 +74,8 @@ impl Message {
             Self::Read { ballot, decided, keys } => {
                 out.put_u8(1);
                 put_ballot(&mut out, *ballot);
-                put_optional(&mut out, decided.as_ref(), put_id);
-                put_hashes(&mut out, keys);
+                put_optional(&mut out, decided.as_ref(), put_batch_id);
+                put_key_hashes(&mut out, keys);
             }
             Self::Accept(proposal) => {
                 out.put_u8(2);
@@ -73,12 +83,12 @@ impl Message {
             }
             Self::Decided(id) => {
                 out.put_u8(3);
-                put_id(&mut out, id);
+                put_batch_id(&mut out, id);
             }
             Self::AcceptIfCopiesMatch(proposal, keys) => {
                 out.put_u8(4);
                 put_proposal(&mut out, proposal);
-                put_hashes(&mut out, keys);
+                put_key_hashes(&mut out, keys);
             }
         }
         out.freeze()
@@ -90,15 +100,15 @@ impl Message {
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         decode_all(encoded, |reader| match reader.byte()? {
-            0 => Ok(Self::Prepare(ballot(reader)?)),
+            0 => Ok(Self::Prepare(read_ballot(reader)?)),
             1 => Ok(Self::Read {
-                ballot: ballot(reader)?,
-                decided: read_optional(reader, batch_id)?,
-                keys: hashes(reader)?,
+                ballot: read_ballot(reader)?,
+                decided: read_optional(reader, read_batch_id)?,
+                keys: read_key_hashes(reader)?,
             }),
-            2 => Ok(Self::Accept(proposal(reader)?)),
-            3 => Ok(Self::Decided(batch_id(reader)?)),
-            4 => Ok(Self::AcceptIfCopiesMatch(proposal(reader)?, hashes(reader)?)),
+            2 => Ok(Self::Accept(read_proposal(reader)?)),
+            3 => Ok(Self::Decided(read_batch_id(reader)?)),
+            4 => Ok(Self::AcceptIfCopiesMatch(read_proposal(reader)?, read_key_hashes(reader)?)),
             _ => Err(CodecError::NotCanonical),
         })
     }
@@ -108,16 +118,17 @@ impl Answer {
     /// Encodes the answer.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let objects = |objects: &[Option<Bytes>]| objects.iter().flatten().map(|object| object.len() + 8).sum();
+        let objects_size =
+            |objects: &[Option<Bytes>]| objects.iter().flatten().map(|object| object.len() + 8).sum();
         let mut out = new_buffer(match self {
-            Self::Promised(Some(found)) => size_hint(found),
-            Self::Objects(all) => objects(all),
+            Self::Promised(Some(last_accepted)) => size_hint(last_accepted),
+            Self::Objects(objects) => objects_size(objects),
             _ => 0,
         });
         match self {
-            Self::Promised(found) => {
+            Self::Promised(last_accepted) => {
                 out.put_u8(0);
-                put_optional(&mut out, found.as_ref(), put_proposal);
+                put_optional(&mut out, last_accepted.as_ref(), put_proposal);
             }
             Self::Objects(objects) => {
                 out.put_u8(1);
@@ -142,10 +153,12 @@ impl Answer {
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         decode_all(encoded, |reader| match reader.byte()? {
-            0 => Ok(Self::Promised(read_optional(reader, proposal)?)),
-            1 => Ok(Self::Objects(reader.read_vec(1, |reader| read_optional(reader, Input::bytes))?)),
+            0 => Ok(Self::Promised(read_optional(reader, read_proposal)?)),
+            1 => Ok(Self::Objects(
+                reader.read_vec(OPTIONAL_BYTES_MIN, |reader| read_optional(reader, Input::bytes))?,
+            )),
             2 => Ok(Self::Accepted),
-            3 => Ok(Self::Refused(ballot(reader)?)),
+            3 => Ok(Self::Refused(read_ballot(reader)?)),
             4 => Ok(Self::CopiesDiffer),
             _ => Err(CodecError::NotCanonical),
         })
@@ -166,7 +179,7 @@ impl CommitCondition {
     /// # Errors
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
-        decode_all(encoded, condition)
+        decode_all(encoded, read_condition)
     }
 }
 
@@ -182,12 +195,13 @@ fn size_hint(proposal: &Proposal) -> usize {
     items.map(|item| item.key.len() + item.object.len() + 8).sum::<usize>() + 64
 }
 
+/// Checks the version, calls `read`, and rejects any trailing bytes.
 fn decode_all<T>(encoded: Bytes, read: impl FnOnce(&mut Input) -> Result<T, CodecError>) -> Result<T, CodecError> {
     let mut reader = Reader::new(encoded);
     reader.version()?;
-    let all = read(&mut reader)?;
+    let value = read(&mut reader)?;
     reader.end()?;
-    Ok(all)
+    Ok(value)
 }
 
 fn put_ballot(out: &mut BytesMut, ballot: BallotNumber) {
@@ -195,45 +209,46 @@ fn put_ballot(out: &mut BytesMut, ballot: BallotNumber) {
     put_actor(out, ballot.actor);
 }
 
-fn ballot(reader: &mut Input) -> Result<BallotNumber, CodecError> {
+fn read_ballot(reader: &mut Input) -> Result<BallotNumber, CodecError> {
     let counter = reader.varint()?;
-    // No ballot reaches this limit by counting. Reject larger counters, which could make the next leader's counter overflow.
+    // Valid counters never get this high. Reject such a counter, because it could overflow when later leaders increment it.
     if counter > Context::COUNTER_MAX {
         return Err(CodecError::NotCanonical);
     }
+    // `None`: this actor is not part of a sorted list, so there is no predecessor to compare it with.
     Ok(BallotNumber { counter, actor: reader.actor(None)? })
 }
 
-fn put_id(out: &mut BytesMut, id: &BatchId) {
+fn put_batch_id(out: &mut BytesMut, id: &BatchId) {
     put_ballot(out, id.ballot);
     put_varint(out, id.number);
 }
 
-fn batch_id(reader: &mut Input) -> Result<BatchId, CodecError> {
-    Ok(BatchId { ballot: ballot(reader)?, number: reader.varint()? })
+fn read_batch_id(reader: &mut Input) -> Result<BatchId, CodecError> {
+    Ok(BatchId { ballot: read_ballot(reader)?, number: reader.varint()? })
 }
 
 fn put_proposal(out: &mut BytesMut, proposal: &Proposal) {
     put_ballot(out, proposal.ballot);
     put_varint(out, proposal.number);
     put_varint(out, proposal.placement_epoch);
-    put_id(out, &proposal.id);
+    put_batch_id(out, &proposal.id);
     put_items(out, &proposal.items);
     if let Some(condition) = &proposal.condition {
-        out.put_u8(CONDITION);
+        out.put_u8(CONDITION_TAG);
         put_condition(out, condition);
     }
-    put_optional(out, proposal.previous_batch.as_ref(), put_id);
+    put_optional(out, proposal.previous_batch.as_ref(), put_batch_id);
     put_items(out, &proposal.previous_writes);
 }
 
-fn proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
-    let (ballot, number, placement_epoch) = (ballot(reader)?, reader.varint()?, reader.varint()?);
-    let (id, written) = (batch_id(reader)?, items(reader)?);
+fn read_proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
+    let (ballot, number, placement_epoch) = (read_ballot(reader)?, reader.varint()?, reader.varint()?);
+    let (id, items) = (read_batch_id(reader)?, read_items(reader)?);
     let (condition, previous_batch) = match reader.byte()? {
         0 => (None, None),
-        1 => (None, Some(batch_id(reader)?)),
-        CONDITION => (Some(condition(reader)?), read_optional(reader, batch_id)?),
+        1 => (None, Some(read_batch_id(reader)?)),
+        CONDITION_TAG => (Some(read_condition(reader)?), read_optional(reader, read_batch_id)?),
         _ => return Err(CodecError::NotCanonical),
     };
     Ok(Proposal {
@@ -241,9 +256,9 @@ fn proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
         number,
         placement_epoch,
         id,
-        items: written,
+        items,
         previous_batch,
-        previous_writes: items(reader)?,
+        previous_writes: read_items(reader)?,
         condition,
     })
 }
@@ -254,13 +269,13 @@ fn put_condition(out: &mut BytesMut, condition: &CommitCondition) {
     put_varint(out, condition.counter);
 }
 
-fn condition(reader: &mut Input) -> Result<CommitCondition, CodecError> {
+fn read_condition(reader: &mut Input) -> Result<CommitCondition, CodecError> {
     let home =
         u16::try_from(reader.varint()?).ok().filter(|&home| home < SLOTS).ok_or(CodecError::NotCanonical)?;
-    Ok(CommitCondition { home, ballot: ballot(reader)?, counter: reader.varint()? })
+    Ok(CommitCondition { home, ballot: read_ballot(reader)?, counter: reader.varint()? })
 }
 
-fn put_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {
+fn put_key_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {
     put_varint(out, keys.len() as u64);
     for (key, hash) in keys {
         put_bytes(out, key);
@@ -268,8 +283,8 @@ fn put_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {
     }
 }
 
-fn hashes(reader: &mut Input) -> Result<Vec<(Bytes, u64)>, CodecError> {
-    reader.read_vec(9, |reader| Ok((reader.bytes()?, reader.fixed_u64()?)))
+fn read_key_hashes(reader: &mut Input) -> Result<Vec<(Bytes, u64)>, CodecError> {
+    reader.read_vec(KEY_HASH_BYTES_MIN, |reader| Ok((reader.bytes()?, reader.fixed_u64()?)))
 }
 
 fn put_items(out: &mut BytesMut, items: &[Item]) {
@@ -280,8 +295,8 @@ fn put_items(out: &mut BytesMut, items: &[Item]) {
     }
 }
 
-fn items(reader: &mut Input) -> Result<Vec<Item>, CodecError> {
-    reader.read_vec(2, |reader| Ok(Item { key: reader.bytes()?, object: reader.bytes()? }))
+fn read_items(reader: &mut Input) -> Result<Vec<Item>, CodecError> {
+    reader.read_vec(ITEM_BYTES_MIN, |reader| Ok(Item { key: reader.bytes()?, object: reader.bytes()? }))
 }
 
 fn put_optional<T>(out: &mut BytesMut, value: Option<&T>, put: impl FnOnce(&mut BytesMut, &T)) {

@@ -27,9 +27,9 @@ pub struct Cluster {
 pub struct Step {
     pub claim: Claim,
     /// Number of replica moves from the old lists to the new ones; zero for a new ring.
-    pub replicas: usize,
-    /// Lower bound on `replicas` for any equally balanced placement.
-    pub replicas_min: usize,
+    pub replica_moves: usize,
+    /// Lower bound on `replica_moves` for any equally balanced placement.
+    pub replica_moves_min: usize,
     /// Number of lists that each member is in.
     pub loads: Vec<usize>,
 }
@@ -37,7 +37,7 @@ pub struct Step {
 impl Step {
     /// Returns the replica moves as a multiple of their lower bound.
     pub fn ratio(&self) -> f64 {
-        self.replicas as f64 / self.replicas_min.max(1) as f64
+        self.replica_moves as f64 / self.replica_moves_min.max(1) as f64
     }
 
     /// Returns the highest load as a multiple of the mean load.
@@ -107,18 +107,18 @@ impl Cluster {
     pub fn step(&mut self) -> Step {
         let old: Option<Vec<MemberIndex>> = self.owners.iter().copied().collect();
         let is_new = old.is_none();
-        let current = old.map_or_else(|| heads(&self.owners), |old| self.lists(&old));
+        let current = old.map_or_else(|| owner_only_lists(&self.owners), |old| self.lists(&old));
         let claim = claim(&current, &self.members, self.n);
         self.check_owners(&claim);
         self.check_lists(&claim);
         let lists = self.lists(&claim.owners);
         assert_eq!(claim.replica_moves, oracle::replica_moves(&current, &lists));
-        let (replicas, replicas_min) =
+        let (replica_moves, replica_moves_min) =
             if is_new { (0, 0) } else { (claim.replica_moves, claim.replica_moves_min) };
         let load = |member: &Candidate| lists.iter().filter(|list| list.contains(&member.index)).count();
         let loads = self.members.iter().map(load).collect();
         self.owners = claim.owners.iter().copied().map(Some).collect();
-        Step { claim, replicas, replicas_min, loads }
+        Step { claim, replica_moves, replica_moves_min, loads }
     }
 
     /// Checks that the balance is as good as whole partitions allow, that movement equals the oracle's minimum, and that
@@ -177,7 +177,7 @@ impl Cluster {
 }
 
 /// Returns lists that contain only the owner, and empty lists for unowned partitions.
-pub fn heads(owners: &[Option<MemberIndex>]) -> Vec<Vec<MemberIndex>> {
+pub fn owner_only_lists(owners: &[Option<MemberIndex>]) -> Vec<Vec<MemberIndex>> {
     owners.iter().map(|owner| owner.iter().copied().collect()).collect()
 }
 

@@ -4,9 +4,9 @@
 //! `q` is the number of partitions, and `n` is the replication factor. An assignment is *well spaced* if each partition's
 //! preference list is simply the owners of n consecutive partitions. `Cluster::of(size, q, n)` creates a model cluster, and
 //! `Cluster::step` runs `claim` on it, checks the balance and applies the result. In the returned `Step`, `claim.moved` counts the
-//! partitions that change owner, `replicas` counts the replicas that must be copied, and `replicas_min` is its lower bound.
+//! partitions that change owner, `replica_moves` counts the replicas that must be copied, and `replica_moves_min` is its lower bound.
 
-use super::cluster::{Cluster, Random, Step, heads};
+use super::cluster::{Cluster, Random, Step, owner_only_lists};
 use dynamo::claim::{Candidate, claim};
 use dynamo::preference::MemberIndex;
 use proptest::prelude::*;
@@ -36,9 +36,13 @@ fn check_minimal_movement(cluster: &Cluster, before: &Cluster, step: &Step, was_
     }
     let is_well_spaced = step.claim.spacing_violations == 0;
     if was_well_spaced && is_well_spaced && before.members.len() >= n && cluster.members.len() >= n {
-        assert_eq!(step.replicas, n * moved, "if well spaced, each change of owner must copy exactly n replicas");
+        assert_eq!(
+            step.replica_moves,
+            n * moved,
+            "if well spaced, each change of owner must copy exactly n replicas"
+        );
     }
-    assert!(step.replicas as f64 <= 1.1 * step.replicas_min as f64 + 2.0, "{step:?}");
+    assert!(step.replica_moves as f64 <= 1.1 * step.replica_moves_min as f64 + 2.0, "{step:?}");
 }
 
 /// Applies a membership change, runs `claim` and checks the movement. Updates `was_well_spaced` for the next call.
@@ -135,7 +139,7 @@ fn walks_with_zones_stay_near_minimum_moves() {
                 (0..count).for_each(|_| cluster.leave_at(random.below(cluster.members.len())));
             }
             let step = cluster.step();
-            assert!(step.ratio() <= 1.1, "seed {seed}: {} of {}", step.replicas, step.replicas_min);
+            assert!(step.ratio() <= 1.1, "seed {seed}: {} of {}", step.replica_moves, step.replica_moves_min);
         }
     }
 }
@@ -182,8 +186,8 @@ proptest! {
             (Just(members.clone()), Just(members).prop_shuffle())
         }), n in 1_usize..=5
     ) {
-        // `heads` builds preference lists that contain only each partition's owner.
-        let current = heads(&owners);
+        // `owner_only_lists` builds preference lists that contain only each partition's owner.
+        let current = owner_only_lists(&owners);
         prop_assert_eq!(claim(&current, &members, n), claim(&current, &shuffled, n));
     }
 }

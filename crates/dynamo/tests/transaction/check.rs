@@ -27,9 +27,9 @@ pub struct Transaction {
     /// The keys that it also writes.
     pub writes: Vec<usize>,
     /// The ID and the key of each plain write that was acknowledged before this transaction was sent.
-    pub seen: BTreeMap<u32, usize>,
+    pub earlier_plain_writes: BTreeMap<u32, usize>,
     /// Number of transactions decided before this one was sent.
-    pub after: usize,
+    pub earlier_decisions: usize,
 }
 
 /// How often each case has occurred, so that tests can check that the histories cover it.
@@ -47,7 +47,7 @@ pub struct Counts {
     pub taken_over: u32,
     pub plain_reads: u32,
     /// Times that the slot switched to a new list of replicas.
-    pub flips: u32,
+    pub replica_switches: u32,
     /// Batches that a leader computed from its local copies, without a quorum read.
     pub from_local_copies: u32,
 }
@@ -60,7 +60,7 @@ impl Counts {
         self.run_again += other.run_again;
         self.taken_over += other.taken_over;
         self.plain_reads += other.plain_reads;
-        self.flips += other.flips;
+        self.replica_switches += other.replica_switches;
         self.from_local_copies += other.from_local_copies;
     }
 }
@@ -113,7 +113,7 @@ impl Check {
     /// Checks the reply to a transaction. It must have seen all plain writes that were acknowledged before it was sent. A read-only
     /// transaction must also have read a state that existed while it was running.
     pub fn answered(&mut self, transaction: &Transaction, reads: &Reads) -> Result<(), String> {
-        for (plain, key) in &transaction.seen {
+        for (plain, key) in &transaction.earlier_plain_writes {
             if reads.get(key).is_some_and(|read| !read.contains(&WriteId::Plain(*plain))) {
                 return Err(format!("{transaction:?} has not seen the plain write {plain}"));
             }
@@ -127,7 +127,7 @@ impl Check {
         let matches_prefix = |prefix_len| {
             reads.iter().all(|(&key, read)| without_plain_writes(read) == self.writers(key, prefix_len))
         };
-        match (transaction.after..=self.order.len()).any(matches_prefix) {
+        match (transaction.earlier_decisions..=self.order.len()).any(matches_prefix) {
             true => Ok(()),
             false => Err(format!("{transaction:?} read {reads:?}, which is not a state in the decided order")),
         }

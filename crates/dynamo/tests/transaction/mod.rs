@@ -191,7 +191,7 @@ fn histories_with_sloppy_write_quorum_of_all_are_serialisable() {
         assert_eq!(violation, None, "seed {seed}");
         counts.add(&world.check.counts);
     }
-    assert!(counts.answered > 2000 && counts.flips > 100, "{counts:?}");
+    assert!(counts.answered > 2000 && counts.replica_switches > 100, "{counts:?}");
 }
 
 /// Checks that the histories exercise each scenario often enough for the other tests to be meaningful.
@@ -207,11 +207,11 @@ fn histories_cover_all_failure_scenarios() {
     }
     println!("{counts:?}");
     let check::Counts { answered, read_only, taken_over, plain_reads, from_local_copies, .. } = counts;
-    let check::Counts { found_decided, run_again, flips, .. } = counts;
+    let check::Counts { found_decided, run_again, replica_switches, .. } = counts;
     let often = [answered, read_only, taken_over, plain_reads, from_local_copies];
     assert!(often.iter().all(|&count| count > 200), "{often:?}");
     // After a leader has lost its ballot, its last batch is either `found_decided` or has to be `run_again`.
-    let rare = [found_decided, run_again, flips];
+    let rare = [found_decided, run_again, replica_switches];
     assert!(rare.iter().all(|&count| count > 20), "{rare:?}");
 }
 
@@ -250,7 +250,7 @@ fn displaced_batch_is_not_lost() {
         world.transact(next_leader, other_key);
         world.deliver(all_up, without_decisions).unwrap();
         let result = world.send_read(1, read);
-        assert!(world.has_read(read));
+        assert!(world.is_read_complete(read));
         assert_eq!(result.is_err(), is_lost, "leader {next_leader}, {bug:?}: {result:?}");
     }
 }

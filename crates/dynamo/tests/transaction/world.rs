@@ -21,7 +21,7 @@ use dynamo::ring::{Placement, Quorums, Ring};
 use dynamo::transaction::{
     AcceptQuorum, Answer, BallotNumber, BatchId, Item, Message, Proposal, Proposer, Record, ReplicaLists, Step,
 };
-use replica::{item, key_of, local_copy, name_of, to_accept, with_write, write_ids};
+use replica::{accept_message, item, key_index, key_name, local_copy, with_write, write_ids};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of nodes that ever join.
@@ -121,7 +121,7 @@ struct Coordinator {
     highest: BallotNumber,
     /// Whether other replicas rejected a batch because their copies of the keys differed. If so, the next transaction
     /// reads from a quorum.
-    differs: bool,
+    copies_differ: bool,
 }
 
 #[derive(Clone, Default, PartialEq)]
@@ -203,15 +203,15 @@ pub struct World {
     /// Messages in flight, as (to, from, message).
     network: Vec<(u16, u16, Packet)>,
     /// The last ID that was given to a transaction, a plain read or write, or a catch-up read.
-    ids: u32,
+    last_id: u32,
     /// The last number that was used to make an `Actor` unique.
-    actor_ids: u64,
+    last_actor_id: u64,
     writes: BTreeMap<u32, PlainWrite>,
     reads: BTreeMap<u32, PlainRead>,
     /// The keys that a new node has copied, as (epoch, source, key).
     copied: BTreeSet<(usize, u16, usize)>,
     /// Epochs in which a batch was decided.
-    proposed_in: BTreeSet<usize>,
+    epochs_with_decision: BTreeSet<usize>,
     /// Records the history and checks its consistency.
     pub check: Check,
 }
@@ -241,12 +241,12 @@ impl World {
             epochs: vec![Placement { preference: list, pending: None, epoch: 0 }],
             nodes: vec![Node::default(); 3],
             network: Vec::new(),
-            ids: 0,
-            actor_ids: 0,
+            last_id: 0,
+            last_actor_id: 0,
             writes: BTreeMap::new(),
             reads: BTreeMap::new(),
             copied: BTreeSet::new(),
-            proposed_in: BTreeSet::new(),
+            epochs_with_decision: BTreeSet::new(),
             check: Check::default(),
         }
     }
@@ -268,11 +268,11 @@ impl World {
     }
 
     fn chance(&mut self, chance: f64) -> bool {
-        self.number() < chance
+        self.random_fraction() < chance
     }
 
     /// Returns a random number in `0.0..1.0`.
-    fn number(&mut self) -> f64 {
+    fn random_fraction(&mut self) -> f64 {
         self.rng.below(1 << 30) as f64 / f64::from(1 << 30)
     }
 
@@ -283,7 +283,7 @@ impl World {
         }
         let at = self.rng.below(self.network.len());
         let (to, from, packet) = self.network.swap_remove(at);
-        let roll = self.number();
+        let roll = self.random_fraction();
         if roll < self.probabilities.lost || (Some(to) == self.probabilities.lossy_node && roll < 0.6) {
             return Ok(());
         }
@@ -301,7 +301,7 @@ impl World {
     fn event(&mut self) -> Result<(), String> {
         let replicas = self.epochs[self.epochs.len() - 1].replicas();
         let node = self.rng.pick(&replicas).0;
-        let roll = self.number();
+        let roll = self.random_fraction();
         if roll < self.probabilities.crash {
             let state = &mut self.nodes[usize::from(node)];
             (state.record, state.data) = state.synced.clone();
@@ -309,10 +309,10 @@ impl World {
             return Ok(());
         }
         if roll < self.probabilities.crash + self.probabilities.operator {
-            (0..3).for_each(|_| self.operate());
+            (0..3).for_each(|_| self.run_operator());
             return Ok(());
         }
-        let roll = self.number();
+        let roll = self.random_fraction();
         if roll < 0.45 {
             return self.start_transaction(node);
         }
@@ -335,10 +335,10 @@ impl World {
         if epoch + 1 != self.epochs.len() || self.writes.len() > 7 {
             return;
         }
-        self.ids += 1;
-        self.actor_ids += 1;
-        let (id, key) = (self.ids, self.rng.below(KEYS));
-        let actor = Actor { incarnation: u64::from(node), birth: self.actor_ids };
+        self.last_id += 1;
+        self.last_actor_id += 1;
+        let (id, key) = (self.last_id, self.rng.below(KEYS));
+        let actor = Actor { incarnation: u64::from(node), birth: self.last_actor_id };
         let state = &mut self.nodes[usize::from(node)];
         state.data[key] = with_write(&state.data[key], actor, WriteId::Plain(id));
         state.sync();
@@ -352,8 +352,8 @@ impl World {
     }
 
     fn start_read(&mut self, node: u16) {
-        self.ids += 1;
-        let (id, key, epoch) = (self.ids, self.rng.below(KEYS), self.nodes[usize::from(node)].epoch);
+        self.last_id += 1;
+        let (id, key, epoch) = (self.last_id, self.rng.below(KEYS), self.nodes[usize::from(node)].epoch);
         self.reads.insert(
             id,
             PlainRead {
@@ -460,12 +460,18 @@ impl World {
             proposal
                 .previous_writes
                 .extend(missing_keys.into_iter().map(|key| Item { key, object: Bytes::new() }));
-            return self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, expected_hashes));
+            return self.answer(
+                node,
+                coordinator,
+                proposal.ballot,
+                round,
+                accept_message(proposal, expected_hashes),
+            );
         }
-        self.ids += 1;
-        let (read_round, ballot) = (CATCH_UP_ROUND_MIN + u64::from(self.ids), proposal.ballot);
+        self.last_id += 1;
+        let (read_round, ballot) = (CATCH_UP_ROUND_MIN + u64::from(self.last_id), proposal.ballot);
         let local_copies =
-            missing_keys.iter().map(|key| local_copy(key_of(key), &state.data[key_of(key)])).collect();
+            missing_keys.iter().map(|key| local_copy(key_index(key), &state.data[key_index(key)])).collect();
         let reader =
             Proposer::for_catch_up(ReplicaLists::of(&self.ring, &self.epochs[epoch]), ballot, local_copies);
         for (to, message) in reader.messages() {
@@ -487,9 +493,9 @@ impl World {
         };
         let Some(caught_up) = state.catching_up.take() else { return };
         let CatchingUp { coordinator, round, epoch, mut proposal, expected_hashes, .. } = caught_up;
-        proposal.previous_writes.extend(objects.iter().map(|(key, object)| item(key_of(key), object)));
+        proposal.previous_writes.extend(objects.iter().map(|(key, object)| item(key_index(key), object)));
         if state.epoch == epoch {
-            self.answer(node, coordinator, proposal.ballot, round, to_accept(proposal, expected_hashes));
+            self.answer(node, coordinator, proposal.ballot, round, accept_message(proposal, expected_hashes));
         }
     }
 
@@ -501,7 +507,7 @@ impl World {
             self.reads.remove(&id);
             return Ok(());
         }
-        let key = name_of(read.key);
+        let key = key_name(read.key);
         let undecided = || state.record.undecided_item(&key).map(|(id, _)| id);
         let blocked_on = *read.blocked_on.entry(to).or_insert_with(undecided);
         if blocked_on.is_some()

@@ -1,4 +1,4 @@
-//! Determines which keys a command in another server's replication stream has changed.
+//! Determines which keys a command has changed, for commands in the replication stream of a Redis server that is being migrated.
 
 use super::table::{Access, Id, Spec};
 use crate::protocol::parse::integer;
@@ -9,16 +9,15 @@ use bytes::Bytes;
 pub enum ChangedKeys {
     /// No keys changed. The following commands apply to the database with this number.
     Database(u64),
-    /// At most these keys changed. A key has a database number if it may be outside the selected database.
+    /// At most these keys changed. Each comes with the number of its database, or `None` for the selected database.
     Keys(Vec<(Option<u64>, Bytes)>),
     /// Any key may have changed.
     All,
 }
 
-/// Unsupported commands that change at most the key in their first argument. Module commands are treated the same way: those that
-/// change several keys operate on data types that Annulus cannot store.
+/// Commands that Annulus does not support, and that change at most the key in their first argument.
 const SINGLE_KEY_COMMANDS: &str = "expiremember expirememberat pexpirememberat vadd vrem vsetattr xcfgset";
-/// Unsupported commands that change no key.
+/// Commands that Annulus does not support, and that change no key.
 const KEYLESS_COMMANDS: &str = "replconf";
 
 /// Returns the keys that a command may have changed. An unknown command may have changed any key.
@@ -26,19 +25,23 @@ const KEYLESS_COMMANDS: &str = "replconf";
 pub fn changed_keys(arguments: &[Bytes]) -> ChangedKeys {
     let Some(name) = arguments.first() else { return ChangedKeys::Keys(Vec::new()) };
     let Some(spec) = Spec::find(name) else { return changed_by_unsupported(name, arguments) };
-    let number = |index: usize| {
+    let number_at = |index: usize| {
         arguments.get(index).and_then(|word| integer(word)).and_then(|number| u64::try_from(number).ok())
     };
     let keys = || spec.keys_of(arguments).map(|key| (None, key.clone())).collect::<Vec<_>>();
     match spec.id {
         _ if !spec.accepts_arity(arguments.len()) || spec.is_flush() => ChangedKeys::All,
-        Id::Select => number(1).map_or(ChangedKeys::All, ChangedKeys::Database),
-        Id::Move => ChangedKeys::Keys(vec![(None, arguments[1].clone()), (number(2), arguments[1].clone())]),
+        Id::Select => number_at(1).map_or(ChangedKeys::All, ChangedKeys::Database),
+        // `MOVE key database` changes the key in both databases.
+        Id::Move => ChangedKeys::Keys(vec![(None, arguments[1].clone()), (number_at(2), arguments[1].clone())]),
         Id::Copy => {
-            let option = arguments.iter().skip(3).position(|word| word.eq_ignore_ascii_case(b"db"));
-            ChangedKeys::Keys(vec![(option.and_then(|index| number(index + 4)), arguments[2].clone())])
+            // `COPY source destination [DB number] [REPLACE]`
+            let first_option = 3;
+            let db_option = arguments.iter().skip(first_option).position(|word| word.eq_ignore_ascii_case(b"db"));
+            let database = db_option.and_then(|index| number_at(first_option + index + 1));
+            ChangedKeys::Keys(vec![(database, arguments[2].clone())])
         }
-        // A script need not declare all of its keys. By default, servers replicate its effects instead of the script.
+        // A script may change keys that it does not declare. Scripts are rare here: by default, Redis replicates their effects.
         Id::Eval | Id::Evalsha | Id::Fcall => ChangedKeys::All,
         _ if spec.access == Access::Write => ChangedKeys::Keys(keys()),
         _ => ChangedKeys::Keys(Vec::new()),
@@ -50,6 +53,8 @@ fn changed_by_unsupported(name: &[u8], arguments: &[Bytes]) -> ChangedKeys {
     let is_listed_in = |names: &str| names.split(' ').any(|known| known == name);
     match arguments.get(1) {
         _ if is_listed_in(KEYLESS_COMMANDS) => ChangedKeys::Keys(Vec::new()),
+        // A name with a dot is a module command, such as `JSON.SET`. Some of those change several keys, but only keys of data
+        // types that Annulus cannot store.
         Some(key) if name.contains('.') || is_listed_in(SINGLE_KEY_COMMANDS) => {
             ChangedKeys::Keys(vec![(None, key.clone())])
         }

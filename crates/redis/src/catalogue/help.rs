@@ -1,6 +1,6 @@
-//! The HELP subcommand of container commands.
+//! The HELP subcommand of commands that have subcommands, such as `CONFIG`, and the errors for invalid subcommands.
 
-use super::subcommands::supported;
+use super::subcommands;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
@@ -44,7 +44,7 @@ const TOPICS: [(&str, &[&str]); 13] = [
             "GET <pattern> [<pattern> ...]",
             "    Return the settings that clients commonly query.",
             "SET <name> <value> [<name> <value> ...]",
-            "    Set this node's SLOWLOG settings. Others are accepted if they change nothing.",
+            "    Set this node's SLOWLOG settings. Other settings are accepted only with their current value.",
             "RESETSTAT",
             "    Reset this node's statistics.",
         ],
@@ -127,22 +127,26 @@ const TOPICS: [(&str, &[&str]); 13] = [
     ),
 ];
 
-/// Replies to a subcommand that the command's handler did not execute. Returns the help text if the subcommand is HELP.
+/// Replies to a subcommand that the command's handler did not execute. Returns the help text if the subcommand is HELP. `command`
+/// is in upper case, and `arguments` starts with the command's name.
 ///
 /// # Errors
 /// Fails if the subcommand is unknown or has the wrong number of arguments.
 pub(crate) fn or_unknown(command: &'static str, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let lower = command.to_ascii_lowercase();
+    let lowercase_command = command.to_ascii_lowercase();
     let topic = TOPICS.iter().find(|(name, _)| *name == command);
     match (topic, arguments) {
-        (Some((name, lines)), [_, word]) if word.eq_ignore_ascii_case(b"help") => {
+        (Some((name, lines)), [_, subcommand]) if subcommand.eq_ignore_ascii_case(b"help") => {
             let first = Reply::Text(format!("{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
             let last = ["HELP", "    Print this help."];
             let lines = lines.iter().copied().chain(last).map(Reply::Word);
             Ok(Reply::Array(std::iter::once(first).chain(lines).collect()))
         }
-        (_, [_, word, ..]) if supported(&lower).any(|known| known.as_bytes().eq_ignore_ascii_case(word)) => {
-            Err(CommandError::subcommand_arity(&lower, word))
+        (_, [_, subcommand, ..])
+            if subcommands::supported(&lowercase_command)
+                .any(|known| known.as_bytes().eq_ignore_ascii_case(subcommand)) =>
+        {
+            Err(CommandError::subcommand_arity(&lowercase_command, subcommand))
         }
         _ => Err(CommandError::UnknownSubcommand { subcommand: excerpt(arguments.get(1)), command }),
     }

@@ -1,4 +1,4 @@
-//! Command handling that only clusters with old nodes need.
+//! Keeps commands compatible with nodes of earlier releases.
 //!
 //! Versions up to 0.3.0, which run at data level 2 or below, support neither hash field expiry nor GEOADD.
 
@@ -10,7 +10,8 @@ use crate::store::KeyValue;
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_3;
 
-/// Rejects a command if the data level is too low for it: some members might not know the command or be able to read its data.
+/// Rejects a command that uses hash field expiry if the ring is below data level 3. Some nodes might not know the command, or might
+/// be unable to read its data. `spec` is the command's row in the command table.
 pub(crate) fn check_level(store: &dyn KeyValue, spec: &'static Spec) -> Result<(), CommandError> {
     if !spec.uses_field_expiry() || store.level() >= DATA_LEVEL_3 {
         return Ok(());
@@ -18,7 +19,7 @@ pub(crate) fn check_level(store: &dyn KeyValue, spec: &'static Spec) -> Result<(
     Err(CommandError::Unsupported { command: spec.name.to_owned(), reason: unsupported::EXPIRING_FIELDS })
 }
 
-/// Rewrites a GEOADD as the equivalent ZADD, which nodes of every release support. Invalid arguments are returned unchanged.
+/// Rewrites a GEOADD as the equivalent ZADD, which nodes of every release support. If the GEOADD is invalid, returns it unchanged.
 pub(crate) fn as_zadd(arguments: Vec<Bytes>) -> Vec<Bytes> {
     to_zadd(&arguments).unwrap_or(arguments)
 }

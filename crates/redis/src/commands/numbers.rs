@@ -9,7 +9,7 @@ use crate::types::hash;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Refusal};
 
-/// Number of decimal places, as in Redis.
+/// Number of decimal places in the result of a float increment, as in Redis.
 const FRACTION_DIGITS: u32 = 17;
 
 /// `INCR key`, `DECR key`
@@ -33,7 +33,7 @@ pub(crate) async fn decrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let key = &arguments[1];
     let before = store.read_string(key).await?;
-    let sum = add(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[2], NOT_FLOAT)?;
+    let sum = add_floats(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[2], NOT_FLOAT)?;
     overwrite_keeping_ttl(store, key, sum.clone()).await?;
     Ok(Reply::Bulk(sum))
 }
@@ -42,10 +42,11 @@ pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Resul
 pub(crate) async fn overwrite_keeping_ttl(
     store: &Store<'_>,
     key: &Bytes,
-    after: Bytes,
+    value: Bytes,
 ) -> Result<(), CommandError> {
-    let only = Condition::Always;
-    let change = Change::Replace { bytes: Some(after), expiry: Expiry::Keep, only, read: false };
+    let (precondition, returns_old_value) = (Condition::Always, false);
+    let change =
+        Change::Replace { bytes: Some(value), expiry: Expiry::Keep, only: precondition, read: returns_old_value };
     store.change(key, change).await.map(drop)
 }
 
@@ -54,19 +55,20 @@ pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     let (key, field) = (&arguments[1], &arguments[2]);
     let by = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
     if !store.supports_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.tree().is_none()) {
-        // Use a mergeable increment, so that a concurrent increment by a level 1 node is not lost.
+        // At data level 1, collections are not written as B-trees, and this hash is not one. Use an increment that replicas can
+        // merge, so that a concurrent increment by a node that supports only level 1 is not lost.
         return Ok(Reply::Integer(
             store.change_as_integer(key, Change::IncrementField { field: field.clone(), by }).await?,
         ));
     }
     let mut after = 0;
-    let add = |before: Option<Bytes>| {
+    let increment_field = |before: Option<Bytes>| {
         let before = before.map_or(Some(0), |before| integer(&before));
         let before = before.ok_or(CommandError::Refused(Refusal::FieldNotInteger))?;
         after = before.checked_add(by).ok_or(CommandError::Refused(Refusal::Overflow))?;
         Ok(Bytes::from(after.to_string()))
     };
-    hash::update(store, key, field, add).await?;
+    hash::update(store, key, field, increment_field).await?;
     Ok(Reply::Integer(after))
 }
 
@@ -76,17 +78,23 @@ pub(crate) async fn hincrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Resu
     if !parse_nearest_float(&arguments[3]).ok_or(CommandError::Fixed(NOT_FLOAT))?.is_finite() {
         return Err(CommandError::Fixed("ERR value is NaN or Infinity"));
     }
-    let add = |before: Option<Bytes>| {
-        add(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[3], "ERR hash value is not a float")
+    let increment_field = |before: Option<Bytes>| {
+        add_floats(
+            before.as_ref().map_or(b"0", |before| &before[..]),
+            &arguments[3],
+            "ERR hash value is not a float",
+        )
     };
-    Ok(Reply::Bulk(hash::update(store, key, field, add).await?))
+    Ok(Reply::Bulk(hash::update(store, key, field, increment_field).await?))
 }
 
 const NOT_FLOAT: &str = "ERR value is not a valid float";
 
-/// Returns the sum, formatted as in Redis. Redis adds in extended precision and prints 17 decimal places. Fixed-point addition
-/// with 17 decimal places gives the same result.
-fn add(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, CommandError> {
+/// Returns the sum, formatted as in Redis. `not_float` is the error for a `before` that is not a number.
+///
+/// Redis adds in extended precision and prints 17 decimal places, so 0.1 + 0.2 gives 0.3. This function imitates that with
+/// fixed-point numbers, and falls back to `f64` for numbers that do not fit.
+fn add_floats(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, CommandError> {
     let exact =
         parse_fixed_point(before).zip(parse_fixed_point(by)).and_then(|(before, by)| before.checked_add(by));
     if let Some(sum) = exact {
@@ -102,7 +110,8 @@ fn add(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, Comma
     Ok(Bytes::from(trim_zeros(&text).to_owned()))
 }
 
-/// Parses a decimal number as a fixed-point integer with `FRACTION_DIGITS` decimal places.
+/// Parses a decimal number as a fixed-point integer with `FRACTION_DIGITS` decimal places. Returns `None` if the text is
+/// invalid, or has too many digits or too large an exponent.
 fn parse_fixed_point(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (text, exponent) = match text.split_once(['e', 'E']) {
@@ -144,7 +153,7 @@ fn trim_zeros(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::add;
+    use super::add_floats;
 
     #[test]
     fn float_sums_are_formatted_as_in_redis() {
@@ -158,8 +167,12 @@ mod tests {
             ("17179869184", "1.5", "17179869185.5"),
             ("1.5", "1e-2147483648", "1.5"),
         ] {
-            assert_eq!(add(before.as_bytes(), by.as_bytes(), "").unwrap(), sum, "{before} {by}");
+            assert_eq!(add_floats(before.as_bytes(), by.as_bytes(), "").unwrap(), sum, "{before} {by}");
         }
-        assert!(add(b"abc", b"1", "").is_err() && add(b"1", b"", "").is_err() && add(b" 1", b"1", "").is_err());
+        assert!(
+            add_floats(b"abc", b"1", "").is_err()
+                && add_floats(b"1", b"", "").is_err()
+                && add_floats(b" 1", b"1", "").is_err()
+        );
     }
 }

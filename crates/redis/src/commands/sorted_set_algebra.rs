@@ -1,4 +1,4 @@
-//! Set operations on sorted sets: ZUNION, ZINTERSTORE and the like.
+//! Set operations on sorted sets: `ZUNION`, `ZINTER` and `ZDIFF`, their `STORE` variants, and `ZINTERCARD`.
 
 use super::arguments::parse_positive;
 use super::concurrent_reads::read_each;
@@ -16,8 +16,8 @@ use bytes::Bytes;
 use dynamo::object::Kind;
 use std::collections::HashMap;
 
-/// Returns the members of a sorted set, or the members of a plain set with a score of 1 each.
-async fn members(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<Members, CommandError> {
+/// Returns the members and scores of `key`, which was read as `found`. Each member of a plain set has the score 1.
+async fn input_members(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<Members, CommandError> {
     match found.visible().map(|visible| visible.kind) {
         Some(Kind::Set) => {
             let members = set::members(store, key, found).await?.into_iter();
@@ -28,8 +28,8 @@ async fn members(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<M
 }
 
 impl SetOperation {
-    fn command(self, stores: bool) -> &'static str {
-        match (self, stores) {
+    fn command_name(self, has_destination: bool) -> &'static str {
+        match (self, has_destination) {
             (Self::Union, false) => "zunion",
             (Self::Union, true) => "zunionstore",
             (Self::Intersection, false) => "zinter",
@@ -40,10 +40,11 @@ impl SetOperation {
     }
 }
 
-/// Reads the input sets and returns them with the indexes of their keys, in the order in which to combine them. Like Redis, it
-/// starts with the smallest set, because the order of floating-point additions affects the last digit.
+/// Reads the input sets. Returns each with the index of its key, in the order in which to combine them. As in Redis, a union or
+/// intersection starts with the smallest set. The order matters, because floating-point addition is not associative.
 ///
-/// Objects are retained only up to the maximum reply size. The rest are `None`, and must be read again.
+/// To bound memory use, read results are kept only until their total size exceeds the maximum reply size. Later results are `None`,
+/// and the caller must read those keys again.
 async fn read_inputs(
     store: &Store<'_>,
     keys: &[Bytes],
@@ -80,9 +81,10 @@ async fn combine(
             Some(found) => found,
             None => store.read(key).await?,
         };
-        let members = members(store, key, &found).await?.into_iter();
+        let members = input_members(store, key, &found).await?.into_iter();
         let weighted = |score: f64| match operation {
-            // As in Redis, a NaN product here makes the whole sum 0.
+            // As in Redis, an intersection keeps a NaN product (0 × infinity) of any set but the first. Adding the NaN then
+            // resets the member's sum to 0.
             SetOperation::Intersection if position > 0 => score * weight,
             _ => nan_to_zero(score * weight),
         };
@@ -97,7 +99,7 @@ async fn combine(
                 for (member, score) in members {
                     result
                         .entry(member)
-                        .and_modify(|before| *before = aggregate.apply(*before, score))
+                        .and_modify(|total| *total = aggregate.apply(*total, score))
                         .or_insert(score);
                 }
             }
@@ -107,7 +109,7 @@ async fn combine(
 }
 
 /// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]` and the like, and their STORE
-/// variants if `destination` is given. The inputs may also be plain sets.
+/// variants if `destination` is given. `arguments` starts at `numkeys`. The inputs may also be plain sets.
 pub(crate) async fn execute(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -116,7 +118,7 @@ pub(crate) async fn execute(
 ) -> Result<Reply, CommandError> {
     let count = integer(&arguments[0]).ok_or(CommandError::NotInteger)?;
     let count = usize::try_from(count).ok().filter(|&count| count > 0).ok_or_else(|| {
-        let command = operation.command(destination.is_some());
+        let command = operation.command_name(destination.is_some());
         CommandError::Other(format!("ERR at least 1 input key is needed for '{command}' command"))
     })?;
     let keys = arguments.get(1..count.saturating_add(1)).ok_or(CommandError::Syntax)?;

@@ -1,4 +1,6 @@
 //! XINFO: information about streams, their groups and their consumers.
+//!
+//! `stream.head` is the metadata of a stream. `Reply::Word` and `Reply::Text` are both bulk strings, from constant and computed text.
 
 use super::stream_groups::no_such_group;
 use crate::catalogue::help;
@@ -12,7 +14,7 @@ use crate::types::stream::Stream;
 use crate::types::value::Entry;
 use bytes::Bytes;
 
-/// The default COUNT of `XINFO STREAM key FULL`, which limits the entries and each list of pending entries.
+/// The default COUNT of `XINFO STREAM key FULL`, which limits the number of entries and the length of each pending entries list.
 const FULL_COUNT_DEFAULT: usize = 10;
 
 /// `XINFO STREAM key [FULL [COUNT count]] | GROUPS key | CONSUMERS key group`
@@ -22,12 +24,14 @@ pub(crate) async fn xinfo(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
         b"stream" => arguments.len() >= 3,
         b"groups" => arguments.len() == 3,
         b"consumers" => arguments.len() == 4,
+        // Replies to `XINFO HELP`, and rejects any other subcommand.
         _ => return help::or_unknown("XINFO", arguments),
     };
     if !has_valid_arity {
         return Err(CommandError::subcommand_arity("xinfo", &subcommand));
     }
     let (key, rest) = (&arguments[2], &arguments[3..]);
+    // `Some` only for the FULL form. As in Redis, COUNT 0 means no limit, and a negative COUNT means the default.
     let full_count = match (subcommand.as_slice(), rest) {
         (b"stream", [option]) if option.eq_ignore_ascii_case(b"full") => Some(FULL_COUNT_DEFAULT),
         (b"stream", [option, word, count])
@@ -49,8 +53,8 @@ pub(crate) async fn xinfo(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     match (subcommand.as_slice(), rest) {
         (b"stream", _) => describe_stream(&mut stream, full_count).await,
         (b"consumers", [name]) => {
-            let group = stream.group(name).ok_or_else(|| no_such_group(key, name))?;
-            let info = stream.consumers(group).await?.into_iter().map(|consumer| {
+            let group_index = stream.group(name).ok_or_else(|| no_such_group(key, name))?;
+            let info = stream.consumers(group_index).await?.into_iter().map(|consumer| {
                 let idle_ms = now_ms.saturating_sub(consumer.seen_ms);
                 Reply::Map(vec![
                     (Reply::Word("name"), Reply::Bulk(consumer.name)),
@@ -61,16 +65,17 @@ pub(crate) async fn xinfo(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
             });
             Ok(Reply::Array(info.collect()))
         }
+        // XINFO GROUPS
         _ => {
             let mut info = Vec::new();
             for (group_index, group) in stream.head.groups.clone().into_iter().enumerate() {
-                let read = group.entries_read_reply();
+                let entries_read = group.entries_read_reply();
                 info.push(Reply::Map(vec![
                     (Reply::Word("name"), Reply::Bulk(group.name)),
                     (Reply::Word("consumers"), Reply::number(stream.consumer_count(group_index))),
                     (Reply::Word("pending"), Reply::number(stream.pending_count(group_index))),
                     (Reply::Word("last-delivered-id"), Reply::Text(group.last.to_string())),
-                    (Reply::Word("entries-read"), read),
+                    (Reply::Word("entries-read"), entries_read),
                     (Reply::Word("lag"), Reply::number(lag(&mut stream, group.last).await?)),
                 ]));
             }
@@ -79,12 +84,12 @@ pub(crate) async fn xinfo(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     }
 }
 
-/// Returns the lag of a group whose last delivered ID is `last`: the number of entries not yet delivered to it.
-async fn lag(stream: &mut Stream<'_>, last: EntryId) -> Result<u64, CommandError> {
-    Ok(stream.len() - stream.count_up_to(last).await?)
+/// Returns the lag of a group: the number of entries not yet delivered to it.
+async fn lag(stream: &mut Stream<'_>, last_delivered: EntryId) -> Result<u64, CommandError> {
+    Ok(stream.len() - stream.count_up_to(last_delivered).await?)
 }
 
-/// Builds the reply to XINFO STREAM. `full_count` is the COUNT of the FULL form, which includes entries, groups and consumers.
+/// Builds the reply to XINFO STREAM. `full_count` is the COUNT of `XINFO STREAM key FULL`, or `None` for the short form.
 async fn describe_stream(stream: &mut Stream<'_>, full_count: Option<usize>) -> Result<Reply, CommandError> {
     let length = stream.len();
     let first = stream.entries(0..1).await?.pop();
@@ -114,10 +119,10 @@ async fn describe_stream(stream: &mut Stream<'_>, full_count: Option<usize>) -> 
         info.push((Reply::Word("groups"), Reply::Array(groups)));
     } else {
         let last = stream.entries(length.saturating_sub(1)..length).await?.pop();
-        let entry = |entry: Option<Entry>| entry.map_or(Reply::Null, |entry| entry.reply());
+        let entry_reply = |entry: Option<Entry>| entry.map_or(Reply::Null, |entry| entry.reply());
         info.push((Reply::Word("groups"), Reply::count(stream.head.groups.len())));
-        info.push((Reply::Word("first-entry"), entry(first)));
-        info.push((Reply::Word("last-entry"), entry(last)));
+        info.push((Reply::Word("first-entry"), entry_reply(first)));
+        info.push((Reply::Word("last-entry"), entry_reply(last)));
     }
     Ok(Reply::Map(info))
 }
@@ -130,14 +135,16 @@ async fn describe_group(
     count: usize,
 ) -> Result<Reply, CommandError> {
     let group_consumers = stream.consumers(group_index).await?;
-    let (mut group_pending, mut consumer_pending) = (Vec::new(), vec![Vec::new(); group_consumers.len()]);
+    let (mut group_pending, mut pending_by_consumer) = (Vec::new(), vec![Vec::new(); group_consumers.len()]);
+    // Adds a pending entry to the lists of the group and of its consumer. Returns whether any list needs more entries.
     let visit = |id: EntryId, pending: Pending| {
         let id = Reply::Text(id.to_string());
         let (delivered, delivery_count) =
             (Reply::number(pending.delivered_ms), Reply::number(pending.delivery_count));
-        let consumer = group_consumers.binary_search_by(|consumer| consumer.name.cmp(&pending.consumer)).ok();
-        if let Some(consumer_pending) = consumer
-            .map(|consumer| &mut consumer_pending[consumer])
+        let consumer_index =
+            group_consumers.binary_search_by(|consumer| consumer.name.cmp(&pending.consumer)).ok();
+        if let Some(consumer_pending) = consumer_index
+            .map(|index| &mut pending_by_consumer[index])
             .filter(|consumer_pending| consumer_pending.len() < count)
         {
             consumer_pending.push(Reply::Array(vec![id.clone(), delivered.clone(), delivery_count.clone()]));
@@ -148,10 +155,10 @@ async fn describe_group(
         let is_full = |(consumer, consumer_pending): (&Consumer, &Vec<Reply>)| {
             consumer_pending.len() as u64 >= consumer.pending.min(count as u64)
         };
-        group_pending.len() < count || !group_consumers.iter().zip(&consumer_pending).all(is_full)
+        group_pending.len() < count || !group_consumers.iter().zip(&pending_by_consumer).all(is_full)
     };
     stream.visit_pending(group_index, EntryId::MIN, visit).await?;
-    let consumers = group_consumers.iter().zip(consumer_pending).map(|(consumer, consumer_pending)| {
+    let consumers = group_consumers.iter().zip(pending_by_consumer).map(|(consumer, consumer_pending)| {
         Reply::Map(vec![
             (Reply::Word("name"), Reply::Bulk(consumer.name.clone())),
             (Reply::Word("seen-time"), Reply::number(consumer.seen_ms)),
@@ -161,11 +168,11 @@ async fn describe_group(
         ])
     });
     let consumers = Reply::Array(consumers.collect());
-    let read = group.entries_read_reply();
+    let entries_read = group.entries_read_reply();
     Ok(Reply::Map(vec![
         (Reply::Word("name"), Reply::Bulk(group.name)),
         (Reply::Word("last-delivered-id"), Reply::Text(group.last.to_string())),
-        (Reply::Word("entries-read"), read),
+        (Reply::Word("entries-read"), entries_read),
         (Reply::Word("lag"), Reply::number(lag(stream, group.last).await?)),
         (Reply::Word("pel-count"), Reply::number(stream.pending_count(group_index))),
         (Reply::Word("pending"), Reply::Array(group_pending)),
@@ -174,7 +181,7 @@ async fn describe_group(
 }
 
 impl Group {
-    /// Returns the `entries-read` value for XINFO.
+    /// Returns the `entries-read` value for XINFO. A `read` counter of 0 means that the value is unknown.
     fn entries_read_reply(&self) -> Reply {
         if self.read == 0 { Reply::Null } else { Reply::number(self.read) }
     }

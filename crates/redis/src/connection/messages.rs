@@ -51,7 +51,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if !self.session.may_get_messages() {
             return Ok(());
         }
-        if self.client.mailbox.is_full() {
+        if self.client.mailbox.has_overflowed() {
             return Err(io::Error::other(Stall::Messages));
         }
         while self.has_messages()
@@ -89,7 +89,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     pub(super) fn has_messages(&self) -> bool {
         self.session.may_get_messages()
             && self.client.mailbox.bytes() > 0
-            && self.replies.first_number >= self.session.subscriptions.confirmed_from
+            && self.replies.first_unanswered >= self.session.subscriptions.confirmed_from
     }
 
     /// Sends invalidations to a tracking client, or to the connection that it redirects them to.
@@ -98,13 +98,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Fails if the queue of changed keys, which exists only in `BCAST` mode, has overflowed. The connection is then closed.
     pub(super) fn encode_invalidations(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let changed = self.session.tracking.changed_keys.as_ref();
-        if changed.is_some_and(|changed| changed.is_full()) {
+        if changed.is_some_and(|changed| changed.has_overflowed()) {
             return Err(io::Error::other(Stall::Messages));
         }
         let all_nodes_report_changes = changed.is_some() && self.server.store.tracks_all_changes();
         while self.replies.output.bytes() < MESSAGES_BYTES_MAX
             && let Some(mut invalidation) =
-                self.session.tracking.poll(cx, self.replies.first_number, all_nodes_report_changes)
+                self.session.tracking.poll(cx, self.replies.first_unanswered, all_nodes_report_changes)
         {
             if let Invalidation::Keys(keys) = &mut invalidation {
                 keys.retain(|key| self.session.user.as_ref().is_some_and(|user| user.may_read(key)));

@@ -1,8 +1,11 @@
 //! Orders the commands that one connection has in flight.
 //!
-//! They execute concurrently, but must take effect as if they ran sequentially. That holds if each command waits for earlier
-//! writes to its keys, and each write also waits for earlier reads. So each key has a queue, and a command starts once it is at
-//! the head of the queues of all its keys. Commands on other keys proceed meanwhile.
+//! The commands execute concurrently, but must take effect as if they ran sequentially. So a read waits for earlier writes to its
+//! keys, and a write waits for earlier reads and writes. Each key has a first-in, first-out read-write lock, and a command starts
+//! once it holds the locks of all its keys. Commands on other keys proceed meanwhile.
+//!
+//! A command's *footprint* is the set of keys that it touches, as hashes. A script has the footprint `Declared`: the keys that it
+//! names, although it may touch others. A command is *in flight* from `admit` until `release`.
 
 use crate::catalogue::sort_options::reads_other_keys;
 use crate::catalogue::table::{Access, Id, Spec};
@@ -14,26 +17,28 @@ use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 
-/// Maximum number of commands on one key that are batched together, and maximum total size of their requests.
+/// Maximum number of commands in a *batch*: consecutive commands of one kind on one key, which run as one transaction.
 const BATCH_COMMANDS_MAX: usize = 256;
+/// Maximum total size of the requests that are added to the first command of a batch.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// The commands in flight on a connection, including those that wait for others to release their keys.
+/// The commands in flight on a connection, both running and waiting for keys.
 #[derive(Debug, Default)]
 pub(super) struct KeyScheduler {
     hasher: RandomState,
+    /// The lock of each key that is in use, by the key's hash.
     keys: HashMap<u64, KeyLock, FxBuildHasher>,
-    /// Commands that wait for keys, by command number, each with the number of keys that it still waits for.
+    /// Commands that wait for keys, by sequence number, each with the count of keys that it still waits for.
     waiting: HashMap<u64, (usize, Command), FxBuildHasher>,
     /// Number of commands in flight, running or waiting.
     pub(super) commands: usize,
-    /// Number of those commands that [return data](Command::returns_data).
+    /// Number of commands in flight that [return data](Command::returns_data).
     pub(super) data_commands: usize,
-    /// Number of those commands that write keys.
+    /// Number of commands in flight that write keys.
     writes: usize,
-    /// Number of those commands that may touch keys which they do not name.
+    /// Number of commands in flight that run scripts, and so may touch keys that they do not name.
     scripts: usize,
-    /// Whether a command that touches all keys is in flight. It is then the only one.
+    /// Whether a command that touches all keys is in flight. No other command is then in flight.
     pub(super) is_exclusive: bool,
     /// Whether a command that [changes the session](Command::changes_session) is in flight. Later requests are not parsed until
     /// it finishes.
@@ -46,7 +51,7 @@ pub(super) struct KeyScheduler {
 struct KeyLock {
     readers: usize,
     writer: bool,
-    /// Numbers of the waiting commands, in request order.
+    /// Sequence numbers of the waiting commands, in request order.
     queue: VecDeque<(u64, Access)>,
 }
 
@@ -86,13 +91,13 @@ impl KeyScheduler {
         }
     }
 
-    /// Returns the keys that a transaction touches: those of its commands, plus `others`.
+    /// Returns the keys that a transaction touches: the keys of its commands, and the watched keys.
     pub(super) fn transaction_footprint<'a>(
         &self,
         commands: impl Iterator<Item = &'a Command>,
-        others: impl Iterator<Item = &'a Bytes>,
+        watched_keys: impl Iterator<Item = &'a Bytes>,
     ) -> KeyFootprint {
-        let mut hashes: Vec<u64> = others.map(|key| self.hasher.hash_one(key)).collect();
+        let mut hashes: Vec<u64> = watched_keys.map(|key| self.hasher.hash_one(key)).collect();
         let mut declares_all_keys = true;
         for Command { spec, arguments, .. } in commands {
             match self.footprint(spec, arguments) {
@@ -107,8 +112,13 @@ impl KeyScheduler {
         if declares_all_keys { KeyFootprint::Many(hashes) } else { KeyFootprint::Declared(hashes) }
     }
 
-    /// Whether a command can be admitted. A command that touches all keys runs exclusively. Scripts run concurrently only with
-    /// other scripts: job queue workers pipeline many scripts on one connection, and those name the keys that they depend on.
+    /// Whether a command can be admitted now.
+    ///
+    /// * A command that touches all keys runs alone.
+    /// * `PUBLISH` waits for all earlier writes, so that subscribers can read them.
+    /// * Scripts run concurrently with other scripts, but not with other commands on keys, because a script may touch undeclared
+    ///   keys. Among scripts, the declared keys are trusted: job queue workers pipeline many scripts on one connection, and those
+    ///   scripts declare the keys that they depend on.
     pub(super) fn can_admit(&self, command: &Command) -> bool {
         match command.footprint {
             KeyFootprint::All => self.commands == 0,
@@ -134,23 +144,23 @@ impl KeyScheduler {
         self.scripts += usize::from(matches!(command.footprint, KeyFootprint::Declared(_)));
         self.is_exclusive |= command.footprint == KeyFootprint::All;
         self.changes_session |= command.changes_session();
-        let mut waits_for = 0;
+        let mut awaited_keys = 0;
         for hash in command.footprint.hashes() {
             let lock = self.keys.entry(*hash).or_default();
             if !lock.queue.is_empty() || !lock.try_lock(access) {
                 lock.queue.push_back((command.number, access));
-                waits_for += 1;
+                awaited_keys += 1;
             }
         }
-        if waits_for == 0 {
+        if awaited_keys == 0 {
             return Some(command);
         }
-        self.waiting.insert(command.number, (waits_for, command));
+        self.waiting.insert(command.number, (awaited_keys, command));
         None
     }
 
-    /// Releases the keys of a finished command. Returns the commands that can now start, each followed by the commands that
-    /// [are batched](Self::extend_batch) with it.
+    /// Releases the keys of a finished command. Returns the [batches](Self::extend_batch) that can now start. A command that
+    /// is not batched with others is a batch of one.
     pub(super) fn release(&mut self, command: &Command) -> Vec<Vec<Command>> {
         let access = command.access();
         self.commands -= 1;
@@ -186,8 +196,8 @@ impl KeyScheduler {
         runnable
     }
 
-    /// Adds to a batch the waiting commands that perform the same operation on the same key. Executed one by one, each would take
-    /// as long as the whole batch.
+    /// Extends a batch with the commands at the front of its key's queue that are of the same kind, and have the same scope
+    /// (connection settings, such as the database). The batch runs as one transaction, which takes about as long as one command.
     fn extend_batch(&mut self, commands: &mut Vec<Command>) {
         let Command { spec, scope, footprint: KeyFootprint::One(key), .. } = commands[0] else { return };
         if !spec.is_batchable() || scope.consistency != Consistency::default() {
@@ -239,7 +249,7 @@ mod tests {
     #[derive(Default)]
     struct Connection {
         scheduler: KeyScheduler,
-        commands: u64,
+        next_number: u64,
         running: BTreeMap<u64, Command>,
     }
 
@@ -250,7 +260,7 @@ mod tests {
             let spec = Spec::find(&arguments[0]).unwrap();
             let footprint = self.scheduler.footprint(spec, &arguments);
             let command = Command {
-                number: self.commands,
+                number: self.next_number,
                 spec,
                 arguments,
                 bytes: 10,
@@ -264,7 +274,7 @@ mod tests {
             if !self.scheduler.can_admit(&command) {
                 return None;
             }
-            self.commands += 1;
+            self.next_number += 1;
             let started = self.scheduler.admit(command);
             Some(started.map_or(Later, |command| self.run(command)))
         }
@@ -317,8 +327,8 @@ mod tests {
     #[test]
     fn commands_that_may_touch_undeclared_keys_are_not_reordered() {
         let scripts = ["eval x 1 a", "evalsha_ro x 1 a", "fcall f 1 a"];
-        let others = ["eval x 0", "script load x", "function load x", "sort a by w_*", "sort_ro a get w_*"];
-        for line in scripts.into_iter().chain(others) {
+        let on_all_keys = ["eval x 0", "script load x", "function load x", "sort a by w_*", "sort_ro a get w_*"];
+        for line in scripts.into_iter().chain(on_all_keys) {
             let mut connection = Connection::default();
             assert_eq!(connection.submit("get b"), Some(Now));
             assert_eq!(connection.submit(line), None, "{line}");
@@ -331,7 +341,7 @@ mod tests {
         }
         let mut connection = Connection::default();
         assert_eq!(connection.submit("sort a"), Some(Now));
-        assert_eq!(connection.submit("set b 1"), Some(Now), "it touches no other key");
+        assert_eq!(connection.submit("set b 1"), Some(Now), "a plain SORT touches no other key");
     }
 
     #[test]
@@ -351,10 +361,10 @@ mod tests {
         let mut connection = Connection::default();
         assert_eq!(connection.submit("incr a"), Some(Now));
         for line in ["incr a", "incr a", "append a 1", "incr a", "get a", "incr b"] {
-            let now = if line == "incr b" { Now } else { Later };
-            assert_eq!(connection.submit(line), Some(now));
+            let expected = if line == "incr b" { Now } else { Later };
+            assert_eq!(connection.submit(line), Some(expected));
         }
-        assert_eq!(connection.finish(0), [1, 2], "a different command is not batched with them");
+        assert_eq!(connection.finish(0), [1, 2], "APPEND is not batched with INCR");
         assert!(connection.finish(2).is_empty(), "the first command holds the key for the batch");
         assert_eq!(connection.finish(1), [3]);
         assert_eq!(connection.finish(3), [4]);

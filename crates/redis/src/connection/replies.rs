@@ -13,7 +13,7 @@ use tokio::io::AsyncWrite;
 pub(super) struct Replies {
     queue: VecDeque<QueuedReply>,
     /// The number of the command at the front of `queue`.
-    pub(super) first_number: u64,
+    pub(super) first_unanswered: u64,
     /// Size of the replies that are ready but wait for earlier ones, in bytes.
     held_bytes: usize,
     pub(super) output: Output,
@@ -35,7 +35,7 @@ struct QueuedReply {
 impl Replies {
     /// Returns the sequence number of the next command.
     pub(super) fn next_number(&self) -> u64 {
-        self.first_number + self.queue.len() as u64
+        self.first_unanswered + self.queue.len() as u64
     }
 
     /// Returns how many replies are outstanding.
@@ -56,7 +56,7 @@ impl Replies {
 
     /// Stores the reply of a command in its reserved position.
     pub(super) fn fill(&mut self, number: u64, reply: Reply) {
-        let index = usize::try_from(number - self.first_number).unwrap_or(usize::MAX);
+        let index = usize::try_from(number - self.first_unanswered).unwrap_or(usize::MAX);
         if let Some(queued) = self.queue.get_mut(index) {
             self.held_bytes += reply.bytes();
             queued.reply = Some(reply);
@@ -65,7 +65,7 @@ impl Replies {
 
     /// Drops the replies of this command and of all later ones.
     pub(super) fn drop_from(&mut self, number: u64) {
-        let retained = usize::try_from(number - self.first_number).unwrap_or(usize::MAX);
+        let retained = usize::try_from(number - self.first_unanswered).unwrap_or(usize::MAX);
         let dropped = self.queue.drain(retained.min(self.queue.len())..);
         self.held_bytes -= dropped.filter_map(|queued| queued.reply).map(|reply| reply.bytes()).sum::<usize>();
     }
@@ -75,7 +75,7 @@ impl Replies {
         while let Some(QueuedReply { protocol, is_suppressed, reply: Some(reply) }) =
             self.queue.pop_front_if(|queued| queued.reply.is_some())
         {
-            self.first_number += 1;
+            self.first_unanswered += 1;
             self.held_bytes -= reply.bytes();
             // `Multiple` holds the confirmations of a command such as `SUBSCRIBE`. They are push messages, which `CLIENT REPLY` does
             // not suppress.

@@ -1,6 +1,9 @@
-//! Reads, lists and deletes the current keys of a store, for tools that synchronize it with another server.
+//! Reads, lists and deletes the current keys of a store, for tools that synchronize the store with another server.
+//!
+//! A *stored key* is a key's name combined with its database number. Below data level 5, a command such as `RENAME` moves a value
+//! between hash slots in several steps. Between those steps, the value is *in transit*: it is stored under an internal key.
 
-use crate::commands::scan::{COUNT_MAX, walk};
+use crate::commands::scan::{self, COUNT_MAX};
 use crate::database::Database;
 use crate::execution::legacy::transfer::is_moved_value;
 use crate::keyspace::{ReadResult, Store};
@@ -12,8 +15,10 @@ use dynamo::object::Object;
 use dynamo::token::slot;
 use futures::future::join_all;
 
-/// Maximum number of partitions to scan for one page, even if it has few keys.
+/// Maximum number of partitions to scan for one page, even if the page then has few keys.
 const PAGE_PARTITIONS_MAX: u32 = 512;
+/// The approximate number of keys in a full page: a tenth of the maximum `COUNT` of `SCAN`.
+const PAGE_KEYS: usize = COUNT_MAX / 10;
 
 /// A key and its database.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -53,7 +58,7 @@ pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<
     join_all(values).await
 }
 
-/// Returns the value that clients see in an object, and its expiry time in milliseconds since 1970.
+/// Returns the value that clients see in `object`, the replicated state of `key`, and its expiry time in milliseconds since 1970.
 pub(super) async fn visible_value(
     store: &dyn KeyValue,
     database: Database,
@@ -77,25 +82,26 @@ pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError>
     store.delete(key.name.clone()).await.map(drop)
 }
 
-/// Returns one page of the live keys of all client databases, starting at `cursor`. A scan starts at 0. The page also
-/// includes values in transit between hash slots, which are client data, but not the other internal keys of their transfers.
+/// Returns one page of the live keys of all client databases, starting at `cursor`. A scan starts at 0. The page also includes the
+/// internal keys of values in transit (`is_moved_value`), because those values are client data.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].
 pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, RequestError> {
-    let view = store.ring().ok_or(RequestError::NoRing)?;
-    let page = walk(store, None, &view, cursor, COUNT_MAX / 10, PAGE_PARTITIONS_MAX).await?;
-    let data = page
+    let ring = store.ring().ok_or(RequestError::NoRing)?;
+    let all_databases = None;
+    let page = scan::walk(store, all_databases, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
+    let client_data = page
         .stored_keys()
         .filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));
-    let keys = data.map(|stored| {
+    let keys = client_data.map(|stored| {
         let (database, name) = Database::decode_key(stored);
         Key { database: database.number().into(), name }
     });
     Ok(KeyPage { keys: keys.collect(), next: page.next })
 }
 
-/// Whether any database contains a client-visible key, or a value is in transit to one.
+/// Whether any database contains a client-visible key, or any value is in transit.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].
@@ -103,16 +109,17 @@ pub async fn has_keys(store: &dyn KeyValue) -> Result<bool, RequestError> {
     has_more_keys_than(store, 0).await
 }
 
-/// Whether all databases together contain more than `keys` client-visible keys. The scan stops as soon as the answer is known.
+/// Whether all databases together contain more than `limit` keys, counting values in transit. The scan stops as soon as the answer
+/// is known.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`].
-pub async fn has_more_keys_than(store: &dyn KeyValue, keys: u64) -> Result<bool, RequestError> {
+pub async fn has_more_keys_than(store: &dyn KeyValue, limit: u64) -> Result<bool, RequestError> {
     let (mut count, mut next_cursor) = (0, Some(0));
     while let Some(cursor) = next_cursor {
         let page = scan_keys(store, cursor).await?;
         count += page.keys.len() as u64;
-        if count > keys {
+        if count > limit {
             return Ok(true);
         }
         next_cursor = page.next;

@@ -8,14 +8,14 @@
 //! Transfers start only at data level 4 and below, the levels that versions up to 0.5.0 support.
 
 use crate::database::Database;
-use crate::execution::legacy::transfer::{Origin, Part, fallback_key, is_moved_value};
+use crate::execution::legacy::transfer::{Origin, Part, is_moved_value, rescue_key};
 use crate::rdb::Item;
 use crate::types::value::Value;
 use bytes::Bytes;
 use dynamo::object::{Kind, Object};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// A value that cannot be returned to its source key is stored under a generated name (`fallback_key`). That name ends with up to this
+/// A value that cannot be returned to its source key is stored under a generated name (`rescue_key`). That name ends with up to this
 /// many bytes of the source key's name.
 const NAME_BYTES_MAX: usize = 200;
 
@@ -132,7 +132,7 @@ impl MovedValues {
     fn destination(&mut self, Origin { source, id, .. }: &Origin) -> (u64, Bytes) {
         let (database, name) = Database::decode_key(source);
         let generated_name =
-            || [&fallback_key(source, *id)[..], b":", &name[..name.len().min(NAME_BYTES_MAX)]].concat().into();
+            || [&rescue_key(source, *id)[..], b":", &name[..name.len().min(NAME_BYTES_MAX)]].concat().into();
         (
             database.number().into(),
             if self.vacant_sources.remove(source) { name.clone() } else { generated_name() },

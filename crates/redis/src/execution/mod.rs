@@ -1,4 +1,5 @@
-//! The execution of transactions: programs of commands and scripts, which run against a snapshot of their keys.
+//! Executes transactions. Each is submitted as a *program*: a sequence of commands and scripts that runs against a snapshot of its
+//! keys.
 
 pub(crate) mod legacy;
 pub(crate) mod runner;

@@ -7,10 +7,15 @@ use super::{CHECKSUM, VERSION_WRITTEN};
 use crate::types::value::Value;
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// A section of an RDB file that contains some of its keys.
+const OPCODE_EXPIRETIME_MS: u8 = 252;
+const OPCODE_SELECTDB: u8 = 254;
+const OPCODE_EOF: u8 = 255;
+
+/// A section of an RDB file that contains some of the file's keys.
 #[derive(Debug, Default)]
 pub struct Piece {
     bytes: BytesMut,
+    /// The database that the piece has selected last.
     database: Option<u64>,
     keys: u64,
 }
@@ -26,14 +31,14 @@ impl Piece {
     pub fn push_uncounted(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
         let output = &mut self.bytes;
         if self.database.replace(database) != Some(database) {
-            output.put_u8(254);
+            output.put_u8(OPCODE_SELECTDB);
             put_length(output, database);
         }
         if let Some(at_ms) = expires_at_ms {
-            output.put_u8(252);
+            output.put_u8(OPCODE_EXPIRETIME_MS);
             output.put_u64_le(at_ms);
         }
-        // The type byte precedes the key, and the rest of the value follows it.
+        // `put_value` writes a type byte and then the contents. In an RDB file, the key goes between the two.
         let mut encoded = BytesMut::new();
         put_value(&mut encoded, value);
         output.put_slice(&encoded[..1]);
@@ -41,7 +46,7 @@ impl Piece {
         output.put_slice(&encoded[1..]);
     }
 
-    /// Adds a function library, whose name must be unique in the file. Only Redis 7 and later can read it.
+    /// Adds a function library, whose name must be unique in the file. Only Redis 7 and later can read such a file.
     pub fn push_library(&mut self, code: &[u8]) {
         put_library(&mut self.bytes, code);
     }
@@ -58,7 +63,7 @@ impl Piece {
         self.bytes.is_empty()
     }
 
-    /// Returns the number of keys.
+    /// Returns the number of keys that [`push`](Piece::push) has added.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
@@ -93,7 +98,7 @@ impl FileWriter {
     #[must_use]
     pub fn end(mut self) -> Bytes {
         let mut trailer = BytesMut::new();
-        trailer.put_u8(255);
+        trailer.put_u8(OPCODE_EOF);
         self.add(&trailer);
         trailer.put_u64_le(self.0.finalize());
         trailer.freeze()

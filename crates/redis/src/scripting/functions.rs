@@ -8,7 +8,7 @@
 //! cluster, and the other nodes must then reply with success instead of "already exists". A short-lived *marker* key in the same
 //! slot therefore records that this exact command was executed, and on which node.
 
-use super::libraries::{Library, find, has, parse_name, put};
+use super::libraries::{Library, find, has_library, parse_name, put};
 use super::lua::{keys_end, sha1_hex};
 use crate::catalogue::help;
 use crate::catalogue::table::Id;
@@ -253,7 +253,7 @@ impl Functions {
     ) -> Result<String, CommandError> {
         let name = parse_name(code)?;
         self.change(store, command, |libraries| {
-            if !replace && has(libraries, &name) {
+            if !replace && has_library(libraries, &name) {
                 return Err(already_exists(&name));
             }
             // `put` adds libraries, replacing those with the same names.
@@ -347,7 +347,7 @@ impl Functions {
         let mut restored = Vec::new();
         for code in &codes {
             let library = Library::load(code)?;
-            if has(&restored, &library.name) {
+            if has_library(&restored, &library.name) {
                 return Err(already_exists(&library.name));
             }
             put(&mut restored, vec![Arc::new(library)])?;
@@ -356,7 +356,7 @@ impl Functions {
             match &policy[..] {
                 b"flush" => libraries.clear(),
                 b"append" => {
-                    if let Some(library) = restored.iter().find(|library| has(libraries, &library.name)) {
+                    if let Some(library) = restored.iter().find(|library| has_library(libraries, &library.name)) {
                         return Err(CommandError::Other(format!("ERR Library {} already exists", library.name)));
                     }
                 }

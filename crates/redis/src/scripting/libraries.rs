@@ -118,14 +118,14 @@ pub(crate) fn parse_name(code: &[u8]) -> Result<String, CommandError> {
 }
 
 /// Whether one of the libraries has this name.
-pub(crate) fn has(libraries: &[Arc<Library>], name: &str) -> bool {
+pub(crate) fn has_library(libraries: &[Arc<Library>], name: &str) -> bool {
     libraries.iter().any(|library| library.name == name)
 }
 
 /// Adds libraries, replacing those with the same names. Fails if two functions would have the same name, or if a limit is
 /// exceeded.
 pub(crate) fn put(libraries: &mut Vec<Arc<Library>>, added: Vec<Arc<Library>>) -> Result<(), CommandError> {
-    libraries.retain(|library| !has(&added, &library.name));
+    libraries.retain(|library| !has_library(&added, &library.name));
     for library in added {
         if let Some(conflict) = library.functions.iter().find(|function| find(libraries, &function.name).is_some())
         {

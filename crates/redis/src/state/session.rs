@@ -21,35 +21,35 @@ pub(crate) struct Session {
     pub(crate) protocol: Protocol,
     /// Which replies the client wants.
     pub(crate) reply_mode: ReplyMode,
-    /// The consistency settings for its reads and writes.
+    /// The consistency settings for the client's reads and writes.
     pub(crate) consistency: Consistency,
     /// The selected database.
     pub(crate) database: Database,
-    /// Its pub/sub subscriptions.
+    /// The client's pub/sub subscriptions.
     pub(crate) subscriptions: Subscriptions,
-    /// Whether it has sent MONITOR.
+    /// Whether the client has sent `MONITOR`.
     pub(crate) is_monitor: bool,
-    /// Its client-side caching state.
+    /// The state of client-side caching (`CLIENT TRACKING`).
     pub(crate) tracking: Tracking,
-    /// Its open transaction.
+    /// The state of `MULTI` and `WATCH`.
     pub(crate) transaction: MultiState,
     /// The client's IP address, if known.
     address: Option<IpAddr>,
-    /// Its user, or `None` until it has logged in.
+    /// The authenticated user, or `None` until the client has logged in.
     pub(crate) user: Option<Arc<User>>,
 }
 
 /// Which replies are suppressed by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ReplyMode {
-    /// None are suppressed.
+    /// No reply is suppressed.
     #[default]
     On,
-    /// The replies to this command and the next.
+    /// The replies to this command and the next are suppressed.
     SkipThisAndNext,
-    /// The reply to this command.
+    /// The reply to this command is suppressed.
     SkipThis,
-    /// All replies.
+    /// All replies are suppressed.
     Off,
 }
 
@@ -79,25 +79,27 @@ impl Session {
             subscriptions: self.subscriptions.counts(),
             queued: self.transaction.queued(),
             watched: self.transaction.watched(),
+            // `None` if tracking is off. Zero if the connection receives its own invalidations.
             redirect: options.mode.map(|_| options.redirect.unwrap_or(0)),
             is_broadcast: options.mode == Some(TrackingMode::Broadcast),
         }
     }
 
-    /// Sets the connection's login.
+    /// Sets the connection's user and address. With `None`, the connection is not authenticated.
     pub(crate) fn log_in(&mut self, login: Option<Login>, client: &Client) {
         self.address = client.endpoints.remote.map(|remote| remote.ip());
         self.user = login.as_ref().map(|login| login.user.clone());
         client.log_in(login);
     }
 
-    /// Whether the connection can receive messages. With RESP3, redirected invalidations arrive without a subscription.
+    /// Whether the server may push messages to the connection. That is always possible with RESP3, because another client can
+    /// redirect its cache invalidations to this connection even if it has no subscription.
     pub(crate) fn may_get_messages(&self) -> bool {
         self.protocol == Protocol::Resp3 || self.is_monitor || !self.subscriptions.is_empty()
     }
 
-    /// Whether the connection is restricted to subscriber commands, because a RESP2 client cannot distinguish messages from
-    /// replies.
+    /// Whether the connection is restricted to subscriber commands. The restriction applies only to RESP2, in which a client cannot
+    /// distinguish messages from replies.
     pub(crate) fn is_in_subscriber_mode(&self) -> bool {
         self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
     }

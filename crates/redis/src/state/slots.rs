@@ -1,4 +1,6 @@
 //! Presents the ring as a Redis Cluster: which members serve which hash slots.
+//!
+//! Each partition of the ring is a range of hash slots. Its first reachable replica is presented as the master.
 
 use crate::protocol::reply::{Protocol, Reply};
 use bytes::Bytes;
@@ -8,9 +10,10 @@ use dynamo::token::SLOTS;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// Caches the reply to `CLUSTER SLOTS` until it changes, because clients request it on every connect.
+/// Caches the reply to `CLUSTER SLOTS`, because clients request it on every connect.
 #[derive(Debug, Default)]
 pub(crate) struct SlotsCache {
+    /// The ring epoch and the names of the unreachable members, followed by the reply that was built for them.
     cached: Mutex<Option<(u64, Vec<String>, Bytes)>>,
 }
 
@@ -24,7 +27,7 @@ impl SlotsCache {
         {
             return reply.clone();
         }
-        let reply = slots(view, unreachable).encoded(Protocol::default());
+        let reply = slots_reply(view, unreachable).encoded(Protocol::default());
         *cached = Some((view.epoch(), unreachable.to_vec(), reply.clone()));
         reply
     }
@@ -39,7 +42,7 @@ pub(crate) struct SlotRange {
 
 /// Returns the slot ranges, each with its reachable replicas, or with all its replicas if none is reachable.
 pub(crate) fn slot_ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRange> {
-    let width = u32::from(SLOTS) / view.count().get();
+    let slots_per_partition = u32::from(SLOTS) / view.count().get();
     let reachable =
         |index: &MemberIndex| view.member(*index).is_some_and(|member| !unreachable.contains(&member.name));
     let mut ranges: Vec<SlotRange> = Vec::new();
@@ -48,7 +51,7 @@ pub(crate) fn slot_ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRa
         if members.is_empty() {
             members.clone_from(&placement.preference);
         }
-        let (first, last) = (partition * width, (partition + 1) * width - 1);
+        let (first, last) = (partition * slots_per_partition, (partition + 1) * slots_per_partition - 1);
         match ranges.last_mut().filter(|range| range.members == members) {
             Some(range) => range.last = last,
             None => ranges.push(SlotRange { first, last, members }),
@@ -57,7 +60,7 @@ pub(crate) fn slot_ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRa
     ranges
 }
 
-fn slots(view: &RingView, unreachable: &[String]) -> Reply {
+fn slots_reply(view: &RingView, unreachable: &[String]) -> Reply {
     let node = |member: &Member| {
         let (host, port) = host_and_port(&member.client_address);
         let (host, id) = (Reply::Text(host.to_owned()), Reply::Text(node_id(member.incarnation)));
@@ -71,7 +74,8 @@ fn slots(view: &RingView, unreachable: &[String]) -> Reply {
     Reply::Array(slot_ranges(view, unreachable).into_iter().map(range).collect())
 }
 
-/// Returns a Redis node ID, which has 40 hexadecimal digits, by padding the 32 digits of an incarnation.
+/// Returns a member's Redis node ID. It is the incarnation (the UUID of the member's data directory), padded from 32 to 40
+/// hexadecimal digits.
 pub(crate) fn node_id(incarnation: Uuid) -> String {
     format!("{}00000000", incarnation.simple())
 }

@@ -1,5 +1,10 @@
-//! The building blocks of a transaction: the messages that describe a program and its result, the snapshot that it runs
-//! against, and the execution of one command. The modules `scripting` and `execution` build on them.
+//! The building blocks of a transaction. Its *program* is what it executes: a list of commands, or a script. The modules `scripting`
+//! and `execution` build on these modules:
+//!
+//! * `command` executes one command of a program.
+//! * `messages` defines how nodes send each other a program and its result.
+//! * `snapshot_store` is the in-memory snapshot of the keys against which a program runs.
+//! * `watch` hashes the state of a key, to check that a watched key is unchanged.
 
 pub(crate) mod command;
 pub(crate) mod messages;

@@ -142,8 +142,8 @@ impl SnapshotStore {
     }
 
     /// Returns how many keys and listings the transaction has needed but not found. If there are any, it must run again.
-    pub(crate) fn missing_keys(&self) -> usize {
-        self.0.state.lock().effects.missing_keys()
+    pub(crate) fn missing_count(&self) -> usize {
+        self.0.state.lock().effects.missing_count()
     }
 
     /// Executes a command, and rolls back its writes if it fails, because writing only some pages could corrupt a collection.
@@ -259,7 +259,7 @@ impl SnapshotStore {
         }
         // If something is already missing, this run is speculative. Do not request the listing then: it may require a scan of all
         // keys.
-        if state.effects.missing_keys() == 0 {
+        if state.effects.missing_count() == 0 {
             state.effects.missing_listings.push(request);
         }
         (Vec::new(), 0)
@@ -267,7 +267,7 @@ impl SnapshotStore {
 }
 
 impl ProgramEffects {
-    fn missing_keys(&self) -> usize {
+    fn missing_count(&self) -> usize {
         self.missing.len() + self.other_slot_keys.len() + self.missing_listings.len()
     }
 }
@@ -292,13 +292,13 @@ impl State {
     /// Records a key that must be read before the transaction is retried.
     fn record_missing(&mut self, key: &Bytes) {
         let effects = &mut self.effects;
-        if effects.missing_keys() >= MISSING_KEYS_MAX {
+        if effects.missing_count() >= MISSING_KEYS_MAX {
             return;
         }
         let is_same_slot = self.multi_slot || *self.slot.get_or_insert_with(|| slot(key)) == slot(key);
         // A key of another slot makes this a multi-slot transaction. A speculative access must not cause that, so such a key is
         // ignored if keys of this slot or listings are already missing.
-        if !effects.other_slot_keys.is_empty() || (!is_same_slot && effects.missing_keys() == 0) {
+        if !effects.other_slot_keys.is_empty() || (!is_same_slot && effects.missing_count() == 0) {
             effects.other_slot_keys.push(key.clone());
         } else if is_same_slot {
             effects.missing.push(key.clone());

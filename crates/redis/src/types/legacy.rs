@@ -1,7 +1,10 @@
 //! The storage format of collections at data level 1, which is the only one that versions 0.1.0 and 0.2.0 can read.
 //!
-//! Lists, sorted sets and streams are a single value, and sets and hashes have one mergeable cell for each member or field. This
-//! format is always readable, and is written only while level 1 nodes may need to read it.
+//! A list, sorted set or stream is *packed* into a single value. A set or hash is a CRDT with one *cell* for each member or field.
+//! This format is always readable, and is written only while level 1 nodes may need to read it.
+//!
+//! The rest of the crate represents a collection as one or more *trees* of entries, plus metadata that only streams have. A list,
+//! set or hash has one tree; sorted sets and streams can have several. This module converts between the two representations.
 
 use super::encoding::sorted_set;
 use super::encoding::stream::{self, CORRUPT};
@@ -14,7 +17,10 @@ use dynamo::object::{Change, Kind, Visible};
 use prost::Message;
 use std::collections::BTreeMap;
 
-/// Decodes a level 1 collection into the entries of each tree and the metadata specific to its data type.
+/// Size of the `f64` score and the `u32` length that precede each member of a packed sorted set.
+const SCORE_AND_LENGTH_BYTES: usize = 12;
+
+/// Decodes a key's current value, a level 1 collection. Returns the entries of each tree, and the metadata.
 pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Vec<Entry>>, Bytes), CommandError> {
     let mut data = visible.packed();
     let mut entries = Vec::new();
@@ -27,7 +33,7 @@ pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Vec<Entry>>, Bytes), Com
         }
         Kind::SortedSet => {
             let mut members = Vec::new();
-            while data.len() >= 12 {
+            while data.len() >= SCORE_AND_LENGTH_BYTES {
                 let score = data.get_f64();
                 let length = (data.get_u32() as usize).min(data.len());
                 members.push((data.split_to(length), score));
@@ -49,11 +55,12 @@ pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Vec<Entry>>, Bytes), Com
     Ok((vec![entries], Bytes::new()))
 }
 
+/// Returns the entry of a set member or hash field. Its key is the hash of the name, followed by the name.
 fn field_entry((name, value): (&Bytes, Bytes)) -> Entry {
     Entry { key: hash_prefixed(name), value }
 }
 
-/// Writes a collection with these entries in its trees to a key, in the level 1 format.
+/// Writes a collection to `key` in the level 1 format. `trees` has the entries of each tree.
 pub(super) async fn write(
     store: &Store<'_>,
     key: &Bytes,
@@ -66,6 +73,7 @@ pub(super) async fn write(
         let stream = stream::assemble(trees, &head)?;
         return store.write_packed(key, kind, &stream.encode_to_vec()).await;
     }
+    // The first tree has all elements. The second tree of a sorted set only orders them differently.
     let entries = trees.swap_remove(0);
     let mut data = BytesMut::new();
     match kind {
@@ -88,7 +96,7 @@ pub(super) async fn write(
     store.write_packed(key, kind, &data).await
 }
 
-/// Writes only the cells that differ, because a level 1 node may be changing other cells concurrently.
+/// Writes only the cells that differ from the stored ones, because a level 1 node may be changing other cells concurrently.
 async fn write_cells(store: &Store<'_>, key: &Bytes, kind: Kind, entries: Vec<Entry>) -> Result<(), CommandError> {
     let found = store.read(key).await?;
     let before: BTreeMap<Bytes, Bytes> = match found.visible_as(kind)? {

@@ -1,4 +1,5 @@
-//! The storage of a set: one tree, with the members as its keys.
+//! The storage of a set: a `Collection` with a single B-tree, which has one entry for each member. An entry's key is the member,
+//! prefixed with its hash. `entry_keys` and `hash_prefixed` add the prefix, and `name_of` removes it.
 
 use super::collection::{Collection, entry_keys};
 use crate::collections::{Entry, hash_prefixed, name_of};
@@ -6,6 +7,9 @@ use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use bytes::Bytes;
 use dynamo::object::Kind;
+
+/// The index of a set's only tree among the trees of its collection.
+const MEMBER_TREE: usize = 0;
 
 /// Opens the set at a key, or an empty one if the key does not exist.
 pub(crate) async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Collection<'a>, CommandError> {
@@ -15,10 +19,12 @@ pub(crate) async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Col
 /// Adds members to a set, and returns how many were new.
 pub(crate) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
     let mut set = open(store, key).await?;
-    let before = set.len();
-    set.map_keys(0, &entry_keys(members), |set, key| set.set(&Entry { key: key.clone(), ..Entry::default() }))
-        .await?;
-    let added = set.len() - before;
+    let len_before = set.len();
+    set.map_keys(MEMBER_TREE, &entry_keys(members), |tree, key| {
+        tree.set(&Entry { key: key.clone(), ..Entry::default() })
+    })
+    .await?;
+    let added = set.len() - len_before;
     if added > 0 {
         set.save().await?;
     }
@@ -28,9 +34,9 @@ pub(crate) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Re
 /// Removes members from a set, and returns how many existed.
 pub(crate) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
     let mut set = open(store, key).await?;
-    let before = set.len();
-    set.map_keys(0, &entry_keys(members), |set, key| set.take(key)).await?;
-    let removed = before - set.len();
+    let len_before = set.len();
+    set.map_keys(MEMBER_TREE, &entry_keys(members), |tree, key| tree.take(key)).await?;
+    let removed = len_before - set.len();
     if removed > 0 {
         set.save().await?;
     }
@@ -39,20 +45,20 @@ pub(crate) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) ->
 
 /// Returns whether each of these members is in the set.
 pub(crate) async fn are_members(set: &mut Collection<'_>, members: &[Bytes]) -> Result<Vec<bool>, CommandError> {
-    set.map_keys(0, &entry_keys(members), |set, key| Ok(set.rank(key)?.1)).await
+    set.map_keys(MEMBER_TREE, &entry_keys(members), |tree, key| tree.rank(key).map(|(_, exists)| exists)).await
 }
 
-/// Returns all members of a set.
+/// Returns all members of a set. `found` is the result of reading its key.
 pub(crate) async fn members(
     store: &Store<'_>,
     key: &Bytes,
     found: &ReadResult,
 ) -> Result<Vec<Bytes>, CommandError> {
     let mut set = Collection::from_read(store, key, Kind::Set, found)?;
-    let entries = set.entries(0, 0..u64::MAX).await?;
+    let entries = set.entries(MEMBER_TREE, 0..u64::MAX).await?;
     let mut members: Vec<Bytes> = entries.iter().map(|entry| name_of(&entry.key)).collect();
-    // Sort a small set, for readability.
-    if set.trees()[0].is_leaf() {
+    // The entries are in hash order. For readability, sort a set that is small enough to fit into one tree node.
+    if set.trees()[MEMBER_TREE].is_leaf() {
         members.sort_unstable();
     }
     Ok(members)

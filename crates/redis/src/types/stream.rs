@@ -1,7 +1,9 @@
-//! The storage of a stream: one tree for its entries, and two for each group, with its pending entries and its consumers.
+//! The storage of a Redis stream. A stream is a `Collection`: a list of ordered trees, plus metadata, which is the stream's *head*.
+//! One tree has the entries. Each consumer group has two more trees: one for its pending entries, and one for its consumers.
+//! Methods identify a group by its index in `head.groups`.
 //!
-//! Below data level 4, versions up to 0.4.0 expect the consumers in the head. At those levels, the consumers are therefore moved
-//! into the head when a stream is saved, and back into trees when it is opened.
+//! Below data level 4, the ring may have nodes of version 0.4.0 or earlier, which expect the consumers in the head. At those
+//! levels, the consumers are therefore moved into the head when a stream is saved, and back into trees when it is opened.
 
 use super::collection::Collection;
 use super::encoding::stream::{
@@ -19,7 +21,7 @@ use prost::Message;
 use std::mem::take;
 use std::ops::Range;
 
-/// The index of the tree of entries. It is followed by two trees for each group.
+/// The index of the tree of entries. The two trees of each group follow it.
 const ENTRIES: usize = 0;
 
 /// Returns the index of the tree with a group's pending entries.
@@ -27,7 +29,7 @@ fn pending_tree(group: usize) -> usize {
     1 + 2 * group
 }
 
-/// Returns the index of the tree with a group's consumers, which is ordered by name.
+/// Returns the index of the tree with a group's consumers, which are ordered by name.
 fn consumer_tree(group: usize) -> usize {
     2 + 2 * group
 }
@@ -65,8 +67,9 @@ impl<'a> Stream<'a> {
 
     /// Moves each group's consumers into a tree, if they are in the head.
     fn with_consumer_trees(mut self) -> Self {
-        let groups = self.head.groups.len();
-        if self.collection.trees().len() == pending_tree(groups) {
+        // With two trees for each group, the number of trees equals the index at which another group's trees would start.
+        let group_count = self.head.groups.len();
+        if self.collection.trees().len() == pending_tree(group_count) {
             return self;
         }
         for (index, group) in self.head.groups.iter_mut().enumerate() {
@@ -114,7 +117,8 @@ impl<'a> Stream<'a> {
     /// Returns the number of entries with IDs less than `id`.
     pub(crate) async fn rank(&mut self, id: EntryId) -> Result<u64, CommandError> {
         let key = key_of(id);
-        Ok(self.collection.with_tree(ENTRIES, |entries| entries.rank(&key)).await?.0)
+        let (rank, _) = self.collection.with_tree(ENTRIES, |entries| entries.rank(&key)).await?;
+        Ok(rank)
     }
 
     /// Returns the number of entries with IDs less than or equal to `id`.
@@ -147,8 +151,8 @@ impl<'a> Stream<'a> {
     pub(crate) async fn remove(&mut self, ids: &[EntryId]) -> Result<u64, CommandError> {
         let keys: Vec<Bytes> = ids.iter().map(|&id| key_of(id)).collect();
         let removed = self.collection.map_keys(ENTRIES, &keys, |entries, key| entries.take(key)).await?;
-        let last = removed.iter().flatten().map(|entry| id_of(&entry.key)).max();
-        self.head.max_deleted = self.head.max_deleted.max(last);
+        let highest_removed = removed.iter().flatten().map(|entry| id_of(&entry.key)).max();
+        self.head.max_deleted = self.head.max_deleted.max(highest_removed);
         Ok(removed.iter().flatten().count() as u64)
     }
 
@@ -164,6 +168,7 @@ impl<'a> Stream<'a> {
 
     pub(crate) fn add_group(&mut self, group: Group) {
         self.head.groups.push(group);
+        // Add the trees for its pending entries and its consumers.
         self.collection.add_tree(Vec::new());
         self.collection.add_tree(Vec::new());
     }
@@ -200,7 +205,7 @@ impl<'a> Stream<'a> {
         self.collection.with_tree(consumer_tree(group), |consumers| consumers.set(&stored)).await.map(drop)
     }
 
-    /// Updates a consumer's seen time, creating the consumer if necessary. Returns whether it is new.
+    /// Sets the time at which a consumer was last seen, creating the consumer if necessary. Returns whether the consumer is new.
     pub(crate) async fn touch_consumer(
         &mut self,
         group: usize,
@@ -237,7 +242,7 @@ impl<'a> Stream<'a> {
         self.collection.trees()[pending_tree(group)].len()
     }
 
-    /// Calls `visit` for each of a group's pending entries, starting at the ID `from`, until it returns `false`.
+    /// Calls `visit` for each of a group's pending entries, starting at the ID `from`, until `visit` returns `false`.
     pub(crate) async fn visit_pending(
         &mut self,
         group: usize,
@@ -247,7 +252,8 @@ impl<'a> Stream<'a> {
         let (tree, key) = (pending_tree(group), key_of(from));
         let (start, _) = self.collection.with_tree(tree, |pending| pending.rank(&key)).await?;
         let visit = |_, stored| decode_pending(stored).map(|(id, pending)| visit(id, pending));
-        self.collection.walk(tree, start..u64::MAX, false, visit).await
+        let backwards = false;
+        self.collection.walk(tree, start..u64::MAX, backwards, visit).await
     }
 
     /// Returns a group's pending entry at an index.
@@ -272,8 +278,7 @@ impl<'a> Stream<'a> {
         found.into_iter().map(|stored| stored.map(pending).transpose()).collect()
     }
 
-    /// Adds or replaces a pending entry. `None` removes it, because it was acknowledged or deleted. Returns whether it was
-    /// pending before.
+    /// Adds or replaces a pending entry, or removes it if `pending` is `None`. Returns whether the entry was pending before.
     pub(crate) async fn set_pending(
         &mut self,
         group: usize,

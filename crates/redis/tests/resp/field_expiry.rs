@@ -1,5 +1,5 @@
-//! Hash field expiry: every command before and after a field expires, random commands against a simple model, and the required
-//! data level.
+//! Tests the expiry of hash fields. The tests run every hash command before and after a field expires, compare random commands with
+//! a simple model, and check the required data level. The server runs on a `MemoryStore`, an in-memory stand-in for the cluster.
 
 use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
@@ -37,7 +37,7 @@ impl Client {
         Self::with_store(MemoryStore::new(Limits::default())).await
     }
 
-    /// Returns the time halfway between this step and the next, in milliseconds since 1970.
+    /// Returns the time halfway between `step` and the next step, in milliseconds since 1970.
     fn deadline_ms(&self, step: u64) -> u64 {
         self.start_ms + step * STEP_MS + STEP_MS / 2
     }
@@ -70,8 +70,15 @@ impl Client {
     /// Removes the expired fields of a hash, as nodes do in the background.
     async fn sweep(&self, key: &'static str) {
         let key = Bytes::from_static(key.as_bytes());
-        let sweep =
-            || self.memory.transact(vec![key.clone()], expire_program(key.clone(), false), Consistency::default());
+        let returns_events = false;
+        // `expire_program` builds a transaction that deletes some of the expired fields.
+        let sweep = || {
+            self.memory.transact(
+                vec![key.clone()],
+                expire_program(key.clone(), returns_events),
+                Consistency::default(),
+            )
+        };
         while has_more_expired_fields(sweep().await.unwrap()) {}
     }
 }
@@ -121,12 +128,13 @@ fn unordered(reply: Result<Value, String>) -> Result<Value, String> {
     })
 }
 
-/// Recreates a hash with the given `fields`, plus `others` filler fields.
-async fn fill(client: &mut Client, key: &str, fields: &[&str], others: usize) {
+/// Recreates a hash with the given `fields`, plus `filler_fields` more. Also resets the other keys that `COMMANDS` use: it deletes
+/// the destinations of `COPY` and `RENAME`, and makes `keys`, the list that `SORT` reads, contain only the hash's name.
+async fn fill(client: &mut Client, key: &str, fields: &[&str], filler_fields: usize) {
     client.query(&format!("DEL {key} {{{key}}}copy {{{key}}}renamed keys")).await;
     let mut words = vec![String::from("HSET"), key.to_owned()];
     fields.iter().for_each(|field| words.extend([(*field).to_owned(), String::from("1")]));
-    (0..others).for_each(|number| words.extend([format!("other-{number}"), "v".repeat(50)]));
+    (0..filler_fields).for_each(|number| words.extend([format!("other-{number}"), "v".repeat(50)]));
     if words.len() > 2 {
         client.try_command(&words).await.unwrap();
     }
@@ -136,12 +144,12 @@ async fn fill(client: &mut Client, key: &str, fields: &[&str], others: usize) {
 #[tokio::test]
 async fn expired_field_is_invisible_to_every_command() {
     let mut client = Client::new().await;
-    for others in [0, 600] {
+    for filler_fields in [0, 600] {
         for command in COMMANDS {
             // Until it expires, a field behaves like one without an expiry. Afterwards, it is as if it had never existed.
-            for (step, left) in [(0, &["a", "b"][..]), (1, &["b"])] {
+            for (step, remaining) in [(0, &["a", "b"][..]), (1, &["b"])] {
                 client.set_clock(0);
-                fill(&mut client, "h", &["a", "b"], others).await;
+                fill(&mut client, "h", &["a", "b"], filler_fields).await;
                 let at = client.deadline_ms(0);
                 client.query(&format!("HPEXPIREAT h {at} FIELDS 1 a")).await;
                 client.set_clock(step);
@@ -152,19 +160,19 @@ async fn expired_field_is_invisible_to_every_command() {
                     Some(client.try_query(&command.replace('@', "h")).await)
                 };
                 let after = client.fields("h").await;
-                fill(&mut client, "h", left, others).await;
+                fill(&mut client, "h", remaining, filler_fields).await;
                 let expected = client.try_query(&command.replace('@', "h")).await;
                 if let Some(found) = found {
                     assert_eq!(
                         unordered(found),
                         unordered(expected),
-                        "{command} in step {step}, with {others} other fields"
+                        "{command} in step {step}, with {filler_fields} other fields"
                     );
                 }
                 assert_eq!(
                     after,
                     client.fields("h").await,
-                    "after {command} in step {step}, with {others} other fields"
+                    "after {command} in step {step}, with {filler_fields} other fields"
                 );
             }
         }
@@ -175,9 +183,9 @@ async fn expired_field_is_invisible_to_every_command() {
 async fn hash_is_deleted_when_its_last_field_expires() {
     let mut client = Client::new().await;
     let at = client.deadline_ms(0);
-    for others in [0, 600] {
+    for filler_fields in [0, 600] {
         client.set_clock(0);
-        fill(&mut client, "h", &["a", "b"], others).await;
+        fill(&mut client, "h", &["a", "b"], filler_fields).await;
         let fields: Vec<String> = client.fields("h").await.into_keys().collect();
         client.query(&format!("HPEXPIREAT h {at} FIELDS {} {}", fields.len(), fields.join(" "))).await;
         client.query("DEL keys").await;
@@ -223,7 +231,7 @@ async fn key_expiry_and_field_expiry_are_independent() {
 
 /// An operation on a hash whose fields are identified by numbers.
 #[derive(Clone, Debug)]
-enum Step {
+enum Operation {
     Set(Vec<u8>),
     SetIfAbsent(u8),
     Increment(u8),
@@ -233,125 +241,130 @@ enum Step {
     Persist(Vec<u8>),
     GetAndExpire(Vec<u8>, u64),
     SetAndExpire(Vec<u8>, u64),
+    /// Replaces the hash by its own `DUMP`.
     Restore,
+    /// Removes the expired fields from the store.
     Sweep,
+    /// Advances the clock by this many steps.
     Wait(u64),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn operations() -> impl Strategy<Value = Vec<Operation>> {
     let some_fields = || proptest::collection::vec(0..40_u8, 1..12);
-    let step = prop_oneof![
-        3 => some_fields().prop_map(Step::Set),
-        1 => (0..40_u8).prop_map(Step::SetIfAbsent),
-        1 => (0..40_u8).prop_map(Step::Increment),
-        1 => some_fields().prop_map(Step::Delete),
-        4 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Step::Expire(fields, steps)),
-        1 => some_fields().prop_map(Step::Persist),
-        1 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Step::GetAndExpire(fields, steps)),
-        2 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Step::SetAndExpire(fields, steps)),
-        1 => Just(Step::Restore),
-        1 => Just(Step::Sweep),
-        3 => (1..3_u64).prop_map(Step::Wait),
+    let operation = prop_oneof![
+        3 => some_fields().prop_map(Operation::Set),
+        1 => (0..40_u8).prop_map(Operation::SetIfAbsent),
+        1 => (0..40_u8).prop_map(Operation::Increment),
+        1 => some_fields().prop_map(Operation::Delete),
+        4 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Operation::Expire(fields, steps)),
+        1 => some_fields().prop_map(Operation::Persist),
+        1 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Operation::GetAndExpire(fields, steps)),
+        2 => (some_fields(), 0..5_u64).prop_map(|(fields, steps)| Operation::SetAndExpire(fields, steps)),
+        1 => Just(Operation::Restore),
+        1 => Just(Operation::Sweep),
+        3 => (1..3_u64).prop_map(Operation::Wait),
     ];
-    proptest::collection::vec(step, 1..40)
+    proptest::collection::vec(operation, 1..40)
 }
 
-/// The fields, each with its value and expiry step.
+/// The fields, each with its value and the last step in which it exists. `None` means that the field does not expire.
 type Model = BTreeMap<String, (String, Option<u64>)>;
 
 /// A hash and its model.
 struct ModelCheck {
     client: Client,
     model: Model,
+    /// The current step of the clock.
     now: u64,
-    /// The prefix of all values. The longer it is, the more pages the hash has.
+    /// The prefix of all values. A long prefix makes the hash so large that it is stored in several parts.
     padding: String,
 }
 
 impl ModelCheck {
-    async fn apply(&mut self, number: usize, step: Step) {
+    async fn apply(&mut self, number: usize, operation: Operation) {
         let names = |fields: &[u8]| fields.iter().map(|field| format!("f{field}")).collect::<Vec<_>>();
         let value = format!("{}{number}", self.padding);
         let now = self.now;
-        // Build the command's arguments, and then apply the same step to the model.
+        // Build the command's arguments, and then apply the same operation to the model.
         let expiry_step = |steps: u64| (steps > 0).then(|| now + steps - 1);
+        // For 0 steps, the expiry time is 1 ms after 1970, which is in the past.
         let at = |steps: u64| expiry_step(steps).map_or(1, |step| self.client.deadline_ms(step)).to_string();
         let fields_clause =
             |fields: &[String]| [vec![String::from("FIELDS"), fields.len().to_string()], fields.to_vec()].concat();
         let pairs =
             |fields: &[String]| fields.iter().flat_map(|field| [field.clone(), value.clone()]).collect::<Vec<_>>();
         let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        let command = match &step {
-            Step::Wait(steps) => {
+        let command = match &operation {
+            Operation::Wait(steps) => {
                 self.now += steps;
                 self.client.set_clock(self.now);
                 let now = self.now;
                 self.model.retain(|_, (_, at)| at.is_none_or(|at| at >= now));
                 return;
             }
-            Step::Sweep => return self.client.sweep("h").await,
-            Step::Restore => {
+            Operation::Sweep => return self.client.sweep("h").await,
+            Operation::Restore => {
                 let Value::BulkString(dumped) = self.client.query("DUMP h").await else { return };
                 let parts = [&b"RESTORE"[..], b"h", b"0", &dumped, b"REPLACE"];
                 self.client.try_command(&parts).await.unwrap();
                 return;
             }
-            Step::Set(fields) => [words(&["HSET", "h"]), pairs(&names(fields))].concat(),
-            Step::SetIfAbsent(field) => [words(&["HSETNX", "h"]), pairs(&names(&[*field]))].concat(),
-            Step::Increment(field) => words(&["HINCRBY", "h", &format!("f{field}"), "1"]),
-            Step::Delete(fields) => [words(&["HDEL", "h"]), names(fields)].concat(),
-            Step::Expire(fields, steps) => {
+            Operation::Set(fields) => [words(&["HSET", "h"]), pairs(&names(fields))].concat(),
+            Operation::SetIfAbsent(field) => [words(&["HSETNX", "h"]), pairs(&names(&[*field]))].concat(),
+            Operation::Increment(field) => words(&["HINCRBY", "h", &format!("f{field}"), "1"]),
+            Operation::Delete(fields) => [words(&["HDEL", "h"]), names(fields)].concat(),
+            Operation::Expire(fields, steps) => {
                 [words(&["HPEXPIREAT", "h", &at(*steps)]), fields_clause(&names(fields))].concat()
             }
-            Step::Persist(fields) => [words(&["HPERSIST", "h"]), fields_clause(&names(fields))].concat(),
-            Step::GetAndExpire(fields, steps) => {
+            Operation::Persist(fields) => [words(&["HPERSIST", "h"]), fields_clause(&names(fields))].concat(),
+            Operation::GetAndExpire(fields, steps) => {
                 [words(&["HGETEX", "h", "PXAT", &at(*steps)]), fields_clause(&names(fields))].concat()
             }
-            Step::SetAndExpire(fields, steps) => {
+            Operation::SetAndExpire(fields, steps) => {
                 let count = fields.len().to_string();
                 [words(&["HSETEX", "h", "PXAT", &at(*steps), "FIELDS", &count]), pairs(&names(fields))].concat()
             }
         };
         match self.client.try_command(&command).await {
-            Ok(_) => self.change_model(&step, &value, expiry_step),
+            Ok(_) => self.change_model(&operation, &value, expiry_step),
             Err(error) => assert!(error.contains("not an integer"), "{command:?}: {error}"),
         }
     }
 
-    fn change_model(&mut self, step: &Step, value: &str, expiry_step: impl Fn(u64) -> Option<u64>) {
+    fn change_model(&mut self, operation: &Operation, value: &str, expiry_step: impl Fn(u64) -> Option<u64>) {
         let model = &mut self.model;
         let name = |field: &u8| format!("f{field}");
         let expire = |model: &mut Model, field: &u8, steps: u64| {
             let at = expiry_step(steps);
             if at.is_none() {
                 model.remove(&name(field));
-            } else if let Some((_, before)) = model.get_mut(&name(field)) {
-                *before = at;
+            } else if let Some((_, expiry)) = model.get_mut(&name(field)) {
+                *expiry = at;
             }
         };
-        match step {
-            Step::Set(fields) => {
+        match operation {
+            Operation::Set(fields) => {
                 fields.iter().for_each(|field| drop(model.insert(name(field), (value.to_owned(), None))));
             }
-            Step::SetIfAbsent(field) => drop(model.entry(name(field)).or_insert((value.to_owned(), None))),
-            Step::Increment(field) => {
+            Operation::SetIfAbsent(field) => drop(model.entry(name(field)).or_insert((value.to_owned(), None))),
+            Operation::Increment(field) => {
                 let (number, _) = model.entry(name(field)).or_default();
                 *number = (number.parse::<i64>().unwrap_or(0) + 1).to_string();
             }
-            Step::Delete(fields) => fields.iter().for_each(|field| drop(model.remove(&name(field)))),
-            Step::Persist(fields) => fields.iter().for_each(|field| {
+            Operation::Delete(fields) => fields.iter().for_each(|field| drop(model.remove(&name(field)))),
+            Operation::Persist(fields) => fields.iter().for_each(|field| {
                 model.entry(name(field)).and_modify(|(_, at)| *at = None);
             }),
-            Step::Expire(fields, steps) | Step::GetAndExpire(fields, steps) => {
+            Operation::Expire(fields, steps) | Operation::GetAndExpire(fields, steps) => {
                 fields.iter().for_each(|field| expire(model, field, *steps));
             }
-            Step::SetAndExpire(fields, steps) => {
+            Operation::SetAndExpire(fields, steps) => {
                 for field in fields {
                     model.insert(name(field), (value.to_owned(), None));
                     expire(model, field, *steps);
                 }
             }
-            Step::Restore | Step::Sweep | Step::Wait(_) => {}
+            Operation::Restore | Operation::Sweep | Operation::Wait(_) => {}
         }
     }
 
@@ -379,12 +392,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn field_expiry_matches_a_simple_model(steps in steps(), padding in prop_oneof![Just(0_usize), Just(600)]) {
+    fn field_expiry_matches_a_simple_model(operations in operations(), padding in prop_oneof![Just(0_usize), Just(600)]) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let client = Client::new().await;
             let mut check = ModelCheck { client, model: Model::new(), now: 0, padding: "v".repeat(padding) };
-            for (number, step) in steps.into_iter().enumerate() {
-                check.apply(number, step).await;
+            for (number, operation) in operations.into_iter().enumerate() {
+                check.apply(number, operation).await;
                 check.compare().await;
             }
         });
@@ -425,7 +438,7 @@ async fn field_expiry_requires_data_level_3() {
     let error = client.try_command(&[&b"RESTORE"[..], b"other", b"0", &dumped]).await.unwrap_err();
     assert!(error.contains(expected), "{error}");
 
-    // A hash without expiring fields is stored in the earlier format, byte for byte.
+    // After `HPERSIST`, the hash has no expiring fields, so it is stored exactly as it is at data level 2.
     let value =
         |memory: &MemoryStore| memory.object(b"h").siblings().next().map(|(_, value)| value.payload.clone());
     assert_eq!(value(&raised.memory), value(&memory));

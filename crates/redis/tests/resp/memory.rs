@@ -148,7 +148,7 @@ impl MemoryStore {
     }
 
     /// Adds a concurrent value to a key, as if it came from a replica that was cut off by a network partition.
-    pub fn put_blind(&self, key: &[u8], value: Value, actor: u64) {
+    pub fn add_sibling(&self, key: &[u8], value: Value, actor: u64) {
         let mut objects = self.objects.lock().unwrap();
         let object = objects.entry(self.storage_key(key)).or_default();
         *object = object.put(Actor { incarnation: actor, birth: 1 }, &dynamo::object::Context::default(), value);

@@ -316,11 +316,11 @@ async fn get_returns_the_newest_sibling_and_set_replaces_all_siblings() {
     };
     // Writes by different actors are concurrent, so they become siblings.
     let (actor_a, actor_b, actor_c) = (8, 9, 10);
-    server.store.put_blind(b"a", value("later", 20), actor_a);
-    server.store.put_blind(b"a", value("earlier", 10), actor_b);
+    server.store.add_sibling(b"a", value("later", 20), actor_a);
+    server.store.add_sibling(b"a", value("earlier", 10), actor_b);
     exchange(&mut connection, b"GET a\r\n", "$5\r\nlater\r\n").await;
     // An even later delete wins over both.
-    server.store.put_blind(b"a", Value { payload: Payload::Tombstone, ..value("", 30) }, actor_c);
+    server.store.add_sibling(b"a", Value { payload: Payload::Tombstone, ..value("", 30) }, actor_c);
     exchange(&mut connection, b"GET a\r\nEXISTS a\r\n", "$-1\r\n:0\r\n").await;
     assert_eq!(server.store.object(b"a").sibling_count(), 3);
     exchange(&mut connection, b"SET a 1\r\nGET a\r\n", "+OK\r\n$1\r\n1\r\n").await;
@@ -516,8 +516,8 @@ async fn annulus_command_reports_siblings_consistency_and_placement() {
         payload: Payload::Bytes(text.into()),
     };
     let (actor_a, actor_b) = (7, 8);
-    server.store.put_blind(b"a", value("one", 10), actor_a);
-    server.store.put_blind(b"a", value("two", 20), actor_b);
+    server.store.add_sibling(b"a", value("one", 10), actor_a);
+    server.store.add_sibling(b"a", value("two", 20), actor_b);
     let sibling = |text: &str, timestamp: &str| {
         format!(
             "*6\r\n$5\r\nvalue\r\n$3\r\n{text}\r\n$9\r\ntimestamp\r\n$4\r\n{timestamp}\r\n$13\r\nexpires-at-ms\r\n$-1\r\n"

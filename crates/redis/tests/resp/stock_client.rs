@@ -6,6 +6,7 @@ use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
 use std::collections::{BTreeSet, HashMap};
 
+/// Starts a RESP server on an in-memory store, whose fixed ring has epoch 7, and connects to it.
 async fn connect(protocol: &str) -> (TestServer, MultiplexedConnection) {
     let server = serve(MemoryStore::new(Limits::default())).await;
     let client = redis::Client::open(format!("redis://{}/?protocol={protocol}", server.address)).unwrap();
@@ -71,11 +72,12 @@ async fn scan_returns_every_key_that_exists_throughout() {
             if next == "0" {
                 break;
             }
-            assert!(next.parse::<u64>().unwrap() < 1 << 53, "the cursor fits a float");
+            assert!(next.parse::<u64>().unwrap() < 1 << 53, "a 64-bit float represents the cursor exactly");
             assert!(next.parse::<u64>().unwrap() > cursor.parse::<u64>().unwrap(), "the cursor increases");
             cursor = next;
         }
         assert!(found.is_superset(&stable) && found.contains(""), "COUNT {count}");
+        // A generous bound: four times the calls that about 2,100 keys need at `count` keys per call, plus a constant.
         assert!(calls <= 4 * 2100 / count + 64, "{calls} calls with COUNT {count}");
     }
     let mut matching: Vec<String> = Vec::new();
@@ -95,7 +97,7 @@ async fn scan_returns_every_key_that_exists_throughout() {
 }
 
 #[tokio::test]
-async fn an_empty_cluster_is_scanned_in_few_calls() {
+async fn an_empty_cluster_is_scanned_in_one_call() {
     let (_server, mut connection) = connect("resp2").await;
     let (next, keys): (String, Vec<String>) =
         redis::cmd("SCAN").arg("0").query_async(&mut connection).await.unwrap();

@@ -429,12 +429,12 @@ async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     run_to_completion(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
     assert_eq!([first, second].map(|number| backup_contents(store, Some(number))), [["a: 1 2 3 4"], ["a: 2 3 4"]]);
     BackupRegistry::end(store, second).await.unwrap();
-    // A backup times out 30 minutes after its last renewal. `ended_below` returns a number below which all backups have ended.
+    // A backup times out 30 minutes after its last renewal. `expire_and_get_lowest_number` returns a number below which all backups have ended.
     for (minutes, is_renewed, ended_below) in [(20, true, first), (40, false, first), (60, false, second + 1)] {
         store.clock_offset_ms.store(minutes * 60_000, SeqCst);
         assert!(!is_renewed || BackupRegistry::renew(store, first).await.unwrap());
         assert_eq!(
-            BackupRegistry::ended_below(store, /* has_disk_space */ true).await.unwrap(),
+            BackupRegistry::expire_and_get_lowest_number(store, /* has_disk_space */ true).await.unwrap(),
             ended_below,
             "after {minutes} minutes"
         );
@@ -442,7 +442,7 @@ async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     assert!(!BackupRegistry::renew(store, first).await.unwrap(), "a backup that timed out cannot be renewed");
     let third = BackupRegistry::begin(store).await.unwrap();
     assert_eq!(
-        BackupRegistry::ended_below(store, /* has_disk_space */ false).await.unwrap(),
+        BackupRegistry::expire_and_get_lowest_number(store, /* has_disk_space */ false).await.unwrap(),
         third + 1,
         "all backups end when space runs out"
     );
@@ -519,7 +519,7 @@ async fn value_in_transit_counts_as_a_key_but_intents_and_markers_do_not() {
     let marker = Database::TRANSFERS.stored_key(&Bytes::from_static(b"{c}12345678m"));
     let (timestamp, payload) = (Hlc::from_wall(store.now_ms()), Payload::Bytes(Bytes::from_static(b"+OK\r\n")));
     let writer_id = 1;
-    store.put_blind(&marker, dynamo::object::Value { timestamp, expires_at_ms: None, payload }, writer_id);
+    store.add_sibling(&marker, dynamo::object::Value { timestamp, expires_at_ms: None, payload }, writer_id);
     assert!(!dataset::has_keys(store).await.unwrap());
 
     run(&mut connection, "SET a moved").await.unwrap();

@@ -1,8 +1,15 @@
+//! Tests of `Session`, with which the sidecar proxy tracks a client's connection so that it can fail over to another node.
+//!
+//! After a failover, the proxy *replays* (resends) two kinds of requests: the *setup requests*, such as `AUTH` and `SELECT`, which
+//! change the connection's settings, and then the unanswered requests. A *pinned* connection has state that cannot be replayed.
+
 use super::*;
 use annulus_redis::protocol::encode_request;
 
+/// Memory for buffering unanswered requests.
 const REPLAY_BUDGET_BYTES: usize = 1 << 20;
 
+/// Encodes a command line as a RESP request.
 fn request(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
     String::from_utf8(encode_request(&words)).unwrap()
@@ -13,12 +20,13 @@ fn new_session() -> Session {
 }
 
 impl Session {
-    fn requests(&mut self, bytes: &[u8]) {
+    fn client_sends(&mut self, bytes: &[u8]) {
         self.record_requests(bytes, self.last_activity);
     }
 
-    fn replies(&mut self, bytes: &[u8]) {
-        assert_eq!(self.record_replies(bytes, self.last_activity), bytes.len());
+    fn node_sends(&mut self, bytes: &[u8]) {
+        let bytes_to_forward = self.record_replies(bytes, self.last_activity);
+        assert_eq!(bytes_to_forward, bytes.len());
         self.record_forwarded(self.last_activity);
     }
 
@@ -27,28 +35,28 @@ impl Session {
     }
 }
 
-/// Returns a session that has seen these requests and these reply bytes.
+/// Returns a session that has seen these requests and these reply bytes. Both arrive in small chunks, to exercise the parsers.
 fn session_after(requests: &[&str], replies: &str) -> Session {
     let mut session = new_session();
     let sent: String = requests.iter().map(|line| request(line)).collect();
-    sent.as_bytes().chunks(7).for_each(|bytes| session.requests(bytes));
-    replies.as_bytes().chunks(3).for_each(|bytes| session.replies(bytes));
+    sent.as_bytes().chunks(7).for_each(|bytes| session.client_sends(bytes));
+    replies.as_bytes().chunks(3).for_each(|bytes| session.node_sends(bytes));
     session
 }
 
 #[test]
 fn unanswered_requests_are_replayed() {
     let mut session = session_after(&["GET a", "INCR b", "INCR c"], "$1\r\nx\r\n:1\r\n");
-    session.requests(b"*1\r\n$4\r\nPI");
+    session.client_sends(b"*1\r\n$4\r\nPI");
     assert!(session.can_fail_over() && session.is_waiting());
     assert_eq!(
         session.unanswered_requests(session.last_activity),
         format!("{}*1\r\n$4\r\nPI", request("INCR c")).into_bytes()
     );
-    session.requests(b"NG\r\n");
-    session.replies(b":1\r\n+PO");
+    session.client_sends(b"NG\r\n");
+    session.node_sends(b":1\r\n+PO");
     assert!(!session.can_fail_over(), "the client has a part of the reply");
-    session.replies(b"NG\r\n");
+    session.node_sends(b"NG\r\n");
     assert!(
         session.can_fail_over()
             && !session.is_waiting()
@@ -65,12 +73,12 @@ fn connection_settings_are_replayed() {
         ["HELLO 3", requests[2], requests[3], "SELECT 2"].iter().map(|line| request(line)).collect();
     assert_eq!(session.setup_requests(), expected.as_bytes());
     assert!(session.can_fail_over());
-    for (last, is_accepted) in [("+OK\r\n", true), ("-WRONGPASS\r\n", false)] {
+    for (last_reply, is_accepted) in [("+OK\r\n", true), ("-WRONGPASS\r\n", false)] {
         let mut replayed = new_session();
-        replayed.requests(expected.as_bytes());
-        replayed.replies(b"%1\r\n+proto\r\n:3\r\n+OK\r\n+OK\r\n");
+        replayed.client_sends(expected.as_bytes());
+        replayed.node_sends(b"%1\r\n+proto\r\n:3\r\n+OK\r\n+OK\r\n");
         assert!(replayed.is_waiting());
-        replayed.replies(last.as_bytes());
+        replayed.node_sends(last_reply.as_bytes());
         assert_eq!(
             (replayed.is_waiting(), replayed.setup_requests() == expected.as_bytes()),
             (false, is_accepted)
@@ -79,20 +87,23 @@ fn connection_settings_are_replayed() {
 }
 
 #[test]
-fn later_setup_requests_do_not_displace_a_login_or_name() {
+fn login_and_client_name_survive_later_setup_requests() {
+    // A session inspects only the first `HEAD_BYTES` of most requests. Here, `AUTH` comes after them.
     let long = format!("HELLO 3 SETNAME {} AUTH u p", "a".repeat(HEAD_BYTES));
+    // Each case has the requests that the client sends, and the indexes of those that are replayed, in replay order.
     let cases: [(&[&str], &[usize]); 6] = [
         (&["HELLO 3 SETNAME a AUTH u p", "HELLO 3 SETNAME b"], &[0, 1]),
         (&[long.as_str(), "HELLO 3 SETNAME b"], &[0, 1]),
         (&["HELLO 3 AUTH u p", "HELLO 3 SETNAME auth"], &[0, 1]),
         (&["HELLO 3 AUTH u p SETNAME a", "HELLO 3 AUTH u p"], &[0, 1]),
         (&["HELLO 3 AUTH u p SETNAME a", "HELLO 3 setname b auth u q"], &[1]),
+        // The last login is also sent first, because `SELECT` may require a login.
         (&["AUTH u p", "SELECT 1", "AUTH u q"], &[2, 1, 2]),
     ];
     for (requests, replayed) in cases {
         let replayed: Vec<&str> = replayed.iter().map(|&index| requests[index]).collect();
         let expected: String = replayed.iter().map(|line| request(line)).collect();
-        // The replay must result in the same setup requests.
+        // A session that sees the replayed requests must record the same setup requests as the original session.
         for sent in [requests, replayed.as_slice()] {
             let session = session_after(sent, &"+OK\r\n".repeat(sent.len()));
             assert_eq!(String::from_utf8(session.setup_requests()).unwrap(), expected, "{sent:?}");
@@ -107,9 +118,9 @@ fn unanswered_or_failed_setup_requests_are_not_recorded() {
         "+OK\r\n-ERR\r\n*0\r\n",
     );
     assert_eq!(session.setup_requests(), request("SELECT 1").into_bytes());
-    let left = ["SET a 1", "SELECT 2", "SET b 2"].map(request).concat();
-    assert_eq!(session.unanswered_requests(session.last_activity), left.into_bytes());
-    session.replies(b"+OK\r\n+OK\r\n");
+    let unanswered = ["SET a 1", "SELECT 2", "SET b 2"].map(request).concat();
+    assert_eq!(session.unanswered_requests(session.last_activity), unanswered.into_bytes());
+    session.node_sends(b"+OK\r\n+OK\r\n");
     assert_eq!(session.setup_requests(), request("SELECT 2").into_bytes());
     assert!(!session_after(&["MULTI", "SELECT 1"], "").can_fail_over());
 }
@@ -132,15 +143,17 @@ fn transaction_fails_over_as_a_whole_or_not_at_all() {
     assert!(!session_after(&queued, "+OK\r\n+OK\r\n+QUEUED\r\n").can_fail_over(), "UNWATCH waits for EXEC");
 }
 
+/// `reject_unanswered` returns the number of requests that the proxy must answer with an error, or `None` if the connection cannot
+/// continue.
 #[test]
 fn proxy_can_reject_unanswered_requests() {
     let mut session = session_after(&["SELECT 1", "GET a", "GET b"], "+OK\r\n");
-    session.requests(b"*1\r\n$4\r\nPI");
+    session.client_sends(b"*1\r\n$4\r\nPI");
     assert_eq!(session.reject_unanswered(), Some(2));
     assert!(!session.is_waiting());
     assert_eq!(session.unanswered_requests(session.last_activity), b"*1\r\n$4\r\nPI");
-    session.requests(b"NG\r\n");
-    session.replies(b"+PONG\r\n");
+    session.client_sends(b"NG\r\n");
+    session.node_sends(b"+PONG\r\n");
     assert_eq!(session.reject_unanswered(), Some(0));
     assert_eq!(session_after(&["SUBSCRIBE a"], "").reject_unanswered(), None);
 }
@@ -151,7 +164,7 @@ fn pinned_connections_do_not_fail_over() {
         assert!(!session_after(&[line], "").can_fail_over(), "{line}");
     }
     let mut inline = new_session();
-    inline.requests(b"PING\r\n");
+    inline.client_sends(b"PING\r\n");
     assert!(!inline.can_fail_over());
     assert!(!session_after(&["PING"], "+PONG\r\n+PONG\r\n").can_fail_over(), "an unsolicited reply");
 }
@@ -162,10 +175,10 @@ fn requests_too_large_to_buffer_are_rejected_after_graceful_close() {
         session_after(&["GET a", &format!("SET a {}", "x".repeat(REPLAY_BUDGET_BYTES)), "GET b"], "_\r\n");
     assert_eq!(session.on_disconnect(Disconnect::Graceful), Recovery::Reject);
     assert_eq!(session.reject_unanswered(), Some(2));
-    session.requests(request("GET c").as_bytes());
+    session.client_sends(request("GET c").as_bytes());
     assert!(session.can_fail_over());
     assert_eq!(session.unanswered_requests(session.last_activity), request("GET c").into_bytes());
-    session.requests(format!("*2\r\n$3\r\nGET\r\n$9999999\r\n{}", "x".repeat(REPLAY_BUDGET_BYTES)).as_bytes());
+    session.client_sends(format!("*2\r\n$3\r\nGET\r\n$9999999\r\n{}", "x".repeat(REPLAY_BUDGET_BYTES)).as_bytes());
     assert_eq!(session.reject_unanswered(), None, "part of the request was dropped");
 }
 
@@ -190,8 +203,8 @@ fn after_a_broken_connection_only_reads_are_repeated_and_only_once() {
         (session.on_disconnect(Disconnect::Abrupt), session.on_disconnect(Disconnect::Abrupt)),
         (Recovery::Replay, Recovery::Close)
     );
-    session.replies(b"$1\r\n1\r\n");
-    assert_eq!(session.on_disconnect(Disconnect::Abrupt), Recovery::Replay, "another request is the oldest now");
+    session.node_sends(b"$1\r\n1\r\n");
+    assert_eq!(session.on_disconnect(Disconnect::Abrupt), Recovery::Replay, "the oldest request is a new one");
     assert_eq!(
         session_after(&["GET a"], "$5\r\nab").on_disconnect(Disconnect::Abrupt),
         Recovery::Close,
@@ -200,7 +213,8 @@ fn after_a_broken_connection_only_reads_are_repeated_and_only_once() {
 }
 
 #[test]
-fn unresponsive_node_is_left_sooner_if_requests_can_be_replayed() {
+fn unresponsive_node_times_out_sooner_if_requests_can_be_replayed() {
+    // Returns the time from the last activity until the node counts as unresponsive, as computed one second after that activity.
     let timeout = |requests: &[&str], replies| {
         let session = session_after(requests, replies);
         let started = session.last_activity;
@@ -214,6 +228,7 @@ fn unresponsive_node_is_left_sooner_if_requests_can_be_replayed() {
     assert_eq!(timeout(&["BLPOP a 0"], ""), Some(elapsed + NO_REPLAY_TIMEOUT), "a blocking command may take long");
     assert_eq!(timeout(&["KEYS *"], ""), Some(elapsed + UNRESPONSIVE_TIMEOUT));
     let mut session = session_after(&["GET a", "GET b"], "");
+    // The reply has arrived, but has not been forwarded to the client yet.
     session.record_replies(b"_\r\n", session.last_activity);
     let later = session.last_activity + Duration::from_secs(60);
     assert_eq!(
@@ -233,11 +248,13 @@ fn blocked_client_waits_only_its_remaining_time_after_failover() {
     assert_eq!(session.unanswered_requests(later + Duration::from_secs(3)), expected.into_bytes());
 }
 
+/// A node sends `-KILLED` to tell the proxy that `CLIENT KILL` has closed the connection.
 #[test]
-fn killed_client_does_not_see_the_marker_or_fail_over() {
+fn killed_error_is_not_forwarded_and_prevents_failover() {
     for requests in [&["GET a"][..], &["GET a", "BLPOP a 0"]] {
         let mut session = session_after(requests, "");
-        assert_eq!(session.record_replies(b"_\r\n-KILLED\r\n", session.last_activity), 3);
+        let bytes_to_forward = session.record_replies(b"_\r\n-KILLED\r\n", session.last_activity);
+        assert_eq!(bytes_to_forward, 3);
         assert_eq!(session.on_disconnect(Disconnect::Graceful), Recovery::Close);
     }
 }

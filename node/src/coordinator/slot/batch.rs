@@ -1,8 +1,12 @@
-//! Executes a batch of transactions, from reading their keys until their writes are decided.
+//! Executes a batch of transactions on the leader of a hash slot, from reading their keys until Paxos has decided their writes. A
+//! transaction is a *program* (encoded commands or a script) or a *change* (an operation on one key). A key's replicated state is
+//! an *object*, which has a version vector. Each ballot writes under its own ID in these vectors, its *actor*.
 //!
-//! The leader normally runs the transactions on its local copies of the keys. It first reads the keys from a quorum if other
-//! replicas turn out to have different copies, if it has not heard from them recently, if there are not exactly three replicas,
-//! or while the partition moves. Keys in other slots are read by the leaders of those slots, under locks (`home.rs`).
+//! The leader normally runs the transactions on its local copies of the keys. It reads from a quorum instead if the copies turn out
+//! to differ, no other replica has responded recently, there are not exactly three replicas, or the partition is moving.
+//!
+//! The leaders of other slots lock and read their own keys (`home.rs`), and store the batch's writes as *intents*. The intents take
+//! effect when the batch's own slot, the *home slot*, writes a hidden key: its *commit record*.
 
 use super::copies::WorkingCopies;
 use super::home::Locks;
@@ -30,8 +34,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A batch takes no more transactions once its keys, or its writes and replies, exceed this size. The rest wait for the next
-/// batch.
+/// A batch takes no more transactions once the data that it reads, or its writes and replies, exceed this size. The remaining
+/// transactions wait for the next batch.
 pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A batch that has locked other slots takes no more transactions after it has executed for this long.
@@ -39,8 +43,8 @@ const LOCKED_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// Transactions that execute together.
 pub(super) struct Batch {
+    /// The transactions. All have the same `required_acks`.
     pub(super) requests: Vec<QueuedTransaction>,
-    /// The batch's deadline.
     pub(super) deadline: Instant,
     /// Whether its keys must be read from a quorum, because other replicas' copies differ from the local ones.
     pub(super) needs_quorum_read: bool,
@@ -53,11 +57,11 @@ pub(super) struct Batch {
 /// The writes that a batch has proposed.
 pub(super) struct PendingProposal {
     ballot: BallotNumber,
-    /// The written keys, each with the counter and timestamp that the ballot's actor has in its object after the write.
+    /// For each written key, the `progress_of` the ballot's actor after the write: a counter and a timestamp, which never decrease.
     written: BTreeMap<Bytes, (u64, Hlc)>,
     /// The replies to send once the proposal is decided.
     replies: Vec<Reply>,
-    /// Whether the client asked for more replicas than a decision requires.
+    /// Whether the client asked for acknowledgements from more replicas than a Paxos decision requires.
     needs_more_than_quorum: bool,
 }
 
@@ -69,16 +73,18 @@ enum ReadFrom {
     Quorum,
 }
 
-/// Transactions that have run in memory.
+/// One in-memory execution of a batch, and its results.
 struct Run {
+    /// The objects that were read, updated with the writes so far.
     copies: Arc<WorkingCopies>,
     /// Hashes of the local copies that were read, for other replicas to compare. `None` if the keys were read from a quorum.
     local_hashes: Option<Vec<(Bytes, u64)>>,
     written: BTreeSet<Bytes>,
-    /// Issues the timestamps of the writes. It was frozen before anything was read.
+    /// Issues the timestamps of the writes. It is a copy of the node's clock that was stopped before anything was read, so that a
+    /// concurrent `FLUSHDB` hides both the values that were read and the writes computed from them.
     clock: Clock,
-    /// Timestamp of the last write.
-    newest: Option<Hlc>,
+    /// The newest timestamp of any written object.
+    newest_timestamp: Option<Hlc>,
     replies: Vec<Reply>,
     /// Size of all writes and replies.
     bytes: usize,
@@ -94,8 +100,9 @@ impl Coordinator {
         batch: &mut Batch,
         locks: &mut Locks<'_>,
     ) -> Result<Vec<Reply>, BallotError> {
-        let fence = batch.proposed.as_ref().map(|proposed| proposed.ballot);
-        let mut leader = Leader::begin(self, placement, leadership, fence).await?;
+        let lost_ballot = batch.proposed.as_ref().map(|proposed| proposed.ballot);
+        // Once `begin` returns, a proposal from the lost ballot is either decided or can never be decided.
+        let mut leader = Leader::begin(self, placement, leadership, lost_ballot).await?;
         // An earlier ballot was lost after it had proposed this batch. The objects show whether the batch was decided.
         if let Some(proposed) = &batch.proposed {
             let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
@@ -108,14 +115,14 @@ impl Coordinator {
                 leader.keep_ballot();
                 return Ok(proposed.replies);
             }
-            // The proposal did not commit, and never will.
+            // The proposal was not decided, so the batch must run again. If the slot has moved away, another node must run it.
             if !placement.is_serving {
                 return Err(AttemptError::Retry.into());
             }
         }
-        // Wait for announced flushes, which would force the batch to run again.
+        // Wait for any `FLUSHDB` in progress on these keys, because it would force the batch to run again.
         self.parts.replica.announced_flushes().wait(batch.keys()).await;
-        let flushes = self.parts.replica.flush_version();
+        let flush_version = self.parts.replica.flush_version();
         let run = match self.compute_writes(&mut leader, batch, locks).await {
             Err(blocked @ BallotError::Blocked(_)) => {
                 leader.keep_ballot();
@@ -127,39 +134,42 @@ impl Coordinator {
             leader.keep_ballot();
             return Ok(run.replies);
         }
-        self.commit(leader, batch, locks, run, flushes).await
+        self.commit(leader, batch, locks, run, flush_version).await
     }
 
-    /// Prepares the other slots of a batch, and then decides its writes in the home slot. Any error ends the ballot, so that the
-    /// condition of the intents cannot be met later. `flushes` is the value of [`Replica::flush_version`] before the batch read its
-    /// keys.
+    /// Has the other slots store their intents, and then decides the batch's writes in the home slot. Any error ends the ballot.
+    /// That aborts the intents, because they can commit only in this ballot. `flush_version` is the value of
+    /// [`Replica::flush_version`] before the batch read its keys.
     async fn commit(
         &self,
         leader: Leader<'_>,
         batch: &mut Batch,
         locks: &mut Locks<'_>,
         mut run: Run,
-        flushes: u64,
+        flush_version: u64,
     ) -> Result<Vec<Reply>, BallotError> {
         let (ballot, required_acks) = (leader.ballot(), batch.requests[0].transaction.required_acks);
         let condition = if locks.is_empty() { None } else { Some(run.write_commit_record(ballot)?) };
-        let Run { copies, local_hashes, written, newest, replies, .. } = run;
+        let Run { copies, local_hashes, written, newest_timestamp, replies, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
-        newest.into_iter().for_each(|newest| self.parts.replica.observe(newest));
+        newest_timestamp.into_iter().for_each(|newest| self.parts.replica.observe(newest));
         // The writes may have been computed from keys that a flush has removed meanwhile.
-        if copies.is_flushed_since(flushes) {
+        if copies.is_flushed_since(flush_version) {
             return Err(BallotError::CopiesDiffer);
         }
         let mut objects = std::mem::take(&mut *copies.objects.lock());
         let objects = written.iter().filter_map(|key| objects.remove_entry(key));
-        let (objects, others): (Vec<_>, Vec<_>) = objects.partition(|(key, _)| slot(key) == copies.home);
+        let (home_writes, other_writes): (Vec<_>, Vec<_>) = objects.partition(|(key, _)| slot(key) == copies.home);
         // Copy the key: the leader retains the keys of its last batch, and a slice would retain the whole request.
-        let item =
+        let to_item =
             |(key, object): (Bytes, Object)| Item { key: Bytes::copy_from_slice(&key), object: object.encode() };
         match condition {
             Some(condition) => {
-                let prepared =
-                    Box::pin(locks.prepare(others.into_iter().map(item).collect(), condition, required_acks));
+                let prepared = Box::pin(locks.prepare(
+                    other_writes.into_iter().map(to_item).collect(),
+                    condition,
+                    required_acks,
+                ));
                 if let Err(blocked) = prepared.await {
                     if fault_injection::is_enabled("home-keeps-ballot-after-abort") {
                         leader.keep_ballot();
@@ -167,17 +177,19 @@ impl Coordinator {
                     return Err(BallotError::Blocked(blocked));
                 }
             }
-            None if others.is_empty() => {}
+            None if other_writes.is_empty() => {}
             None => return Err(RequestError::Invalid(String::from("a key was written without its lock")).into()),
         }
         let written =
-            objects.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
+            home_writes.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
         let required_acks = leader.acks_above_quorum(required_acks);
         batch.proposed =
             Some(PendingProposal { ballot, written, replies, needs_more_than_quorum: required_acks.is_some() });
         locks.outcome = Outcome::Unknown;
-        let decided =
-            leader.decide(objects.into_iter().map(item).collect(), local_hashes, required_acks.unwrap_or(0)).await;
+        // A count of 0 acknowledgements means that a quorum is enough.
+        let decided = leader
+            .decide(home_writes.into_iter().map(to_item).collect(), local_hashes, required_acks.unwrap_or(0))
+            .await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
             // No replica has accepted the proposal, so it will never be decided.
             batch.proposed = None;
@@ -187,7 +199,7 @@ impl Coordinator {
         Ok(batch.proposed.take().map(|proposed| proposed.replies).unwrap_or_default())
     }
 
-    /// Runs a batch on the local copies if that is safe and saves a round trip, and otherwise on a quorum read.
+    /// Runs a batch on the local copies if that is safe and saves a round trip. Otherwise reads its keys from a quorum first.
     async fn compute_writes(
         &self,
         leader: &mut Leader<'_>,
@@ -201,7 +213,8 @@ impl Coordinator {
         let mut run = None;
         if may_use_local_copies {
             run = match self.run_all(leader, batch, locks, ReadFrom::LocalCopies).await {
-                // A read-only batch makes no proposal, so no other replica would compare its copies. Confirm them with a quorum.
+                // A read-only batch makes no proposal, so no other replica would compare the copies. Compare them with a quorum
+                // read.
                 Ok(run) if run.written.is_empty() && !run.is_confirmed_by_quorum(leader).await? => None,
                 Err(BallotError::CopiesDiffer) => None,
                 outcome => Some(outcome?),
@@ -211,14 +224,15 @@ impl Coordinator {
             Some(run) => run,
             None => self.run_all(leader, batch, locks, ReadFrom::Quorum).await?,
         };
-        // A read-only batch has no intents, so only this check proves that all slots were still locked after the last read.
+        // Check that each slot still has the same ballot, and so was still locked after the last read. A batch that writes needs no
+        // such check, because storing an intent fails if the slot has changed its ballot.
         if run.written.is_empty()
             && !locks.is_empty()
             && !fault_injection::is_enabled("read-only-batch-skips-ballot-check")
         {
-            let (home, others) =
+            let (home_check, others_check) =
                 Box::pin(futures::future::join(leader.confirm_ballot(), locks.confirm_ballots())).await;
-            home.and(others.map_err(BallotError::Blocked))?;
+            home_check.and(others_check.map_err(BallotError::Blocked))?;
         }
         Ok(run)
     }
@@ -239,16 +253,16 @@ impl Coordinator {
             let reply = self.run_one(leader, locks, &mut run, request, batch.deadline).await?;
             run.bytes += reply.as_ref().map_or(0, Bytes::len);
             run.replies.push(reply);
-            let delays_others =
+            let delays_other_slots =
                 !locks.is_empty() && (locks.len() > OTHER_SLOTS_MAX || started.elapsed() > LOCKED_TIME_MAX);
-            if run.bytes > BATCH_BYTES_MAX || delays_others {
+            if run.bytes > BATCH_BYTES_MAX || delays_other_slots {
                 break;
             }
         }
         Ok(run)
     }
 
-    /// Runs a transaction, and reruns it each time that it needs more keys.
+    /// Runs a transaction. Whenever it accesses keys that have not been read yet, reads those keys and reruns it.
     async fn run_one(
         &self,
         leader: &mut Leader<'_>,
@@ -271,8 +285,11 @@ impl Coordinator {
                     }
                 }
                 Body::Program(program) => {
-                    let context =
-                        self.parts.replica.transaction_write_context(leader.actor(), &mut run.clock, run.newest);
+                    let context = self.parts.replica.transaction_write_context(
+                        leader.actor(),
+                        &mut run.clock,
+                        run.newest_timestamp,
+                    );
                     self.run_program(program, &run.copies, context).await
                 }
             };
@@ -289,15 +306,18 @@ impl Coordinator {
                 }
                 ProgramOutcome::NeedsKeys(missing) => missing,
             };
-            // The local copy of a requested page is missing, or is not the version that its collection refers to.
+            // Large collections are split into *pages*, which are hidden keys. A program requests a page of the home slot only if
+            // the local copy is missing, or is not the version that the collection refers to.
             if run.local_hashes.is_some() && missing.iter().any(|key| run.copies.is_local_page(key)) {
                 return Err(BallotError::CopiesDiffer);
             }
+            // The program requests a page that was already read, so even a quorum lacks the right version.
             if missing.iter().any(|key| run.copies.objects.lock().contains_key(key)) {
                 let reason = String::from("parts of a collection are missing on too many nodes");
                 return Ok(Err(RequestError::Storage(reason).into()));
             }
-            // Only the first key is certainly needed. The others are speculative, so skip those in slots that have failed.
+            // Only the first missing key is certainly needed; the rest are speculative. Skip speculative keys in slots that have
+            // failed, and skip all of them if the keys are too large to read together.
             missing
                 .extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key)))
                 .for_each(drop);
@@ -325,8 +345,8 @@ impl Coordinator {
         }
     }
 
-    /// Runs a program. Programs read the pages of collections on demand, so if a read could block on the disk, the program is
-    /// rerun on another thread.
+    /// Runs a program. Programs read the pages of large collections on demand. If such a read could block on the disk, the page is
+    /// skipped, and the program is rerun on a thread that may block.
     async fn run_program(
         &self,
         program: &Bytes,
@@ -334,12 +354,14 @@ impl Coordinator {
         context: WriteContext,
     ) -> ProgramOutcome {
         let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context: context };
-        copies.begin_program(false);
+        let may_block = false;
+        copies.begin_program(may_block);
         let outcome = self.parts.programs.run(program, &snapshot);
         if !copies.has_skipped_pages() {
             return outcome;
         }
-        copies.begin_program(true);
+        let may_block = true;
+        copies.begin_program(may_block);
         let (programs, program) = (self.parts.programs.clone(), program.clone());
         self.parts.replica.reader().run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await
     }
@@ -385,8 +407,8 @@ impl Batch {
 }
 
 impl PendingProposal {
-    /// Whether the objects from a quorum include this proposal. The check is reliable because an object retains each actor's
-    /// progress after later writes.
+    /// Whether the objects from a quorum read include this proposal's writes. Later writes cannot hide the answer, because they
+    /// never decrease an actor's progress in an object.
     fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
         let includes = |(key, object): &(Bytes, Object)| {
             self.written.get(key).is_none_or(|progress| object.progress_of(self.ballot.actor) >= *progress)
@@ -400,7 +422,7 @@ impl Run {
         let local_hashes = (from == ReadFrom::LocalCopies).then(Vec::new);
         let (clock, written, replies) = (replica.stopped_clock(), BTreeSet::new(), Vec::new());
         let copies = Arc::new(WorkingCopies::new(replica, home));
-        Self { copies, local_hashes, written, clock, newest: None, replies, bytes: 0 }
+        Self { copies, local_hashes, written, clock, newest_timestamp: None, replies, bytes: 0 }
     }
 
     /// Reads keys in any slots.
@@ -412,11 +434,12 @@ impl Run {
     ) -> Result<(), BallotError> {
         let (replica, home) = (self.copies.replica.clone(), self.copies.home);
         replica.announced_flushes().wait(keys.iter()).await;
-        // Locks remain from an earlier execution of the batch, even if this one needs none.
+        // `locks` may still hold locks from an earlier run of the batch. The commit record is then needed even if all keys are in
+        // the home slot.
         if locks.is_empty() && keys.iter().all(|key| slot(key) == home) {
             return self.read_home(leader, keys).await;
         }
-        let (mut home_keys, others): (BTreeSet<_>, BTreeSet<_>) =
+        let (mut home_keys, other_keys): (BTreeSet<_>, BTreeSet<_>) =
             keys.into_iter().partition(|key| slot(key) == home);
         let record = commit_record(home);
         if !self.copies.objects.lock().contains_key(&record) {
@@ -424,9 +447,10 @@ impl Run {
             home_keys.insert(record);
         }
         let (home_read, locked) =
-            Box::pin(futures::future::join(self.read_home(leader, home_keys), locks.read(others))).await;
+            Box::pin(futures::future::join(self.read_home(leader, home_keys), locks.read(other_keys))).await;
         let locked = home_read.and(locked.map_err(BallotError::Blocked))?;
-        // The replicas that were read have seen this timestamp, so a later flush still hides the batch's writes.
+        // Catch up with the clocks of the other slots' leaders, because the timestamps of their actors must never decrease. A later
+        // `FLUSHDB` still hides the batch's writes, because the replicas that were read have seen `locked.clock`.
         replica.observe(locked.clock);
         self.clock.advance_to(locked.clock.min(replica.now()));
         self.copies.actors.lock().extend(locked.actors);
@@ -458,10 +482,12 @@ impl Run {
         Ok(found.into_iter().all(is_same))
     }
 
-    /// Adds a write of the home slot's commit record, and returns the condition that this write satisfies.
+    /// Adds a write of the home slot's commit record. Returns the condition for the intents to take effect, which this write
+    /// satisfies.
     fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<CommitCondition, RequestError> {
         let (home, key) = (self.copies.home, commit_record(self.copies.home));
         let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
+        // A wall time of 0 keeps the clock stopped.
         let timestamp = self.clock.next_after(0, before.max_timestamp().unwrap_or_default());
         let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
         let record = before.overwrite(ballot.actor, value);
@@ -478,7 +504,8 @@ impl Run {
             return Err(RequestError::Invalid(reason));
         }
         self.bytes += bytes;
-        self.newest = writes.iter().filter_map(|(_, object)| object.max_timestamp()).max().max(self.newest);
+        self.newest_timestamp =
+            writes.iter().filter_map(|(_, object)| object.max_timestamp()).max().max(self.newest_timestamp);
         self.written.extend(writes.iter().map(|(key, _)| key.clone()));
         self.copies.objects.lock().extend(writes);
         Ok(())

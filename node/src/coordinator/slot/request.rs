@@ -1,4 +1,7 @@
 //! A transaction at the leader of its home slot, from its arrival until its reply.
+//!
+//! The leader executes queued transactions in *batches*, and commits each batch in one Paxos round. A batch that needs keys outside
+//! the home slot must lock their slots, the *other slots*.
 
 use super::Transaction;
 use crate::coordinator::attempt::AttemptError;
@@ -10,10 +13,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A batch takes no more transactions once it needs this many other slots.
+/// A batch takes no further transactions if it would need more than this many other slots.
 pub(super) const OTHER_SLOTS_MAX: usize = 256;
-/// Initial backoff after a lock was refused. `BACKOFF_PER_SLOT` is added for each slot that must be locked again.
+/// Initial backoff after another slot could not be locked.
 const BACKOFF: Duration = Duration::from_millis(1);
+/// Added to `BACKOFF` for each other slot of the transaction, because the retry must lock them all again.
 const BACKOFF_PER_SLOT: Duration = Duration::from_micros(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -27,22 +31,22 @@ pub(super) struct QueuedTransaction {
     /// Total size of its keys' values in the home slot.
     pub(super) home_bytes: usize,
     pub(super) transaction: Transaction,
-    /// The other slots that it has declared or requested.
+    /// The other slots that it needs: those of `keys`, and those of any further keys that it accessed while it ran.
     pub(super) other_slots: BTreeSet<u16>,
-    /// Slots from which a read has failed. Their keys are no longer read speculatively.
+    /// Slots from which a read has failed. From now on, a key in these slots is read only if the transaction certainly needs it.
     pub(super) failed_slots: BTreeSet<u16>,
     /// When it arrived, in milliseconds since 1970.
     pub(super) since_ms: u64,
-    /// When it stops waiting for other slots. This is early enough to report that nothing was written. Each slot
-    /// [adds](super::extra_timeout) to it.
+    /// When it stops waiting for other slots, not counting the [extra time](super::extra_timeout) that it gets for each of them.
+    /// The deadline leaves enough time to tell the client that nothing was written.
     pub(super) deadline: Instant,
     /// Number of times that another slot has blocked it.
     pub(super) retries: u32,
-    /// Whether it gets its own batch, because an earlier batch exceeded the read limit.
+    /// Whether it gets its own batch, because it was in a batch that read too many bytes.
     pub(super) needs_own_batch: bool,
     pub(super) reply_tx: oneshot::Sender<Reply>,
-    /// Keeps tombstones and version vectors from being collected, because after a lost ballot they show whether the transaction
-    /// committed.
+    /// Delays the garbage collection of tombstones and version vector entries. If the leader is preempted, it needs them to find
+    /// out whether the transaction committed.
     pub(super) _operation: OperationGuard,
 }
 
@@ -52,8 +56,8 @@ impl QueuedTransaction {
         let _ = self.reply_tx.send(reply);
     }
 
-    /// Records that reading `keys` has failed in some slots. Only the first key is certainly needed. Returns whether the
-    /// transaction may succeed without these slots.
+    /// Handles a read of `keys` that has failed in `slots`. The transaction certainly needs only the first key; the remaining keys
+    /// are guesses at what it will access next. Returns `true` if a retry without `slots` may succeed, and then marks them as failed.
     pub(super) fn try_avoid_slots(&mut self, slots: &BTreeSet<u16>, keys: &[Bytes]) -> bool {
         if self.failed_slots.is_superset(slots) || keys.first().is_some_and(|key| slots.contains(&slot(key))) {
             return false;

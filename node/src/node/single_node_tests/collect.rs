@@ -123,7 +123,7 @@ async fn finds_transfer(node: &TestNode, is_wanted_leader: impl Fn(MemberIndex) 
     std::thread::sleep(2 * Limits::default().gc_interval);
     drop(commits_blocked);
     stored.await.unwrap();
-    let found = tokio::time::timeout(TIMEOUT, collector.move_sweeps.next()).await.is_ok();
+    let found = tokio::time::timeout(TIMEOUT, collector.transfer_sweeps.next()).await.is_ok();
     collecting.abort();
     found
 }

@@ -1,7 +1,8 @@
-//! Flushes that have been announced but have no flush time yet. Transactions on the affected databases wait for them.
+//! Makes transactions wait while a `FLUSHDB` or `FLUSHALL` of their database is in progress.
 //!
-//! Otherwise a frequently updated key would survive a flush. A transaction that runs after the flush time is chosen, but before
-//! this node learns it, would carry the old value forward under a later timestamp.
+//! A flush has two phases. Its coordinator first *announces* it to all nodes. The coordinator then sends the *flush time*: values
+//! with timestamps up to that time are deleted. If transactions ran between the two phases, a frequently updated key could survive
+//! the flush: an `INCR` would read the old value, and write the result with a timestamp after the flush time.
 
 use crate::fault_injection;
 use annulus_redis::database::Database;
@@ -11,8 +12,7 @@ use std::collections::VecDeque;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of pending announcements. Beyond it, the oldest is dropped, and its flush does not count this node as
-/// successful.
+/// Maximum number of pending announcements. Beyond this number, the oldest is dropped, and this node reports its flush as failed.
 const ANNOUNCED_MAX: usize = 256;
 
 /// The flushes that this node waits for.
@@ -39,17 +39,17 @@ impl AnnouncedFlushes {
         announced.push_back(Announcement { id, database, deadline, ended: CancellationToken::new() });
     }
 
-    /// Releases the transactions that wait for a flush. Returns whether transactions were blocked for the whole time since its
-    /// announcement.
+    /// Releases the transactions that wait for a flush. Returns `false` if the announcement is unknown, has timed out or was
+    /// dropped, in which case transactions may have run during the flush.
     pub fn end(&self, id: u64) -> bool {
         let mut announced = self.0.lock();
         let at = announced.iter().position(|announcement| announcement.id == id);
         at.and_then(|at| announced.remove(at)).inspect(|announcement| announcement.ended.cancel()).is_some()
     }
 
-    /// Waits for the flushes announced so far that affect any of these keys. Call it after this node's clock has passed the
-    /// transaction's timestamp, and before reading the keys. A flush that is announced later then gets a later time than the
-    /// transaction.
+    /// Waits for the flushes announced so far that affect any of these keys. Call it after choosing the transaction's timestamp
+    /// from this node's clock, and before reading the keys. Any flush that is announced later then gets a flush time after that
+    /// timestamp.
     pub async fn wait<'a>(&self, keys: impl Iterator<Item = &'a Bytes> + Clone) {
         if fault_injection::is_enabled("transaction-ignores-announced-flush") {
             return;
@@ -76,16 +76,18 @@ mod tests {
     async fn announced_flush_blocks_only_its_database_and_reports_a_timeout() {
         let (flushes, started) = (AnnouncedFlushes::default(), Instant::now());
         let (keys, deadline) = ([Bytes::from_static(b"key")], started + Duration::from_secs(1));
-        flushes.announce(1, Database::from_number(1), deadline);
+        let (other_database_flush, own_database_flush, flush_all, never_announced) = (1, 2, 3, 4);
+        flushes.announce(other_database_flush, Database::from_number(1), deadline);
         assert!(flushes.wait(keys.iter()).now_or_never().is_some());
-        flushes.announce(2, Database::from_number(0), deadline);
+        flushes.announce(own_database_flush, Database::from_number(0), deadline);
         let mut waiting = Box::pin(flushes.wait(keys.iter()));
         assert!((&mut waiting).now_or_never().is_none());
-        flushes.announce(3, None, deadline);
-        assert!(flushes.end(2));
+        flushes.announce(flush_all, None, deadline);
+        assert!(flushes.end(own_database_flush));
         assert!(waiting.now_or_never().is_some(), "a later announcement does not extend the wait");
         flushes.wait(keys.iter()).await;
         assert_eq!(Instant::now(), deadline);
-        assert!(flushes.end(1) && !flushes.end(3) && !flushes.end(4));
+        // Only `flush_all` has timed out, because no transaction has waited for `other_database_flush`.
+        assert!(flushes.end(other_database_flush) && !flushes.end(flush_all) && !flushes.end(never_announced));
     }
 }

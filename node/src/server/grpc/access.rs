@@ -1,7 +1,7 @@
 //! Authentication and authorization of gRPC requests.
 //!
-//! Each request carries its credentials in the metadata `authorization: Basic base64(user:password)`. It is allowed if the user
-//! may execute the equivalent RESP command.
+//! Each request carries its credentials in the metadata `authorization: Basic base64(user:password)`. A request is allowed if its
+//! user may execute the equivalent RESP command.
 
 use super::connection::Client;
 use crate::server::auth;
@@ -29,8 +29,8 @@ impl Interceptor for Authentication {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let authorization = request.metadata().get("authorization").map(|value| value.as_bytes());
         let client = request.extensions().get::<Client>();
-        let from = client.and_then(|client| client.address);
-        let login = auth::authenticate(&self.acl, &self.metrics.audit, "grpc", from, authorization);
+        let remote_address = client.and_then(|client| client.address);
+        let login = auth::authenticate(&self.acl, &self.metrics.audit, "grpc", remote_address, authorization);
         let login = login.ok_or_else(|| {
             Status::unauthenticated(
                 "invalid username or password, or too many failed attempts from this address; send the metadata \
@@ -38,6 +38,7 @@ impl Interceptor for Authentication {
             )
         })?;
         if let Some(client) = client {
+            // Mark the connection as authenticated, so that the connection limiter never closes it in favor of a new one.
             client.permit.log_in();
         }
         request.extensions_mut().insert(Caller(login.user));

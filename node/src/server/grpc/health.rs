@@ -11,7 +11,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-/// Polling interval for a watched status.
+/// Interval at which the `Watch` RPC checks whether the status has changed.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Services that have a status. The empty name means the whole node.
 const KNOWN_SERVICES: [&str; 2] = ["", "annulus.v1.KeyValue"];
@@ -28,7 +28,8 @@ impl Health {
 }
 
 fn status_of(store: &dyn KeyValue, service: &str) -> ServingStatus {
-    match (KNOWN_SERVICES.contains(&service), store.overview().ready) {
+    let (is_known, is_ready) = (KNOWN_SERVICES.contains(&service), store.overview().ready);
+    match (is_known, is_ready) {
         (false, _) => ServingStatus::ServiceUnknown,
         (true, true) => ServingStatus::Serving,
         (true, false) => ServingStatus::NotServing,
@@ -48,12 +49,12 @@ impl health_server::Health for Health {
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (store, service) = (self.store.clone(), request.into_inner().service);
-        let changes = stream::unfold(None, move |last| {
+        let changes = stream::unfold(None, move |last_sent| {
             let (store, service) = (store.clone(), service.clone());
             async move {
                 loop {
                     let status = status_of(&*store, &service);
-                    if last != Some(status) {
+                    if last_sent != Some(status) {
                         return Some((Ok(HealthCheckResponse { status: status.into() }), Some(status)));
                     }
                     tokio::time::sleep(WATCH_INTERVAL).await;

@@ -34,33 +34,39 @@ const DEFERRAL_MAX: Duration = Duration::from_millis(5);
 /// Interval between checks whether all failed batches have been rolled back.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The commit queue in front of an engine. Clones share the queue. When the last clone is dropped, the committer commits the
-/// queued changes and stops.
+/// The commit queue in front of a storage engine. Clones share the queue. When the last clone is dropped, the committer commits
+/// the queued changes and stops.
 #[derive(Clone)]
-pub struct Committer(Arc<Owner>);
+pub struct Committer(Arc<StopOnDrop>);
 
-/// Stops the committer when it is dropped.
-struct Owner {
+/// Closes the queue when the last clone of the [`Committer`] is dropped, which stops the worker.
+struct StopOnDrop {
     shared: Arc<Shared>,
     engine: Arc<dyn Engine>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// The state that a [`Committer`] shares with its `Worker`, which commits the batches.
 struct Shared {
     queue: Mutex<Queue>,
-    /// Wakes the committer.
+    /// Wakes the worker.
     has_work: Notify,
+    /// The capacity of the queue, which is also the initial number of `byte_permits`.
     bytes_max: usize,
     byte_permits: Arc<Semaphore>,
     maintenance_permits: Arc<Semaphore>,
+    /// Rejects writes when the disk is nearly full.
     guard: DiskGuard,
+    /// The fatal error after which the engine rejects all writes, if one has occurred.
     broken: OnceLock<StorageError>,
-    /// Number of failed batches. Each is counted before `on_committed` is called to roll it back.
+    /// Number of failed batches. Each is counted before it is *rolled back*: before the `on_committed` callback discards the
+    /// batch's uncommitted values from memory.
     failed: AtomicU64,
-    /// The value of `failed` when all failed batches had last been rolled back.
+    /// Catches up with `failed` once all failed batches have been rolled back.
     rolled_back: AtomicU64,
     change_log: ChangeLog,
     stats: Arc<StorageStats>,
+    /// Completes when the worker has stopped.
     stopped: Arc<Completion>,
 }
 
@@ -69,8 +75,8 @@ struct Shared {
 pub struct Reservation(Permits);
 
 impl Reservation {
-    /// Marks a write that no caller waits for. It does not start a commit immediately, because the next write would have to queue
-    /// behind that commit.
+    /// Marks a write that no caller waits for. Such a write does not start a commit immediately, because the next write
+    /// would have to queue behind that commit.
     pub fn deferred(self) -> Self {
         Self(Permits { is_urgent: false, ..self.0 })
     }
@@ -81,7 +87,7 @@ impl Committer {
     ///
     /// `on_committed` receives all submitted changes in order, one batch at a time. It is called after the batch has been
     /// committed or has failed, and before waiting tasks are notified. It runs on the committer's thread and must return quickly.
-    /// It may take the locks under which changes are submitted.
+    /// It may take the locks that callers hold while they submit changes.
     ///
     /// # Errors
     /// Fails if the thread cannot be started.
@@ -95,12 +101,13 @@ impl Committer {
         let worker =
             Worker { shared: shared.clone(), engine: engine.clone(), on_committed, runtime: runtime.clone() };
         let work = move || {
-            // Enter the runtime, because listeners may spawn tasks.
+            // Enter the runtime, because a `CommitListener`, which is called on this thread, may spawn tasks.
             let _context = runtime.as_ref().map(Handle::enter);
-            futures::executor::block_on(worker.run(None));
+            let simulated_commit_time = None;
+            futures::executor::block_on(worker.run(simulated_commit_time));
         };
         let thread = std::thread::Builder::new().name("committer".to_owned()).spawn(work)?;
-        Ok(Self(Arc::new(Owner { shared, engine, thread: Mutex::new(Some(thread)) })))
+        Ok(Self(Arc::new(StopOnDrop { shared, engine, thread: Mutex::new(Some(thread)) })))
     }
 
     /// Starts a committer as a task of the current tokio runtime instead of a thread, for deterministic simulation.
@@ -115,7 +122,7 @@ impl Committer {
         let shared = Arc::new(Shared::new(engine.clone(), limits));
         let worker = Worker { shared: shared.clone(), engine: engine.clone(), on_committed, runtime: None };
         tokio::spawn(worker.run(Some(commit_time)));
-        Self(Arc::new(Owner { shared, engine, thread: Mutex::new(None) }))
+        Self(Arc::new(StopOnDrop { shared, engine, thread: Mutex::new(None) }))
     }
 
     /// Waits for queue capacity for about `bytes` bytes of new data.
@@ -134,7 +141,7 @@ impl Committer {
     pub async fn reserve_for(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, StorageError> {
         let shared = &self.0.shared;
         shared.admit(purpose)?;
-        let permit = shared.byte_permits.clone().acquire_many_owned(shared.cap(bytes)).await;
+        let permit = shared.byte_permits.clone().acquire_many_owned(shared.permits_for(bytes)).await;
         let bytes = permit.map_err(|_| shared.closed_error())?;
         Ok(Reservation(Permits {
             bytes: Some(bytes),
@@ -152,8 +159,8 @@ impl Committer {
         Reservation(Permits { maintenance: maintenance.ok(), is_urgent: true, ..Permits::default() })
     }
 
-    /// Queues changes to be committed atomically. Never blocks. Their position in the queue is fixed when this returns, even if
-    /// the future is never polled.
+    /// Queues changes to be committed atomically. Never blocks. Returns a future that resolves when they are durable or
+    /// have failed. Their position in the queue is fixed by this call, even if the future is never polled.
     pub fn submit(&self, changes: impl IntoIterator<Item = Change>, reservation: Reservation) -> Submitted {
         self.submit_logged(changes.into_iter().collect(), &[], reservation)
     }
@@ -163,7 +170,7 @@ impl Committer {
         self.push(changes, log, reservation.0)
     }
 
-    /// Returns the log that records how each commit changes the counters.
+    /// Returns the log that records how each commit changes the node's counters and checksums of its stored data.
     #[must_use]
     pub fn change_log(&self) -> &ChangeLog {
         &self.0.shared.change_log
@@ -182,8 +189,8 @@ impl Committer {
     #[must_use]
     pub fn is_broken(&self) -> bool {
         let shared = &self.0.shared;
-        // Query the engine too. If its background work fails while a commit is waiting for that work, no commit ever reports the
-        // failure.
+        // Query the engine too. If a background flush or compaction fails while a commit is waiting for it, no commit ever
+        // reports the failure.
         if shared.broken.get().is_none()
             && let Err(error) = self.0.engine.health()
         {
@@ -198,8 +205,8 @@ impl Committer {
         self.0.shared.failed.load(Ordering::Acquire)
     }
 
-    /// Waits until all failed batches have been rolled back, and returns their number. If `failed_batches` is higher after a
-    /// subsequent read, the value that was read may have been rolled back.
+    /// Waits until all failed batches have been rolled back, and returns their number. To validate a read, call this before it
+    /// and `failed_batches` after it. If the number has grown, the value that was read may have been rolled back.
     pub async fn wait_for_rollbacks(&self) -> u64 {
         loop {
             let rolled_back = self.0.shared.rolled_back.load(Ordering::Acquire);
@@ -216,7 +223,8 @@ impl Committer {
         self.0.shared.guard.admit(Purpose::Data).is_ok()
     }
 
-    /// Returns whether writes are rejected because the disk is full.
+    /// Returns whether writes are rejected because the disk is full. Unlike `has_disk_space`, this also detects a disk that has
+    /// filled up since the last commit.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.0.shared.guard.is_full()
@@ -238,6 +246,7 @@ impl Committer {
     /// Rejects further changes, commits the queued ones, and waits for the committer to stop.
     pub async fn close(&self) {
         self.0.shared.close_queue();
+        // `submitted` returns a future that waits for the completion.
         let _ = self.0.shared.stopped.submitted().await;
         let thread = self.0.thread.lock().take();
         // The thread has finished its work, so joining it does not block.
@@ -252,6 +261,7 @@ impl Committer {
         if queue.is_closed {
             return Submitted::completed(Err(shared.closed_error()));
         }
+        // A deferred write starts the deferral timer, unless the timer is already running.
         let needs_timer = !permits.is_urgent && !std::mem::replace(&mut queue.has_timer, true);
         let submitted = queue.push(changes, log, permits);
         shared.wake_if_due(queue);
@@ -262,7 +272,7 @@ impl Committer {
     }
 }
 
-impl Drop for Owner {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.shared.close_queue();
     }
@@ -296,8 +306,9 @@ impl Shared {
         })
     }
 
-    /// Caps a reservation at the queue's capacity, so that a larger write occupies the whole queue instead of waiting forever.
-    fn cap(&self, bytes: usize) -> u32 {
+    /// Returns the number of byte permits for a write. It is capped at the queue's capacity, so that a larger write occupies the
+    /// whole queue instead of waiting forever.
+    fn permits_for(&self, bytes: usize) -> u32 {
         u32::try_from(bytes.clamp(1, self.bytes_max)).unwrap_or(u32::MAX)
     }
 
@@ -322,10 +333,11 @@ impl Shared {
         self.has_work.notify_one();
     }
 
+    /// Wakes the worker if it is idle and a batch is ready to be committed.
     fn wake_if_due(&self, mut queue: MutexGuard<'_, Queue>) {
-        let idle = queue.is_due() && std::mem::replace(&mut queue.idle, false);
+        let must_wake = queue.is_due() && std::mem::replace(&mut queue.idle, false);
         drop(queue);
-        if idle {
+        if must_wake {
             self.has_work.notify_one();
         }
     }
@@ -344,7 +356,7 @@ impl Shared {
             self.has_work.notified().await;
         }
         // If CPUs are scarce, yielding lets runnable threads add their changes, which spreads the cost of the sync over more
-        // writes. Otherwise this returns immediately.
+        // writes. If a CPU is free, the yield returns immediately.
         std::thread::yield_now();
         self.queue.lock().pop()
     }

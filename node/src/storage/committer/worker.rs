@@ -68,7 +68,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
             Err(_) => Err(StorageError::Fatal("the storage engine panicked".to_owned())),
         };
         match &outcome {
-            Ok(()) => shared.stats.committed(submitted_count, batch.bytes, started.elapsed()),
+            Ok(()) => shared.stats.record_commit(submitted_count, batch.bytes, started.elapsed()),
             Err(error) => {
                 shared.stats.failed.inc();
                 tracing::error!(%error, "commit failed");

@@ -1,4 +1,5 @@
-//! The full lifecycle of one cluster, from creation to deletion.
+//! The full lifecycle of one cluster, from creation to deletion. The operator runs against a real API server, but the kubelet and
+//! the Annulus nodes are fakes. The fakes record violations of safety rules, and `wait_converged` fails if there are any.
 
 use super::faults::Faults;
 use super::fixture::{Fixture, NAME};
@@ -14,7 +15,7 @@ use serde_json::json;
 #[ignore = "needs KUBECONFIG to name an API server with the CRD applied"]
 async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
     let mut fixture = Fixture::new().await;
-    let sets = fixture.api::<StatefulSet>();
+    let stateful_sets = fixture.api::<StatefulSet>();
     fixture.start_operator(&Faults::none()).await;
     fixture.create(json!({"partitions": 64})).await;
     fixture.wait_converged().await;
@@ -26,22 +27,24 @@ async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
     fixture.kill_operators().await;
     fixture.start_operator(&Faults::none()).await;
     fixture.wait_converged().await;
-    let last = fixture.status().await.last_rebalance.unwrap();
-    assert_eq!((last.from, last.to), (3, 5));
-    assert!(last.bytes_moved > 0);
+    let last_rebalance = fixture.status().await.last_rebalance.unwrap();
+    assert_eq!((last_rebalance.from, last_rebalance.to), (3, 5));
+    assert!(last_rebalance.bytes_moved > 0);
 
-    // Delete the ring's ConfigMap.
-    let rings = fixture.api::<ConfigMap>();
+    // Delete the ring's ConfigMap. The operator must restore it with the same epoch (ring version).
+    let config_maps = fixture.api::<ConfigMap>();
     let epoch = fixture.status().await.ring.unwrap().epoch;
-    rings.delete(&format!("{NAME}-ring"), &DeleteParams::default()).await.unwrap();
+    config_maps.delete(&format!("{NAME}-ring"), &DeleteParams::default()).await.unwrap();
     let ring_name = format!("{NAME}-ring");
-    fixture.eventually("restoring the ring", async || rings.get_opt(&ring_name).await.unwrap().is_some()).await;
+    fixture
+        .eventually("restoring the ring", async || config_maps.get_opt(&ring_name).await.unwrap().is_some())
+        .await;
     assert_eq!(fixture.status().await.ring.unwrap().epoch, epoch);
 
-    // Scale the StatefulSet directly.
+    // Scale the StatefulSet directly. The operator must revert the change.
     let scale = json!({"spec": {"replicas": 2}});
-    sets.patch_scale(NAME, &PatchParams::default(), &Patch::Merge(scale)).await.unwrap();
-    let replicas = async || sets.get(NAME).await.unwrap().spec.unwrap().replicas;
+    stateful_sets.patch_scale(NAME, &PatchParams::default(), &Patch::Merge(scale)).await.unwrap();
+    let replicas = async || stateful_sets.get(NAME).await.unwrap().spec.unwrap().replicas;
     fixture.eventually("five replicas again", async || replicas().await == Some(5)).await;
     let events = fixture.api::<Event>();
     let has_event = async || {
@@ -49,7 +52,7 @@ async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
         events.iter().any(|e| e.reason.as_deref() == Some("StatefulSetScaledBack"))
     };
     fixture.eventually("an Event about it", has_event).await;
-    // The manual scale-down removed pods without proof, which is not the operator's fault.
+    // The manual scale-down removed pods whose nodes still stored data. That violation is not the operator's fault.
     fixture.nodes.lock().unwrap().violations.clear();
     fixture.wait_converged().await;
 
@@ -71,11 +74,11 @@ async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
 
     // Change the image: every pod restarts, one at a time.
     let pods = fixture.api::<Pod>();
-    let before: Vec<_> = pods.list(&cluster_selector).await.unwrap().iter().map(ResourceExt::uid).collect();
+    let old_uids: Vec<_> = pods.list(&cluster_selector).await.unwrap().iter().map(ResourceExt::uid).collect();
     fixture.patch(json!({"image": "node:2"})).await.unwrap();
     let all_new = async || {
-        let now = pods.list(&cluster_selector).await.unwrap();
-        now.items.len() == 3 && now.iter().all(|pod| !before.contains(&pod.uid()))
+        let current_pods = pods.list(&cluster_selector).await.unwrap();
+        current_pods.items.len() == 3 && current_pods.iter().all(|pod| !old_uids.contains(&pod.uid()))
     };
     fixture.eventually("three new pods", all_new).await;
     fixture.wait_converged().await;

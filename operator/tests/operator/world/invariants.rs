@@ -65,7 +65,7 @@ impl World {
             Action::ReplaceVolume { pod, .. } => {
                 let ordinal = self.desired.ordinal(pod).unwrap();
                 let node = &self.volumes[&ordinal].node;
-                if node.damaged || self.given_up.contains(&node.incarnation) {
+                if node.corrupt || self.abandoned_incarnations.contains(&node.incarnation) {
                     return;
                 }
                 if self.volumes[&ordinal].deleted {
@@ -133,13 +133,14 @@ impl World {
             let is_stored =
                 nodes.any(|node| node.ring.is_some() && node::has_partition(&node.stored_parts, ring, partition));
             let lost = members().all(|member| member.gone) && !is_stored;
-            let is_reported_or_abandoned =
-                |member: &Member| is_reported(&member.incarnation) || self.given_up.contains(&member.incarnation);
+            let is_reported_or_abandoned = |member: &Member| {
+                is_reported(&member.incarnation) || self.abandoned_incarnations.contains(&member.incarnation)
+            };
             assert!(!lost || members().any(is_reported_or_abandoned), "data loss is not reported");
         }
         for (ordinal, volume) in &self.released {
             let gone = ring.member_by_incarnation(volume.node.incarnation).is_none_or(|member| member.gone);
-            let is_abandoned = self.given_up.contains(&volume.node.incarnation);
+            let is_abandoned = self.abandoned_incarnations.contains(&volume.node.incarnation);
             assert!(!gone || is_abandoned, "node {ordinal} is replaced although its volume can be rebound");
         }
     }
@@ -156,7 +157,7 @@ impl World {
                 }
                 let mut volumes = self.volumes.values().chain(self.released.values());
                 let replica = volumes.find(|volume| volume.node.incarnation == member.incarnation);
-                if replica.is_some_and(|volume| volume.node.damaged) {
+                if replica.is_some_and(|volume| volume.node.corrupt) {
                     continue;
                 }
                 let is_stored =

@@ -69,7 +69,7 @@ pub struct World {
     /// Incarnations whose volumes were destroyed.
     pub destroyed: BTreeSet<Uuid>,
     /// Incarnations that an administrator has abandoned.
-    pub given_up: BTreeSet<Uuid>,
+    pub abandoned_incarnations: BTreeSet<Uuid>,
     /// The data loss that the status reports.
     pub loss: Option<Loss>,
     /// The last backup from before the loss.
@@ -100,7 +100,7 @@ impl World {
             config_map_version: 1,
             status_epoch: 0,
             destroyed: BTreeSet::new(),
-            given_up: BTreeSet::new(),
+            abandoned_incarnations: BTreeSet::new(),
             loss: None,
             last_backup: None,
             released: BTreeMap::new(),

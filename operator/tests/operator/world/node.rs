@@ -24,7 +24,7 @@ pub struct FakeNode {
     /// UID of the cluster to which its data directory is bound.
     pub cluster: Uuid,
     /// Whether some of its data is corrupt.
-    pub damaged: bool,
+    pub corrupt: bool,
     pub ring: Option<Ring>,
     /// The signed ring as it was received, in tests that use gRPC.
     pub signed: Option<SignedRing>,
@@ -52,7 +52,7 @@ impl FakeNode {
     /// Returns `None` if the node can serve.
     pub fn standby(&self, cluster: Uuid) -> Option<standby::Reason> {
         // A node that never had a ring has no data, so it can join any cluster.
-        match (self.damaged, self.cluster == cluster || self.ring.is_none()) {
+        match (self.corrupt, self.cluster == cluster || self.ring.is_none()) {
             (true, _) => Some(standby::Reason::Corrupt),
             (false, false) => Some(standby::Reason::OtherCluster),
             (false, true) => None,
@@ -68,7 +68,7 @@ impl FakeNode {
     /// Installs `ring` if it is newer than the node's ring. Returns the node's epoch afterwards, or 0 if the node rejects `ring`.
     /// A node with another cluster's data accepts `ring` only if the hash key is the same, and then joins the new cluster.
     pub fn install(&mut self, ring: &Ring) -> u64 {
-        if self.damaged {
+        if self.corrupt {
             return 0;
         }
         if self.cluster != ring.cluster {
@@ -93,7 +93,7 @@ impl FakeNode {
 
     pub fn status(&self, cluster: Uuid) -> NodeStatus {
         if let Some(reason) = self.standby(cluster) {
-            let ring_epoch = self.ring.as_ref().filter(|_| !self.damaged).map_or(0, |ring| ring.epoch);
+            let ring_epoch = self.ring.as_ref().filter(|_| !self.corrupt).map_or(0, |ring| ring.epoch);
             return NodeStatus {
                 cluster: self.cluster.as_bytes().to_vec().into(),
                 incarnation: self.incarnation.as_bytes().to_vec().into(),

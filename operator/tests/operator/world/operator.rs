@@ -51,11 +51,11 @@ impl World {
             predecessors: Vec::new(),
             orphaned_workload: None,
             // A data loss is no longer reported once an administrator has abandoned all the lost incarnations.
-            abandoned: self.given_up.clone(),
+            abandoned: self.abandoned_incarnations.clone(),
             loss: self
                 .loss
                 .clone()
-                .filter(|loss| !loss.incarnations.iter().all(|lost| self.given_up.contains(lost))),
+                .filter(|loss| !loss.incarnations.iter().all(|lost| self.abandoned_incarnations.contains(lost))),
             last_backup: self.last_backup.clone(),
             released: self.released.keys().map(|&ordinal| (ordinal, format!("volume-{ordinal}"))).collect(),
         }
@@ -72,7 +72,7 @@ impl World {
         match &mut observation {
             Observation::Serving(serving) => serving.ring = node_ring.filter(|ring| ring.epoch > trusted_epoch),
             // A node is in *standby* if it cannot serve, because its data is corrupt or belongs to another cluster.
-            Observation::Standby(standby) => standby.ring = node_ring.filter(|_| !node.damaged),
+            Observation::Standby(standby) => standby.ring = node_ring.filter(|_| !node.corrupt),
             Observation::Unreachable(why) => panic!("{why}"),
         }
         Pod {

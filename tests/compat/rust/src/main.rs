@@ -1,6 +1,6 @@
 //! Tests the client libraries redis-rs and fred against a running cluster, each with a standalone client and a cluster client.
 //!
-//! [`through`] keeps writing during a disruption, and then checks that no acknowledged write is lost. The disruptions are `RESIZE`
+//! [`write_during_disruption`] keeps writing during a disruption, and then checks that no acknowledged write is lost. The disruptions are `RESIZE`
 //! (scale out and back in), `KILL` (kill a node) and `TROUBLE` (kill nodes while scaling).
 
 mod trial;
@@ -10,7 +10,7 @@ use fred::types::RespVersion;
 use redis::AsyncCommands;
 use std::env;
 use std::time::Duration;
-use trial::{Outcome, Store, through};
+use trial::{Outcome, Store, write_during_disruption};
 
 /// Maximum time that a client waits for one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,7 +84,7 @@ impl<C: AsyncCommands + Clone + Send + Sync> Store for C {
     }
 }
 
-/// Adapts fred's client to [`Store`], the interface that [`through`] writes to.
+/// Adapts fred's client to [`Store`], the interface that [`write_during_disruption`] writes to.
 struct Fred(fred::prelude::Client);
 
 impl Store for Fred {
@@ -127,18 +127,18 @@ async fn main() -> Outcome {
         .get_async_connection()
         .await?;
     check_redis_rs("cluster", cluster.clone()).await?;
-    through("redis-rs cluster", "RESIZE", &cluster).await?;
-    through("redis-rs cluster", "TROUBLE", &cluster).await?;
+    write_during_disruption("redis-rs cluster", "RESIZE", &cluster).await?;
+    write_during_disruption("redis-rs cluster", "TROUBLE", &cluster).await?;
     let manager = redis::aio::ConnectionManagerConfig::new().set_response_timeout(Some(REPLY_TIMEOUT));
     let plain = redis::Client::open(url.as_str())?.get_connection_manager_with_config(manager).await?;
-    through("redis-rs plain", "KILL", &plain).await?;
+    write_during_disruption("redis-rs plain", "KILL", &plain).await?;
 
     for (name, version) in [("plain", RespVersion::RESP2), ("plain3", RespVersion::RESP3)] {
         check_fred(&format!("fred-{name}"), &fred_client(&url, version).await?).await?;
     }
     let cluster = fred_client(&url.replacen("redis:", "redis-cluster:", 1), RespVersion::RESP2).await?;
     check_fred("fred-cluster", &cluster).await?;
-    through("fred cluster", "RESIZE", &Fred(cluster.clone())).await?;
-    through("fred cluster", "TROUBLE", &Fred(cluster)).await?;
+    write_during_disruption("fred cluster", "RESIZE", &Fred(cluster.clone())).await?;
+    write_during_disruption("fred cluster", "TROUBLE", &Fred(cluster)).await?;
     Ok(())
 }

@@ -25,7 +25,7 @@ pub trait Store {
 ///
 /// `disruption` is `KILL` (kills a node), `RESIZE` (scales out and back in) or `TROUBLE` (both at once). Its shell command is in the
 /// environment variable `ANNULUS_<disruption>`.
-pub async fn through(client_name: &str, disruption: &str, store: &impl Store) -> Outcome {
+pub async fn write_during_disruption(client_name: &str, disruption: &str, store: &impl Store) -> Outcome {
     let (mut written, mut failed) = (Vec::new(), 0);
     let (mut longest_pause, mut last_success) = (Duration::ZERO, Instant::now());
     let mut script = Command::new("sh").arg("-c").arg(env::var(format!("ANNULUS_{disruption}"))?).spawn()?;

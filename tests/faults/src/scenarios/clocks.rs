@@ -1,4 +1,4 @@
-//! Clocks that are off by a day.
+//! A fault scenario in which the clocks of two nodes are off by a day. No request may fail.
 
 use super::{Report, Scenario, connection, sleep_seconds};
 use crate::cluster::{Cluster, Wrapper};
@@ -10,6 +10,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name: "clock",
         description: "one clock jumps a day ahead and one a day back, then they swap offsets, then both are corrected",
         nodes: 3,
+        // Not part of the quick subset that `--short` runs.
         short: false,
         allows_stale_reads: false,
         run: |cluster| Box::pin(off_by_a_day(cluster)),
@@ -19,6 +20,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 const DAY_SECONDS: i64 = 86_400;
 
 async fn off_by_a_day(cluster: &mut Cluster) -> anyhow::Result<Report> {
+    // Restart nodes 1 and 2 with a fake wall clock. `set_clock` sets its offset from the real time, in seconds.
     for ordinal in [1, 2] {
         cluster.kill(ordinal)?;
         cluster.set_clock(ordinal, 0)?;

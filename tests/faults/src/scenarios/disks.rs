@@ -214,7 +214,7 @@ async fn disk_fills_up(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let written = redis::cmd("SET").arg("while-full").arg("x").query::<()>(&mut connection);
     let error =
         written.err().context("a write with w = 3 was acknowledged although one disk is full")?.to_string();
-    cluster.nodes[2].disk.free_space()?;
+    cluster.nodes[2].disk.undo_fill()?;
     let outcome = load.stop_and_verify(cluster).await?;
     ensure!(outcome.failed == 0, "{} requests failed on healthy nodes", outcome.failed);
     Ok(Report { outcome, details: format!("w = 3, strict, while it was full: {error}") })
@@ -244,7 +244,7 @@ async fn restarted_while_full(cluster: &mut Cluster) -> anyhow::Result<Report> {
             .query::<()>(&mut connection)
             .context("writing while the other nodes have space")?;
     }
-    cluster.nodes[2].disk.free_space()?;
+    cluster.nodes[2].disk.undo_fill()?;
     // The node has opened its store read-only, and now exits so that it is restarted.
     cluster.wait_for_exit(2).await?;
     cluster.spawn(2, &Wrapper::None)?;

@@ -1,5 +1,5 @@
-//! A node hangs with requests in flight, and executes them when it resumes. Other nodes have meanwhile executed them and
-//! acknowledged later writes, which must not be overwritten.
+//! A node hangs with writes in flight, and executes them when it resumes. Meanwhile, those writes were retried on other nodes, and
+//! later writes of the same keys were acknowledged. The resumed node must not overwrite the later writes.
 
 use super::{Report, Scenario, sleep_seconds};
 use crate::cluster::Cluster;
@@ -13,19 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 const NODES: usize = 5;
+/// Number of nodes that hang, one after another.
+const VICTIMS: usize = 3;
 const CLIENTS: usize = 16;
 /// Longer than it takes to detect that a node hangs, and to retry its writes elsewhere.
 const HANG_DURATION: Duration = Duration::from_millis(2500);
 /// Time for the resumed node to execute all requests that it was sent.
 const CATCH_UP_SECONDS: f64 = 1.0;
-/// Maximum time for a list to arrive in another hash slot after a move that was not acknowledged.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for a list to appear under its new name after a `RENAME` across hash slots that was not acknowledged.
+const RENAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![Scenario {
         name: "hang",
         description: "SIGSTOP of several nodes in turn while keys are overwritten: the last write must survive",
         nodes: NODES,
+        // Include this scenario in `--short` runs.
         short: true,
         allows_stale_reads: false,
         run: |cluster| Box::pin(hang_nodes_in_turn(cluster)),
@@ -33,15 +36,15 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 }
 
 async fn hang_nodes_in_turn(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    let (mut outcome, mut all) = (Outcome::default(), Vec::new());
-    for victim in 0..3 {
+    let (mut outcome, mut all_clients) = (Outcome::default(), Vec::new());
+    for victim in 0..VICTIMS {
         let others: Vec<usize> = (0..NODES).filter(|&ordinal| ordinal != victim).collect();
         let others = cluster.addresses(&others);
-        // Each client has received a reply before the node is stopped.
+        // `Client::new` waits for a reply on each connection, so all clients are connected before the victim is stopped.
         let clients = (0..CLIENTS).map(|number| Client::new(format!("{victim}-{number}"), &others));
         let mut clients = try_join_all(clients).await?;
         let deadline = Instant::now() + HANG_DURATION;
-        let stopped = async {
+        let stop_victim = async {
             sleep_seconds(0.1).await;
             cluster.signal(victim, Signal::SIGSTOP)
         };
@@ -49,7 +52,7 @@ async fn hang_nodes_in_turn(cluster: &mut Cluster) -> anyhow::Result<Report> {
             futures::future::join_all(clients.iter_mut().map(|client| client.work(deadline))).await;
             anyhow::Ok(())
         };
-        tokio::try_join!(stopped, work)?;
+        tokio::try_join!(stop_victim, work)?;
         cluster.signal(victim, Signal::SIGCONT)?;
         sleep_seconds(CATCH_UP_SECONDS).await;
         for client in &mut clients {
@@ -58,13 +61,14 @@ async fn hang_nodes_in_turn(cluster: &mut Cluster) -> anyhow::Result<Report> {
             outcome.acknowledged += client.expected.len() as u64;
             outcome.lost += client.count_lost_values().await?;
         }
-        all.append(&mut clients);
+        all_clients.append(&mut clients);
     }
-    ensure!(outcome.acknowledged >= 3 * CLIENTS as u64, "too few writes were acknowledged");
+    ensure!(outcome.acknowledged >= (VICTIMS * CLIENTS) as u64, "too few writes were acknowledged");
+    // Wait until all nodes reach each other and have delivered their hints.
     cluster.settle().await?;
     let started = Instant::now();
-    for client in &mut all {
-        while client.count_lost_items().await? > 0 && started.elapsed() < MOVE_TIMEOUT {
+    for client in &mut all_clients {
+        while client.count_lost_items().await? > 0 && started.elapsed() < RENAME_TIMEOUT {
             sleep_seconds(0.3).await;
         }
         outcome.lost += client.count_lost_items().await?;
@@ -72,16 +76,17 @@ async fn hang_nodes_in_turn(cluster: &mut Cluster) -> anyhow::Result<Report> {
     Ok(Report { outcome, details: String::new() })
 }
 
-/// A client that writes its own keys sequentially, each request through a different node.
+/// A client that writes its own keys sequentially, and sends its requests to the nodes in rotation.
 struct Client {
     name: String,
     nodes: Vec<MultiplexedConnection>,
     replies: u64,
     latency_max: Duration,
-    /// The value of each key after its last acknowledged write.
+    /// The value of each key after its last write, or `None` after a `DEL`. A key is absent if its last write was not acknowledged.
     expected: BTreeMap<String, Option<u64>>,
-    /// The acknowledged items of its lists.
+    /// The items whose `RPUSH` was acknowledged. Each must end up in exactly one of `lists`.
     items: BTreeSet<String>,
+    /// The keys of all lists that the client has pushed to or renamed to.
     lists: BTreeSet<String>,
 }
 
@@ -99,40 +104,41 @@ impl Client {
     }
 
     async fn work(&mut self, deadline: Instant) {
-        // After an unacknowledged write, switch to new keys.
+        // After an unacknowledged write, switch to new string keys, because that write may still take effect.
         let mut generation = 0;
         for step in 1.. {
             if Instant::now() > deadline {
                 return;
             }
-            let name = format!("{}-{generation}", self.name);
-            generation += u32::from(self.step(step, &name).await.is_err());
+            let key_suffix = format!("{}-{generation}", self.name);
+            generation += u32::from(self.run_step(step, &key_suffix).await.is_err());
         }
     }
 
-    async fn step(&mut self, step: u64, name: &str) -> RedisResult<()> {
-        let (value, number) = (format!("value:{name}"), format!("number:{name}"));
+    /// Sends the next command in a cycle of seven.
+    async fn run_step(&mut self, step: u64, key_suffix: &str) -> RedisResult<()> {
+        let (value_key, counter_key) = (format!("value:{key_suffix}"), format!("number:{key_suffix}"));
         let queue = format!("queue:{}", self.name);
         match step % 7 {
             0 => {
-                self.expected.remove(&value);
-                self.query::<()>(step, cmd("DEL").arg(&value)).await?;
-                self.expected.insert(value, None);
+                self.expected.remove(&value_key);
+                self.query::<()>(step, cmd("DEL").arg(&value_key)).await?;
+                self.expected.insert(value_key, None);
             }
             1 | 4 => {
-                self.expected.remove(&value);
-                self.query::<()>(step, cmd("SET").arg(&value).arg(step)).await?;
-                self.expected.insert(value, Some(step));
+                self.expected.remove(&value_key);
+                self.query::<()>(step, cmd("SET").arg(&value_key).arg(step)).await?;
+                self.expected.insert(value_key, Some(step));
             }
             2 => {
-                self.expected.remove(&number);
-                self.query::<()>(step, cmd("SET").arg(&number).arg(step * 1000)).await?;
-                self.expected.insert(number, Some(step * 1000));
+                self.expected.remove(&counter_key);
+                self.query::<()>(step, cmd("SET").arg(&counter_key).arg(step * 1000)).await?;
+                self.expected.insert(counter_key, Some(step * 1000));
             }
             3 => {
-                self.expected.remove(&number);
-                let count = self.query(step, cmd("INCR").arg(&number)).await?;
-                self.expected.insert(number, Some(count));
+                self.expected.remove(&counter_key);
+                let count = self.query(step, cmd("INCR").arg(&counter_key)).await?;
+                self.expected.insert(counter_key, Some(count));
             }
             5 => {
                 self.lists.insert(queue.clone());
@@ -140,10 +146,10 @@ impl Client {
                 self.items.insert(step.to_string());
             }
             _ => {
-                let taken = format!("taken:{}:{step}", self.name);
-                self.lists.insert(taken.clone());
+                let new_name = format!("taken:{}:{step}", self.name);
+                self.lists.insert(new_name.clone());
                 // The list may not exist.
-                let _ = self.query::<()>(step, cmd("RENAME").arg(&queue).arg(&taken)).await;
+                let _ = self.query::<()>(step, cmd("RENAME").arg(&queue).arg(&new_name)).await;
             }
         }
         Ok(())

@@ -1,11 +1,17 @@
-//! Network partitions: complete, one-way, bridged and flapping.
+//! Fault scenarios with network partitions: complete, one-way, bridged and flapping.
 
 use super::{Report, Scenario, sleep_seconds};
 use crate::cluster::Cluster;
 use crate::load::Load;
 use anyhow::ensure;
 
+/// The nodes that receive client requests. Both can reach a quorum in every scenario.
+const CLIENT_NODES: &[usize] = &[0, 1];
+/// The links whose loss isolates node 2, each given as (receiver, sender).
+const ISOLATE_NODE_2: &[(usize, usize)] = &[(2, 0), (2, 1), (0, 2), (1, 2)];
+
 pub(super) fn scenarios() -> Vec<Scenario> {
+    // The third argument, `short`, says whether `annulus-faults --short` includes the scenario.
     let scenario = |name, description, short, run| Scenario {
         name,
         description,
@@ -16,7 +22,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     };
     vec![
         scenario("halves", "one node is cut off from the two others for 5 s", true, |cluster| {
-            Box::pin(partition(cluster, &[(2, 0), (2, 1), (0, 2), (1, 2)], 5.0))
+            Box::pin(partition(cluster, ISOLATE_NODE_2, 5.0))
         }),
         scenario("one-way", "nothing that one node sends to another arrives, for 5 s", false, |cluster| {
             Box::pin(partition(cluster, &[(0, 2)], 5.0))
@@ -24,15 +30,15 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("bridge", "two nodes see each other only through the third, for 5 s", false, |cluster| {
             Box::pin(partition(cluster, &[(0, 1), (1, 0)], 5.0))
         }),
-        scenario("flapping", "one node is cut off and back, six times, a second each", false, |cluster| {
+        scenario("flapping", "one node is isolated six times, for 1 s each", false, |cluster| {
             Box::pin(flapping(cluster))
         }),
     ]
 }
 
 /// Drops all packets on these links, each given as (receiver, sender).
-fn cut_links(cluster: &Cluster, cuts: &[(usize, usize)]) -> anyhow::Result<()> {
-    cuts.iter().try_for_each(|&(receiver, sender)| {
+fn cut_links(cluster: &Cluster, links: &[(usize, usize)]) -> anyhow::Result<()> {
+    links.iter().try_for_each(|&(receiver, sender)| {
         cluster.nodes[receiver].net.drop_packets_from(&cluster.nodes[sender].net.address)
     })
 }
@@ -41,27 +47,28 @@ fn heal(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.nodes.iter().try_for_each(|node| node.net.heal())
 }
 
+/// Cuts links, each given as (receiver, sender), while clients send requests. No request may fail.
 async fn partition(
     cluster: &mut Cluster,
-    cuts: &[(usize, usize)],
+    links: &[(usize, usize)],
     duration_seconds: f64,
 ) -> anyhow::Result<Report> {
-    let load = Load::start(cluster, &[0, 1]).await?;
+    let load = Load::start(cluster, CLIENT_NODES).await?;
     sleep_seconds(1.0).await;
-    let before = load.take_latency_max_ms();
-    cut_links(cluster, cuts)?;
+    let before_ms = load.take_latency_max_ms();
+    cut_links(cluster, links)?;
     sleep_seconds(duration_seconds).await;
-    let during = load.take_latency_max_ms();
+    let during_ms = load.take_latency_max_ms();
     heal(cluster)?;
     let outcome = load.stop_and_verify(cluster).await?;
     ensure!(outcome.failed == 0, "{} requests failed at nodes that could reach a quorum", outcome.failed);
-    Ok(Report { outcome, details: format!("longest request {before:.0} ms before, {during:.0} ms during") })
+    Ok(Report { outcome, details: format!("longest request {before_ms:.0} ms before, {during_ms:.0} ms during") })
 }
 
 async fn flapping(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    let load = Load::start(cluster, &[0, 1]).await?;
+    let load = Load::start(cluster, CLIENT_NODES).await?;
     for _ in 0..6 {
-        cut_links(cluster, &[(2, 0), (2, 1), (0, 2), (1, 2)])?;
+        cut_links(cluster, ISOLATE_NODE_2)?;
         sleep_seconds(1.0).await;
         heal(cluster)?;
         sleep_seconds(1.0).await;

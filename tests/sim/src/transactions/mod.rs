@@ -1,6 +1,7 @@
-//! Transactions over several hash slots: list appends and bank transfers, which must be strictly serializable.
+//! The simulation's workload of transactions over several hash slots: list appends and bank transfers, which must be strictly
+//! serializable.
 //!
-//! A transaction appends its own number to lists, so each list records the order of its writes. Each transaction uses the keys of
+//! A transaction appends its own ID to lists, so each list records the order of its writes. Each transaction uses the keys of
 //! one *group*, and a new group starts every few seconds. Groups share slots but no keys, so each can be checked independently.
 
 mod check;
@@ -30,7 +31,7 @@ enum Step {
     Append { list: usize, length: Option<usize> },
     /// `LRANGE` of a whole list.
     Read { list: usize, elements: Option<Vec<Id>> },
-    /// Adds to an account. The amounts of a transaction add up to 0, and it also appends to a list.
+    /// Adds to an account. The amounts in one transaction add up to 0. A transaction with this step also has an `Append`.
     Add { account: usize, amount: i64 },
     /// `GET` of an account.
     Balance { account: usize, balance: Option<i64> },
@@ -43,8 +44,8 @@ enum Form {
     Exec,
     /// `WATCH` and the reads, then the writes between `MULTI` and `EXEC`.
     Watch,
-    /// A script that declares the keys of its first commands. One of those is in its home slot, and the others are locked in a
-    /// later round.
+    /// A script that passes only the keys of its first `declared` commands in `KEYS`. One of these keys determines its home slot.
+    /// The node discovers the undeclared keys while the script runs, and locks their slots then.
     Script { declared: usize },
     /// A single command.
     Command,
@@ -73,7 +74,7 @@ pub struct Transaction {
     outcome: Outcome,
 }
 
-/// Checks the history of each group.
+/// Checks the history of each group, and reports violations to `shared`, the state that all simulated hosts share.
 fn check_all(shared: &Shared) {
     let history = shared.transactions.lock();
     for group in history.iter().map(|transaction| transaction.group).collect::<BTreeSet<_>>() {

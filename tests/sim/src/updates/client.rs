@@ -1,4 +1,7 @@
-//! Clients that update counters, sets and hashes, and send conditional writes.
+//! Simulated clients that update counters and collections, transfer amounts between keys, and send conditional writes.
+//!
+//! `Shared` is the state of the whole simulation. Each write is recorded in its `updates`, against which `check` verifies what the
+//! clients read. A key's prefix, such as `set-`, determines its type.
 
 use super::{Command, Contents, Outcome, Update, check, value_of};
 use crate::resp::{Connections, Reply};
@@ -14,7 +17,7 @@ use std::time::Duration;
 
 /// How long clients compete for the same key with conditional writes before they switch to a new one.
 const CONTENDED_KEY_LIFETIME: Duration = Duration::from_secs(2);
-/// Transfers the amount in its argument from the second key to the first, and returns both balances.
+/// Transfers the amount `ARGV[1]` from the second key to the first, and returns both balances.
 const TRANSFER_SCRIPT: &[u8] = b"
     local text = function(number) return string.format('%.0f', number) end
     local there = tonumber(redis.call('GET', KEYS[1]) or '0') + tonumber(ARGV[1])
@@ -24,8 +27,13 @@ const TRANSFER_SCRIPT: &[u8] = b"
     return {text(there), text(here)}";
 /// Returns the balances of both keys.
 const BALANCE_SCRIPT: &[u8] = b"return {redis.call('GET', KEYS[1]) or '0', redis.call('GET', KEYS[2]) or '0'}";
-/// Exclusive bound on increments. They are random and so large that a sum identifies the increments in it.
+/// Exclusive bound on increments. Increments are random and so large that a counter's value reveals which of them were applied.
 const AMOUNT_LIMIT: i64 = 1 << 40;
+/// The ID of the first client's random number stream. Each client has its own stream.
+const FIRST_RNG_STREAM: u64 = 1000;
+/// Types of the events in the simulation's trace.
+const COMMAND_EVENT: u8 = b'c';
+const TRANSFER_EVENT: u8 = b't';
 
 /// One client, with its connections.
 pub struct Client {
@@ -41,14 +49,14 @@ impl Client {
     #[must_use]
     pub fn new(shared: &Arc<Shared>, number: u64) -> Self {
         Self {
-            rng: rng_stream(shared.scenario.seed, 1000 + number),
+            rng: rng_stream(shared.scenario.seed, FIRST_RNG_STREAM + number),
             connections: Connections::new(shared),
             shared: shared.clone(),
             last_values: BTreeMap::new(),
         }
     }
 
-    /// Sends requests until the chaos phase ends.
+    /// Sends requests until the end of the chaos phase, in which faults are injected.
     pub async fn run(mut self) {
         while self.shared.phase() == Phase::Chaos {
             let nodes = self.shared.desired_nodes();
@@ -120,10 +128,11 @@ impl Client {
         if let Command::Transfer(amount) = command {
             return self.transfer(node, id, amount).await;
         }
-        let own_value = value_of(id);
+        let unique_value = value_of(id);
         let is_conditional = matches!(command, Command::Create | Command::Overwrite | Command::Replace(_));
-        let arguments = self.encode(&key, &command, &own_value);
+        let arguments = self.encode(&key, &command, &unique_value);
         let arguments: Vec<&[u8]> = arguments.iter().map(|argument| &argument[..]).collect();
+        // The outcome of a conditional write is recorded as 1 if its condition held, and as 0 otherwise.
         let outcome = match self.connections.call(node, &arguments).await {
             Some(Reply::Bulk(None)) if is_conditional => Outcome::Acknowledged(Bytes::from_static(b"0")),
             reply => Outcome::from_reply(reply),
@@ -134,12 +143,12 @@ impl Client {
             (update.outcome, update.ended) = (outcome.clone(), Some(trace::now()));
             update.clone()
         };
-        self.shared.trace.record_event(b'c', id as u64, format!("{update:?}").as_bytes());
+        self.shared.trace.record_event(COMMAND_EVENT, id as u64, format!("{update:?}").as_bytes());
         if !is_conditional {
             return;
         }
         match outcome {
-            Outcome::Acknowledged(reply) if reply == "1" => drop(self.last_values.insert(key, own_value)),
+            Outcome::Acknowledged(reply) if reply == "1" => drop(self.last_values.insert(key, unique_value)),
             // Another client may have written the key, so read it again.
             _ => match self.read(node, &key).await {
                 Some(Contents::Value(Some(value))) => drop(self.last_values.insert(key, value)),
@@ -148,7 +157,7 @@ impl Client {
         }
     }
 
-    /// Runs a script that transfers an amount between two keys.
+    /// Runs a script that transfers an amount between two keys. `id` is the index of the command in `updates`.
     async fn transfer(&mut self, node: usize, id: usize, amount: i64) {
         let Update { key, started, .. } = self.shared.updates.lock()[id].clone();
         let source_key = source_key_of(&key);
@@ -168,7 +177,7 @@ impl Client {
             (update.outcome, update.ended) = (outcome, Some(trace::now()));
             update.clone()
         };
-        self.shared.trace.record_event(b't', id as u64, format!("{update:?} {reply:?}").as_bytes());
+        self.shared.trace.record_event(TRANSFER_EVENT, id as u64, format!("{update:?} {reply:?}").as_bytes());
         if let Some(Reply::Array(balances)) = reply {
             check::balance(&self.shared, &key, &balances, started);
         }
@@ -183,7 +192,7 @@ impl Client {
         }
     }
 
-    fn encode(&mut self, key: &Bytes, command: &Command, own_value: &Bytes) -> Vec<Bytes> {
+    fn encode(&mut self, key: &Bytes, command: &Command, unique_value: &Bytes) -> Vec<Bytes> {
         let argument = Bytes::from_static;
         let number = |number: i64| Bytes::from(number.to_string());
         let mut arguments = match command {
@@ -191,18 +200,18 @@ impl Client {
             Command::Increment(amount) => vec![argument(b"INCRBY"), number(*amount)],
             Command::Add(member) => vec![argument(b"SADD"), member.clone()],
             Command::Remove(member) => vec![argument(b"SREM"), member.clone()],
-            Command::SetField(field) => vec![argument(b"HSET"), field.clone(), own_value.clone()],
+            Command::SetField(field) => vec![argument(b"HSET"), field.clone(), unique_value.clone()],
             Command::RemoveField(field) => vec![argument(b"HDEL"), field.clone()],
             Command::IncrementField(field, amount) => vec![argument(b"HINCRBY"), field.clone(), number(*amount)],
             Command::IncrementScore(member, amount) => vec![argument(b"ZINCRBY"), number(*amount), member.clone()],
             Command::RemoveScore(member) => vec![argument(b"ZREM"), member.clone()],
-            Command::Push => vec![argument(b"LPUSH"), own_value.clone()],
+            Command::Push => vec![argument(b"LPUSH"), unique_value.clone()],
             Command::Pop => vec![argument(b"RPOP")],
-            Command::Create if self.rng.random_bool(0.5) => vec![argument(b"SETNX"), own_value.clone()],
-            Command::Create => vec![argument(b"SET"), own_value.clone(), argument(b"NX")],
-            Command::Overwrite => vec![argument(b"SET"), own_value.clone(), argument(b"XX")],
-            Command::Replace(before) => {
-                vec![argument(b"SET"), own_value.clone(), argument(b"IFEQ"), before.clone()]
+            Command::Create if self.rng.random_bool(0.5) => vec![argument(b"SETNX"), unique_value.clone()],
+            Command::Create => vec![argument(b"SET"), unique_value.clone(), argument(b"NX")],
+            Command::Overwrite => vec![argument(b"SET"), unique_value.clone(), argument(b"XX")],
+            Command::Replace(expected) => {
+                vec![argument(b"SET"), unique_value.clone(), argument(b"IFEQ"), expected.clone()]
             }
             // Unused: transfers are sent as a script.
             Command::Transfer(_) => vec![argument(b"GET")],
@@ -212,6 +221,7 @@ impl Client {
     }
 
     async fn read(&mut self, node: usize, key: &Bytes) -> Option<Contents> {
+        // The first letter of the key gives its type: `set-`, `hash-`, `ranking-` or `queue-`. All other keys are strings.
         let arguments: &[&[u8]] = match key.first() {
             Some(b's') => &[b"SMEMBERS", key],
             Some(b'h') => &[b"HGETALL", key],
@@ -237,11 +247,12 @@ fn source_key_of(key: &Bytes) -> Bytes {
     [key, &b"-other"[..]].concat().into()
 }
 
-/// Reads every key from all its replicas, once the cluster has settled.
+/// Reads every key from all its replicas into `final_contents`. Call it after all faults have ended and the cluster has settled.
 pub async fn read_all_keys(shared: &Arc<Shared>) {
     let keys: BTreeSet<Bytes> = shared.updates.lock().iter().map(|update| update.key.clone()).collect();
     let nodes = shared.desired_nodes();
-    let mut client = Client::new(shared, 0);
+    let client_number = 0;
+    let mut client = Client::new(shared, client_number);
     let n = shared.desired.lock().quorums.n.to_string();
     for key in keys {
         if key.starts_with(b"{transfer}") {

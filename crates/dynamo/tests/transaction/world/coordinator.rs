@@ -1,6 +1,10 @@
-//! The nodes that coordinate transactions on the slot.
+//! The simulated coordinators: the nodes that run transactions on one hash slot, each by driving a real Paxos `Proposer`.
+//!
+//! `World` is the whole simulation, and `self.check` checks its history: an `Err` describes a violation. A `Bug` is a deliberate
+//! defect that the checks must detect. Keys are small indexes, and each value lists the IDs of the writes that it includes. A
+//! *batch* is the content of one proposal: here, the writes of at most one transaction.
 
-use super::replica::{item, key_of, local_copy, name_of, write_ids, written};
+use super::replica::{self, item, key_index, key_name, local_copy, write_ids};
 use super::{Activity, Bug, Coordinator, Node, Packet, Proposed, TRANSACTIONS_MAX, World};
 use crate::transaction::check::{KEYS, Reads, Transaction};
 use bytes::Bytes;
@@ -9,20 +13,22 @@ use dynamo::preference::MemberIndex;
 use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, Proposer, ReplicaLists, Step};
 
 impl World {
+    /// Queues a random transaction, either at the slot's first replica or at `node`.
     pub(super) fn start_transaction(&mut self, node: u16) -> Result<(), String> {
+        // `check.order` lists the decided transactions.
         if self.check.order.len() > TRANSACTIONS_MAX {
             return Ok(());
         }
-        self.ids += 1;
+        self.last_id += 1;
         let mut keys: Vec<usize> = (0..KEYS).filter(|_| self.rng.below(10) < 6).collect();
         keys.extend(keys.is_empty().then_some(0));
         let writes = keys.iter().copied().filter(|_| self.rng.below(10) < 7).collect();
-        let (seen, after) = (self.check.acknowledged.clone(), self.check.order.len());
-        let transaction = Transaction { id: self.ids, keys, writes, seen, after };
-        let usual = self.epochs[self.nodes[usize::from(node)].epoch].preference[0].0;
-        let at = if self.chance(self.probabilities.usual_coordinator) { usual } else { node };
-        self.nodes[usize::from(at)].coordinator.queue.push_back(transaction);
-        self.start_next(at);
+        let (earlier_plain_writes, earlier_decisions) = (self.check.acknowledged.clone(), self.check.order.len());
+        let transaction = Transaction { id: self.last_id, keys, writes, earlier_plain_writes, earlier_decisions };
+        let first_replica = self.epochs[self.nodes[usize::from(node)].epoch].preference[0].0;
+        let target = if self.chance(self.probabilities.usual_coordinator) { first_replica } else { node };
+        self.nodes[usize::from(target)].coordinator.queue.push_back(transaction);
+        self.start_next(target);
         Ok(())
     }
 
@@ -40,17 +46,21 @@ impl World {
             return;
         }
         let mut lists = ReplicaLists::of(&self.ring, placement);
+        // While the slot moves, both its old and its new list of replicas must accept each batch.
         lists.accepting.truncate(if self.has(Bug::OneListCounted) { 1 } else { 2 });
-        self.actor_ids += 1;
-        let used_twice = self.has(Bug::BallotUsedTwice);
-        let birth = if used_twice { 0 } else { self.actor_ids };
-        let roll = self.number();
+        self.last_actor_id += 1;
+        let reuses_ballots = self.has(Bug::BallotUsedTwice);
+        // An actor is the ID under which a ballot writes. A unique `birth` makes the actor, and so the ballot, unique.
+        let birth = if reuses_ballots { 0 } else { self.last_actor_id };
+        let roll = self.random_fraction();
         let Node { record, data, coordinator, .. } = &mut self.nodes[at];
+        // A proposal is in doubt if its ballot ended before the coordinator learned its outcome.
         let is_in_doubt = coordinator.in_doubt.is_some();
-        let may_use_local =
-            roll < self.probabilities.local_copies && !std::mem::take(&mut coordinator.differs) && !is_in_doubt;
-        let state = coordinator.proposer.take().filter(|(_, ballot_epoch)| *ballot_epoch == epoch);
-        let (proposer, activity) = match state {
+        let may_use_local = roll < self.probabilities.local_copies
+            && !std::mem::take(&mut coordinator.copies_differ)
+            && !is_in_doubt;
+        let current_proposer = coordinator.proposer.take().filter(|(_, ballot_epoch)| *ballot_epoch == epoch);
+        let (proposer, activity) = match current_proposer {
             Some((proposer, _))
                 if may_use_local && lists.allows_local_copies() && !coordinator.queue[0].writes.is_empty() =>
             {
@@ -64,9 +74,11 @@ impl World {
             }
             None => {
                 let highest =
-                    if used_twice { coordinator.highest } else { coordinator.highest.max(record.promised()) };
+                    if reuses_ballots { coordinator.highest } else { coordinator.highest.max(record.promised()) };
+                // Inverting the node's number gives lower-numbered nodes the higher ballot when counters are equal.
                 let ballot = BallotNumber::above(highest, Actor { incarnation: !u64::from(node), birth });
                 coordinator.highest = ballot;
+                // To *fence* is to decide a batch during the takeover, after which no batch of an earlier ballot can be decided.
                 let must_fence = (is_in_doubt && self.bug != Some(Bug::OutcomeCheckedTooEarly))
                     || roll < self.probabilities.fencing;
                 (Proposer::take_over(lists, ballot, must_fence), Activity::TakingOver)
@@ -105,7 +117,9 @@ impl World {
         answer: Answer,
     ) -> Result<(), String> {
         let coordinator = &mut self.nodes[usize::from(node)].coordinator;
-        let Some((proposer, _)) = coordinator.proposer.as_mut().filter(|(own, _)| own.ballot() == ballot) else {
+        let Some((proposer, _)) =
+            coordinator.proposer.as_mut().filter(|(proposer, _)| proposer.ballot() == ballot)
+        else {
             return Ok(());
         };
         let step = proposer.on_reply(round, MemberIndex(from), Some(answer));
@@ -126,8 +140,10 @@ impl World {
     fn handle_step(&mut self, node: u16, step: Step) -> Result<(), String> {
         let coordinator = &mut self.nodes[usize::from(node)].coordinator;
         match step {
-            Step::Failed { .. } if coordinator.proposer.as_ref().is_some_and(|(own, _)| own.has_mismatch()) => {
-                coordinator.differs = true;
+            Step::Failed { .. }
+                if coordinator.proposer.as_ref().is_some_and(|(proposer, _)| proposer.has_mismatch()) =>
+            {
+                coordinator.copies_differ = true;
                 self.end_ballot(node);
             }
             Step::Waiting | Step::Failed { .. } => {}
@@ -145,17 +161,18 @@ impl World {
             Step::Prepared(_) | Step::InDoubt(_) => {
                 return Err(String::from("an intent that nobody has proposed"));
             }
-            Step::Read(objects) => return self.run(node, &objects),
-            Step::Decided(id, items) => return self.decided(node, id, items),
+            Step::Read(objects) => return self.run_on_quorum_read(node, &objects),
+            Step::Decided(id, items) => return self.on_decided(node, id, items),
         }
         Ok(())
     }
 
-    fn run(&mut self, node: u16, objects: &[(Bytes, Object)]) -> Result<(), String> {
+    /// Executes the next transaction on the objects that a quorum has returned, unless its earlier proposal turns out to be decided.
+    fn run_on_quorum_read(&mut self, node: u16, objects: &[(Bytes, Object)]) -> Result<(), String> {
         let state = &mut self.nodes[usize::from(node)];
         let Some(transaction) = state.coordinator.queue.front().cloned() else { return Ok(()) };
         if let Some(proposed) = state.coordinator.in_doubt.take().filter(|_| self.bug != Some(Bug::RunAgain)) {
-            if proposed.is_part_of(objects) {
+            if proposed.is_included_in(objects) {
                 self.check.counts.found_decided += 1;
                 state.coordinator.queue.pop_front();
                 state.coordinator.activity = Activity::Nothing;
@@ -165,7 +182,7 @@ impl World {
             }
             self.check.counts.run_again += 1;
         }
-        let reads: Reads = objects.iter().map(|(key, object)| (key_of(key), write_ids(object))).collect();
+        let reads: Reads = objects.iter().map(|(key, object)| (key_index(key), write_ids(object))).collect();
         if transaction.writes.is_empty() {
             state.coordinator.queue.pop_front();
             state.coordinator.activity = Activity::Nothing;
@@ -175,10 +192,13 @@ impl World {
         }
         let Some((proposer, _)) = &mut state.coordinator.proposer else { return Ok(()) };
         let actor = proposer.ballot().actor;
-        let written = written(&transaction, objects, actor);
+        let written = replica::written(&transaction, objects, actor);
+        // Each proposal also carries the writes of the previous batch, for replicas that missed that batch.
         let previous_writes =
-            proposer.previous_keys().iter().map(|key| item(key_of(key), &state.data[key_of(key)])).collect();
-        let id = proposer.propose(written.clone(), previous_writes, 0);
+            proposer.previous_keys().iter().map(|key| item(key_index(key), &state.data[key_index(key)])).collect();
+        // 0 means that a quorum is enough.
+        let required_acks = 0;
+        let id = proposer.propose(written.clone(), previous_writes, required_acks);
         self.check.proposed.insert(id, (transaction, reads.clone()));
         state.coordinator.activity = Activity::Proposing(Proposed { actor, written, reads });
         self.send_requests(node);
@@ -191,15 +211,15 @@ impl World {
         let Some(transaction) = state.coordinator.queue.front().cloned() else { return };
         let Some((proposer, _)) = &mut state.coordinator.proposer else { return };
         let objects: Vec<_> =
-            transaction.keys.iter().map(|&key| (name_of(key), state.data[key].clone())).collect();
-        let keys =
-            transaction.keys.iter().map(|&key| (name_of(key), local_copy(key, &state.data[key]).hash)).collect();
+            transaction.keys.iter().map(|&key| (key_name(key), state.data[key].clone())).collect();
+        let hashes =
+            transaction.keys.iter().map(|&key| (key_name(key), local_copy(key, &state.data[key]).hash)).collect();
         let actor = proposer.ballot().actor;
-        let written = written(&transaction, &objects, actor);
+        let written = replica::written(&transaction, &objects, actor);
         let previous_writes =
-            proposer.previous_keys().iter().map(|key| item(key_of(key), &state.data[key_of(key)])).collect();
-        let id = proposer.propose_from_local(MemberIndex(node), keys, written.clone(), previous_writes);
-        let reads: Reads = objects.iter().map(|(key, object)| (key_of(key), write_ids(object))).collect();
+            proposer.previous_keys().iter().map(|key| item(key_index(key), &state.data[key_index(key)])).collect();
+        let id = proposer.propose_from_local(MemberIndex(node), hashes, written.clone(), previous_writes);
+        let reads: Reads = objects.iter().map(|(key, object)| (key_index(key), write_ids(object))).collect();
         let votes_first = self.bug == Some(Bug::OwnVoteFirst);
         let own_vote = votes_first.then(|| proposer.messages().into_iter().next()).flatten();
         self.check.proposed.insert(id, (transaction, reads.clone()));
@@ -211,7 +231,8 @@ impl World {
         self.send_requests(node);
     }
 
-    fn decided(&mut self, node: u16, id: BatchId, items: Vec<Item>) -> Result<(), String> {
+    /// Applies a decided batch locally, notifies the replicas, and replies to the client.
+    fn on_decided(&mut self, node: u16, id: BatchId, items: Vec<Item>) -> Result<(), String> {
         self.check.decided(id)?;
         let state = &mut self.nodes[usize::from(node)];
         state.merge(items);
@@ -224,12 +245,14 @@ impl World {
             Activity::Proposing(Proposed { reads, .. }) => {
                 queue.pop_front().map(|transaction| (transaction, reads))
             }
+            // The batch was decided as part of a takeover, so no client waits for it.
             _ => {
                 self.check.counts.taken_over += 1;
                 None
             }
         };
-        self.proposed_in.insert(epoch);
+        self.epochs_with_decision.insert(epoch);
+        // The round is irrelevant, because the coordinator waits for no answer.
         for MemberIndex(to) in proposer.replicas() {
             self.network.push((to, node, Packet::Ask { epoch, ballot, round: 0, message: Message::Decided(id) }));
         }
@@ -254,11 +277,12 @@ impl World {
 }
 
 impl Proposed {
-    /// Returns whether the objects from a quorum read include this proposal's writes.
-    fn is_part_of(&self, objects: &[(Bytes, Object)]) -> bool {
+    /// Returns whether the objects from a quorum read include this proposal's writes. An actor's progress in an object increases
+    /// with each of its writes, and never decreases.
+    fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
         self.written.iter().all(|Item { key, object }| {
-            let reached = Object::decode(object.clone()).unwrap().progress_of(self.actor);
-            objects.iter().any(|(now, object)| now == key && object.progress_of(self.actor) >= reached)
+            let progress = Object::decode(object.clone()).unwrap().progress_of(self.actor);
+            objects.iter().any(|(read_key, object)| read_key == key && object.progress_of(self.actor) >= progress)
         })
     }
 }

@@ -14,7 +14,7 @@ const MAJORITY: usize = 2;
 
 impl World {
     /// Takes one random step: tells a replica about the latest placement, or starts, advances or reverts a move.
-    pub(super) fn operate(&mut self) {
+    pub(super) fn run_operator(&mut self) {
         let epoch = self.epochs.len() - 1;
         let Placement { preference, pending, .. } = self.epochs[epoch].clone();
         if self.rng.below(10) < 6 {
@@ -43,9 +43,10 @@ impl World {
                 let is_fully_copied =
                     |source: &&MemberIndex| (0..KEYS).all(|key| self.copied.contains(&(epoch, source.0, key)));
                 // Flip only after a Paxos proposal was decided in this epoch, unless the test has enabled the bug that skips this.
-                let ready = self.proposed_in.contains(&epoch) || self.has(Bug::NewListServesBeforeProposal);
+                let ready =
+                    self.epochs_with_decision.contains(&epoch) || self.has(Bug::NewListServesBeforeProposal);
                 if preference.iter().filter(is_fully_copied).count() >= MAJORITY && ready {
-                    self.check.counts.flips += 1;
+                    self.check.counts.replica_switches += 1;
                     self.publish(list, Some(PendingReplicas { list: preference, phase: Phase::Retiring }));
                 }
             }

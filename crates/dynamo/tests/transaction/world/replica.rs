@@ -24,7 +24,7 @@ impl Node {
 
     pub(super) fn merge(&mut self, items: Vec<Item>) {
         for Item { key, object } in items.into_iter().filter(|item| !item.object.is_empty()) {
-            let state = &mut self.data[key_of(&key)];
+            let state = &mut self.data[key_index(&key)];
             *state = state.merge(&Object::decode(object).unwrap());
         }
     }
@@ -39,7 +39,8 @@ impl Node {
                 if bug != Some(Bug::PromiseForgotten) {
                     self.sync();
                 }
-                let load_object = |key: &Bytes| Ok::<_, ()>(item(key_of(key), &self.data[key_of(key)]).object);
+                let load_object =
+                    |key: &Bytes| Ok::<_, ()>(item(key_index(key), &self.data[key_index(key)]).object);
                 Answer::Promised(self.record.last_accepted(load_object).unwrap())
             }
             Message::Read { ballot, decided, keys } => {
@@ -50,7 +51,7 @@ impl Node {
                 self.merge(items);
                 // Return only the objects that differ from the coordinator's copies.
                 let objects = keys.iter().map(|(key, hash)| {
-                    let state = local_copy(key_of(key), &self.data[key_of(key)]);
+                    let state = local_copy(key_index(key), &self.data[key_index(key)]);
                     (state.hash != *hash).then_some(state.item.object)
                 });
                 Answer::Objects(objects.collect())
@@ -64,8 +65,9 @@ impl Node {
                 if !self.record.has_previous(&proposal) {
                     self.merge(proposal.previous_writes.clone());
                 }
-                let copy_matches =
-                    |(key, hash): &(Bytes, u64)| local_copy(key_of(key), &self.data[key_of(key)]).hash == *hash;
+                let copy_matches = |(key, hash): &(Bytes, u64)| {
+                    local_copy(key_index(key), &self.data[key_index(key)]).hash == *hash
+                };
                 if !keys.iter().all(copy_matches) && bug != Some(Bug::DifferenceIgnored) {
                     return Some(Answer::CopiesDiffer);
                 }
@@ -95,18 +97,18 @@ impl Node {
 }
 
 /// Returns the name of the key with this index.
-pub(super) fn name_of(key: usize) -> Bytes {
+pub(super) fn key_name(key: usize) -> Bytes {
     Bytes::copy_from_slice(&[b"abc"[key]])
 }
 
 /// Returns the index of the key with this name.
-pub(super) fn key_of(name: &Bytes) -> usize {
+pub(super) fn key_index(name: &Bytes) -> usize {
     usize::from(name[0] - b'a')
 }
 
 pub(super) fn item(key: usize, object: &Object) -> Item {
     let object = if object.is_empty() { Bytes::new() } else { object.encode() };
-    Item { key: name_of(key), object }
+    Item { key: key_name(key), object }
 }
 
 pub(super) fn local_copy(key: usize, object: &Object) -> LocalCopy {
@@ -138,14 +140,14 @@ pub(super) fn write_ids(object: &Object) -> BTreeSet<WriteId> {
 
 /// Returns the items that a transaction writes, given the objects that it has read.
 pub(super) fn written(transaction: &Transaction, objects: &[(Bytes, Object)], actor: Actor) -> Vec<Item> {
-    let written = objects.iter().filter(|(key, _)| transaction.writes.contains(&key_of(key)));
+    let written = objects.iter().filter(|(key, _)| transaction.writes.contains(&key_index(key)));
     let object = |object| with_write(object, actor, WriteId::Transaction(transaction.id)).encode();
     written.map(|(key, before)| Item { key: key.clone(), object: object(before) }).collect()
 }
 
 /// Builds an accept request. `only_if` lists keys with the hashes of the coordinator's copies. If it is given, a replica accepts
 /// only if its own copies have the same hashes.
-pub(super) fn to_accept(proposal: Proposal, only_if: Option<Vec<(Bytes, u64)>>) -> Message {
+pub(super) fn accept_message(proposal: Proposal, only_if: Option<Vec<(Bytes, u64)>>) -> Message {
     match only_if {
         Some(keys) => Message::AcceptIfCopiesMatch(proposal, keys),
         None => Message::Accept(proposal),

@@ -13,10 +13,16 @@ impl World {
     pub fn transact(&mut self, node: u16, key: usize) {
         // Always read from a quorum, never only from the coordinator's own data.
         self.probabilities.local_copies = 0.0;
-        self.ids += 1;
+        self.last_id += 1;
         // For the checker: the plain writes and the number of transactions that precede this transaction.
-        let (seen, after) = (self.check.acknowledged.clone(), self.check.order.len());
-        let transaction = Transaction { id: self.ids, keys: vec![key], writes: vec![key], seen, after };
+        let (earlier_plain_writes, earlier_decisions) = (self.check.acknowledged.clone(), self.check.order.len());
+        let transaction = Transaction {
+            id: self.last_id,
+            keys: vec![key],
+            writes: vec![key],
+            earlier_plain_writes,
+            earlier_decisions,
+        };
         self.nodes[usize::from(node)].coordinator.queue.push_back(transaction);
         self.start_next(node);
     }
@@ -36,12 +42,12 @@ impl World {
 
     /// Starts a plain read of a key, without querying any replica yet. Returns the ID of the read.
     pub fn start_read_of(&mut self, key: usize) -> u32 {
-        self.ids += 1;
+        self.last_id += 1;
         // The transactions whose writes the read must see.
         let known = self.check.known.clone();
         self.reads
-            .insert(self.ids, PlainRead { key, blocked_on: BTreeMap::new(), known, answers: BTreeMap::new() });
-        self.ids
+            .insert(self.last_id, PlainRead { key, blocked_on: BTreeMap::new(), known, answers: BTreeMap::new() });
+        self.last_id
     }
 
     /// Sends a plain read to one node.
@@ -51,7 +57,7 @@ impl World {
     }
 
     /// Returns whether a plain read has completed.
-    pub fn has_read(&self, read: u32) -> bool {
+    pub fn is_read_complete(&self, read: u32) -> bool {
         !self.reads.contains_key(&read)
     }
 

@@ -1,10 +1,11 @@
 //! The registry of running backups. Each backup has a number, which is higher than those of all earlier backups.
 //!
-//! A backup reads the hash slots one at a time, so it could miss a value that a [transfer](super::transfer) moves from an unread
-//! slot to one already read. While a backup is running, the source slot therefore retains a copy of the value.
+//! A [transfer](super::transfer) is a command such as `RENAME` that moves a value between hash slots. A backup reads the slots one
+//! at a time, so it could miss a value that moves from an unread slot to one already read. While a backup is running, the source
+//! slot therefore *retains* a copy of the value.
 //!
-//! A backup counts as running for exactly as long as it is registered, regardless of clocks. A removed number is never registered
-//! again, so a backup that is still registered when it ends knows that all such values were retained.
+//! Only the registry, not any clock, determines whether a backup is running. A removed number is never registered again. A backup
+//! that is still registered when it ends was therefore registered throughout, and all values that it needed were retained.
 
 use crate::database::Database;
 use crate::keyspace::{ATTEMPTS_MAX, read_majority};
@@ -14,9 +15,10 @@ use dynamo::object::{Change, Condition, Expiry, Outcome};
 use prost::Message;
 use std::collections::BTreeMap;
 
-/// Time without a renewal after which a node that retains data for a backup expires that backup.
+/// If a backup is not renewed for this long, any node that retains values for backups removes it from the registry.
 const RETAINING_TIMEOUT_MS: u64 = 30 * 60_000;
-/// Time without a renewal after which the next backup expires an earlier one. This applies if no data is retained for it.
+/// If a backup is not renewed for this long, the next backup to begin removes it. This matters only if no node retains values,
+/// because `RETAINING_TIMEOUT_MS` is shorter.
 const IDLE_TIMEOUT_MS: u64 = 12 * 3_600_000;
 
 /// The registry of running backups, as stored in the cluster.
@@ -24,7 +26,7 @@ const IDLE_TIMEOUT_MS: u64 = 12 * 3_600_000;
 pub struct BackupRegistry {
     /// The highest backup number issued so far.
     #[prost(uint64, tag = "1")]
-    last: u64,
+    last_number: u64,
     /// The time of each running backup's last renewal, in milliseconds since 1970, by backup number.
     #[prost(btree_map = "uint64, uint64", tag = "2")]
     renewed_ms: BTreeMap<u64, u64>,
@@ -36,13 +38,13 @@ impl BackupRegistry {
     /// # Errors
     /// Returns the store's [`RequestError`]. The backup may still have been registered, and then remains so until it expires.
     pub async fn begin(store: &dyn KeyValue) -> Result<u64, RequestError> {
-        let registered = Self::change(store, |backups, now_ms| {
+        let registered = Self::update(store, |backups, now_ms| {
             backups.renewed_ms.retain(|_, renewed_ms| *renewed_ms + IDLE_TIMEOUT_MS > now_ms);
-            // Use the clock as a lower bound, in case all replicas of this key were lost.
-            backups.last = (backups.last + 1).max(now_ms);
-            backups.renewed_ms.insert(backups.last, now_ms);
+            // Use the clock as a lower bound, so that numbers still increase if all replicas of the registry were lost.
+            backups.last_number = (backups.last_number + 1).max(now_ms);
+            backups.renewed_ms.insert(backups.last_number, now_ms);
         });
-        Ok(registered.await?.last)
+        Ok(registered.await?.last_number)
     }
 
     /// Renews a backup's registration. Returns whether it is still registered.
@@ -50,7 +52,7 @@ impl BackupRegistry {
     /// # Errors
     /// Returns the store's [`RequestError`].
     pub async fn renew(store: &dyn KeyValue, number: u64) -> Result<bool, RequestError> {
-        let renewed = Self::change(store, |backups, now_ms| {
+        let renewed = Self::update(store, |backups, now_ms| {
             backups.renewed_ms.entry(number).and_modify(|renewed_ms| *renewed_ms = now_ms);
         });
         let backups = match renewed.await {
@@ -66,22 +68,25 @@ impl BackupRegistry {
     /// # Errors
     /// Returns the store's [`RequestError`].
     pub async fn end(store: &dyn KeyValue, number: u64) -> Result<(), RequestError> {
-        Self::change(store, |backups, _| backups.renewed_ms.retain(|other, _| *other != number)).await.map(drop)
+        Self::update(store, |backups, _| backups.renewed_ms.retain(|other, _| *other != number)).await.map(drop)
     }
 
-    /// Expires the backups that have not been renewed in time, or all backups if there is no disk space for their retained data.
-    /// Returns a number below which no backup is running or ever will be.
+    /// Removes the backups that have not been renewed within `RETAINING_TIMEOUT_MS`. If there is no disk space for retained values,
+    /// removes all backups. Returns the lowest number that a running or future backup can have.
     ///
     /// # Errors
     /// Returns the store's [`RequestError`].
-    pub async fn ended_below(store: &dyn KeyValue, has_disk_space: bool) -> Result<u64, RequestError> {
-        let remaining = Self::change(store, |backups, now_ms| {
+    pub async fn expire_and_get_lowest_number(
+        store: &dyn KeyValue,
+        has_disk_space: bool,
+    ) -> Result<u64, RequestError> {
+        let remaining = Self::update(store, |backups, now_ms| {
             backups
                 .renewed_ms
                 .retain(|_, renewed_ms| has_disk_space && *renewed_ms + RETAINING_TIMEOUT_MS > now_ms);
         });
         let remaining = remaining.await?;
-        Ok(remaining.renewed_ms.keys().next().copied().unwrap_or(remaining.last + 1))
+        Ok(remaining.renewed_ms.keys().next().copied().unwrap_or(remaining.last_number + 1))
     }
 
     /// Returns the highest number of any running backup.
@@ -96,8 +101,8 @@ impl BackupRegistry {
         Ok((stored.clone().and_then(|stored| Self::decode(stored).ok()).unwrap_or_default(), stored))
     }
 
-    /// Applies `change`, which receives the current time, with compare-and-swap. Returns the updated registry.
-    async fn change(store: &dyn KeyValue, change: impl Fn(&mut Self, u64)) -> Result<Self, RequestError> {
+    /// Updates the registry with compare-and-swap, and returns the result. `change` receives the registry and the current time.
+    async fn update(store: &dyn KeyValue, change: impl Fn(&mut Self, u64)) -> Result<Self, RequestError> {
         for _ in 0..ATTEMPTS_MAX {
             let (before, stored) = Self::read(store).await?;
             let mut after = before.clone();
@@ -105,9 +110,10 @@ impl BackupRegistry {
             if after == before {
                 return Ok(after);
             }
-            let (bytes, only) =
+            let (bytes, condition) =
                 (Some(after.encode_to_vec().into()), stored.map_or(Condition::Absent, Condition::Equal));
-            let replace = Change::Replace { bytes, expiry: Expiry::At(None), only, read: false };
+            // The registry never expires, and its previous value need not be returned.
+            let replace = Change::Replace { bytes, expiry: Expiry::At(None), only: condition, read: false };
             if let Outcome::Replaced { done: true, .. } =
                 store.change(registry_key(), replace, Consistency::default()).await?
             {
@@ -118,7 +124,7 @@ impl BackupRegistry {
     }
 }
 
-/// Returns the key of the registry, which neither clients nor `FLUSHALL` can access.
+/// Returns the key of the registry. It is in the internal database for scripts, which neither clients nor `FLUSHALL` can access.
 fn registry_key() -> Bytes {
     Database::SCRIPTS.stored_key(&Bytes::from_static(b"backups"))
 }

@@ -319,7 +319,7 @@ pub(in crate::execution) fn run(store: &SnapshotStore, transfer: &Transfer) -> R
             if is_success(&reverted) {
                 return Ok(Reply::Null);
             }
-            let name = fallback_key(&moved.source(), transfer.id);
+            let name = rescue_key(&moved.source(), transfer.id);
             block_on(multi_key::rename((&hidden, &content), (source.0, &name)))?;
             Ok(Reply::Bulk(name))
         }
@@ -340,7 +340,7 @@ pub(super) fn is_success(reply: &Bytes) -> bool {
 }
 
 /// Returns a new key name in the same slot as `stored`, for a value that cannot be returned to its source.
-pub(crate) fn fallback_key(stored: &[u8], id: u64) -> Bytes {
+pub(crate) fn rescue_key(stored: &[u8], id: u64) -> Bytes {
     /// For each slot, the lowest number whose decimal form is a hash tag for it.
     static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
         let mut tags = vec![0; SLOTS.into()];
@@ -506,7 +506,7 @@ mod tests {
 
     #[test]
     fn fallback_key_is_in_the_same_slot_for_every_slot() {
-        assert!((0..SLOTS).all(|number| slot(&fallback_key(&key_in_slot(number, b"key"), TRANSFER_ID)) == number));
+        assert!((0..SLOTS).all(|number| slot(&rescue_key(&key_in_slot(number, b"key"), TRANSFER_ID)) == number));
     }
 
     #[test]

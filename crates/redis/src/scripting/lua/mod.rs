@@ -338,7 +338,7 @@ fn first_line(error: &mlua::Error) -> String {
 /// retried anyway. From then on, this check runs on every instruction, so that the script cannot continue inside a `pcall`.
 fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
     let Some(mut state) = lua.app_data_mut::<ScriptState>() else { return Ok(VmState::Continue) };
-    let may_continue = match state.store.missing_keys() {
+    let may_continue = match state.store.missing_count() {
         0 => true,
         1..MISSING_KEYS_MAX => {
             state.speculating_since.get_or_insert_with(Instant::now).elapsed() < SPECULATION_TIME_MAX
@@ -539,7 +539,7 @@ mod tests {
         let mut state = ScriptState::new(store.clone(), Scope::default());
         state.started -= 2 * SPECULATION_TIME_MAX;
         let _ = interpreter.run(state, &script, &[], &[Bytes::from("two")]);
-        assert_eq!(store.missing_keys(), 2);
+        assert_eq!(store.missing_count(), 2);
     }
 
     /// The script from `wrap_library` runs on the leader of its keys' hash slot, in the leader's sandbox. During an upgrade, the

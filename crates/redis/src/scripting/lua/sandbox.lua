@@ -1,5 +1,7 @@
--- The environment that scripts can access, and the function that runs a script. All scripts on a thread share everything here, so a
--- script must not be able to modify anything that it can reach.
+-- Builds the environment that scripts can access, and returns the function that runs a script. All scripts on a thread share this
+-- environment, so a script must not be able to modify anything that it can reach.
+--
+-- `native` is a table of functions and constants that are defined in Rust. The other arguments are the libraries that Redis provides.
 local native, cjson, cmsgpack, bit, struct = ...
 
 local error, getmetatable, pairs, select, setmetatable = error, getmetatable, pairs, select, setmetatable
@@ -9,12 +11,13 @@ local unpack, xpcall = unpack, xpcall
 local concat, sort = table.concat, table.sort
 local floor = math.floor
 
-local function refuse()
+local function raise_readonly_error()
   error("Attempt to modify a readonly table", 2)
 end
 
 local function readonly(library)
-  return setmetatable({}, { __index = library, __newindex = refuse, __metatable = false })
+  -- `__metatable = false` hides the metatable from scripts, and marks the table as read-only for `base.rawset`.
+  return setmetatable({}, { __index = library, __newindex = raise_readonly_error, __metatable = false })
 end
 
 local function fail(text)
@@ -30,7 +33,7 @@ local redis = {
   debug = function() end,
 }
 
--- Arguments are passed as a table, because a native function accepts fewer arguments than a script may unpack.
+-- Arguments are passed as a table, because a script may pass more arguments than a native function can accept.
 function redis.call(...)
   local reply, failed = native.call(select("#", ...), { ... })
   if failed then error(reply, 0) end
@@ -65,7 +68,7 @@ function redis.setresp(...)
   if not native.setresp(tonumber((...)) or 0) then fail("RESP version must be 2 or 3.") end
 end
 
--- Only validates its argument: a script's writes are always replicated, and nothing else is.
+-- Only validates its argument. The flags have no effect, because a script's writes are always replicated.
 function redis.set_repl(...)
   if select("#", ...) ~= 1 then fail("redis.set_repl() requires one argument.") end
   local flags = tonumber((...)) or redis.REPL_NONE
@@ -74,22 +77,23 @@ function redis.set_repl(...)
   end
 end
 
-local function is_text(...)
+local function is_single_string(...)
   return select("#", ...) == 1 and type((...)) == "string"
 end
 
 function redis.status_reply(...)
-  if not is_text(...) then return { err = "ERR wrong number or type of arguments" } end
+  if not is_single_string(...) then return { err = "ERR wrong number or type of arguments" } end
   return { ok = (...) }
 end
 
 function redis.error_reply(...)
-  if not is_text(...) then return { err = "ERR wrong number or type of arguments" } end
+  if not is_single_string(...) then return { err = "ERR wrong number or type of arguments" } end
   local text = ...
   if text:sub(1, 1) == "-" then text = text:sub(2) end
   return { err = text:find(" ", 1, true) and text or "ERR " .. text }
 end
 
+-- The global variables that scripts can read.
 local base = {}
 for _, name in pairs({
   "assert", "error", "getmetatable", "ipairs", "next", "pairs", "rawequal", "rawget", "select", "setmetatable", "tonumber",
@@ -101,23 +105,25 @@ local function error_message(err)
   return (tostring(err):gsub("^runtime error: ", ""):gsub("\n.*", ""))
 end
 
--- Since Redis 7, command errors are tables. Scripts that catch them receive the message, as in earlier versions.
-local function caught(ok, ...)
+-- Since Redis 7, command errors are tables. A script that catches one with pcall receives only its message, as in earlier versions.
+local function unwrap_error(ok, ...)
   if ok then return true, ... end
   local err = ...
   if type(err) == "userdata" then return false, error_message(err) end
   return false, type(err) == "table" and err.err or err
 end
 function base.pcall(...)
-  return caught(pcall(...))
+  return unwrap_error(pcall(...))
 end
+-- string.dump would produce bytecode. The native replacement of string.rep limits the size of the result.
 string.dump, string.rep = nil, native.repeated
--- Lua's built-in comparison cannot be interrupted, and strings may be long.
+-- Always sort with a comparison function written in Lua, so that the time limit can interrupt the sort. The built-in comparison
+-- cannot be interrupted, and is slow for long strings.
 function table.sort(list, less)
   return sort(list, less or function(left, right) return left < right end)
 end
--- Lua's built-in unpack corrupts memory for some ranges, so check them first. Pass the arguments on unchanged, because the number of
--- results that fit depends on the number of arguments.
+-- Lua's built-in unpack corrupts memory for some ranges, so check the range first. Then forward the original arguments instead of
+-- `from` and `to`: arguments and results share Lua's stack, so extra arguments would lower the maximum number of results.
 function base.unpack(list, ...)
   local from, to = ...
   from, to = (from or 1) + 0, (to or #list) + 0
@@ -139,11 +145,11 @@ function base.gcinfo()
   return floor(collectgarbage("count"))
 end
 function base.rawset(table, key, value)
-  if getmetatable(table) == false then refuse() end
+  if getmetatable(table) == false then raise_readonly_error() end
   return rawset(table, key, value)
 end
 
-local globals = {
+local environment_metatable = {
   __index = function(environment, name)
     if name == "_G" then return environment end
     local value = base[name]
@@ -152,7 +158,7 @@ local globals = {
     end
     return value
   end,
-  __newindex = refuse,
+  __newindex = raise_readonly_error,
   __metatable = false,
 }
 
@@ -161,6 +167,7 @@ local function add_line(err)
   if type(err) ~= "table" then
     err = { err = "ERR " .. error_message(err) }
   end
+  -- `native.place` returns the script's current line number.
   err.line = native.place()
   return err
 end
@@ -168,7 +175,7 @@ end
 return function(script, keys, arguments)
   local environment = { KEYS = keys, ARGV = arguments }
   function environment.loadstring(text, name)
-    -- Reject bytecode, which could escape the sandbox.
+    -- Reject bytecode, which could escape the sandbox. It starts with byte 27 (ESC).
     if type(text) ~= "string" or text:byte(1) == 27 then return nil, "only text can be loaded" end
     if #text > 2^20 then return nil, "the text is too long" end
     local chunk, reason = loadstring(text, name)
@@ -182,6 +189,6 @@ return function(script, keys, arguments)
     end
     return environment.loadstring(concat(pieces), name)
   end
-  setfenv(script, setmetatable(environment, globals))
+  setfenv(script, setmetatable(environment, environment_metatable))
   return xpcall(script, add_line)
 end
