@@ -223,7 +223,7 @@ upgrade-oldest: ## The same from the oldest version that supports rolling upgrad
 keep-release: ## Record a new release's data and interfaces for compatibility tests: make keep-release COMMIT=ID
 	program=$$(tests/released/build.sh '$(COMMIT)') && export WRITE_RELEASED=1 && \
 		RELEASE='$(COMMIT)' PROGRAM="$$program" $(TEST) -q --test processes record -- --ignored --nocapture && \
-		$(TEST) -q --test processes interface:: && $(TEST) -q --bins the_command_line_accepts
+		$(TEST) -q --test processes interface:: && $(TEST) -q --bins command_line_is_compatible
 
 .PHONY: life
 life: ## End-to-end test of a cluster's whole lifecycle

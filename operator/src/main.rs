@@ -243,7 +243,7 @@ fn init_logging(format: LogFormat) {
 
 /// Checks that the command lines of earlier releases still work.
 #[test]
-fn the_command_line_accepts_what_releases_did() {
+fn command_line_is_compatible_with_earlier_releases() {
     released::check_compatibility(<Cli as clap::CommandFactory>::command());
 }
 

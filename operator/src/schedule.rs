@@ -11,7 +11,7 @@ const FIELD_MAX: [u32; 5] = [59, 23, 31, 12, 6];
 /// Indexes of the two day fields.
 const DAY_OF_MONTH: usize = 2;
 const DAY_OF_WEEK: usize = 4;
-/// Larger steps, as in `*/100`, are reduced to this one. It exceeds the range of every field, so it too matches only the first value.
+/// The maximum step. Any step of 60 or more matches only the first value of its range, so `*/100` is treated as `*/60`.
 const STEP_MAX: u32 = 60;
 
 /// An invalid cron schedule.

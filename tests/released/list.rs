@@ -29,6 +29,7 @@ pub fn check_compatibility(name: &str, offered: &BTreeSet<String>) {
          their replacements. If one must go, turn its line into a comment with the reason, and explain it in docs/upgrade.md.",
         path.display()
     );
+    // An item is either a whole line (`kubectl-annulus backup`), or the first word of a line that also gives a type (`spec.auth object`).
     let is_released =
         |item: &str| released.iter().any(|line| line.split(' ').next() == Some(item) || *line == item);
     let new_requirements: Vec<&String> = offered

@@ -127,7 +127,8 @@ fn run_client(shared: &Shared, keys: &KeySpace, number: usize, mut connection: r
         let key = KeySpace::key(u32::try_from(position % keys.count() as u64).unwrap_or(0));
         let sent_at = Instant::now();
         // `Ok(false)` means that a `GET` did not find its key.
-        let result = match position % 2 {
+        // The command depends on the quotient and the key on the remainder, so that each key is both read and written.
+        let result = match position / keys.count() as u64 % 2 {
             0 => {
                 redis::cmd("GET").arg(&key).query::<Option<Vec<u8>>>(&mut connection).map(|value| value.is_some())
             }

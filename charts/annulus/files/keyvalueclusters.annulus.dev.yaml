@@ -3379,7 +3379,8 @@ spec:
                     description: |-
                       Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/PREFIX/NAME`), or a Redis
                       `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
-                      `rediss://HOST:PORT` for TLS. The server's data and later changes are copied until you set the key `annulus:switch` on it.
+                      `rediss://HOST:PORT` for TLS. Annulus copies the server's data, and then keeps copying its changes. To finish the
+    /// migration, set the key `annulus:switch` on the Redis server.
                     maxLength: 1024
                     minLength: 1
                     type: string

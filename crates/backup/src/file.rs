@@ -188,7 +188,7 @@ impl Download {
     }
 
     /// Returns a handle to the download's error.
-    pub(crate) fn failure(&self) -> DownloadError {
+    pub(crate) fn error_handle(&self) -> DownloadError {
         self.failure.clone()
     }
 
@@ -296,7 +296,7 @@ mod tests {
             (object_store::Error::NotFound { path: path(), source: source() }.into(), true),
         ] {
             let mut download = Download::start(futures::stream::iter([Err(error)]));
-            let failure = download.failure();
+            let failure = download.error_handle();
             let read = tokio::task::spawn_blocking(move || download.read_to_end(&mut Vec::new())).await.unwrap();
             assert!(read.is_err());
             let error = failure.or_corrupt(&location, String::new());

@@ -86,7 +86,7 @@ impl Loader {
         mut sync: Option<&mut SyncState>,
     ) -> Result<(), Error> {
         let download = Download::start(location.download_parts(file_bytes));
-        let download_error = download.failure();
+        let error_handle = download.error_handle();
         let (sender, mut items) = ItemSender::new();
         let (keys, now_ms, identity) = (self.keys.clone(), self.now_ms, self.identity.clone());
         let data_level = self.store.level();
@@ -131,7 +131,7 @@ impl Loader {
         }
         join_writes(&mut writes).await?;
         let read = reading.await.map_err(cluster_error)?;
-        let libraries = read.map_err(|why| download_error.or_corrupt(location, why))?;
+        let libraries = read.map_err(|why| error_handle.or_corrupt(location, why))?;
         match sync {
             // Libraries are synchronized together, after all files have been read.
             Some(sync) => sync.libraries.extend(libraries),

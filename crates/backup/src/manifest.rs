@@ -60,12 +60,12 @@ pub struct Manifest {
     /// The public key that the backup is encrypted for, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted_for: Option<String>,
-    /// Whether the backup was taken after the cluster had lost data, and before an administrator confirmed the loss. Such a backup
-    /// lacks data that earlier backups have.
+    /// Whether the backup was taken while the cluster reported data loss. Such a backup lacks data that earlier backups have. The
+    /// report ends when an administrator restores the data or accepts the loss, and runs `kubectl annulus confirm-loss`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
-    /// If `after_loss` is set: when the loss was detected, by the operator's clock. Earlier versions did not set `after_loss`, so an
-    /// older backup of this cluster also counts as taken after the loss if it completed after this time.
+    /// If `after_loss` is set: when the loss was detected, by the operator's clock. This time classifies the cluster's other backups,
+    /// whose writers may not have supported `after_loss`: any backup that finished later is treated as if it had the flag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_at: Option<String>,
     /// Whether this is the last backup from before a data loss. A later backup job sets the flag, so that retention still recognizes
@@ -253,7 +253,7 @@ pub async fn verify(
     for file in &manifest.files {
         let location = directory.child(&file.name);
         let mut download = Download::start(location.download_parts(file.bytes));
-        let download_error = download.failure();
+        let error_handle = download.error_handle();
         let (expected, identity) = (file.clone(), identity.cloned());
         let read = tokio::task::spawn_blocking(move || {
             let discard = |from: &mut dyn Read| {
@@ -267,7 +267,7 @@ pub async fn verify(
         });
         if let Err(why) = read.await.map_err(|error| Error::Cluster(error.to_string()))? {
             // If the download itself did not fail, the file is corrupt.
-            match download_error.or_corrupt(&location, why) {
+            match error_handle.or_corrupt(&location, why) {
                 error @ Error::Corrupt { .. } => corrupt.push(error),
                 error => return Err(error),
             }

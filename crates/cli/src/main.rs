@@ -183,7 +183,7 @@ fn print(text: &str) -> std::io::Result<()> {
 
 /// Checks that the subcommands and flags of earlier releases are still accepted.
 #[test]
-fn the_command_line_accepts_what_releases_did() {
+fn command_line_is_compatible_with_earlier_releases() {
     released::check_compatibility(<Arguments as clap::CommandFactory>::command());
 }
 

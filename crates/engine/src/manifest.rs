@@ -45,8 +45,10 @@ pub(super) fn read_tables(keyspace: &Path) -> Result<Vec<Table>, OpenError> {
     let (number, checksum) = newest_manifest(keyspace)?;
     let path = keyspace.join(format!("v{number}"));
     let manifest = fs::read(&path).map_err(read_error(&path))?;
-    let tables = if xxh3_128(&manifest) == checksum { decode(&manifest) } else { None };
-    tables.ok_or_else(|| OpenError::Corrupt(format!("{} does not match its checksum", path.display())))
+    if xxh3_128(&manifest) != checksum {
+        return Err(OpenError::Corrupt(format!("{} does not match its checksum", path.display())));
+    }
+    decode(&manifest).ok_or_else(|| OpenError::Corrupt(format!("{} cannot be parsed", path.display())))
 }
 
 fn decode(manifest: &[u8]) -> Option<Vec<Table>> {
@@ -62,7 +64,7 @@ fn decode(manifest: &[u8]) -> Option<Vec<Table>> {
                 let id = section.try_get_u64_le().ok()?;
                 let _checksum_type = section.try_get_u8().ok()?;
                 let checksum = section.try_get_u128_le().ok()?;
-                let _first_seqno = section.try_get_u64_le().ok()?;
+                let _global_seqno = section.try_get_u64_le().ok()?;
                 tables.push(Table { id, level, checksum });
             }
         }

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 /// Base timeout for calls to a node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Added to `CALL_TIMEOUT` for each node, because the nodes share the CPUs and the ring is created only after all have responded.
+/// Added to `CALL_TIMEOUT` once per node in the ring. The nodes share the CPUs, so they respond more slowly in a larger ring.
 const CALL_TIMEOUT_PER_NODE: Duration = Duration::from_millis(200);
 /// How long a node may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);

@@ -1,7 +1,7 @@
 //! The spec and status types of backups and restores. Their doc comments become the descriptions in the CRD.
 //!
 //! A *standby* is a cluster that *follows* another cluster, the *primary*, by restoring each of its new backups. When the standby
-//! is promoted, it writes a *failover marker* next to the backups, from which the primary learns that it has been replaced.
+//! is promoted, it writes a record of the promotion next to the backups. The primary reads that record, and stops serving.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::KubeSchema;
@@ -64,7 +64,8 @@ pub struct Backup {
 pub struct Restore {
     /// Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/PREFIX/NAME`), or a Redis
     /// `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
-    /// `rediss://HOST:PORT` for TLS. The server's data and later changes are copied until you set the key `annulus:switch` on it.
+    /// `rediss://HOST:PORT` for TLS. Annulus copies the server's data, and then keeps copying its changes. To finish the
+    /// migration, set the key `annulus:switch` on the Redis server.
     #[schemars(length(min = 1, max = 1024))]
     #[x_kube(
         validation = Rule::new("self.matches('^((s3|gs|az)://[A-Za-z0-9][-._A-Za-z0-9]+|pvc://[a-z0-9]([-.a-z0-9]*[a-z0-9])?)(/[^ ?#]*)?$|^rediss?://([^ :/?#@]+@)?[^ :/?#@]+(:[0-9]+)?$') && !(self + '/').contains('/../')")

@@ -160,5 +160,5 @@ impl Connection {
 }
 
 fn invalid_reply() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a reply of an unknown kind")
+    io::Error::new(io::ErrorKind::InvalidData, "a malformed reply")
 }

@@ -4,7 +4,7 @@
 //! The backup then reads the data in *exports*, each of some hash slots from one node. The cluster is a fake with three nodes.
 
 use crate::memory::{KEYS, Shared, cluster};
-use crate::{check, directory, options};
+use crate::{assert_has_all_keys, directory, options};
 use annulus_backup::{Manifest, Progress, SnapshotStep, create};
 use std::sync::Arc;
 use std::time::Duration;

@@ -54,7 +54,7 @@ const WRITE: &str = "function|delete function|flush function|load function|resto
                      xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid";
 
 /// Returns the name under which a command appears in the audit log, or `None` if it is not audited. A command is audited if it changes
-/// node-wide state, closes connections, deletes everything, or reveals information about users. Commands that monitoring tools poll
+/// node-wide state, closes connections, is a flush, or reveals information about users. Commands that monitoring tools poll
 /// every few seconds are not audited.
 pub(crate) fn audit_name(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
     let audited: &[&str] = match spec.id {

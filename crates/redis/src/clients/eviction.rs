@@ -18,7 +18,7 @@ use std::task::Context;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A connection that pins at most this many bytes is never evicted.
+/// A connection is never evicted while its pinned memory and its subscriptions each use at most this many bytes.
 pub(crate) const EXEMPT_BYTES_MAX: usize = 16 << 10;
 /// Minimum interval between two searches for connections to evict. Thousands of connections may be waiting for memory, and
 /// each of them requests a search.
@@ -109,7 +109,7 @@ impl Evictor {
         self.connections.load(Relaxed)
     }
 
-    /// Whether some memory will be released soon. That is the case if more than `tolerated_bytes` are pinned: either the clients
+    /// Whether some memory will be released soon. That is the case if `private_bytes` exceeds `tolerated_bytes`: either the clients
     /// release the excess, or they are evicted.
     pub(crate) fn expects_release(&self) -> bool {
         self.registry.lock().private_bytes > self.tolerated_bytes
@@ -160,8 +160,8 @@ impl Registry {
 
 impl Candidate {
     /// Reports the memory that the connection pins now. The grace period restarts if the connection pins at most
-    /// `EXEMPT_BYTES_MAX`. It also restarts once the client has transferred a quarter as many bytes as it pins, because a busy
-    /// client is not stalled.
+    /// `EXEMPT_BYTES_MAX`. A busy client is not stalled, so the period also restarts when the bytes transferred during the period
+    /// reach a quarter of `pinned.bytes`.
     pub(crate) fn pin(&self, pinned: Pinned) {
         let needs_entry = pinned.bytes.max(pinned.subscription_bytes) > EXEMPT_BYTES_MAX;
         if !needs_entry && !self.may_have_entry.load(Relaxed) {

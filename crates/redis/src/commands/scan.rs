@@ -70,7 +70,7 @@ pub(crate) async fn scan_page(
     let (mut next, mut count) = (Some(cursor), options.count);
     while let Some(from) = next {
         let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
-        let keys = page.live_keys(store.user, options.pattern, options.kind);
+        let keys = page.matching_readable_keys(store.user, options.pattern, options.kind);
         examined += page.items.len();
         next = page.next;
         // A short page means that the walk reached its partition limit, or the end of the ring.
@@ -104,7 +104,7 @@ pub(crate) async fn matching_keys(
     while let Some(from) = block {
         let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
         let any_kind = None;
-        let keys = page.live_keys(store.user, Some(pattern), any_kind);
+        let keys = page.matching_readable_keys(store.user, Some(pattern), any_kind);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
@@ -121,7 +121,7 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
     let (mut found, mut block) = (0, Some(0));
     while let Some(from) = block {
         let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
-        found += page.stored_keys().count();
+        found += page.live_encoded_keys().count();
         block = page.next;
     }
     Ok(found)
@@ -137,7 +137,7 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
         while let Some(from) = block {
             let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
             let (any_pattern, any_kind) = (None, None);
-            if let Some(key) = page.live_keys(store.user, any_pattern, any_kind).into_iter().next() {
+            if let Some(key) = page.matching_readable_keys(store.user, any_pattern, any_kind).into_iter().next() {
                 return Ok(Reply::Bulk(key));
             }
             // Enlarge the next page, because most keys may be deleted, or unreadable for this user.
@@ -225,13 +225,13 @@ pub(crate) struct Item {
 }
 
 impl Page {
-    /// Returns the page's live keys in their stored form.
-    pub(crate) fn stored_keys(&self) -> impl Iterator<Item = &Bytes> {
+    /// Returns the page's live keys, encoded with their database as they are stored.
+    pub(crate) fn live_encoded_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.items.iter().filter(|item| item.kind.is_some()).map(|item| &item.key)
     }
 
     /// Returns the page's live keys, as clients name them. Omits keys that `user` may not read, or that do not match the filters.
-    pub(crate) fn live_keys(
+    pub(crate) fn matching_readable_keys(
         &self,
         user: Option<&User>,
         pattern: Option<&Bytes>,

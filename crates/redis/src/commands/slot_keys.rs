@@ -38,8 +38,8 @@ async fn count_keys(store: &Store<'_>, slot: u16) -> Result<usize, CommandError>
     let (mut block, mut found) = (Some(first_block_of_slot(slot)), 0);
     while let Some(from) = block {
         let page = scan_slot(store, slot, from, COUNT_MAX).await?;
-        // Counts all live keys, including those that the user may not read.
-        found += page.stored_keys().count();
+        // The count includes keys that the user may not read.
+        found += page.live_encoded_keys().count();
         block = page.next;
     }
     Ok(found)
@@ -54,7 +54,8 @@ async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, 
         // Enlarge the next page, because most scanned keys may be deleted, or not readable by this user.
         page_size = (page_size * 4).min(COUNT_MAX);
         let (any_pattern, any_type) = (None, None);
-        let keys = page.live_keys(store.user, any_pattern, any_type);
+        let mut keys = page.matching_readable_keys(store.user, any_pattern, any_type);
+        keys.truncate(limit - found.len());
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
         if bytes > bytes_max {
             return Err(CommandError::ReplyTooLarge { bytes_max });
@@ -62,14 +63,14 @@ async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, 
         found.extend(keys);
         block = page.next;
     }
-    found.truncate(limit);
     Ok(Reply::Array(found.into_iter().map(Reply::Bulk).collect()))
 }
 
 /// Returns about `count` keys of a slot, starting at block `from`. The page's `next` is `None` at the end of the slot.
 async fn scan_slot(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Result<Page, RequestError> {
     let view = store.ring().ok_or(RequestError::NoRing)?;
-    // A slot never spans partitions, but a partition may contain further slots, whose keys are dropped below.
+    // The ring is divided into partitions, each made of whole slots. Scan the partition that contains this slot, and drop the keys of
+    // its other slots.
     let partitions_max = 1;
     let mut page = walk(store.inner, Some(store.scope.database), &view, from, count, partitions_max).await?;
     page.items.retain(|item| view.token(&item.key).slot() == slot);

@@ -92,7 +92,7 @@ pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, Req
     let all_databases = None;
     let page = scan::walk(store, all_databases, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
     let client_data = page
-        .stored_keys()
+        .live_encoded_keys()
         .filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));
     let keys = client_data.map(|stored| {
         let (database, name) = Database::decode_key(stored);

@@ -16,7 +16,7 @@ pub(super) struct Decoded {
     pub(super) value: Value,
     /// The set members that expire, each with its expiry time in milliseconds since 1970. The time of a hash field is in its
     /// [`Field`] instead. KeyDB stores the times of both members and fields after the value, and the file reader adds them here.
-    pub(super) expiring: Vec<(Bytes, u64)>,
+    pub(super) member_expiries: Vec<(Bytes, u64)>,
 }
 
 /// The epoch from which Dragonfly counts seconds: February 2023.
@@ -52,11 +52,12 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Re
         _ => return Ok(None),
     };
     if kind != DRAGONFLY_SET {
-        return Ok(Some(Decoded { value: Value::Hash(fields), expiring: Vec::new() }));
+        return Ok(Some(Decoded { value: Value::Hash(fields), member_expiries: Vec::new() }));
     }
-    let expiring = fields.iter().filter_map(|member| Some((member.name.clone(), member.expires_at_ms?))).collect();
+    let member_expiries =
+        fields.iter().filter_map(|member| Some((member.name.clone(), member.expires_at_ms?))).collect();
     let value = Value::Set(fields.into_iter().map(|member| member.name).collect());
-    Ok(Some(Decoded { value, expiring }))
+    Ok(Some(Decoded { value, member_expiries }))
 }
 
 /// Creates a field that expires at `at_ms`, in milliseconds since 1970, or never if that is 0.

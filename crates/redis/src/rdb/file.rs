@@ -167,11 +167,10 @@ impl<R: Read> File<R> {
                 return Err(RdbError::UnknownKey { key: String::from_utf8_lossy(&key).into(), kind });
             }
             Err(error) => return Err(error),
-            Ok(Decoded { mut value, mut expiring }) => {
-                // `expiring` has the members that have their own expiry times.
-                self.next = Some(self.read_keydb_expiries(&mut expiring));
+            Ok(Decoded { mut value, mut member_expiries }) => {
+                self.next = Some(self.read_keydb_expiries(&mut member_expiries));
                 // Remove what has already expired. Members that would expire later are kept, and counted as lost expiries.
-                self.lost_expiries = value.expire(expiring, self.now_ms);
+                self.lost_expiries = value.expire(member_expiries, self.now_ms);
                 if self.level < DATA_LEVEL_3 {
                     self.lost_expiries += value.persist_fields();
                 }
@@ -191,7 +190,7 @@ impl<R: Read> File<R> {
 
     /// Reads the auxiliary fields that follow a value. KeyDB stores the expiry times of the value's members there. Returns the next
     /// opcode or type byte.
-    fn read_keydb_expiries(&mut self, expiring: &mut Vec<(Bytes, u64)>) -> Result<u8, RdbError> {
+    fn read_keydb_expiries(&mut self, member_expiries: &mut Vec<(Bytes, u64)>) -> Result<u8, RdbError> {
         let mut member = None;
         loop {
             let next = self.input.byte()?;
@@ -203,7 +202,7 @@ impl<R: Read> File<R> {
                 b"keydb-subexpire-key" => member = Some(value),
                 b"keydb-subexpire-when" => {
                     let at_ms = integer(&value).and_then(|at_ms| u64::try_from(at_ms).ok());
-                    expiring.extend(member.take().zip(at_ms));
+                    member_expiries.extend(member.take().zip(at_ms));
                 }
                 _ => {}
             }

@@ -121,9 +121,10 @@ fn verify_footer(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
 /// # Errors
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
-    let Decoded { mut value, expiring } = decode(payload, DECOMPRESSED_BYTES_MAX)?;
-    // At time zero, no member has expired yet, so every set member with an expiry time is counted.
-    let lost_expiries = value.expire(expiring, 0);
+    let Decoded { mut value, member_expiries } = decode(payload, DECOMPRESSED_BYTES_MAX)?;
+    // `expire` returns the number of unexpired set members whose expiry time it discards. Use time 0, so that none has expired.
+    let now_ms = 0;
+    let lost_expiries = value.expire(member_expiries, now_ms);
     match lost_expiries {
         0 => Ok(value),
         // Members of sets cannot expire in Annulus. Reject the value instead of silently dropping their expiry times.
@@ -140,8 +141,8 @@ pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
 /// # Errors
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore_at(payload: &[u8], now_ms: u64) -> Result<(Value, u64), RdbError> {
-    let Decoded { mut value, expiring } = decode(payload, u64::MAX)?;
-    let lost_expiries = value.expire(expiring, now_ms);
+    let Decoded { mut value, member_expiries } = decode(payload, u64::MAX)?;
+    let lost_expiries = value.expire(member_expiries, now_ms);
     Ok((value, lost_expiries))
 }
 

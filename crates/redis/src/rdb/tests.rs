@@ -86,14 +86,14 @@ fn every_encoding_is_read() {
     let pairs =
         |all: &[(&str, &str)]| all.iter().map(|(name, value)| (text(name), text(value))).collect::<Vec<_>>();
     // The elements "a", 5, 300 and "b", each preceded by the length of the previous one.
-    let ziplist = b"\x19\0\0\0\x11\0\0\0\x04\0\0\x01a\x03\xf6\x02\xc0\x2c\x01\x04\x01b\xff";
+    let ziplist = b"\x17\0\0\0\x13\0\0\0\x04\0\0\x01a\x03\xf6\x02\xc0\x2c\x01\x04\x01b\xff";
     // The same elements, each followed by its own length.
     let listpack = b"\x12\0\0\0\x04\0\x81a\x02\x05\x01\xc1\x2c\x02\x81b\x02\xff";
     // A listpack of integers of different widths.
     let numbers = b"\x1b\0\0\0\x05\0\xdf\xff\x02\xf1\0\x80\x03\xf2\0\0\x80\x04\xf3\0\0\0\x80\x05\0\x01\xff";
-    // A hash as a listpack of field, value and expiry time, after the earliest expiry time. An expiry of 0 means none.
-    let expiring = |expiry: u8| {
-        let fields = [b'\x0b', 0, 0, 0, 3, 0, 0x81, b'f', 2, 0x81, b'v', 2, expiry, 1, 0xff];
+    // A hash with expiring fields: 8 bytes for the earliest expiry time, then a listpack of (field, value, expiry time). 0 means no expiry.
+    let hash_with_expiry = |expiry: u8| {
+        let fields = [15_u8, 0, 0, 0, 3, 0, 0x81, b'f', 2, 0x81, b'v', 2, expiry, 1, 0xff];
         [&[0; 8][..], &[fields.len() as u8], &fields].concat()
     };
     let string = |bytes: &[u8]| [&[bytes.len() as u8], bytes].concat();
@@ -137,7 +137,7 @@ fn every_encoding_is_read() {
         (20, string(numbers), Ok(Value::Set(texts(&["-1", "-32768", "-8388608", "-2147483648", "0"])))),
         // Hashes whose fields may expire: plain, and as a listpack.
         (24, [&[0; 8][..], b"\x01\0\x01f\x01v"].concat(), Ok(value::hash(pairs(&[("f", "v")])))),
-        (25, expiring(0), Ok(value::hash(pairs(&[("f", "v")])))),
+        (25, hash_with_expiry(0), Ok(value::hash(pairs(&[("f", "v")])))),
         // A module's value.
         (
             7,
@@ -148,7 +148,7 @@ fn every_encoding_is_read() {
     for (kind, bytes, expected) in cases {
         let (mut reader, rdb_version) = (Reader::new(&bytes[..]), 12);
         let found = match value::read(&mut reader, kind, rdb_version) {
-            Ok(Decoded { value, expiring }) if expiring.is_empty() => Ok(value),
+            Ok(Decoded { value, member_expiries }) if member_expiries.is_empty() => Ok(value),
             Err(RdbError::Unsupported(description)) => Err(description),
             Err(RdbError::Corrupt(reason)) => Err(reason.to_owned()),
             other => panic!("kind {kind}: {other:?}"),
@@ -261,7 +261,7 @@ fn read_items(file: &[u8], now_ms: u64) -> Result<Vec<(Item, u64)>, RdbError> {
     Ok(items)
 }
 
-/// Each payload is a hash with two fields: a, which expires at 1,900,000,000,123 ms, and b, which never expires. The exception is
+/// Each payload is a hash with two fields: a, which expires at about 1,900,000,000 s, and b, which never expires. The exception is
 /// type 32, a set with those two members.
 #[test]
 fn expiring_fields_are_read_in_every_servers_format() {

@@ -65,7 +65,7 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Re
             };
         }
     };
-    Ok(Decoded { value, expiring: Vec::new() })
+    Ok(Decoded { value, member_expiries: Vec::new() })
 }
 
 /// Creates a hash whose fields never expire.

@@ -17,7 +17,7 @@ use annulus_redis::database::Database;
 use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Change, Object, Outcome, Payload};
+use dynamo::object::{Actor, Change, Object, Outcome, Payload};
 use dynamo::token::SLOTS;
 use dynamo::transaction::{Answer, Message, Proposal};
 use futures::FutureExt;
@@ -33,6 +33,11 @@ const BALLOT: u64 = 9;
 const FLUSH_ID: u64 = 7;
 const ALL_DATABASES: Option<Database> = None;
 
+/// Returns the writer ID that version vectors record for the mock leader's values.
+fn mock_writer() -> Actor {
+    ballot_number(BALLOT).actor
+}
+
 fn ahead_by(ms: u64) -> Hlc {
     Hlc::from_wall(NOW_MS + ms)
 }
@@ -44,8 +49,7 @@ async fn node_with_peer_value(written: Hlc) -> TestNode {
         let result = match request.operation {
             Some(Operation::AnnounceFlush(_) | Operation::Flush(_)) => reply::Result::Now(ahead_by(AHEAD_MS).0),
             Some(Operation::Read(_)) => {
-                let object =
-                    with_value(&Object::default(), ballot_number(BALLOT).actor, written, "value").encode();
+                let object = with_value(&Object::default(), mock_writer(), written, "value").encode();
                 reply::Result::Found(Found {
                     objects: vec![found::Object { index: 0, object }],
                     lease_holders: Vec::new(),
@@ -79,7 +83,8 @@ async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
     let hashes = || [b"key", b"new"].map(|key| replica.local_copy(&Bytes::from_static(key)).unwrap().hash);
     assert!(key_exists(&node).await);
     let before = hashes();
-    assert!(node.dispatcher.flush(ALL_DATABASES).await.unwrap());
+    let all_keys_hidden = node.dispatcher.flush(ALL_DATABASES).await.unwrap();
+    assert!(all_keys_hidden);
     assert!(!key_exists(&node).await);
     let local = Consistency { read: Some(1), ..Consistency::default() };
     let found = node.dispatcher.try_get(&Bytes::from_static(b"key"), local).unwrap();
@@ -92,8 +97,8 @@ async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
     assert_eq!(count().await.unwrap(), 1);
 }
 
-/// Without the delay, a slot leader that does not know of the flush could read a value that is about to be hidden, and write it back
-/// with a later timestamp, for example in an `INCR`.
+/// A replica must delay a slot leader's reads until the flush's second phase. Otherwise, a leader that does not know of the flush could
+/// read a value that is about to be hidden, and write it back with a later timestamp, for example in an `INCR`.
 #[tokio::test]
 async fn replica_delays_leader_reads_between_the_two_phases_of_a_flush() {
     let node = node_with_peer_value(ahead_by(0)).await;
@@ -213,7 +218,7 @@ async fn flush_is_timestamped_after_earlier_proposals() {
         let result = match Message::decode(paxos.message.clone()).unwrap() {
             Message::AcceptIfCopiesMatch(..) => reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode()),
             Message::Read { .. } => {
-                let object = with_value(&Object::default(), ballot_number(BALLOT).actor, ahead_by(AHEAD_MS), "1");
+                let object = with_value(&Object::default(), mock_writer(), ahead_by(AHEAD_MS), "1");
                 reply::Result::PaxosAnswer(Answer::Objects(vec![Some(object.encode())]).encode())
             }
             Message::Accept(Proposal { items, .. }) => {
@@ -251,6 +256,7 @@ async fn replica_clock_advances_past_the_leader_clock() {
 #[tokio::test]
 async fn flush_leaves_other_databases_unchanged() {
     let node = node_with_peer_value(ahead_by(0)).await;
-    assert!(node.dispatcher.flush(Database::from_number(1)).await.unwrap());
+    let all_keys_hidden = node.dispatcher.flush(Database::from_number(1)).await.unwrap();
+    assert!(all_keys_hidden);
     assert!(key_exists(&node).await);
 }
