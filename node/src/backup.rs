@@ -39,14 +39,14 @@ pub struct Backup {
     #[arg(long, value_name = "ID")]
     run: Option<String>,
     /// Number of this cluster's backups to retain, including this one. Older backups are deleted when this one is complete,
-    /// unless they may contain data that newer ones lack. Default: all.
+    /// except those needed to recover from a data loss. Default: all, or 1 with --keep-days.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Also retain the last backup of each day, for this many days. Days without a backup do not count.
     #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
     keep_days: Option<u32>,
     /// Mark the backup as taken after a data loss that has not been repaired yet. A restore of the latest backup skips marked
-    /// backups.
+    /// backups, unless all are marked.
     #[arg(long, env = "ANNULUS_AFTER_LOSS")]
     after_loss: bool,
     /// Maximum read rate in bytes per second. Default: the cluster's rate limit for rebalancing.
@@ -71,8 +71,8 @@ pub struct Restore {
     /// replaced, and the cluster does not have to be empty.
     #[arg(long)]
     only_missing: bool,
-    /// Discard the data from an incomplete restore of another backup. All existing keys are deleted or replaced, so use this only
-    /// if no client has written to the cluster.
+    /// Confirm that no client has written to the cluster. The restore may then delete or replace all existing keys, such as those of
+    /// an incomplete restore of another backup.
     #[arg(long = "anew", env = "ANNULUS_RESTORE_ANEW", conflicts_with_all = ["keys", "only_missing"])]
     may_replace: bool,
     /// Run as a standby: continuously restore each newer backup of the same cluster, and delete the keys that it does not
@@ -140,7 +140,8 @@ impl Backup {
             run,
             keep: Retention { newest: keep.map(count), days: keep_days.map(count) },
             after_loss,
-            // After a data loss: when the loss was detected, and the name of the last earlier backup, which is always retained.
+            // The operator sets the next two after a data loss. `lost_at` is the time of detection. `before_loss` names the last backup
+            // from before the loss, which is always retained.
             lost_at: environment().remove("ANNULUS_LOST_AT"),
             before_loss: environment().remove("ANNULUS_BEFORE_LOSS"),
             bytes_per_second: limit,
@@ -230,7 +231,9 @@ pub fn run_id() -> String {
 /// Returns the error for a run that a signal has interrupted. It includes the last progress message.
 fn interrupted(last_message: &str) -> Error {
     let last_message = if last_message.is_empty() { String::new() } else { format!(" ({last_message})") };
-    Error::Cluster(format!("interrupted; run it again to resume{last_message}"))
+    Error::Cluster(format!(
+        "interrupted{last_message}; run it again to resume (a backup resumes only with the same --name)"
+    ))
 }
 
 impl GuestArguments {

@@ -48,7 +48,7 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
             vec![normal("ClusterCreated", format!("first ring: {partitions} partitions on {members} members"))]
         }
         Action::RestoreRing { ring, from } => {
-            let why = match &observed.stored {
+            let why = match &observed.stored_ring {
                 StoredRing::Corrupt { why, .. } => format!(", since the ConfigMap was unusable: {why}"),
                 StoredRing::Missing | StoredRing::Valid { .. } => String::new(),
             };

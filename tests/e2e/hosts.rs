@@ -65,7 +65,7 @@ pub async fn most_crowded(kvc: &Kvc) -> anyhow::Result<(String, Vec<String>)> {
 }
 
 /// Runs the local cluster's `node.sh`. This test runs inside the cluster's network namespace, but the script must run outside
-/// it. The script therefore enters the namespaces of a process that is outside.
+/// it. `nsenter` therefore starts the script in the namespaces of the process `ANNULUS_OUTSIDE_PID`.
 async fn run_node_script(action: &str, name: &str) -> anyhow::Result<()> {
     let script = std::path::absolute("cluster/node.sh")?;
     let outside_pid = std::env::var("ANNULUS_OUTSIDE_PID").context("not run by in-cluster.sh")?;

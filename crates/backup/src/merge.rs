@@ -35,7 +35,8 @@ impl MergedExports {
         Self { view, exports: sources.into_iter().map(export).collect(), limiter }
     }
 
-    /// Returns the next key, in its stored form, and the merge of its objects from all replicas. Returns `None` at the end.
+    /// Returns the next key and the merge of its objects from all replicas, or `None` at the end. The key is in its stored form, which
+    /// also encodes its Redis database.
     pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Object)>, String> {
         for export in &mut self.exports {
             export.advance(&self.view, &self.limiter).await?;

@@ -49,9 +49,12 @@ pub(super) fn is_corruption(error: &fjall::Error) -> bool {
 
 /// Returns the description in the corruption marker, if the marker exists.
 pub(super) fn read_marker(directory: &Path) -> Option<String> {
-    let text = fs::read(directory.join(MARKER_FILE)).ok()?;
+    // An unreadable, truncated or garbled marker still counts as a marker.
+    let text = match fs::read(directory.join(MARKER_FILE)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return None,
+        text => text.unwrap_or_default(),
+    };
     let text = String::from_utf8_lossy(&text);
-    // A truncated or garbled marker still counts as a marker.
     Some(text.split_once('\n').unwrap_or_default().1.trim_end().to_owned())
 }
 
@@ -59,7 +62,8 @@ pub(super) fn read_marker(directory: &Path) -> Option<String> {
 pub(super) fn write_marker(directory: &Path, description: &str) {
     let written = File::create(directory.join(MARKER_FILE)).and_then(|mut file| {
         writeln!(file, "{}\n{description}", now_ms())?;
-        file.sync_all()
+        file.sync_all()?;
+        File::open(directory)?.sync_all()
     });
     if let Err(error) = written {
         tracing::warn!(%error, "cannot record that the stored data is corrupt");
@@ -79,4 +83,18 @@ pub(super) fn remove_marker(directory: &Path) -> io::Result<()> {
 pub fn now_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_marker_counts_as_a_marker() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(read_marker(directory.path()), None);
+        // Reading a directory fails.
+        fs::create_dir(directory.path().join(MARKER_FILE)).unwrap();
+        assert_eq!(read_marker(directory.path()), Some(String::new()));
+    }
 }

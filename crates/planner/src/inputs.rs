@@ -64,7 +64,7 @@ pub struct Observed {
     /// The cluster's volumes, by ascending ordinal.
     pub volumes: Vec<Volume>,
     /// The ring's `ConfigMap`.
-    pub stored: StoredRing,
+    pub stored_ring: StoredRing,
     /// The ring epoch in the `KeyValueCluster`'s status. A value above zero proves that this cluster has had a ring.
     pub known_epoch: u64,
     /// Whether a ring was published less than a second ago.
@@ -368,7 +368,7 @@ impl Observed {
     /// The published ring.
     #[must_use]
     pub fn ring(&self) -> Option<&Ring> {
-        match &self.stored {
+        match &self.stored_ring {
             StoredRing::Valid { ring, .. } => Some(ring),
             StoredRing::Missing | StoredRing::Corrupt { .. } => None,
         }

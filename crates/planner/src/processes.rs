@@ -105,7 +105,7 @@ impl Processes {
             }),
             pods: nodes.into_iter().map(|node| node.into_pod(desired)).collect(),
             volumes: directories.into_iter().map(volume).collect(),
-            stored: self.ring.as_deref().map_or(StoredRing::Missing, to_stored_ring),
+            stored_ring: self.ring.as_deref().map_or(StoredRing::Missing, to_stored_ring),
             known_epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
             published_recently: false,
             ..Observed::default()

@@ -24,7 +24,7 @@ pub(super) fn current_ring<'a>(
     waiting: &mut Vec<Reason>,
 ) -> Recovery<'a> {
     let newest = newest_node_ring(desired, observed);
-    if let StoredRing::Valid { ring, .. } = &observed.stored {
+    if let StoredRing::Valid { ring, .. } = &observed.stored_ring {
         return match newest {
             Some((from, node_ring)) if node_ring.epoch > ring.epoch => {
                 Recovery::Act(Action::RestoreRing { ring: Box::new(node_ring.clone()), from: from.to_owned() })
@@ -137,7 +137,7 @@ fn create_first_ring<'a>(
         waiting.push(Reason::RingLost { epoch: observed.known_epoch });
         return Recovery::Wait(None);
     }
-    if let StoredRing::Corrupt { why, .. } = &observed.stored {
+    if let StoredRing::Corrupt { why, .. } = &observed.stored_ring {
         waiting.push(Reason::RingDamaged { why: why.clone() });
         return Recovery::Wait(None);
     }

@@ -1,5 +1,5 @@
 //! Restores the counters (of keys and bytes) and the anti-entropy checksums at startup, without scanning the objects.
-//! A *checkpoint* contains their values as of one record of the change log. For each later commit, the [`ledger`] logs a record
+//! A *checkpoint* contains their values as of one record of the summary log. For each later commit, the [`ledger`] logs a record
 //! of how the values change, and startup replays those records. A background task periodically *folds* the log: it applies the
 //! records to the checkpoint and then deletes the records. A clean shutdown also writes a checkpoint and deletes the records.
 //!
@@ -12,7 +12,7 @@
 
 use super::flushed::FlushTimes;
 use super::{Counters, Leaves, Replica, ReplicaError, counters_codec, ledger, recount};
-use crate::storage::{Change, ChangeLog, DiskSpace, Engine, EngineError, Keyspace, Work};
+use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, SummaryLog, Work};
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;
@@ -46,11 +46,11 @@ struct Checkpoint {
     folded: Vec<Bytes>,
 }
 
-/// Restores the counters and checksums from the checkpoint, or recomputes them if there is none. Enables the change log, unless
+/// Restores the counters and checksums from the checkpoint, or recomputes them if there is none. Enables the summary log, unless
 /// the disk is too full to store a first checkpoint. `flushed` holds the time of each database's last `FLUSHDB`.
 pub(super) fn restore(
     engine: &dyn Engine,
-    log: &ChangeLog,
+    log: &SummaryLog,
     flushed: &FlushTimes,
     now: Hlc,
 ) -> Result<(Counters, Leaves), EngineError> {
@@ -68,7 +68,7 @@ pub(super) fn restore(
 /// Creates a checkpoint for a store that is new, was last opened by version 0.5.0 or earlier, or has a corrupt checkpoint.
 fn first_checkpoint(
     engine: &dyn Engine,
-    log: &ChangeLog,
+    log: &SummaryLog,
     flushed: &FlushTimes,
     now: Hlc,
 ) -> Result<Checkpoint, EngineError> {
@@ -79,7 +79,7 @@ fn first_checkpoint(
         legacy_counters.map_or_else(|| recount::count_all(engine, flushed.time_of_db0()), Ok)?;
     // Version 0.5.0 and earlier save their counters only if all flushed keys have been removed.
     let cleared_until = if has_legacy_counters { flushed.times() } else { Vec::new() };
-    let first_record = folded.last().and_then(|key| ChangeLog::number(key)).unwrap_or(0) + 1;
+    let first_record = folded.last().and_then(|key| SummaryLog::number(key)).unwrap_or(0) + 1;
     let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until, folded };
     match has_legacy_counters {
         true => checkpoint.schedule_hidden_key_scans(flushed, now),
@@ -96,10 +96,10 @@ fn first_checkpoint(
 }
 
 impl Replica {
-    /// Folds the change log into the checkpoint whenever the log is large, or all keys of a `FLUSHDB` have been removed from the
+    /// Folds the summary log into the checkpoint whenever the log is large, or all keys of a `FLUSHDB` have been removed from the
     /// disk. Returns only if the log is disabled. `reserve_bytes` is the free disk space below which the node rejects writes.
     pub async fn run_checkpointer(self: Arc<Self>, reserve_bytes: u64) {
-        let log = self.committer().change_log();
+        let log = self.committer().summary_log();
         let header = self.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
         let (Some(mut last_fold), mut bytes_at_last_fold) = (header, 0) else { return };
         // Fold the log even on a full disk: deletions keep growing it, and folding frees more space than it uses.
@@ -146,7 +146,7 @@ impl Replica {
         self.committer().submit(changes, reservation).await?;
         // Disable the log only after the header is removed, because the log must be complete while the header exists.
         if is_corrupt {
-            self.committer().change_log().stop();
+            self.committer().summary_log().stop();
         }
         Ok(())
     }
@@ -164,8 +164,8 @@ impl Replica {
             return Ok(false);
         }
         let folded = record_keys_from(engine, Header::load(engine)?.map_or(0, |header| header.first_record))?;
-        let after_folded = folded.last().and_then(|key| ChangeLog::number(key)).unwrap_or(0) + 1;
-        let first_record = self.committer().change_log().next_number().unwrap_or(after_folded);
+        let after_folded = folded.last().and_then(|key| SummaryLog::number(key)).unwrap_or(0) + 1;
+        let first_record = self.committer().summary_log().next_number().unwrap_or(after_folded);
         let cleared_until = match self.flushed.cleared_until() {
             Some(cleared_until) => cleared_until,
             None => Checkpoint::load(engine, END_OF_LOG)?.map(|logged| logged.cleared_until).unwrap_or_default(),
@@ -189,8 +189,8 @@ impl Checkpoint {
             cleared_until,
             folded: Vec::new(),
         });
-        engine.visit(Keyspace::Meta, &ChangeLog::range(first_record), &mut |key, record| {
-            let Some(number) = ChangeLog::number(key).filter(|&number| number < end) else {
+        engine.visit(Keyspace::Meta, &SummaryLog::range(first_record), &mut |key, record| {
+            let Some(number) = SummaryLog::number(key).filter(|&number| number < end) else {
                 return ControlFlow::Break(());
             };
             loaded = loaded.take().and_then(|checkpoint| checkpoint.replay(number, key, record));
@@ -268,7 +268,7 @@ fn remove(key: Bytes) -> Change {
 /// Returns the keys of the stored log records whose numbers are at least `first`.
 fn record_keys_from(engine: &dyn Engine, first: u64) -> Result<Vec<Bytes>, EngineError> {
     let mut keys = Vec::new();
-    engine.visit(Keyspace::Meta, &ChangeLog::range(first), &mut |key, _| {
+    engine.visit(Keyspace::Meta, &SummaryLog::range(first), &mut |key, _| {
         keys.push(Bytes::copy_from_slice(key));
         ControlFlow::Continue(())
     })?;

@@ -53,13 +53,13 @@ impl Replica {
     /// may repeat the writes of the slot's previous batch (`previous_writes`).
     pub(super) fn purpose_of_proposal(&self, proposal: &Proposal) -> Result<Purpose, ReplicaError> {
         if self.committer().has_disk_space() {
-            return Ok(Purpose::Data);
+            return Ok(Purpose::NewData);
         }
         // Whether the batch was first proposed in an earlier ballot.
         let is_reproposed = proposal.id.ballot != proposal.ballot;
         Ok(match (self.adds_data(&proposal.items)?, self.adds_data(&proposal.previous_writes)?) {
             (false, false) => Purpose::Deletion,
-            (true, _) if !is_reproposed => Purpose::Data,
+            (true, _) if !is_reproposed => Purpose::NewData,
             // The data belongs to a re-proposed batch or to the previous batch. No key of the slot can be deleted or moved until that
             // batch is stored, so the write may use the reserve for rebalancing.
             _ => Purpose::Rebalancing,
@@ -69,7 +69,7 @@ impl Replica {
     /// Classifies the write that applies the items of a decided batch.
     pub(super) fn purpose_of_items(&self, items: &[Item]) -> Result<Purpose, ReplicaError> {
         Ok(if self.committer().has_disk_space() || self.adds_data(items)? {
-            Purpose::Data
+            Purpose::NewData
         } else {
             Purpose::Deletion
         })

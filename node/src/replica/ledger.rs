@@ -1,5 +1,5 @@
 //! Updates the per-slot counters and the anti-entropy checksums on every change of an object. Each update is also appended to the
-//! change log, from which [`checkpoint`](super::checkpoint) restores the counters and checksums after a crash.
+//! summary log, from which [`checkpoint`](super::checkpoint) restores the counters and checksums after a crash.
 //!
 //! A log entry names a *leaf*: a token range with one checksum. The fields from `hash` to `dead` are deltas: of the leaf's checksum,
 //! and of the slot's bytes, live keys, live keys outside database 0, objects, and dead objects such as tombstones. `due_ms` is when

@@ -227,7 +227,7 @@ impl Replica {
         let objects = |overlay| Objects::new(reader.clone(), committer.clone(), overlay);
         let hints = Hints::open(objects(overlays.hints), limits)?;
         let (flushed, now) = (Arc::new(FlushTimes::open(engine.as_ref())?), Hlc::from_wall(millis(wall())));
-        let (counters, leaves) = checkpoint::restore(engine.as_ref(), committer.change_log(), &flushed, now)?;
+        let (counters, leaves) = checkpoint::restore(engine.as_ref(), committer.summary_log(), &flushed, now)?;
         let mut clock = Clock::default();
         clock.advance_to(flushed.newest());
         let (counters, leaves) = (Arc::new(counters), Arc::new(leaves));

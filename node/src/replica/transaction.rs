@@ -127,7 +127,7 @@ impl Replica {
                     Err(promised) => Ok((Vec::new(), Answer::Refused(promised))),
                 };
                 let batch_bytes = 0;
-                self.update_record(slot, Some(placement_epoch), (Purpose::Data, batch_bytes), promise).await
+                self.update_record(slot, Some(placement_epoch), (Purpose::NewData, batch_bytes), promise).await
             }
             Message::Read { ballot, decided, keys } => {
                 // Wait for any `FLUSHDB` that is in progress on these keys.
@@ -159,7 +159,7 @@ impl Replica {
                 // Skip the previous batch's objects if this node has accepted that batch, because the record already has them. If a
                 // failed commit rolls back that acceptance, `Record::accept` merges the objects from the proposal instead.
                 if !previous_writes.is_empty()
-                    && self.records.inspect(slot, |record| record.has_previous(&proposal))?
+                    && self.records.inspect(slot, |record| record.has_previous_batch(&proposal))?
                 {
                     previous_writes.clear();
                 }

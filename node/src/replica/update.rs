@@ -65,7 +65,7 @@ impl Replica {
         placement_epoch: u64,
     ) -> Result<Option<Submitted>, ReplicaError> {
         self.prefetch([key]).await;
-        self.merge_for(Purpose::Data, token, key, incoming, placement_epoch).await
+        self.merge_for(Purpose::NewData, token, key, incoming, placement_epoch).await
     }
 
     /// Like [`Replica::merge`], with a `purpose` that determines whether the write is accepted while the disk is full. A deleted,
@@ -180,7 +180,7 @@ impl Replica {
         on_transactional: OnTransactionalKey,
         mode: TimestampMode,
     ) -> Result<(CoordinatedWrite, Submitted), ReplicaError> {
-        let purpose = if write.payload == Payload::Tombstone { Purpose::Deletion } else { Purpose::Data };
+        let purpose = if write.payload == Payload::Tombstone { Purpose::Deletion } else { Purpose::NewData };
         let reservation = self.committer().reserve_for(purpose, write_bytes(key, write)).await?;
         // With `Overwrite`, an undecided batch may also write the key. This write needs a later timestamp than the batch, so that it
         // wins even if the batch is decided afterwards.

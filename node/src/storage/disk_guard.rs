@@ -34,7 +34,7 @@ const NO_BYTES: u64 = 0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// New data.
-    Data,
+    NewData,
     /// Data that is needed to move a partition: values that a new replica lacks, and transactions whose outcome is not yet known.
     Rebalancing,
     /// A change that does not add live data.
@@ -69,7 +69,7 @@ impl DiskGuard {
             headroom => self.update(headroom),
         };
         fits.or_else(|error| match purpose {
-            Purpose::Data => Err(error),
+            Purpose::NewData => Err(error),
             Purpose::Rebalancing => require_free(self.engine.disk(), NO_BYTES, self.bytes_reserved / 2),
             Purpose::Deletion => {
                 require_free(self.engine.disk_for_deletions(), NO_BYTES, self.bytes_reserved / 8 * 3)
@@ -77,11 +77,11 @@ impl DiskGuard {
         })
     }
 
-    /// Checks a batch of queued writes before it is committed. `has_data` is set if any of them was admitted as [`Purpose::Data`].
+    /// Checks a batch of queued writes before it is committed. `has_new_data` is set if any of them was admitted as [`Purpose::NewData`].
     ///
     /// The batch that fills the disk is still committed, because rejecting it would fail every write that is queued behind it.
-    pub(super) fn check(&self, has_data: bool, bytes: u64) -> Result<(), StorageError> {
-        self.update(bytes).or_else(|error| match has_data {
+    pub(super) fn check(&self, has_new_data: bool, bytes: u64) -> Result<(), StorageError> {
+        self.update(bytes).or_else(|error| match has_new_data {
             true => require_free(self.engine.disk(), bytes, self.bytes_reserved / 4 * 3).map_err(|_| error),
             false => require_free(self.engine.disk_for_deletions(), bytes, self.bytes_reserved / 4),
         })
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
     use crate::storage::MemoryEngine;
 
-    /// Values for the `has_data` parameter of `check`.
+    /// Values for the `has_new_data` parameter of `check`.
     const WITH_DATA: bool = true;
     const WITHOUT_DATA: bool = false;
 
@@ -170,10 +170,10 @@ mod tests {
     #[test]
     fn the_disk_stays_full_until_the_write_that_filled_it_would_fit() {
         let (guard, set_free_bytes) = guard(1050);
-        assert!(guard.admit(Purpose::Data).is_ok() && guard.check(WITH_DATA, 100).is_ok());
-        assert!(guard.check(WITHOUT_DATA, 1).is_ok() && guard.admit(Purpose::Data).is_err() && guard.is_full());
+        assert!(guard.admit(Purpose::NewData).is_ok() && guard.check(WITH_DATA, 100).is_ok());
+        assert!(guard.check(WITHOUT_DATA, 1).is_ok() && guard.admit(Purpose::NewData).is_err() && guard.is_full());
         set_free_bytes(1100);
-        assert!(guard.admit(Purpose::Data).is_ok() && !guard.is_full());
+        assert!(guard.admit(Purpose::NewData).is_ok() && !guard.is_full());
     }
 
     #[test]
@@ -187,7 +187,7 @@ mod tests {
                 guard.admit(Purpose::Deletion),
                 guard.admit(Purpose::Rebalancing),
                 guard.check(WITH_DATA, 0),
-                guard.admit(Purpose::Data),
+                guard.admit(Purpose::NewData),
             ];
             assert_eq!(outcomes.map(|outcome| outcome.is_ok()), [0, 1, 2, 3, 4].map(|rank| rank < accepted));
         }

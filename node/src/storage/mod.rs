@@ -4,23 +4,23 @@
 //! which uses another thread if a read would block on the disk.
 
 mod actor_ids;
-mod change_log;
 mod committer;
 mod directory;
 mod disk_guard;
 mod error;
 mod reader;
 mod stats;
+mod summary_log;
 
 pub use actor_ids::ActorIds;
 pub use annulus_engine::{
     Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, KEY_BYTES_MAX, Keyspace, LiveData,
     LiveDataReport, MemoryEngine, MemoryKeyspaces, Page, RangeSnapshot, ScanRange, ScanStats, now_ms,
 };
-pub use change_log::ChangeLog;
 pub use committer::{CommitListener, Committer, Reservation, Submitted};
 pub use directory::{DataDirectory, DirectoryError};
 pub use disk_guard::Purpose;
 pub use error::StorageError;
 pub use reader::{Reader, Work};
 pub use stats::{DiskMetrics, StorageStats};
+pub use summary_log::SummaryLog;

@@ -170,8 +170,8 @@ impl AntiEntropy {
         }
         // A span is a range of Merkle tree leaves.
         let spans = partitions.iter().map(|&partition| Span::of_partition(view, partition)).collect();
-        // `Purpose::Data` marks the writes as new data, which a full disk rejects.
-        self.puller.pull(view, spans, member, Purpose::Data, |more| *pulled.lock() += more).await?;
+        // `Purpose::NewData` marks the writes as new data, which a full disk rejects.
+        self.puller.pull(view, spans, member, Purpose::NewData, |more| *pulled.lock() += more).await?;
         Ok(false)
     }
 }

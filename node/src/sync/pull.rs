@@ -170,13 +170,13 @@ impl Puller {
         peer: MemberIndex,
     ) -> Result<bool, PullError> {
         let all = Some(checksum);
-        let mut session = Session::new(self, view, peer, Purpose::Data).await?;
+        let mut session = Session::new(self, view, peer, Purpose::NewData).await?;
         Ok(session.request_comparison(CompareRequest { all, ..CompareRequest::default() }).await?.is_empty())
     }
 
     /// Durably copies to this node all data that a peer has in these spans. `on_page` is called for each page.
     ///
-    /// `purpose` determines what a full disk still accepts. With [`Purpose::Data`], the pull stores the tombstones and expired
+    /// `purpose` determines what a full disk still accepts. With [`Purpose::NewData`], the pull stores the tombstones and expired
     /// objects before it fails, because garbage collection removes such an object only when all replicas have it.
     ///
     /// # Errors
@@ -421,7 +421,7 @@ impl<'a> Session<'a> {
                 match replica.merge_for(self.purpose, token, &key, object, self.view.placement_epoch(token)).await
                 {
                     Err(ReplicaError::Storage(full @ StorageError::DiskFull { .. }))
-                        if self.purpose == Purpose::Data =>
+                        if self.purpose == Purpose::NewData =>
                     {
                         self.disk_full_error = Some(full);
                         continue;

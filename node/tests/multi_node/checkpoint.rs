@@ -1,12 +1,12 @@
 //! Tests that a node restores its key counts and anti-entropy checksums exactly after a crash, without scanning its objects.
 //!
-//! A *checkpoint* stores the counts and checksums, and the *change log* records how each later commit changes them. The node
+//! A *checkpoint* stores the counts and checksums, and the *summary log* records how each later commit changes them. The node
 //! periodically *folds* the log: it applies the records to the checkpoint and deletes them. A *recount* scans all objects instead.
 
 use super::virtual_time::{VirtualRing, command};
 use crate::counting::open_replica;
 use annulus_node::replica::Replica;
-use annulus_node::storage::{Change, ChangeLog, Engine, Keyspace, MemoryEngine, ScanRange};
+use annulus_node::storage::{Change, Engine, Keyspace, MemoryEngine, ScanRange, SummaryLog};
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::token::SLOTS;
@@ -36,7 +36,7 @@ fn crash_image(engine: &MemoryEngine) -> Arc<MemoryEngine> {
 
 fn log_record_count(engine: &MemoryEngine) -> usize {
     let first_record = 0;
-    engine.scan(Keyspace::Meta, &ChangeLog::range(first_record), usize::MAX, usize::MAX).unwrap().items.len()
+    engine.scan(Keyspace::Meta, &SummaryLog::range(first_record), usize::MAX, usize::MAX).unwrap().items.len()
 }
 
 /// Opens two crash images of `engine`, one with its checkpoint and one without, and compares the results.

@@ -270,7 +270,8 @@ async fn a_lease_read_does_not_return_a_write_that_no_other_replica_has() {
 
 #[tokio::test(start_paused = true)]
 async fn a_value_that_was_read_once_is_read_at_the_lease_holder_too() {
-    // If the first read can query the lease holder `a`, only `b` has the new value. Otherwise, both `b` and `c` have it.
+    // Two setups. In one, the new value reaches only `b`, and the first read can query the lease holder `a`. In the other, the new value
+    // reaches `b` and `c`, and the first read cannot query `a`.
     for is_lease_holder_queried in [true, false] {
         let scenario = Scenario::start().await;
         let ([a, b, c], [x, y]) = (scenario.replicas, scenario.fallbacks);
@@ -290,7 +291,7 @@ async fn a_value_that_was_read_once_is_read_at_the_lease_holder_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_write_wins_regardless_of_clock_skew() {
+async fn a_later_write_wins_despite_clock_skew_if_all_replicas_are_up() {
     for skew_ms in [-3_600_000, -3000, -5, 3_600_000] {
         let scenario = Scenario::start().await;
         let ([a, _, _], [x, _]) = (scenario.replicas, scenario.fallbacks);
@@ -354,7 +355,8 @@ async fn a_value_that_a_transaction_has_read_is_not_lost_with_its_leader() {
 async fn a_counter_of_an_earlier_data_level_keeps_its_value_when_it_gets_an_expiry() {
     let scenario = Scenario::start().await;
     // Store a counter on all nodes, as a transaction at data level 1 would have written it a minute ago.
-    let (actor, now_ms) = (Actor::for_transactions(WRITER_ID, 1), scenario.ring.now_ms());
+    let actor_epoch = 1;
+    let (actor, now_ms) = (Actor::for_transactions(WRITER_ID, actor_epoch), scenario.ring.now_ms());
     let context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms - 60_000), now_ms, level: 1 };
     let (counter, _) = Object::default().change(&object::Change::Increment { by: 1000 }, context);
     scenario.ring.preload(["k"], &counter.unwrap());

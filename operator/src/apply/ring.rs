@@ -35,7 +35,7 @@ impl ActionExecutor<'_> {
     /// Creates or replaces the ring's `ConfigMap`. Fails if the `ConfigMap` has changed since it was observed.
     pub(super) async fn publish(&self, ring: &Ring) -> Result<(), ApplyError> {
         let leftover_version = self.check_ring_name_conflict().await?;
-        let expected_version = match &self.snapshot.observed.stored {
+        let expected_version = match &self.snapshot.observed.stored_ring {
             StoredRing::Missing => leftover_version.as_deref(),
             StoredRing::Corrupt { resource_version, .. } | StoredRing::Valid { resource_version, .. } => {
                 Some(resource_version.as_str())
@@ -58,7 +58,7 @@ impl ActionExecutor<'_> {
         }
         let signed = match self.nodes.sign(ring) {
             Ok(signed) => signed,
-            Err(error) => return tracing::warn!(%error, "cannot send the ring to a node"),
+            Err(error) => return tracing::warn!(%error, "cannot sign the ring"),
         };
         let installs = pods.into_iter().map(|(pod, ip)| {
             let signed = signed.clone();
@@ -83,7 +83,7 @@ impl ActionExecutor<'_> {
         }
         let ring_name = build::ring_config_map_name(&name);
         let config_map = self.api::<ConfigMap>().get(&ring_name).await.map_err(read_error("the ring"))?;
-        let StoredRing::Valid { ring, resource_version } = &self.snapshot.observed.stored else {
+        let StoredRing::Valid { ring, resource_version } = &self.snapshot.observed.stored_ring else {
             return Err(ApplyError::ConcurrentChange("the ring"));
         };
         if config_map.resource_version().as_ref() != Some(resource_version) {

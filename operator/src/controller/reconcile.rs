@@ -60,17 +60,18 @@ pub(super) async fn reconcile(
 async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action, ReconcileError> {
     // Stable objects are observations that rarely change, so they are cached between reconciliations.
     let (started, cached_stable) = (Instant::now(), cached_stable_objects(operator, cluster));
-    // Without credentials, the operator can neither query nodes nor verify the ring. It plans nothing, and reports the error in
-    // the status.
+    // Without credentials, the operator can neither query nodes nor verify the ring. If loading them fails, it plans nothing, and
+    // reports the error in the status.
     let (credentials, credentials_error) = match credentials(operator, cluster).await {
         Ok(credentials) => (Some(credentials), None),
-        // Credentials cannot be created while a predecessor's pods still use its credentials. The planner removes those pods.
+        // This cluster's credentials cannot be created while the pods of a predecessor still use the old ones. That is not an error:
+        // the planner runs, and removes those pods.
         Err(ApplyError::PredecessorRunning) => (None, None),
         Err(error) => (None, Some(error)),
     };
     let nodes = NodeClient { timeout: operator.node_timeout, credentials };
     let mut snapshot = observe(&operator.client, &nodes, cluster, cached_stable.as_ref()).await?;
-    if matches!(snapshot.observed.stored, StoredRing::Corrupt { .. }) {
+    if matches!(snapshot.observed.stored_ring, StoredRing::Corrupt { .. }) {
         // Another operator may have signed the ring with a key that the cached credentials lack. If they were cached before this
         // reconciliation, drop them and retry.
         let take_stale = |cache: &mut ClusterCache| cache.credentials.take_if(|(read_at, _)| *read_at < started);
@@ -120,7 +121,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     let JobsOutcome { report: jobs, invalid: jobs_spec_error, error: api_error } =
         jobs::reconcile_jobs(operator, &executor, may_write).await;
     plan.waiting.extend(jobs.waiting(cluster));
-    // Update the PVCs' owner references even if other steps failed. They implement `spec.storage.onDelete`, on which a user who
+    // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, on which a user who
     // deletes the cluster relies.
     let api_error = api_error.or(executor.update_claim_owners(desired_unless_paused).await.err());
     let applied = applied.and_then(|applied| api_error.map_or(Ok(applied), Err));

@@ -175,7 +175,7 @@ pub async fn observe(
         workload,
         pods: observed_pods,
         volumes,
-        stored,
+        stored_ring: stored,
         known_epoch,
         published_recently: false,
         unlabelled,

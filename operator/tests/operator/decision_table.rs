@@ -128,7 +128,7 @@ fn first_ring_rows() -> Vec<(&'static str, Situation)> {
             "the `ConfigMap` is corrupt, and no node has a ring",
             with_observed(&without_ring(3), |observed| {
                 let (resource_version, why) = ("1".to_owned(), "it has no key ring.json".to_owned());
-                observed.stored = StoredRing::Corrupt { resource_version, why };
+                observed.stored_ring = StoredRing::Corrupt { resource_version, why };
             }),
         ),
     ]

@@ -65,7 +65,7 @@ fn compute_status_with_leftovers(
 ) -> KeyValueClusterStatus {
     let serving = observed.pods.iter().filter_map(|pod| Some((pod.serving()?.incarnation, &pod.uid)));
     let volumes_in_use = serving.map(|(incarnation, pod)| (incarnation, format!("pv-of-{pod}"))).collect();
-    let ring = match &observed.stored {
+    let ring = match &observed.stored_ring {
         StoredRing::Valid { ring, .. } => Some(&**ring),
         StoredRing::Missing | StoredRing::Corrupt { .. } => None,
     };

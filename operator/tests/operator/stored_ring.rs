@@ -74,7 +74,7 @@ async fn forged_ring_in_the_config_map_is_rejected() {
     // `trust-rings` lets the operator accept an unverified ring from a node, but never from the ConfigMap.
     for annotations in [json!({}), json!({"annulus.dev/trust-rings": "true"})] {
         let observed = observe_after_restart(&server, &annotations).await;
-        assert!(matches!(observed.stored, StoredRing::Corrupt { .. }), "{:?}", observed.stored);
+        assert!(matches!(observed.stored_ring, StoredRing::Corrupt { .. }), "{:?}", observed.stored_ring);
         let restored = Action::RestoreRing { ring: Box::new(ring.clone()), from: "demo-0".to_owned() };
         let note = events::for_action(&restored, &observed, "demo").remove(0).note.unwrap();
         assert!(
@@ -158,7 +158,7 @@ async fn ring_stays_valid_after_its_signing_key_is_rotated() {
     for lost in [CA_SECRET, NODES_SECRET] {
         server.remove(lost);
         let observed = observe_after_restart(&server, &json!({})).await;
-        assert_eq!(observed.ring(), Some(&ring), "without {lost}: {:?}", observed.stored);
+        assert_eq!(observed.ring(), Some(&ring), "without {lost}: {:?}", observed.stored_ring);
     }
     // Deleting both Secrets at the same time loses every key.
     for lost in [CA_SECRET, NODES_SECRET] {

@@ -34,9 +34,9 @@ pub struct Outcome {
     /// `Load::take_latency_max_ms`, if there was one.
     pub latency_max_ms: f64,
     /// Keys with an acknowledged write.
-    pub acknowledged: u64,
+    pub acknowledged_keys: u64,
     /// Keys whose last acknowledged write is missing on at least one node.
-    pub lost: u64,
+    pub lost_keys: u64,
     /// Keys for which at least one node returns a value that was never written.
     pub invented: u64,
     /// Reads during the faults that missed an acknowledged write. With r + w > n, this is possible only if fallbacks substituted
@@ -82,14 +82,14 @@ impl Load {
             requests: counters.requests.load(Ordering::Relaxed),
             failed: counters.failed.load(Ordering::Relaxed),
             latency_max_ms: counters.take_latencies().quantile_ms(1.0),
-            acknowledged: tally.acknowledged,
-            lost: tally.lost,
+            acknowledged_keys: tally.acknowledged,
+            lost_keys: tally.lost,
             invented: tally.wrong,
             stale: counters.bad_reads.load(Ordering::Relaxed),
         };
         if cluster.nodes.len() == 3 {
             let (lost, invented) = wait_until_converged(cluster, &ledger).await?;
-            outcome.lost = outcome.lost.max(lost);
+            outcome.lost_keys = outcome.lost_keys.max(lost);
             outcome.invented = outcome.invented.max(invented);
         }
         Ok(outcome)

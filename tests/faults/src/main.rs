@@ -88,10 +88,10 @@ fn run_all(arguments: Arguments) -> anyhow::Result<()> {
                 print_row(scenario, &report, started.elapsed().as_secs_f64());
                 let outcome = report.outcome;
                 let has_forbidden_stale_reads = outcome.stale > 0 && !scenario.allows_stale_reads;
-                if outcome.lost > 0
+                if outcome.lost_keys > 0
                     || outcome.invented > 0
                     || has_forbidden_stale_reads
-                    || outcome.acknowledged == 0
+                    || outcome.acknowledged_keys == 0
                 {
                     failed.push(scenario.name);
                 }
@@ -149,8 +149,8 @@ fn print_row(scenario: &Scenario, report: &Report, seconds: f64) {
         "| {} | {seconds:.0} | {} | {} | {} | {} | {} | {} | {:.0} | {} |",
         scenario.name,
         outcome.requests,
-        outcome.acknowledged,
-        outcome.lost,
+        outcome.acknowledged_keys,
+        outcome.lost_keys,
         outcome.invented,
         outcome.stale,
         outcome.failed,

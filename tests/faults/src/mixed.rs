@@ -97,17 +97,17 @@ impl MixedLoad {
             expected.merge(client.expected);
         }
         cluster.settle().await?;
-        outcome.acknowledged =
+        outcome.acknowledged_keys =
             expected.numbers.len() as u64 + expected.members.values().map(|m| m.len() as u64).sum::<u64>();
         let started = Instant::now();
         loop {
-            (outcome.lost, outcome.invented) = (0, 0);
+            (outcome.lost_keys, outcome.invented) = (0, 0);
             for address in cluster.addresses(&[0, 1, 2]) {
                 let (lost, invented) = expected.verify_locally(&address).await?;
-                outcome.lost = outcome.lost.max(lost);
+                outcome.lost_keys = outcome.lost_keys.max(lost);
                 outcome.invented = outcome.invented.max(invented);
             }
-            if (outcome.lost, outcome.invented) == (0, 0) || started.elapsed() > CONVERGENCE_TIMEOUT {
+            if (outcome.lost_keys, outcome.invented) == (0, 0) || started.elapsed() > CONVERGENCE_TIMEOUT {
                 return Ok(outcome);
             }
             tokio::time::sleep(Duration::from_millis(300)).await;

@@ -76,7 +76,7 @@ impl Record {
     /// Returns whether this replica has accepted the proposal's previous batch, in the same ballot. If so, it does not need
     /// the objects in [`Proposal::previous_writes`]. The leader still sends them if it has not seen that acceptance.
     #[must_use]
-    pub fn has_previous(&self, proposal: &Proposal) -> bool {
+    pub fn has_previous_batch(&self, proposal: &Proposal) -> bool {
         self.accepted.as_ref().is_some_and(|accepted| {
             accepted.ballot == proposal.ballot && Some(accepted.id) == proposal.previous_batch
         })
@@ -105,7 +105,7 @@ impl Record {
         // The record keeps only the keys of the previous batch.
         let keys = proposal.previous_writes.iter().map(Item::without_object).collect();
         let mut received = std::mem::replace(&mut proposal.previous_writes, keys);
-        if self.has_previous(&proposal) {
+        if self.has_previous_batch(&proposal) {
             received.clear();
         }
         // An object that came with the proposal supersedes this replica's item for the same key. An empty object means that none came.

@@ -6,7 +6,7 @@
 //! Two models check the effect on clients. `Complete` tracks which members have all acknowledged writes. `Published` tracks the
 //! outdated placements from which lagging members may still serve.
 
-use super::nodes::{Nodes, assert_placement_epochs, desired, incarnation, replicas, settle};
+use super::nodes::{Nodes, assert_placement_epochs, desired, incarnation, members_with_partitions, settle};
 use dynamo::moves::{self, DesiredRing, Step};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Placement, Quorums, Ring, from_json, same_set, to_json};
@@ -171,10 +171,10 @@ proptest! {
         // From here on, all nodes install each document and copy its data immediately.
         let settled = settle(ring, &wanted);
         let members: BTreeSet<Uuid> = wanted.members.iter().map(|member| member.incarnation).collect();
-        for index in replicas(&settled) {
+        for index in members_with_partitions(&settled) {
             prop_assert!(members.contains(&settled.member(index).unwrap().incarnation));
         }
-        prop_assert_eq!(replicas(&settled).len(), wanted.members.len());
+        prop_assert_eq!(members_with_partitions(&settled).len(), wanted.members.len());
         prop_assert_eq!(settled.quorums, wanted.quorums);
     }
 }

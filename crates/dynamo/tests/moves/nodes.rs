@@ -172,6 +172,6 @@ pub fn assert_placement_epochs(before: &Ring, next: &Ring) {
 }
 
 /// Returns the members that are a replica of at least one partition.
-pub fn replicas(ring: &Ring) -> BTreeSet<MemberIndex> {
+pub fn members_with_partitions(ring: &Ring) -> BTreeSet<MemberIndex> {
     ring.partitions.iter().flat_map(|placement| placement.replicas()).collect()
 }

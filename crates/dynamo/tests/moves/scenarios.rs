@@ -7,7 +7,8 @@
 //! `publish_members` publishes the document that adds the new members, `start_moves` also the next, and `settle` all that remain.
 
 use super::nodes::{
-    Nodes, desired, incarnation, new_ring, publish_members, published, replicas, settle, start_moves,
+    Nodes, desired, incarnation, members_with_partitions, new_ring, publish_members, published, settle,
+    start_moves,
 };
 use dynamo::moves::{self, DesiredRing, Reason, RemovalBlocker, RemovalReport, Step};
 use dynamo::preference::MemberIndex;
@@ -40,10 +41,10 @@ fn too_few_members_or_replicas_are_refused_with_actionable_errors() {
 #[test]
 fn joining_members_enter_lists_and_leaving_members_exit_them() {
     let ring = settle(new_ring(3), &desired(0..5));
-    assert_eq!(replicas(&ring).len(), 5);
+    assert_eq!(members_with_partitions(&ring).len(), 5);
     assert!(ring.members.iter().all(|member| member.state == MemberState::Active));
     let ring = settle(ring, &desired(0..3));
-    assert_eq!(replicas(&ring).len(), 3);
+    assert_eq!(members_with_partitions(&ring).len(), 3);
     assert_eq!(ring.members.len(), 5, "members stay in the document until they are known to be gone");
     let gone = DesiredRing { gone: [incarnation(3), incarnation(4)].into(), ..desired(0..3) };
     assert_eq!(settle(ring, &gone).members.len(), 3);
@@ -155,7 +156,8 @@ fn nothing_moves_to_a_member_that_another_cannot_reach() {
 
 #[test]
 fn old_list_retires_only_after_all_responding_members_install_the_epoch() {
-    // The result is the same with r = 3, because transactions then still read from only two replicas.
+    // The smallest read quorum determines when the old list may retire. That quorum is 2 even with r = 3, because a Paxos round reads
+    // from only a majority. Both values of r must therefore behave alike.
     [2, 3].into_iter().for_each(assert_old_list_retires_safely);
 }
 
@@ -288,7 +290,7 @@ fn lost_node_is_replaced_without_its_participation() {
     }
     assert_eq!(ring.members.len(), 4);
     assert!(ring.member_by_incarnation(incarnation(2)).is_none());
-    assert_eq!(replicas(&ring).len(), 4);
+    assert_eq!(members_with_partitions(&ring).len(), 4);
 }
 
 #[test]

@@ -41,7 +41,7 @@ enum Waiter {
 
 impl Completion {
     /// Returns a future that resolves to the outcome.
-    pub(super) fn submitted(self: &Arc<Self>) -> Submitted {
+    pub(super) fn wait(self: &Arc<Self>) -> Submitted {
         Submitted { completion: self.clone(), waiter_index: None }
     }
 
@@ -79,7 +79,7 @@ impl Submitted {
     pub(super) fn completed(outcome: Result<(), StorageError>) -> Self {
         let completion = Arc::new(Completion::default());
         completion.complete(outcome, /* runtime */ None);
-        completion.submitted()
+        completion.wait()
     }
 
     /// Registers a listener for the outcome. Calls it immediately if the outcome is already known.

@@ -10,10 +10,10 @@ mod worker;
 
 pub use completion::{CommitListener, Submitted};
 
-use super::change_log::ChangeLog;
 use super::disk_guard::{DiskGuard, Purpose};
 use super::error::StorageError;
 use super::stats::StorageStats;
+use super::summary_log::SummaryLog;
 use crate::config::Limits;
 use annulus_engine::{Change, Engine};
 use completion::Completion;
@@ -59,12 +59,12 @@ struct Shared {
     guard: DiskGuard,
     /// The fatal error after which the engine rejects all writes, if one has occurred.
     broken: OnceLock<StorageError>,
-    /// Number of failed batches. Each is counted before it is *rolled back*: before the `on_committed` callback discards the
-    /// batch's uncommitted values from memory.
+    /// Number of failed batches. Writes are visible in memory before they are committed, so the `on_committed` callback must *roll
+    /// back* a failed batch by discarding its values. This counter is incremented before the rollback.
     failed: AtomicU64,
     /// Catches up with `failed` once all failed batches have been rolled back.
     rolled_back: AtomicU64,
-    change_log: ChangeLog,
+    summary_log: SummaryLog,
     stats: Arc<StorageStats>,
     /// Completes when the worker has stopped.
     stopped: Arc<Completion>,
@@ -85,7 +85,7 @@ impl Reservation {
 impl Committer {
     /// Starts a committer on its own thread.
     ///
-    /// `on_committed` receives all submitted changes in order, one batch at a time. It is called after the batch has been
+    /// `on_committed` receives all queued changes in order, one batch at a time. It is called after the batch has been
     /// committed or has failed, and before waiting tasks are notified. It runs on the committer's thread and must return quickly.
     /// It may take the locks that callers hold while they submit changes.
     ///
@@ -130,7 +130,7 @@ impl Committer {
     /// # Errors
     /// [`StorageError::DiskFull`], [`StorageError::Fatal`] and [`StorageError::Closed`].
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, StorageError> {
-        self.reserve_for(Purpose::Data, bytes).await
+        self.reserve_for(Purpose::NewData, bytes).await
     }
 
     /// Waits for queue capacity for a write of about `bytes` bytes. `purpose` determines whether the write is rejected when the
@@ -146,7 +146,7 @@ impl Committer {
         Ok(Reservation(Permits {
             bytes: Some(bytes),
             maintenance: None,
-            has_data: purpose == Purpose::Data,
+            has_new_data: purpose == Purpose::NewData,
             is_urgent: true,
         }))
     }
@@ -165,15 +165,21 @@ impl Committer {
         self.submit_logged(changes.into_iter().collect(), &[], reservation)
     }
 
-    /// Like `submit`, but also commits entries for the [`ChangeLog`] atomically with the changes.
-    pub fn submit_logged(&self, changes: Vec<Change>, log: &[u8], reservation: Reservation) -> Submitted {
-        self.push(changes, log, reservation.0)
+    /// Like `submit`, but also commits entries for the [`SummaryLog`] atomically with the changes.
+    pub fn submit_logged(
+        &self,
+        changes: Vec<Change>,
+        summary_entries: &[u8],
+        reservation: Reservation,
+    ) -> Submitted {
+        self.push(changes, summary_entries, reservation.0)
     }
 
-    /// Returns the log that records how each commit changes the node's counters and checksums of its stored data.
+    /// Returns the log of each commit's effect on the object counts and the anti-entropy checksums. At startup, the node restores
+    /// both from this log, without scanning its data.
     #[must_use]
-    pub fn change_log(&self) -> &ChangeLog {
-        &self.0.shared.change_log
+    pub fn summary_log(&self) -> &SummaryLog {
+        &self.0.shared.summary_log
     }
 
     /// Returns a future that resolves when all changes submitted so far are durable or have failed.
@@ -220,7 +226,7 @@ impl Committer {
     /// Returns whether the disk is believed to have space for new data. Costs one atomic load unless the disk is full.
     #[must_use]
     pub fn has_disk_space(&self) -> bool {
-        self.0.shared.guard.admit(Purpose::Data).is_ok()
+        self.0.shared.guard.admit(Purpose::NewData).is_ok()
     }
 
     /// Returns whether writes are rejected because the disk is full. Unlike `has_disk_space`, this also detects a disk that has
@@ -246,8 +252,7 @@ impl Committer {
     /// Rejects further changes, commits the queued ones, and waits for the committer to stop.
     pub async fn close(&self) {
         self.0.shared.close_queue();
-        // `submitted` returns a future that waits for the completion.
-        let _ = self.0.shared.stopped.submitted().await;
+        let _ = self.0.shared.stopped.wait().await;
         let thread = self.0.thread.lock().take();
         // The thread has finished its work, so joining it does not block.
         if thread.is_some_and(|thread| thread.join().is_err()) {
@@ -255,7 +260,7 @@ impl Committer {
         }
     }
 
-    fn push(&self, changes: Vec<Change>, log: &[u8], permits: Permits) -> Submitted {
+    fn push(&self, changes: Vec<Change>, summary_entries: &[u8], permits: Permits) -> Submitted {
         let shared = &self.0.shared;
         let mut queue = shared.queue.lock();
         if queue.is_closed {
@@ -263,7 +268,7 @@ impl Committer {
         }
         // A deferred write starts the deferral timer, unless the timer is already running.
         let needs_timer = !permits.is_urgent && !std::mem::replace(&mut queue.has_timer, true);
-        let submitted = queue.push(changes, log, permits);
+        let submitted = queue.push(changes, summary_entries, permits);
         shared.wake_if_due(queue);
         if needs_timer {
             tokio::spawn(shared.clone().end_deferral());
@@ -291,7 +296,7 @@ impl Shared {
             broken: OnceLock::new(),
             failed: AtomicU64::new(0),
             rolled_back: AtomicU64::new(0),
-            change_log: ChangeLog::default(),
+            summary_log: SummaryLog::default(),
             stats: Arc::default(),
             stopped: Arc::default(),
         }

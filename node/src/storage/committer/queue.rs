@@ -18,7 +18,7 @@ pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) changes: Vec<Change>,
-    /// Entries for the change log, from which the node restores its key counts and checksums after a crash.
+    /// Entries for the summary log, from which the node restores its key counts and checksums after a crash.
     pub(super) log: Vec<u8>,
     /// Total size of `changes`.
     pub(super) bytes: usize,
@@ -37,7 +37,7 @@ pub(super) struct Permits {
     /// Permits for removals and small metadata records, which are accepted even while the queue is full of data.
     pub(super) maintenance: Option<OwnedSemaphorePermit>,
     /// Whether any of the submissions was admitted as new data. When the disk is nearly full, such batches are rejected first.
-    pub(super) has_data: bool,
+    pub(super) has_new_data: bool,
     /// Whether a caller waits for any of the submissions. If not, the batch may be delayed to collect more changes.
     pub(super) is_urgent: bool,
 }
@@ -70,14 +70,14 @@ impl Queue {
         if fault_injection::is_enabled("ack-before-sync") {
             return Submitted::completed(Ok(()));
         }
-        batch.completion.submitted()
+        batch.completion.wait()
     }
 
     /// Queues rejected changes as a batch of their own, because the committer's `on_committed` callback must receive all changes
     /// in order, including failed ones.
     fn push_rejected(&mut self, changes: Vec<Change>, permits: Permits, error: StorageError) -> Submitted {
         let batch = Batch { changes, permits, rejection: Some(error), ..Batch::default() };
-        let submitted = batch.completion.submitted();
+        let submitted = batch.completion.wait();
         self.batches.push_back(batch);
         submitted
     }
@@ -119,7 +119,7 @@ impl Batch {
 
 impl Permits {
     fn add(&mut self, more: Self) {
-        self.has_data |= more.has_data;
+        self.has_new_data |= more.has_new_data;
         self.is_urgent |= more.is_urgent;
         for (permits, more) in [(&mut self.bytes, more.bytes), (&mut self.maintenance, more.maintenance)] {
             match (permits, more) {

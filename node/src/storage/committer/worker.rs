@@ -41,7 +41,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         }
         let submitted_count = batch.changes.len();
         // Add one more change: a log record of how this batch affects the node's counters and checksums.
-        batch.changes.extend(self.shared.change_log.record(std::mem::take(&mut batch.log)));
+        batch.changes.extend(self.shared.summary_log.record(std::mem::take(&mut batch.log)));
         match self.try_commit(&batch, submitted_count) {
             Ok(()) => self.notify_waiters(self.report(batch, Ok(()))),
             Err(error) => self.fail(batch, error),
@@ -57,7 +57,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
             return Ok(());
         }
         // Refuse the batch if the disk is too full. A batch with new data needs more free space than one without.
-        shared.guard.check(batch.permits.has_data, batch.bytes as u64).inspect_err(|_| {
+        shared.guard.check(batch.permits.has_new_data, batch.bytes as u64).inspect_err(|_| {
             shared.stats.refused.inc();
         })?;
         let started = Instant::now();

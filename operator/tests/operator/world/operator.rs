@@ -40,7 +40,7 @@ impl World {
             workload: self.workload.clone(),
             pods,
             volumes: volumes.collect(),
-            stored: match &self.config_map {
+            stored_ring: match &self.config_map {
                 None => StoredRing::Missing,
                 Some(Err(())) => StoredRing::Corrupt { resource_version, why: "test".to_owned() },
                 Some(Ok(ring)) => StoredRing::Valid { ring: Box::new(ring.clone()), resource_version },

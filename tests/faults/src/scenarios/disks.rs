@@ -16,8 +16,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Number of power failures of each disk in [`power_loss_control`]. It takes many to detect a faulty setup: if
-/// `Cluster::lose_power` did not suspend the processes before it cuts the power, only 2 to 4% of the failures would lose data.
+/// Number of power failures of each disk in [`power_loss_control`]. Many are needed, because a mistake in the test setup rarely shows.
+/// For example, a process that is not suspended before the power is cut may see a sync falsely succeed, but that happens in only 2 to 4%
+/// of the failures.
 const CONTROL_POWER_FAILURES: u32 = 60;
 
 /// Maximum time for a node to respond after it starts.
@@ -134,8 +135,9 @@ async fn power_loss_control(cluster: &mut Cluster) -> anyhow::Result<Report> {
         for (node, output) in cluster.nodes.iter().zip(outputs) {
             let (durable, syncs) = appender::parse_output(output?)?;
             outcome.requests += syncs;
-            outcome.acknowledged += 1;
-            outcome.lost += u64::from(appender::count_records(&node.appender_file())? < durable);
+            // Each node's file counts as one key.
+            outcome.acknowledged_keys += 1;
+            outcome.lost_keys += u64::from(appender::count_records(&node.appender_file())? < durable);
         }
     }
     Ok(Report { outcome, details: "synced records are verified after each power failure".to_owned() })

@@ -210,6 +210,9 @@ async fn wait_until_collected(cluster: &Cluster) -> anyhow::Result<Duration> {
 }
 
 fn report(requests: u64, lost: u64, invented: u64, details: String) -> anyhow::Result<Report> {
-    let acknowledged = KEYS as u64;
-    Ok(Report { outcome: Outcome { requests, acknowledged, lost, invented, ..Outcome::default() }, details })
+    let acknowledged_keys = KEYS as u64;
+    Ok(Report {
+        outcome: Outcome { requests, acknowledged_keys, lost_keys: lost, invented, ..Outcome::default() },
+        details,
+    })
 }

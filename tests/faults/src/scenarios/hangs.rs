@@ -58,12 +58,12 @@ async fn hang_nodes_in_turn(cluster: &mut Cluster) -> anyhow::Result<Report> {
         for client in &mut clients {
             outcome.requests += client.replies;
             outcome.latency_max_ms = outcome.latency_max_ms.max(client.latency_max.as_secs_f64() * 1e3);
-            outcome.acknowledged += client.expected.len() as u64;
-            outcome.lost += client.count_lost_values().await?;
+            outcome.acknowledged_keys += client.expected.len() as u64;
+            outcome.lost_keys += client.count_lost_values().await?;
         }
         all_clients.append(&mut clients);
     }
-    ensure!(outcome.acknowledged >= (VICTIMS * CLIENTS) as u64, "too few writes were acknowledged");
+    ensure!(outcome.acknowledged_keys >= (VICTIMS * CLIENTS) as u64, "too few writes were acknowledged");
     // Wait until all nodes reach each other and have delivered their hints.
     cluster.settle().await?;
     let started = Instant::now();
@@ -71,7 +71,7 @@ async fn hang_nodes_in_turn(cluster: &mut Cluster) -> anyhow::Result<Report> {
         while client.count_lost_items().await? > 0 && started.elapsed() < RENAME_TIMEOUT {
             sleep_seconds(0.3).await;
         }
-        outcome.lost += client.count_lost_items().await?;
+        outcome.lost_keys += client.count_lost_items().await?;
     }
     Ok(Report { outcome, details: String::new() })
 }

@@ -54,7 +54,7 @@ impl Model {
     fn load(cluster: &Cluster) -> anyhow::Result<Self> {
         let mut model = Self { seeds: (0..KEYS).map(|_| None).collect(), outcome: Outcome::default() };
         model.write(cluster, 0..KEYS, Some)?;
-        model.outcome.acknowledged = KEYS;
+        model.outcome.acknowledged_keys = KEYS;
         Ok(model)
     }
 
@@ -88,7 +88,7 @@ impl Model {
             let found: Vec<Option<Vec<u8>>> = redis::cmd("MGET").arg(&keys).query(&mut connection)?;
             for (expected, found) in expected.iter().zip(found) {
                 self.outcome.invented += u64::from(expected.is_none() && found.is_some());
-                self.outcome.lost += u64::from(expected.is_some() && found != expected.map(value));
+                self.outcome.lost_keys += u64::from(expected.is_some() && found != expected.map(value));
             }
         }
         Ok(())

@@ -62,7 +62,8 @@ impl Node {
                 }
                 let applied = proposal.previous_batch.map(|id| self.record.decide(id)).unwrap_or_default();
                 self.merge(applied);
-                if !self.record.has_previous(&proposal) {
+                // A replica that missed the previous batch catches up from the objects in the proposal.
+                if !self.record.has_previous_batch(&proposal) {
                     self.merge(proposal.previous_writes.clone());
                 }
                 let copy_matches = |(key, hash): &(Bytes, u64)| {

@@ -1,4 +1,4 @@
-//! Numbers the records of the change log, and builds their storage keys. At startup, the log restores the node's object counters and
+//! Numbers the records of the summary log, and builds their storage keys. At startup, the log restores the node's object counters and
 //! anti-entropy checksums without a scan of the data.
 //!
 //! The log has one record for each commit, which describes how the commit changes those counters and checksums. The record is written
@@ -12,13 +12,13 @@ const PREFIX: &[u8] = b"sums-log/";
 
 /// Assigns consecutive numbers to log records.
 #[derive(Debug, Default)]
-pub struct ChangeLog {
+pub struct SummaryLog {
     /// Zero while the log is disabled.
     next_number: AtomicU64,
     written_bytes: AtomicU64,
 }
 
-impl ChangeLog {
+impl SummaryLog {
     /// Enables the log. The next record gets `number`, or 1 if `number` is zero.
     pub fn start(&self, number: u64) {
         self.next_number.store(number.max(1), SeqCst);
