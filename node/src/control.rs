@@ -140,10 +140,10 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         credentials: service.tls.as_ref().map(|tls| tls.fingerprint()).unwrap_or_default(),
         certificate_error: service.tls.as_ref().and_then(|tls| tls.error()).unwrap_or_default(),
         users_error: service.acl.error().unwrap_or_default(),
-        operator_users_hash: users.file,
+        operator_users_hash: users.file_hash,
         rejected_users: users.refused.into_iter().collect(),
         // Only a node that cannot serve, for example because its data is corrupt, sets this field.
-        standby: None,
+        quarantine: None,
         hint_targets: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
     }
 }

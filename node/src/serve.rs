@@ -4,7 +4,7 @@ use annulus_node::config::{ClientTls, CrossSlotTransactions, Limits, RedisSettin
 use annulus_node::memory::{MemoryBudgets, available_bytes, limit_huge_pages};
 use annulus_node::net::{self, Incoming};
 use annulus_node::node::{self, Identity, Listeners, Resources};
-use annulus_node::standby;
+use annulus_node::quarantine;
 use annulus_node::storage::{DataDirectory, FjallEngine, FjallOptions};
 use annulus_node::tls::{CustomCertificate, Tls};
 use annulus_node::volume::Volume;
@@ -206,9 +206,9 @@ fn read_ring(path: &Path) -> Option<SignedRing> {
     Some(SignedRing { document, signature })
 }
 
-/// Opens the data directory. If the data is corrupt or belongs to another cluster, the node waits in *standby mode*: it serves no
+/// Opens the data directory. If the data is corrupt or belongs to another cluster, the node waits in *quarantine mode*: it serves no
 /// clients, and only reports the reason to the operator and to probes. The operator can send a ring with which this cluster *adopts*
-/// another cluster's data. Returns `None` if the node is shut down in standby mode.
+/// another cluster's data. Returns `None` if the node is shut down in quarantine mode.
 async fn open_usable_volume(
     arguments: &Arguments,
     options: &FjallOptions,
@@ -221,16 +221,16 @@ async fn open_usable_volume(
             Volume::Usable(directory, engine) => return Ok(Some((directory, engine))),
             Volume::Unusable(unusable) => unusable,
         };
-        // Standby mode is unnecessary if the ring file already has a ring that adopts the data.
+        // Quarantine mode is unnecessary if the ring file already has a ring that adopts the data.
         let initial_ring = arguments.ring_file.as_deref().and_then(read_ring);
         let initial_ring =
-            initial_ring.filter(|ring| standby::validate_ring(cluster, &unusable.report, tls, ring).is_ok());
+            initial_ring.filter(|ring| quarantine::validate_ring(cluster, &unusable.report, tls, ring).is_ok());
         let ring = match initial_ring {
             Some(ring) => ring,
             None => {
                 let peer = open_port("the operator", arguments.peer).await?;
                 let http = open_port("probes", arguments.http).await?;
-                let ring = standby::run(cluster, &unusable.report, peer, http, tls.cloned(), shutdown).await;
+                let ring = quarantine::run(cluster, &unusable.report, peer, http, tls.cloned(), shutdown).await;
                 let Some(ring) = ring else { return Ok(None) };
                 ring
             }

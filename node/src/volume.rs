@@ -9,7 +9,7 @@ use crate::ring_state::{self, is_retired};
 use crate::storage::{
     DataDirectory, DirectoryError, Engine, EngineError, FjallEngine, FjallOptions, Keyspace, ScanRange,
 };
-use annulus_proto::v1::{SignedRing, standby::Reason};
+use annulus_proto::v1::{SignedRing, quarantine::Reason};
 use dynamo::ring::{Ring, from_json};
 use std::path::Path;
 use uuid::Uuid;

@@ -121,8 +121,8 @@ pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
 
 /// Returns the Event for adopting the volumes of an earlier cluster of the same name, whose UID is `from`.
 fn adoption_event(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -> Event {
-    // `standby` is the status of a node that cannot use its data. Here, the data still has the UID of the earlier cluster.
-    let is_adopted = |pod: &&Pod| pod.standby().is_some_and(|standby| standby.belongs_to(ring));
+    // `quarantine` is the status of a node that cannot use its data. Here, the data still has the UID of the earlier cluster.
+    let is_adopted = |pod: &&Pod| pod.quarantine().is_some_and(|quarantine| quarantine.belongs_to(ring));
     let pods: Vec<&str> = observed.pods.iter().filter(is_adopted).map(|pod| pod.name.as_str()).collect();
     let note = format!(
         "the volumes of {} contain the data of an earlier KeyValueCluster {cluster} (UID {from}); this cluster adopts it, from ring epoch {}",

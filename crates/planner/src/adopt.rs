@@ -2,15 +2,15 @@
 //! its Kubernetes cluster.
 //!
 //! Each volume contains a node's data, its *incarnation* (the UUID of its data directory) and a copy of the ring. A node that
-//! cannot use its volume, for example because the data has another cluster's UID, is in *standby*: it serves no requests, and
+//! cannot use its volume, for example because the data has another cluster's UID, is in *quarantine*: it serves no requests, and
 //! reports what the volume contains. The operator takes the reported ring with the highest epoch (version), and republishes it
 //! under this cluster's UID. Nodes that run elsewhere on copies of the volumes have another UID, so they cannot join this cluster.
 
 use super::action::Recovery;
-use super::desired_ring::standby_reason;
+use super::desired_ring::quarantine_reason;
 use super::loss::partitions_at_risk;
-use super::{Action, Desired, Observed, OrphanedWorkload, Pod, Reason, Standby, workload};
-use annulus_proto::v1::standby;
+use super::{Action, Desired, Observed, OrphanedWorkload, Pod, Quarantine, Reason, workload};
+use annulus_proto::v1::quarantine;
 use dynamo::ring::{Member, Ring};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
@@ -29,19 +29,20 @@ pub(super) fn adopt<'a>(
         // A node serves with a ring (epoch 0 means none), so this cluster has its own, even if the ring's signature is unverifiable.
         return None;
     }
-    let standbys = || observed.pods.iter().filter_map(|pod| Some((pod, pod.standby()?)));
-    let newest = standbys().filter_map(|(_, standby)| standby.ring.as_deref()).max_by_key(|ring| ring.epoch)?;
+    let quarantined = || observed.pods.iter().filter_map(|pod| Some((pod, pod.quarantine()?)));
+    let newest =
+        quarantined().filter_map(|(_, quarantine)| quarantine.ring.as_deref()).max_by_key(|ring| ring.epoch)?;
     let ordinals: Option<Vec<u32>> = newest.members.iter().map(|member| desired.ordinal(&member.name)).collect();
     let has_matching_names =
         ordinals.is_some_and(|ordinals| ordinals.iter().all(|ordinal| *ordinal < ORDINALS_MAX));
     // A volume is foreign if it does not belong to the newest ring. A corrupt volume is exempt, because no other ring could use its
     // data. If the ring's members are not named like this cluster's pods, all volumes are foreign.
-    let is_foreign = |standby: &Standby| {
-        !has_matching_names || (standby.reason != standby::Reason::Corrupt && !standby.belongs_to(newest))
+    let is_foreign = |quarantine: &Quarantine| {
+        !has_matching_names || (quarantine.reason != quarantine::Reason::Corrupt && !quarantine.belongs_to(newest))
     };
-    let foreign: Vec<Reason> = standbys()
-        .filter(|(_, standby)| is_foreign(standby))
-        .map(|(pod, standby)| standby_reason(pod, standby))
+    let foreign: Vec<Reason> = quarantined()
+        .filter(|(_, quarantine)| is_foreign(quarantine))
+        .map(|(pod, quarantine)| quarantine_reason(pod, quarantine))
         .collect();
     if !foreign.is_empty() {
         waiting.extend(foreign);
@@ -52,9 +53,9 @@ pub(super) fn adopt<'a>(
         waiting.extend(unreported);
         return Some(Recovery::Wait(Some(newest)));
     }
-    let present: BTreeSet<Uuid> = standbys()
-        .filter(|(_, standby)| standby.reason == standby::Reason::OtherCluster)
-        .filter_map(|(_, standby)| standby.incarnation)
+    let present: BTreeSet<Uuid> = quarantined()
+        .filter(|(_, quarantine)| quarantine.reason == quarantine::Reason::OtherCluster)
+        .filter_map(|(_, quarantine)| quarantine.incarnation)
         .collect();
     if let Some(reason) = missing_volumes(observed, newest, &present) {
         waiting.push(reason);
@@ -83,11 +84,13 @@ fn unreported_pods(desired: &Desired, observed: &Observed, ring: &Ring) -> Vec<R
     let members_without_pod = BTreeSet::new();
     let pod_count = workload::required_replicas(desired, Some(ring), &members_without_pod);
     // A corrupt volume with this cluster's UID counts as unreported, because it may have held this cluster's own ring.
-    let is_own_corrupt_volume =
-        |standby: &Standby| standby.reason == standby::Reason::Corrupt && standby.cluster == Some(desired.cluster);
+    let is_own_corrupt_volume = |quarantine: &Quarantine| {
+        quarantine.reason == quarantine::Reason::Corrupt && quarantine.cluster == Some(desired.cluster)
+    };
     let has_reported = |pod: &Pod| {
         !pod.terminating
-            && (pod.serving().is_some() || pod.standby().is_some_and(|standby| !is_own_corrupt_volume(standby)))
+            && (pod.serving().is_some()
+                || pod.quarantine().is_some_and(|quarantine| !is_own_corrupt_volume(quarantine)))
     };
     let is_accounted_for = |pod: &Pod| has_reported(pod) || observed.is_volume_lost(desired, pod);
     let ordinals: BTreeSet<u32> = (0..pod_count).chain(observed.pods.iter().map(|pod| pod.ordinal)).collect();
@@ -117,8 +120,9 @@ fn missing_volumes(observed: &Observed, ring: &Ring, present: &BTreeSet<Uuid>) -
 /// because the claims may have been bound to the volumes in a different order.
 fn adopted_ring(desired: &Desired, observed: &Observed, ring: &Ring) -> Ring {
     let pod_of = |member: &Member| {
-        let has_volume =
-            |pod: &&Pod| pod.standby().and_then(|standby| standby.incarnation) == Some(member.incarnation);
+        let has_volume = |pod: &&Pod| {
+            pod.quarantine().and_then(|quarantine| quarantine.incarnation) == Some(member.incarnation)
+        };
         observed.pods.iter().find(has_volume)
     };
     // Maps the new name of each renamed member to its old name.

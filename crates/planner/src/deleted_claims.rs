@@ -17,8 +17,8 @@ use uuid::Uuid;
 fn affected_pods<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator<Item = (&'a Volume, &'a Pod)> {
     let replicas = desired.replicas;
     let deleted = observed.volumes.iter().filter(move |volume| volume.terminating && volume.ordinal < replicas);
-    // A pod in `standby` cannot use its data, and no host can reach a `stranded` volume.
-    let is_used = |pod: &&Pod| !pod.terminating && pod.standby().is_none();
+    // A pod in `quarantine` cannot use its data, and no host can reach a `stranded` volume.
+    let is_used = |pod: &&Pod| !pod.terminating && pod.quarantine().is_none();
     let deleted = deleted.filter(|volume| volume.stranded.is_none());
     deleted.filter_map(move |volume| Some((volume, observed.pod(volume.ordinal).filter(is_used)?)))
 }

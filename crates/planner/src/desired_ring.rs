@@ -1,11 +1,11 @@
 //! Computes the desired ring: the members that should store the data. Partitions move until the published ring matches it.
 //!
 //! A member is identified by its *incarnation*, the ID of its data directory: a pod that gets a new volume is a new member with the
-//! same name. A node is either *serving*, or in *standby* because it cannot use its data (this is unrelated to standby clusters).
+//! same name. A node is either *serving*, or in *quarantine* because it cannot use its data.
 //! `Desired` is the cluster's spec. Functions append to `waiting` the reasons why the cluster cannot reach that spec yet.
 
-use super::{Desired, Observation, Observed, Pod, Reason, ServingNode, Standby, Workload, deleted_claims};
-use annulus_proto::v1::standby;
+use super::{Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, Workload, deleted_claims};
+use annulus_proto::v1::quarantine;
 use dynamo::moves::{DesiredMember, DesiredRing, Reports};
 use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, Member, MemberState, Ring};
 use std::collections::BTreeSet;
@@ -82,7 +82,7 @@ fn has_new_volume(observed: &Observed, ring: &Ring, member: &Member) -> bool {
             && ring.member_by_incarnation(node.incarnation).is_none_or(|other| other.name == member.name)
             // The member's volume is not in any other pod either.
             && observed.serving_node(member.incarnation).is_none()
-            && !observed.pods.iter().filter_map(Pod::standby).any(|standby| standby.incarnation == Some(member.incarnation))
+            && !observed.pods.iter().filter_map(Pod::quarantine).any(|quarantine| quarantine.incarnation == Some(member.incarnation))
     })
 }
 
@@ -127,6 +127,7 @@ pub(super) fn compute(
 
 /// Returns the desired ring with these members, and an empty set of gone incarnations.
 pub(super) fn with_members(desired: &Desired, members: Vec<DesiredMember>, level: u32) -> DesiredRing {
+    // `policy` says whether client writes are refused, and whether keys are evicted.
     let Desired { partitions, quorums, copy_bytes_per_second, policy, .. } = *desired;
     DesiredRing { partitions, level, quorums, members, copy_bytes_per_second, policy, gone: BTreeSet::new() }
 }
@@ -196,15 +197,15 @@ fn candidate_at(
     };
     let pod = observed.pod(ordinal).filter(|pod| !pod.terminating);
     let Some((pod, node)) = pod.and_then(|pod| Some((pod, pod.serving()?))) else {
-        let standby = pod.and_then(|pod| Some((pod, pod.standby()?)));
-        // Two kinds of standby are temporary, and are reported only as "not responding": a node that is about to adopt the ring, and
-        // a member whose corrupt volume will be replaced.
+        let quarantine = pod.and_then(|pod| Some((pod, pod.quarantine()?)));
+        // A node whose quarantine is temporary is reported only as "not responding". It is temporary if the node only needs to receive
+        // the new cluster UID (`is_adopting`), or if the node is a member whose corrupt volume will be replaced.
         let will_be_replaced =
-            |standby: &Standby| current_member.is_some() && standby.reason == standby::Reason::Corrupt;
-        let is_transient = |standby: &Standby| is_adopting(ring, standby) || will_be_replaced(standby);
-        let standby = standby.filter(|(_, standby)| !is_transient(standby));
-        let reason = match (standby, current_member) {
-            (Some((pod, standby)), _) => standby_reason(pod, standby),
+            |quarantine: &Quarantine| current_member.is_some() && quarantine.reason == quarantine::Reason::Corrupt;
+        let is_transient = |quarantine: &Quarantine| is_adopting(ring, quarantine) || will_be_replaced(quarantine);
+        let quarantine = quarantine.filter(|(_, quarantine)| !is_transient(quarantine));
+        let reason = match (quarantine, current_member) {
+            (Some((pod, quarantine)), _) => quarantine_reason(pod, quarantine),
             (None, Some(_)) => unresponsive_reason(observed, ordinal, name),
             (None, None) => Reason::JoinerSilent { pod: name },
         };
@@ -243,7 +244,7 @@ fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason
     let why = match observed.pod(ordinal).map(|pod| (&pod.node, pod.terminating)) {
         Some((_, true)) => "it is being deleted".to_owned(),
         Some((Observation::Unreachable(why), _)) => why.clone(),
-        Some((Observation::Standby(standby), _)) => standby.why.clone(),
+        Some((Observation::Quarantine(quarantine), _)) => quarantine.why.clone(),
         Some((Observation::Serving(_), _)) | None => "there is no such pod".to_owned(),
     };
     Reason::NoAnswer { pod, why }
@@ -251,17 +252,17 @@ fn unresponsive_reason(observed: &Observed, ordinal: u32, pod: String) -> Reason
 
 /// Whether a node's data belongs to this ring, but still carries another cluster UID, as after the `KeyValueCluster` was recreated.
 /// The node *adopts* the new UID when it receives the ring.
-pub(super) fn is_adopting(ring: &Ring, standby: &Standby) -> bool {
-    standby.reason == standby::Reason::OtherCluster && standby.belongs_to(ring)
+pub(super) fn is_adopting(ring: &Ring, quarantine: &Quarantine) -> bool {
+    quarantine.reason == quarantine::Reason::OtherCluster && quarantine.belongs_to(ring)
 }
 
 /// Converts the status of a non-serving node into a reason to wait.
-pub(super) fn standby_reason(pod: &Pod, standby: &Standby) -> Reason {
-    let (pod, why) = (pod.name.clone(), standby.why.clone());
-    match (standby.reason, standby.cluster) {
-        (standby::Reason::OtherCluster, Some(cluster)) => Reason::ForeignData { pod, cluster },
-        (standby::Reason::Corrupt, _) => {
-            Reason::VolumeDamaged { pod, why, precondition: None, incarnation: standby.incarnation }
+pub(super) fn quarantine_reason(pod: &Pod, quarantine: &Quarantine) -> Reason {
+    let (pod, why) = (pod.name.clone(), quarantine.why.clone());
+    match (quarantine.reason, quarantine.cluster) {
+        (quarantine::Reason::OtherCluster, Some(cluster)) => Reason::ForeignData { pod, cluster },
+        (quarantine::Reason::Corrupt, _) => {
+            Reason::VolumeDamaged { pod, why, will_rebuild_when: None, incarnation: quarantine.incarnation }
         }
         _ => Reason::NodeUnable { pod, why },
     }
@@ -294,7 +295,7 @@ fn check_admission(desired: &Desired, ring: &Ring, pod: &Pod, node: &ServingNode
     let is_current = status.epoch == 0 || status.epoch >= ring.epoch;
     if !is_current || status.leftover_partitions > 0 {
         let partitions = status.leftover_partitions;
-        return Err(Reason::JoinerDrops { pod: pod.name.clone(), partitions });
+        return Err(Reason::JoinerDeletingOldData { pod: pod.name.clone(), partitions });
     }
     Ok(())
 }

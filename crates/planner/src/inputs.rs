@@ -5,7 +5,7 @@
 //! volume therefore gets a new incarnation.
 
 use super::{LastBackup, Loss};
-use annulus_proto::v1::{NodeStatus, standby};
+use annulus_proto::v1::{NodeStatus, quarantine};
 use annulus_proto::{FieldError, uuid_from};
 use dynamo::ring::{Policy, Quorums, Ring};
 use dynamo::token::PartitionCount;
@@ -170,7 +170,7 @@ pub enum Observation {
     /// The node responded and is serving.
     Serving(Box<ServingNode>),
     /// The node responded that it cannot use its data. Clients, peers and rebalancing treat it as down.
-    Standby(Box<Standby>),
+    Quarantine(Box<Quarantine>),
     /// The node did not respond, or its response was invalid.
     Unreachable(String),
 }
@@ -190,11 +190,11 @@ pub struct ServingNode {
     pub has_unverified_ring: bool,
 }
 
-/// The status reported by a node that is not serving, because it cannot use its data. Unrelated to a standby *cluster*.
+/// The status reported by a node that is not serving, because it cannot use its data.
 #[derive(Clone, Debug, Default)]
-pub struct Standby {
+pub struct Quarantine {
     /// Why it is not serving.
-    pub reason: standby::Reason,
+    pub reason: quarantine::Reason,
     /// The reason as a message.
     pub why: String,
     /// Identity of its data directory, if that can be read.
@@ -279,9 +279,9 @@ impl Observation {
     /// Parses a node's status.
     #[must_use]
     pub fn from_status(status: NodeStatus) -> Self {
-        let parsed = match &status.standby {
+        let parsed = match &status.quarantine {
             Some(reported) => {
-                Standby::from_status(&status, reported).map(|standby| Self::Standby(Box::new(standby)))
+                Quarantine::from_status(&status, reported).map(|quarantine| Self::Quarantine(Box::new(quarantine)))
             }
             None => ServingNode::from_status(status).map(|node| Self::Serving(Box::new(node))),
         };
@@ -289,8 +289,8 @@ impl Observation {
     }
 }
 
-impl Standby {
-    fn from_status(status: &NodeStatus, reported: &annulus_proto::v1::Standby) -> Result<Self, FieldError> {
+impl Quarantine {
+    fn from_status(status: &NodeStatus, reported: &annulus_proto::v1::Quarantine) -> Result<Self, FieldError> {
         let optional_uuid =
             |field, id: &[u8]| if id.is_empty() { Ok(None) } else { uuid_from(field, id).map(Some) };
         Ok(Self {
@@ -438,15 +438,15 @@ impl Pod {
     pub fn serving(&self) -> Option<&ServingNode> {
         match &self.node {
             Observation::Serving(node) => Some(node),
-            Observation::Standby(_) | Observation::Unreachable(_) => None,
+            Observation::Quarantine(_) | Observation::Unreachable(_) => None,
         }
     }
 
     /// The status of its node, if the node cannot use its data.
     #[must_use]
-    pub fn standby(&self) -> Option<&Standby> {
+    pub fn quarantine(&self) -> Option<&Quarantine> {
         match &self.node {
-            Observation::Standby(standby) => Some(standby),
+            Observation::Quarantine(quarantine) => Some(quarantine),
             Observation::Serving(_) | Observation::Unreachable(_) => None,
         }
     }

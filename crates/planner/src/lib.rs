@@ -26,8 +26,8 @@ mod workload;
 
 pub use action::{Action, Scaling};
 pub use inputs::{
-    Desired, DiskUse, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, ServedTotals, ServingNode,
-    Standby, StoredRing, Volume, Workload,
+    Desired, DiskUse, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, Quarantine, ServedTotals,
+    ServingNode, StoredRing, Volume, Workload,
 };
 pub use loss::{LastBackup, Loss};
 pub use processes::{Process, Processes};
@@ -216,8 +216,9 @@ fn lagging_pods(desired: &Desired, observed: &Observed) -> Vec<String> {
     let is_behind = |node: &ServingNode| {
         node.status.epoch < ring.epoch && node.cluster.is_none_or(|cluster| cluster == desired.cluster)
     };
-    // Here, `standby` is the status of a node that cannot use its data yet.
-    let waits_to_adopt = |pod: &Pod| pod.standby().is_some_and(|standby| desired_ring::is_adopting(ring, standby));
+    // Here, `quarantine` is the status of a node that cannot use its data yet.
+    let waits_to_adopt =
+        |pod: &Pod| pod.quarantine().is_some_and(|quarantine| desired_ring::is_adopting(ring, quarantine));
     let behind = observed.pods.iter().filter(|pod| pod.serving().is_some_and(is_behind) || waits_to_adopt(pod));
     behind.map(|pod| pod.name.clone()).collect()
 }

@@ -63,7 +63,7 @@ pub enum Reason {
         /// Description of the corruption.
         why: String,
         /// Text that completes "the node will be rebuilt once …". `None` if the node will not be rebuilt automatically.
-        precondition: Option<String>,
+        will_rebuild_when: Option<String>,
         /// The member that the data belongs to, if any.
         incarnation: Option<Uuid>,
     },
@@ -169,7 +169,7 @@ pub enum Reason {
         incarnation: Option<Uuid>,
     },
     /// A joining node is still deleting data from an earlier membership.
-    JoinerDrops {
+    JoinerDeletingOldData {
         /// The pod.
         pod: String,
         /// Number of partitions that it still stores.
@@ -342,7 +342,7 @@ impl Reason {
             Self::TakenOver { .. } => "TakenOver",
             Self::VolumesReleased { .. } => "VolumesReleased",
             Self::ClaimDeleted { .. } => "ClaimDeleted",
-            Self::JoinerDrops { .. } => "JoinerDrops",
+            Self::JoinerDeletingOldData { .. } => "JoinerDrops",
             Self::VolumesSwapped { .. } => "VolumesSwapped",
             Self::RestoreNeeds { .. } => "RestoreNeedsMember",
             Self::RingUnverified { .. } => "RingUnverified",

@@ -4,13 +4,13 @@
 //! A lost `ConfigMap` is restored from the nodes' copy with the highest epoch. A new ring is created only after every node that
 //! might hold a ring has confirmed that it has none. Until then, `waiting` collects the reasons, which are shown in the status.
 //!
-//! A `Standby` is a node that responds but cannot use its data. It is unrelated to a standby cluster.
+//! A node is in *quarantine* if it responds but cannot use its data.
 
 use super::action::Recovery;
 use super::{
-    Action, Desired, Observation, Observed, Pod, Reason, ServingNode, Standby, StoredRing, adopt, desired_ring,
+    Action, Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, StoredRing, adopt, desired_ring,
 };
-use annulus_proto::v1::standby;
+use annulus_proto::v1::quarantine;
 use dynamo::moves;
 use dynamo::ring::{DATA_LEVEL_1, Ring};
 use dynamo::token::HashKey;
@@ -66,7 +66,7 @@ fn restore<'a>(
     // Match members to pods by name, not by incarnation (the ID of a data directory). If the pod reports another incarnation, the
     // member's volume is gone, and so is any ring on it.
     let has_responded = |name: &str| {
-        let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.standby().is_some_and(can_be_ignored);
+        let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.quarantine().is_some_and(can_be_ignored);
         observed.pods.iter().any(|pod| pod.name == name && is_conclusive(pod))
     };
     // Skip members that a scale-in has decommissioned. Their pods were removed only after all remaining members had installed the
@@ -96,7 +96,7 @@ fn restore<'a>(
 fn has_reported_ring(pod: &Pod) -> bool {
     match &pod.node {
         Observation::Serving(node) => node.status.epoch == 0 || node.ring.is_some(),
-        Observation::Standby(standby) => can_be_ignored(standby),
+        Observation::Quarantine(quarantine) => can_be_ignored(quarantine),
         Observation::Unreachable(_) => false,
     }
 }
@@ -104,8 +104,8 @@ fn has_reported_ring(pod: &Pod) -> bool {
 /// Whether a non-serving node can be ignored when searching for this cluster's newest ring. That is the case if the node has
 /// not received a ring of this cluster yet, or if its data is corrupt. A newer ring that only a corrupt node holds does not matter,
 /// because no other node has acted on that ring.
-fn can_be_ignored(standby: &Standby) -> bool {
-    matches!(standby.reason, standby::Reason::OtherCluster | standby::Reason::Corrupt)
+fn can_be_ignored(quarantine: &Quarantine) -> bool {
+    matches!(quarantine.reason, quarantine::Reason::OtherCluster | quarantine::Reason::Corrupt)
 }
 
 /// Creates the first ring, if it is certain that the cluster has never had one.
@@ -172,7 +172,7 @@ fn founding_member<'a>(
     };
     let node = match &pod.node {
         Observation::Serving(node) => node,
-        Observation::Standby(standby) => return Err(desired_ring::standby_reason(pod, standby)),
+        Observation::Quarantine(quarantine) => return Err(desired_ring::quarantine_reason(pod, quarantine)),
         Observation::Unreachable(why) => {
             return Err(Reason::NoAnswer { pod: name, why: why.clone() });
         }

@@ -7,8 +7,8 @@
 //! An *incarnation* is the ID of a node's data directory, and identifies a ring member. The pod is recreated with an empty volume,
 //! so it joins as a new incarnation and is rebuilt from the other replicas. A member is *gone* if its data is known to be destroyed.
 
-use super::{Action, Desired, Observed, Pod, Reason, Standby, Volume};
-use annulus_proto::v1::standby;
+use super::{Action, Desired, Observed, Pod, Quarantine, Reason, Volume};
+use annulus_proto::v1::quarantine;
 use dynamo::ring::{Member, Placement, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -30,16 +30,16 @@ pub(super) fn replace_next(
         };
         let is_gone = |member: &&Member| member.gone || gone.contains(&member.incarnation);
         let members: Vec<&Member> = members_on_volume(ring, pod).filter(|member| !is_gone(member)).collect();
-        // A node that runs but cannot use its data reports a `Standby` status with the reason.
-        let corrupt = pod.standby().filter(|standby| standby.reason == standby::Reason::Corrupt);
+        // A node that runs but cannot use its data reports a `Quarantine` status with the reason.
+        let corrupt = pod.quarantine().filter(|quarantine| quarantine.reason == quarantine::Reason::Corrupt);
         let (why, blocker) = match (&volume.stranded, corrupt) {
             // An administrator has abandoned the data. Still keep a pod that Kubernetes reports as ready: its node may have missed
             // just one status request.
             _ if !pod.ready && members.iter().any(|member| observed.abandoned.contains(&member.incarnation)) => {
                 ("an administrator accepted the loss of its data".to_owned(), None)
             }
-            (_, Some(standby)) => {
-                (standby.why.clone(), corrupt_volume_blocker(observed, ring, gone, &members, pod, standby))
+            (_, Some(quarantine)) => {
+                (quarantine.why.clone(), corrupt_volume_blocker(observed, ring, gone, &members, pod, quarantine))
             }
             (Some(why), None) => {
                 (why.clone(), stranded_volume_blocker(desired, observed, ring, &members, pod, volume, why))
@@ -59,7 +59,7 @@ pub(super) fn replace_next(
 pub(super) fn replace_abandoned(observed: &Observed) -> Option<Action> {
     observed.volumes.iter().find_map(|volume| {
         let pod = observed.pod(volume.ordinal).filter(|pod| !pod.terminating)?;
-        let corrupt = pod.standby().filter(|standby| standby.reason == standby::Reason::Corrupt)?;
+        let corrupt = pod.quarantine().filter(|quarantine| quarantine.reason == quarantine::Reason::Corrupt)?;
         let is_abandoned = observed.abandoned.contains(&corrupt.incarnation?);
         is_abandoned.then(|| replace_volume(volume, pod, corrupt.why.clone()))
     })
@@ -68,7 +68,7 @@ pub(super) fn replace_abandoned(observed: &Observed) -> Option<Action> {
 /// Returns the members whose data is on a pod's volume. If the pod's node reports an incarnation, that is the only member.
 /// Otherwise, returns all members with the pod's name.
 fn members_on_volume<'a>(ring: &'a Ring, pod: &'a Pod) -> impl Iterator<Item = &'a Member> {
-    let reported = pod.standby().and_then(|standby| standby.incarnation);
+    let reported = pod.quarantine().and_then(|quarantine| quarantine.incarnation);
     ring.members
         .iter()
         .filter(move |member| reported.map_or(member.name == pod.name, |reported| reported == member.incarnation))
@@ -144,13 +144,13 @@ fn corrupt_volume_blocker(
     gone: &BTreeSet<Uuid>,
     members: &[&Member],
     pod: &Pod,
-    standby: &Standby,
+    quarantine: &Quarantine,
 ) -> Option<Reason> {
     let precondition = members.iter().find_map(|member| unmet_precondition(observed, ring, gone, member));
     precondition.map(|precondition| Reason::VolumeDamaged {
         pod: pod.name.clone(),
-        why: standby.why.clone(),
-        precondition: Some(precondition),
+        why: quarantine.why.clone(),
+        will_rebuild_when: Some(precondition),
         incarnation: members.first().map(|member| member.incarnation),
     })
 }

@@ -1,20 +1,20 @@
 //! Rolling restarts: one pod at a time, and only while the cluster is otherwise healthy.
 //!
 //! `Workload` describes the `StatefulSet`, and a pod is *outdated* if it was created from an older pod template. `Pod::serving`
-//! returns the status of the pod's node if that node is serving, and `Pod::standby` returns it if the node cannot use its volume.
+//! returns the status of the pod's node if that node is serving, and `Pod::quarantine` returns it if the node cannot use its volume.
 
 use super::{Action, Desired, Observed, Pod, Reason, Workload};
 use dynamo::ring::Ring;
 
-/// Restarts an outdated pod whose node is not running or cannot use its volume. It does not wait for a healthy cluster,
-/// because a pod template whose pods fail to start could then never be replaced.
+/// Restarts an outdated pod whose node is not running or cannot use its volume. It does not wait for a healthy cluster.
+/// If it did, a pod template whose pods fail to start could never be replaced.
 pub(super) fn restart_broken(observed: &Observed, workload: &Workload) -> Option<Action> {
     observed
         .pods
         .iter()
         .rev()
         .find(|pod| {
-            is_outdated(observed, pod, workload) && !pod.ready && (is_down(pod) || pod.standby().is_some())
+            is_outdated(observed, pod, workload) && !pod.ready && (is_down(pod) || pod.quarantine().is_some())
         })
         .map(restart)
 }

@@ -383,13 +383,8 @@ pub enum RequestError {
     },
     /// The key has the maximum number of concurrent values. Nothing was written. The client must read and merge the values, and
     /// write the result with the causal context of that read.
-    #[error(
-        "the key has {siblings} concurrent values, the maximum; get them, merge them and put the result with the context"
-    )]
-    TooManySiblings {
-        /// The number of concurrent values.
-        siblings: usize,
-    },
+    #[error("{0}")]
+    TooManySiblings(String),
     /// The disk is full. Nothing was written on this node, and reads still work.
     #[error("{0}")]
     DiskFull(String),

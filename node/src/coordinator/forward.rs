@@ -129,6 +129,7 @@ pub(super) fn error_from_failure(failure: Failure) -> RequestError {
         Ok(failure::Code::Invalid) => RequestError::Invalid(failure.message),
         Ok(failure::Code::Unavailable) => RequestError::Unavailable { got: 0, need: 1, missing: failure.message },
         Ok(failure::Code::DiskFull) => RequestError::DiskFull(failure.message),
+        Ok(failure::Code::TooManySiblings) => RequestError::TooManySiblings(failure.message),
         _ => RequestError::Storage(failure.message),
     }
 }
@@ -142,10 +143,26 @@ pub(super) fn failure_code(error: &RequestError) -> failure::Code {
         RequestError::Overloaded(_) => failure::Code::Overloaded,
         RequestError::DiskFull(_) => failure::Code::DiskFull,
         RequestError::Storage(_) => failure::Code::Storage,
-        RequestError::TooManySiblings { .. } => failure::Code::TooManySiblings,
+        RequestError::TooManySiblings(_) => failure::Code::TooManySiblings,
         RequestError::NoRing => failure::Code::NotAReplica,
         RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } | RequestError::Invalid(_) => {
             failure::Code::Invalid
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// These errors promise the client that nothing was written. `Storage`, the default, does not.
+    #[test]
+    fn rejections_keep_their_kind_when_a_write_is_forwarded() {
+        for error in [RequestError::TooManySiblings, RequestError::DiskFull, RequestError::Invalid] {
+            let sent = error(String::from("reason"));
+            let (code, message) = (failure_code(&sent).into(), sent.to_string());
+            let received = error_from_failure(Failure { code, message, ..Failure::default() });
+            assert_eq!(std::mem::discriminant(&received), std::mem::discriminant(&sent), "{received:?}");
         }
     }
 }

@@ -104,7 +104,9 @@ impl From<StorageError> for RequestError {
 impl From<ReplicaError> for RequestError {
     fn from(error: ReplicaError) -> Self {
         match error {
-            ReplicaError::TooManySiblings { siblings } => Self::TooManySiblings { siblings },
+            ReplicaError::TooManySiblings { siblings } => Self::TooManySiblings(format!(
+                "the key has {siblings} concurrent values, the maximum; get them, merge them and put the result with the context"
+            )),
             ReplicaError::Storage(error) => error.into(),
             // The key has an undecided transaction, so the one replica that was asked cannot respond.
             ReplicaError::Undecided => Self::Unavailable { got: 0, need: 1, missing: error.to_string() },

@@ -141,7 +141,7 @@ async fn request_errors_map_to_status_codes() {
         (RequestError::Unavailable { got: 1, need: 2, missing: "demo-2".into() }, Code::Unavailable),
         (RequestError::Overloaded("full"), Code::ResourceExhausted),
         (RequestError::DiskFull("disk full".to_owned()), Code::ResourceExhausted),
-        (RequestError::TooManySiblings { siblings: 100 }, Code::FailedPrecondition),
+        (RequestError::TooManySiblings(String::from("too many values")), Code::FailedPrecondition),
         (RequestError::Invalid("x".into()), Code::InvalidArgument),
         (RequestError::Storage("x".into()), Code::Internal),
         (RequestError::Uncertain("demo-2 has not answered".into()), Code::Unavailable),

@@ -1,8 +1,10 @@
 //! Deleted and expired keys are removed from disk, and are never resurrected.
 //!
-//! An `Object` is the stored form of a key: its value or tombstone, with version metadata. Each node stores all keys, and r = w = 1.
+//! An `Object` is the stored form of a key: its value or tombstone, with version metadata.
 //! Garbage collection runs these stages on all members: `Confirm` (the node has exactly this dead object), `Settle` (wait for the
 //! writes in flight), `Check` (confirm again, and the node has no hint for the key), and `Remove`.
+//!
+//! In these tests, each of the three nodes stores all keys, and r = w = 1.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_payload, with_value};
 use annulus_node::config::Limits;
@@ -149,7 +151,8 @@ async fn replica_refuses_to_collect_objects_that_differ_or_have_a_hint() {
         (key(3), with_payload(&live(3), OTHER_DELETER, wall_ms() - 30_000, None, Payload::Tombstone).encode()),
     ];
     cluster.preload(0, items.clone());
-    // A hint with an older value of key 1, for node 2, which is down. Its key starts with that node's ID (its incarnation).
+    // Node 2 is down. Node 0 holds a hint for it, with an older value of key 1. The hint's storage key starts with the incarnation
+    // (the ID) of node 2.
     let mut hint_key = incarnation(2).as_bytes().to_vec();
     hint_key.extend_from_slice(&cluster.storage_key(&key(1)));
     let hint = Change::Put { space: Keyspace::Hints, key: Bytes::from(hint_key), value: live(0).encode() };

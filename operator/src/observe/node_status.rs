@@ -1,6 +1,6 @@
 //! Queries the status of all nodes concurrently.
 //!
-//! A node is in *standby* if it responds but cannot use its data, for example because the data belongs to a deleted cluster.
+//! A node is in *quarantine* if it responds but cannot use its data, for example because the data belongs to a deleted cluster.
 
 use crate::nodes::NodeClient;
 use annulus_planner::{Observation, Pod, StoredRing};
@@ -16,7 +16,7 @@ pub async fn query_node(nodes: &NodeClient, ip: IpAddr) -> Observation {
     }
 }
 
-/// Queries every pod that has an IP address, and records the result in `pod.node`. Also fetches the ring from standby nodes, and
+/// Queries every pod that has an IP address, and records the result in `pod.node`. Also fetches the ring from quarantined nodes, and
 /// from nodes that may have a newer ring than `stored`, the ring in the `ConfigMap`.
 ///
 /// `known_epoch` is the ring's version in the cluster's status. If `stored` is older than that, it is treated as missing.
@@ -35,7 +35,7 @@ pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &S
         pod.node = observation;
         let should_fetch_ring = match &pod.node {
             Observation::Serving(serving) => serving.status.epoch > trusted_epoch,
-            Observation::Standby(standby) => standby.holds_ring,
+            Observation::Quarantine(quarantine) => quarantine.holds_ring,
             Observation::Unreachable(_) => false,
         };
         if !should_fetch_ring {
@@ -45,8 +45,8 @@ pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &S
             Ok(signed) => signed,
             Err(error) => {
                 tracing::warn!(pod = pod.name, %error, "cannot read the ring of a node");
-                // A standby node is identified only by its ring, so without the ring it counts as unreachable.
-                if pod.standby().is_some() {
+                // A quarantined node is identified only by its ring, so without the ring it counts as unreachable.
+                if pod.quarantine().is_some() {
                     pod.node = Observation::Unreachable(error.to_string());
                 }
                 return;
@@ -57,7 +57,7 @@ pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &S
             Observation::Serving(serving) if nodes.trusts(&signed) => serving.ring = parsed,
             Observation::Serving(serving) => serving.has_unverified_ring = true,
             // Skip the signature check: the ring may be that of a deleted cluster, whose signing keys were deleted with it.
-            Observation::Standby(standby) => standby.ring = parsed,
+            Observation::Quarantine(quarantine) => quarantine.ring = parsed,
             Observation::Unreachable(_) => {}
         }
     }))

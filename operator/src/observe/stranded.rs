@@ -57,7 +57,7 @@ impl StrandedSince {
     pub fn record(&mut self, observed: &mut Observed, now: Instant) {
         let Observed { pods, volumes, .. } = observed;
         let mut previous = std::mem::take(&mut self.0);
-        if !pods.iter().any(|pod| pod.serving().is_some() || pod.standby().is_some()) {
+        if !pods.iter().any(|pod| pod.serving().is_some() || pod.quarantine().is_some()) {
             previous.clear();
         }
         for pod in pods {

@@ -382,13 +382,13 @@ fn volumes_that_cannot_expand_do_not_block_scale_in() {
     assert_eq!(world.pods.len(), 3);
 }
 
-/// A spec change raises the `revision` of the pod template, and makes the applied Kubernetes objects outdated (`objects_current`).
+/// A spec change raises the `revision` of the pod template, and makes the applied Kubernetes objects outdated (`generated_objects_up_to_date`).
 #[test]
 fn a_new_template_restarts_every_pod_once() {
     let mut world = World::new(3, 13);
     world.converge();
     world.revision = 2;
-    world.objects_current = false;
+    world.generated_objects_up_to_date = false;
     world.converge();
     assert!(world.pods.values().all(|pod| pod.revision == "r2"));
     assert_eq!(world.actions.iter().filter(|action| **action == "RestartPod").count(), 3);
@@ -399,13 +399,13 @@ fn rollout_of_a_broken_template_stops_and_can_be_fixed() {
     let mut world = World::new(3, 13);
     world.converge();
     world.unready_revision = Some("r2".to_owned());
-    (world.revision, world.objects_current) = (2, false);
+    (world.revision, world.generated_objects_up_to_date) = (2, false);
     for _ in 0..20 {
         world.tick();
     }
     let restarted = world.pods.values().filter(|pod| pod.revision == "r2").count();
     assert_eq!(restarted, 1, "no other pod restarts while one is not ready");
-    (world.revision, world.objects_current) = (3, false);
+    (world.revision, world.generated_objects_up_to_date) = (3, false);
     world.converge();
     assert!(world.pods.values().all(|pod| pod.revision == "r3"));
 }
@@ -500,7 +500,7 @@ fn apply_event(world: &mut World, event: &Event, losses: &mut u32) {
         }
         Event::NewTemplate => {
             world.revision += 1;
-            world.objects_current = false;
+            world.generated_objects_up_to_date = false;
         }
         // At most one loss: with n = 3 and r = w = 2, a second one may legitimately lose data.
         Event::LoseVolume(ordinal) if *losses == 0 && world.volumes.contains_key(ordinal) => {

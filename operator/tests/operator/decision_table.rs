@@ -8,9 +8,9 @@
 
 use crate::world::World;
 use annulus_planner::{
-    Desired, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, ServingNode, Standby, StoredRing, plan,
+    Desired, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, Quarantine, ServingNode, StoredRing, plan,
 };
-use annulus_proto::v1::standby;
+use annulus_proto::v1::quarantine;
 use dynamo::ring::Quorums;
 use dynamo::token::{HashKey, PartitionCount};
 use uuid::Uuid;
@@ -81,12 +81,12 @@ fn serving_node(observed: &mut Observed, ordinal: u32) -> &mut ServingNode {
     }
 }
 
-/// Makes a pod's node report that it cannot use its data. Such a node is in *standby*: it reports its status, but serves nothing.
-fn make_unusable(observed: &mut Observed, ordinal: u32, reason: standby::Reason) {
+/// Makes a pod's node report that it cannot use its data. Such a node is in *quarantine*: it reports its status, but serves nothing.
+fn make_unusable(observed: &mut Observed, ordinal: u32, reason: quarantine::Reason) {
     let ServingNode { incarnation, .. } = *serving_node(observed, ordinal);
     let (cluster, why) = (Some(Uuid::from_u128(99)), "its volume is unusable".to_owned());
-    let standby = Standby { reason, why, incarnation: Some(incarnation), cluster, ..Standby::default() };
-    pod(observed, ordinal).node = Observation::Standby(Box::new(standby));
+    let quarantine = Quarantine { reason, why, incarnation: Some(incarnation), cluster, ..Quarantine::default() };
+    pod(observed, ordinal).node = Observation::Quarantine(Box::new(quarantine));
 }
 
 fn with_observed(world: &World, change: impl FnOnce(&mut Observed)) -> Situation {
@@ -112,7 +112,9 @@ fn first_ring_rows() -> Vec<(&'static str, Situation)> {
         ),
         (
             "no ring; a volume holds another cluster's data",
-            with_observed(&without_ring(3), |observed| make_unusable(observed, 1, standby::Reason::OtherCluster)),
+            with_observed(&without_ring(3), |observed| {
+                make_unusable(observed, 1, quarantine::Reason::OtherCluster)
+            }),
         ),
         (
             "no ring, although the status records one",
@@ -239,9 +241,9 @@ fn adoption_rows() -> Vec<(&'static str, Situation)> {
         ("two of three volumes are missing, and an administrator has abandoned them", situation(&abandoned)),
         ("a volume holds the data of yet another cluster", {
             with_observed(&recreated(3), |observed| {
-                if let Observation::Standby(standby) = &mut pod(observed, 1).node {
-                    standby.incarnation = Some(Uuid::from_u128(1));
-                    standby.ring.as_mut().unwrap().hash_key = HashKey([9; 16]);
+                if let Observation::Quarantine(quarantine) = &mut pod(observed, 1).node {
+                    quarantine.incarnation = Some(Uuid::from_u128(1));
+                    quarantine.ring.as_mut().unwrap().hash_key = HashKey([9; 16]);
                 }
             })
         }),
@@ -273,7 +275,7 @@ fn joining_rows() -> Vec<(&'static str, Situation)> {
         ),
         (
             "a new node's volume holds another cluster's data",
-            with_observed(&joined, |observed| make_unusable(observed, 4, standby::Reason::OtherCluster)),
+            with_observed(&joined, |observed| make_unusable(observed, 4, quarantine::Reason::OtherCluster)),
         ),
     ]
 }
@@ -621,7 +623,7 @@ fn volume_rows() -> Vec<(&'static str, Situation)> {
             corrupt(|observed| serving_node(observed, 2).status.hints = 1),
         ),
         ("a node's data is corrupt, and so is another's", {
-            corrupt(|observed| make_unusable(observed, 2, standby::Reason::Corrupt))
+            corrupt(|observed| make_unusable(observed, 2, quarantine::Reason::Corrupt))
         }),
         (
             "`spec.partitions` is raised",
@@ -643,7 +645,7 @@ fn volume_rows() -> Vec<(&'static str, Situation)> {
 /// Three members, one of which has corrupt data.
 fn corrupt(change: impl FnOnce(&mut Observed)) -> Situation {
     with_observed(&converged(3), |observed| {
-        make_unusable(observed, 1, standby::Reason::Corrupt);
+        make_unusable(observed, 1, quarantine::Reason::Corrupt);
         change(observed);
     })
 }

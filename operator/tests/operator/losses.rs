@@ -196,7 +196,7 @@ fn no_deleted_pvc_is_replaced_while_a_node_is_unresponsive() {
     delete_claims(&mut world);
     world.pods.get_mut(&1).unwrap().silent = true;
     // Change the pod template, which would normally restart the pods.
-    (world.revision, world.objects_current) = (2, false);
+    (world.revision, world.generated_objects_up_to_date) = (2, false);
     for _ in 0..60 {
         world.tick();
     }

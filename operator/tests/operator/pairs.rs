@@ -85,7 +85,7 @@ impl Change {
             }
             Restart => {
                 world.revision += 1;
-                world.objects_current = false;
+                world.generated_objects_up_to_date = false;
             }
             GrowVolumes => world.desired.volume_bytes *= 2,
             LoseVolume => world.lose_volume(FAILING_POD),
@@ -93,8 +93,8 @@ impl Change {
         }
     }
 
-    /// Returns whether reverting this change needs no more copying than the change itself did. Lowering n does not qualify,
-    /// because it drops replicas without copying any.
+    /// Returns whether reverting this change copies at most as much as the change did. Lowering n copies nothing, but reverting it
+    /// must copy the dropped replicas back. A split or a loss cannot be reverted.
     fn is_cheap_to_revert(self) -> bool {
         !matches!(self, FactorDown | Split | LoseVolume | LoseHost)
     }

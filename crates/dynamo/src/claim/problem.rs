@@ -22,7 +22,8 @@ pub(super) struct Problem {
     pub(super) rule: ZoneRule,
     /// Whether a list uses each zone at most once. If so, the spacing rule applies to zones as well as to members.
     pub(super) distinct_zones: bool,
-    /// Whether to aim for n + 1 distinct owners in a row instead of n. Set if that would preserve the spacing when a member leaves.
+    /// Whether to aim for n + 1 distinct owners in a row instead of n, so that the spacing survives when a member leaves. True if
+    /// a list may repeat a zone, or if there are more than 2n zones.
     pub(super) wants_headroom: bool,
     /// Each member's exact, fractional share of the replicas and partitions.
     pub(super) fair: FairShares,
@@ -100,8 +101,8 @@ impl Problem {
 /// Returns a lower bound on spacing violations.
 ///
 /// If every list has exactly one member of each zone, the owners' zones must repeat with period n. That pattern closes around the
-/// ring only if n divides Q. Otherwise there is at least one violation. For n > 2 there are at least two, because one window cannot
-/// be the only invalid one.
+/// ring only if n divides Q. Otherwise there is at least one violation. For n > 2 there are at least two: if all windows but one were
+/// valid, their overlaps would still force period n around the whole ring.
 fn violations_min(q: usize, rule: &ZoneRule) -> usize {
     let periodic = rule.per_zone == 1 && rule.extras == 0;
     if periodic && !q.is_multiple_of(rule.n) { 2.min(rule.n - 1) } else { 0 }

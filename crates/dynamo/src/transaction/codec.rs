@@ -4,6 +4,10 @@
 //! A proposal carries a *batch* of writes. A proposal with a condition is an *intent*: it takes effect only if its cross-slot
 //! transaction commits in the `home` slot. `placement_epoch` is the version of the slot's preference lists.
 //!
+//! A leader numbers its proposals within a ballot. A batch keeps the ballot and number of its first proposal as its `id`, even if
+//! another leader proposes it again. `previous_writes` lets a replica catch up if it has missed the previous batch. To skip the read
+//! phase, a leader may send the hash of its copy of each object, and replicas check that their copies match.
+//!
 //! ```text
 //! record    = version:u8 (1)  promised:ballot  decided:u8  accepted:optional proposal
 //! message   = version:u8 (1)  kind:u8  fields                 see `encode`
@@ -13,7 +17,8 @@
 //! batch_id  = ballot  number:varint
 //! proposal  = ballot  number:varint  placement_epoch:varint  id:batch_id  items  [CONDITION_TAG condition]
 //!             previous_batch:optional batch_id  previous_writes:items
-//! condition = home:varint (< 16384)  ballot  counter:varint   from data level 5
+//! condition = home:varint (< 16384)  ballot  counter:varint   from data level 5; the transaction has committed once the home slot's
+//!                                                             commit record has this version-vector counter for the ballot's actor
 //! items     = count:varint  (key:bytes  object:bytes)*
 //! bytes     = length:varint  bytes
 //! optional  = 0 | 1 value
@@ -28,8 +33,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 const CONDITION_TAG: u8 = 2;
 /// Minimum encoded size of an optional value: its flag.
 const OPTIONAL_BYTES_MIN: usize = 1;
-/// Minimum encoded size of a key with its hash: the length of the key, and eight bytes of hash.
-const KEY_HASH_BYTES_MIN: usize = 9;
+/// Minimum encoded size of a key with the hash of its object: the length of the key, and eight bytes of hash.
+const COPY_HASH_BYTES_MIN: usize = 9;
 /// Minimum encoded size of an item: the lengths of its key and its object.
 const ITEM_BYTES_MIN: usize = 2;
 
@@ -75,7 +80,7 @@ impl Message {
                 out.put_u8(1);
                 put_ballot(&mut out, *ballot);
                 put_optional(&mut out, decided.as_ref(), put_batch_id);
-                put_key_hashes(&mut out, keys);
+                put_copy_hashes(&mut out, keys);
             }
             Self::Accept(proposal) => {
                 out.put_u8(2);
@@ -88,7 +93,7 @@ impl Message {
             Self::AcceptIfCopiesMatch(proposal, keys) => {
                 out.put_u8(4);
                 put_proposal(&mut out, proposal);
-                put_key_hashes(&mut out, keys);
+                put_copy_hashes(&mut out, keys);
             }
         }
         out.freeze()
@@ -104,11 +109,11 @@ impl Message {
             1 => Ok(Self::Read {
                 ballot: read_ballot(reader)?,
                 decided: read_optional(reader, read_batch_id)?,
-                keys: read_key_hashes(reader)?,
+                keys: read_copy_hashes(reader)?,
             }),
             2 => Ok(Self::Accept(read_proposal(reader)?)),
             3 => Ok(Self::Decided(read_batch_id(reader)?)),
-            4 => Ok(Self::AcceptIfCopiesMatch(read_proposal(reader)?, read_key_hashes(reader)?)),
+            4 => Ok(Self::AcceptIfCopiesMatch(read_proposal(reader)?, read_copy_hashes(reader)?)),
             _ => Err(CodecError::NotCanonical),
         })
     }
@@ -275,7 +280,7 @@ fn read_condition(reader: &mut Input) -> Result<CommitCondition, CodecError> {
     Ok(CommitCondition { home, ballot: read_ballot(reader)?, counter: reader.varint()? })
 }
 
-fn put_key_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {
+fn put_copy_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {
     put_varint(out, keys.len() as u64);
     for (key, hash) in keys {
         put_bytes(out, key);
@@ -283,8 +288,8 @@ fn put_key_hashes(out: &mut BytesMut, keys: &[(Bytes, u64)]) {
     }
 }
 
-fn read_key_hashes(reader: &mut Input) -> Result<Vec<(Bytes, u64)>, CodecError> {
-    reader.read_vec(KEY_HASH_BYTES_MIN, |reader| Ok((reader.bytes()?, reader.fixed_u64()?)))
+fn read_copy_hashes(reader: &mut Input) -> Result<Vec<(Bytes, u64)>, CodecError> {
+    reader.read_vec(COPY_HASH_BYTES_MIN, |reader| Ok((reader.bytes()?, reader.fixed_u64()?)))
 }
 
 fn put_items(out: &mut BytesMut, items: &[Item]) {

@@ -100,7 +100,7 @@ fn replicas_are_in_distinct_zones_and_balanced_within_each() {
         let step = cluster.step();
         assert!(
             step.claim.spacing_violations <= 2,
-            "some violations are unavoidable, because 1024 partitions do not divide among 3 zones"
+            "at most 2 violations are expected, because 1024 partitions do not divide among 3 zones"
         );
         for (member, load) in cluster.members.iter().zip(&step.loads) {
             let in_zone = cluster.members.iter().filter(|other| other.zone == member.zone).count();

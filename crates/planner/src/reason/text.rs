@@ -32,7 +32,10 @@ impl fmt::Display for Reason {
                 f,
                 "the host of joining pod {pod} has no zone; add the label that spec.zones.topologyKey names"
             ),
-            Self::JoinerDrops { pod, partitions } => {
+            Self::JoinerDeletingOldData { pod, partitions: 0 } => {
+                write!(f, "joining pod {pod} has not installed the current ring yet")
+            }
+            Self::JoinerDeletingOldData { pod, partitions } => {
                 write!(f, "joining pod {pod} is still deleting {partitions} partitions from an earlier membership")
             }
             Self::RestoreNeeds { member } => write!(
@@ -87,9 +90,9 @@ impl Reason {
                 f,
                 "the volume of {pod} contains data of another cluster ({cluster}), which was left unchanged; use that data under its original cluster name, and give {pod} another volume"
             ),
-            Self::VolumeDamaged { pod, why, precondition, incarnation } => {
+            Self::VolumeDamaged { pod, why, will_rebuild_when, incarnation } => {
                 write!(f, "the data of {pod} is corrupt, so it is not serving: {why}; ")?;
-                match precondition {
+                match will_rebuild_when {
                     Some(precondition) => {
                         write!(f, "it will be rebuilt from the other replicas once {precondition}")?
                     }

@@ -158,7 +158,7 @@ fn request_error_message(error: &RequestError) -> String {
         RequestError::KeyTooLong { bytes, bytes_max } => {
             format!("ERR key too large ({bytes} bytes, limit {bytes_max})")
         }
-        RequestError::TooManySiblings { .. } | RequestError::Invalid(_) => format!("ERR {error}"),
+        RequestError::TooManySiblings(_) | RequestError::Invalid(_) => format!("ERR {error}"),
     }
 }
 

@@ -41,7 +41,7 @@ struct Loaded {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorUsersReport {
     /// SHA-256 of the loaded file in hexadecimal, or empty if there is none.
-    pub file: String,
+    pub file_hash: String,
     /// Users that have fewer permissions than their rules specify, each with the reason.
     pub refused: BTreeMap<String, String>,
 }
@@ -128,8 +128,8 @@ fn parse(text: &str) -> Loaded {
             refused.insert(name.to_owned(), why);
         }
     }
-    let file = to_hex(&hash(text.as_bytes()));
-    Loaded { operator_users, report: OperatorUsersReport { file, refused }, ..Loaded::default() }
+    let file_hash = to_hex(&hash(text.as_bytes()));
+    Loaded { operator_users, report: OperatorUsersReport { file_hash, refused }, ..Loaded::default() }
 }
 
 /// Builds a user from ACL rules. Returns the user and the last unknown rule seen, if any. An unknown `+` rule is skipped, because it

@@ -5,8 +5,8 @@ use tonic::{Code, Status};
 
 /// Returns the status for a failed request.
 ///
-/// After UNAVAILABLE or DEADLINE_EXCEEDED, a write may or may not have been stored. After RESOURCE_EXHAUSTED, INVALID_ARGUMENT or
-/// FAILED_PRECONDITION, nothing was stored.
+/// After UNAVAILABLE, DEADLINE_EXCEEDED or INTERNAL, a write may or may not have been stored. After RESOURCE_EXHAUSTED,
+/// INVALID_ARGUMENT or FAILED_PRECONDITION, nothing was stored.
 pub(super) fn to_status(error: &RequestError) -> Status {
     let code = match error {
         // `NoRing`: this node has not received the ring yet. `Uncertain`: the outcome of a write is unknown.
@@ -16,7 +16,7 @@ pub(super) fn to_status(error: &RequestError) -> Status {
             Code::InvalidArgument
         }
         // The key has too many concurrent versions (siblings).
-        RequestError::TooManySiblings { .. } => Code::FailedPrecondition,
+        RequestError::TooManySiblings(_) => Code::FailedPrecondition,
         RequestError::Storage(_) => Code::Internal,
         RequestError::TimedOut(_) => Code::DeadlineExceeded,
     };

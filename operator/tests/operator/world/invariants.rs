@@ -56,8 +56,8 @@ impl World {
             Action::RestartPod { name, .. } => {
                 // A pod that serves no clients may be recreated at any time.
                 let ordinal = self.desired.ordinal(name).unwrap();
-                // `standby` returns the reason why a node cannot use its data, if there is one.
-                let has_usable_data = self.volumes[&ordinal].node.standby(self.desired.cluster).is_none();
+                // `quarantine` returns the reason why a node cannot use its data, if there is one.
+                let has_usable_data = self.volumes[&ordinal].node.quarantine(self.desired.cluster).is_none();
                 let is_serving = has_usable_data && self.pods[&ordinal].unscheduled.is_none();
                 let is_rebalancing = self.ring().is_some_and(|ring| ring.target.is_some());
                 assert!(!(is_serving && is_rebalancing), "a restart while partitions move");

@@ -54,7 +54,7 @@ pub struct World {
     /// The `StatefulSet`.
     pub workload: Option<Workload>,
     /// Whether the Kubernetes objects that the operator generates are up to date.
-    pub objects_current: bool,
+    pub generated_objects_up_to_date: bool,
     /// Pods with this template revision run, but never become ready.
     pub unready_revision: Option<String>,
     /// The pod template revision that the operator's next write of the `StatefulSet` sets.
@@ -92,7 +92,7 @@ impl World {
             desired: desired(replicas, quorums),
             workload: None,
             unready_revision: None,
-            objects_current: false,
+            generated_objects_up_to_date: false,
             revision: 1,
             pods: BTreeMap::new(),
             volumes: BTreeMap::new(),
@@ -196,8 +196,8 @@ impl World {
 
     /// Lets nodes copy and drop partitions, deliver hints, and gossip the ring.
     fn step_nodes(&mut self) {
-        // `standby` returns a reason if the node's data is corrupt or belongs to another cluster.
-        let serves = |ordinal| self.volumes[ordinal].node.standby(self.desired.cluster).is_none();
+        // `quarantine` returns a reason if the node's data is corrupt or belongs to another cluster.
+        let serves = |ordinal| self.volumes[ordinal].node.quarantine(self.desired.cluster).is_none();
         let up = self.pods.iter().filter(|(ordinal, pod)| !pod.silent && serves(ordinal));
         let up: Vec<u32> = up.map(|(ordinal, _)| *ordinal).collect();
         let newest =
@@ -282,7 +282,8 @@ impl World {
     /// Deletes and recreates the `KeyValueCluster`, which gets a new UID. Only the volumes remain.
     pub fn recreate(&mut self) {
         self.desired.cluster = Uuid::from_u128(self.rng.random());
-        (self.workload, self.config_map, self.status_epoch, self.objects_current) = (None, None, 0, false);
+        (self.workload, self.config_map, self.status_epoch, self.generated_objects_up_to_date) =
+            (None, None, 0, false);
         self.pods.clear();
     }
 

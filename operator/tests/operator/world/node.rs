@@ -3,7 +3,7 @@
 //! A node is *listed* for a partition if it is in the partition's current preference list, or in the second list that the partition
 //! has while it moves. A node that enters a list *fills* the partition by copying it from the current replicas.
 
-use annulus_proto::v1::{Moved, NodeStatus, SignedRing, Standby, Synced, standby};
+use annulus_proto::v1::{Moved, NodeStatus, Quarantine, SignedRing, Synced, quarantine};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Placement, Ring};
 use rand::Rng;
@@ -48,13 +48,13 @@ impl FakeNode {
         Self { incarnation, cluster, ..Self::default() }
     }
 
-    /// Returns the reason why the node is on *standby*: it cannot use its data in `cluster`, and responds only to the operator.
+    /// Returns the reason why the node is in *quarantine*: it cannot use its data in `cluster`, and responds only to the operator.
     /// Returns `None` if the node can serve.
-    pub fn standby(&self, cluster: Uuid) -> Option<standby::Reason> {
+    pub fn quarantine(&self, cluster: Uuid) -> Option<quarantine::Reason> {
         // A node that never had a ring has no data, so it can join any cluster.
         match (self.corrupt, self.cluster == cluster || self.ring.is_none()) {
-            (true, _) => Some(standby::Reason::Corrupt),
-            (false, false) => Some(standby::Reason::OtherCluster),
+            (true, _) => Some(quarantine::Reason::Corrupt),
+            (false, false) => Some(quarantine::Reason::OtherCluster),
             (false, true) => None,
         }
     }
@@ -92,12 +92,12 @@ impl FakeNode {
     }
 
     pub fn status(&self, cluster: Uuid) -> NodeStatus {
-        if let Some(reason) = self.standby(cluster) {
+        if let Some(reason) = self.quarantine(cluster) {
             let ring_epoch = self.ring.as_ref().filter(|_| !self.corrupt).map_or(0, |ring| ring.epoch);
             return NodeStatus {
                 cluster: self.cluster.as_bytes().to_vec().into(),
                 incarnation: self.incarnation.as_bytes().to_vec().into(),
-                standby: Some(Standby {
+                quarantine: Some(Quarantine {
                     reason: reason.into(),
                     message: "its data is unusable".to_owned(),
                     ring_epoch,

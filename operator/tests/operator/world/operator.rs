@@ -36,7 +36,11 @@ impl World {
         });
         let resource_version = self.config_map_version.to_string();
         Observed {
-            objects: if self.objects_current { ObjectsState::Current } else { ObjectsState::Outdated },
+            objects: if self.generated_objects_up_to_date {
+                ObjectsState::Current
+            } else {
+                ObjectsState::Outdated
+            },
             workload: self.workload.clone(),
             pods,
             volumes: volumes.collect(),
@@ -71,8 +75,8 @@ impl World {
         let mut observation = Observation::from_status(status);
         match &mut observation {
             Observation::Serving(serving) => serving.ring = node_ring.filter(|ring| ring.epoch > trusted_epoch),
-            // A node is in *standby* if it cannot serve, because its data is corrupt or belongs to another cluster.
-            Observation::Standby(standby) => standby.ring = node_ring.filter(|_| !node.corrupt),
+            // A node is in *quarantine* if it cannot serve, because its data is corrupt or belongs to another cluster.
+            Observation::Quarantine(quarantine) => quarantine.ring = node_ring.filter(|_| !node.corrupt),
             Observation::Unreachable(why) => panic!("{why}"),
         }
         Pod {
@@ -83,7 +87,7 @@ impl World {
             peer_address: format!("{}:7400", self.desired.pod(ordinal)),
             client_address: format!("{}:6379", self.desired.pod(ordinal)),
             ready: !pod.silent
-                && node.standby(self.desired.cluster).is_none()
+                && node.quarantine(self.desired.cluster).is_none()
                 && self.unready_revision.as_ref() != Some(&pod.revision),
             running: pod.unscheduled.is_none(),
             terminating: pod.terminates_in.is_some(),
@@ -108,7 +112,7 @@ impl World {
     pub(super) fn perform(&mut self, action: Action) {
         match action {
             Action::ApplyObjects { replicas, decommissioned } => {
-                self.objects_current = true;
+                self.generated_objects_up_to_date = true;
                 self.write_workload(replicas, decommissioned);
             }
             Action::ScaleWorkload { replicas, decommissioned, .. } => {

@@ -8,7 +8,7 @@ use super::{Report, Scenario, connection, sleep_seconds};
 use crate::appender;
 use crate::cluster::{Cluster, Wrapper};
 use crate::load::{Load, Outcome};
-use annulus_proto::v1::standby;
+use annulus_proto::v1::quarantine;
 use anyhow::{Context, ensure};
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -235,8 +235,8 @@ async fn restarted_while_full(cluster: &mut Cluster) -> anyhow::Result<Report> {
         cluster.kill(2)?;
         cluster.spawn(2, &Wrapper::None)?;
         let status = wait_for_status(cluster, 2).await?;
-        // `standby` would mean that the node refuses to serve its data.
-        ensure!(status.disk_full && status.standby.is_none(), "the node does not report a full disk");
+        // `quarantine` would mean that the node refuses to serve its data.
+        ensure!(status.disk_full && status.quarantine.is_none(), "the node does not report a full disk");
         ensure!(has_key_locally(cluster, 2, "before").await?, "a node with a full disk cannot be read");
         set_on_all_replicas(cluster, 2, "while-full").err().context("a full node has acknowledged a write")?;
         let mut connection = connection(cluster, 2)?;
@@ -293,9 +293,9 @@ async fn journal_corruption(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.kill(2)?;
     corrupt_journal(&cluster.nodes[2].disk.mount.join("data/data/0.jnl"))?;
     cluster.spawn(2, &Wrapper::None)?;
-    // `standby` is the reason why a node refuses to serve its data.
-    let standby = wait_for_status(cluster, 2).await?.standby.context("a node serves damaged data")?;
-    ensure!(standby.reason() == standby::Reason::Corrupt, "{}", standby.message);
+    // `quarantine` is the reason why a node refuses to serve its data.
+    let quarantine = wait_for_status(cluster, 2).await?.quarantine.context("a node serves damaged data")?;
+    ensure!(quarantine.reason() == quarantine::Reason::Corrupt, "{}", quarantine.message);
     cluster.settle().await?;
     let after = incarnations(cluster)?;
     ensure!(before.intersection(&after).count() == 2 && after.len() == 3, "the node kept its incarnation");

@@ -2,10 +2,10 @@
 
 use mlua::{Lua, Table, Variadic};
 
-/// Converts a number to a 32-bit integer, discarding the higher bits.
+/// Rounds a number to the nearest integer, as Redis does, and returns its low 32 bits.
 #[allow(clippy::cast_possible_truncation, reason = "the higher bits are discarded on purpose")]
 fn to_i32(number: f64) -> i32 {
-    number.rem_euclid(4_294_967_296.0) as u32 as i32
+    number.round_ties_even().rem_euclid(4_294_967_296.0) as u32 as i32
 }
 
 /// Builds the `bit` table. `super::function` creates a Lua function that first checks the script's time limit.

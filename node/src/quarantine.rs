@@ -1,9 +1,8 @@
-//! Standby mode, for a node whose data is unusable, for example because it is corrupt or belongs to another cluster. The node stays
+//! Quarantine mode, for a node whose data is unusable, for example because it is corrupt or belongs to another cluster. The node stays
 //! up and answers the operator and Kubernetes probes, but serves neither clients nor peers. A [`Report`] says why the data is
 //! unusable.
 //!
 //! This cluster can *adopt* the data of another cluster, if the operator sends a ring that continues the ring stored with the data.
-//! This mode is unrelated to standby clusters, which follow backups.
 
 use crate::control::{RING_BYTES_MAX, check_role};
 use crate::net::Incoming;
@@ -13,7 +12,7 @@ use crate::volume::Report;
 use annulus_pki::Role;
 use annulus_proto::v1::control_server::{Control, ControlServer};
 use annulus_proto::v1::{
-    GetRingRequest, GetRingResponse, InstallRingRequest, InstallRingResponse, NodeStatus, SignedRing, Standby,
+    GetRingRequest, GetRingResponse, InstallRingRequest, InstallRingResponse, NodeStatus, Quarantine, SignedRing,
     StatusRequest,
 };
 use axum::Router;
@@ -48,7 +47,7 @@ pub async fn run(
     tracing::error!(reason = report.reason.as_str_name(), "this node is not serving requests: {}", report.message);
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
-    // After standby mode, the node listens on the peer port again. The listener owns `port_guard`, so dropping the listener cancels
+    // After quarantine mode, the node listens on the peer port again. The listener owns `port_guard`, so dropping the listener cancels
     // `port_closed`, which signals that the port is free.
     let port_closed = CancellationToken::new();
     let port_guard = port_closed.clone().drop_guard();
@@ -131,7 +130,7 @@ impl Control for Service {
             commit: String::from(annulus_version::commit()),
             credentials: self.tls.as_ref().map(|tls| tls.fingerprint()).unwrap_or_default(),
             certificate_error: self.tls.as_ref().and_then(|tls| tls.error()).unwrap_or_default(),
-            standby: Some(Standby {
+            quarantine: Some(Quarantine {
                 reason: (*reason).into(),
                 message: message.clone(),
                 ring_epoch: stored_ring.map_or(0, |ring| ring.epoch),
