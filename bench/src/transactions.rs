@@ -94,7 +94,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         }
         let queues = [["q:wait", "q:id"], ["{q}:wait", "{q}:id"]].map(|keys| (&atomic, Load::Queue(keys)));
         print_row("script on two hot slots", "with a hash tag", 0.5, arguments.measure_alternately(queues)?);
-        let load = format!("keys of a script that deletes {}", arguments.script_keys);
+        let load = format!("keys deleted by a script ({} per call)", arguments.script_keys);
         print_row(&load, "pipelined `INCR`", 0.5, arguments.measure_large_script(&atomic)?);
         for (load, command) in [(Load::Incr, "`INCR`"), (Load::Set, "`SET`"), (Load::Get, "`GET`")] {
             print_row(command, baseline_name, 1.0, against_baseline(load)?);

@@ -12,7 +12,9 @@ pub enum CheckError {
     #[error("the API server does not serve {0}; apply the CRDs that `annulus-operator crd` prints")]
     NotServed(String),
     /// The service account lacks permission to list clusters.
-    #[error("not authorized to list KeyValueClusters; grant the service account the chart's ClusterRole: {0}")]
+    #[error(
+        "not authorized to list KeyValueClusters; grant the service account the chart's Role or ClusterRole: {0}"
+    )]
     Forbidden(String),
     /// The request failed for another reason, for example because the API server did not respond.
     #[error("the request to the API server failed: {0}")]

@@ -376,7 +376,7 @@ mod tests {
         assert_eq!(read("redis://me@old:7000/").as_deref(), Ok("old:7000 me secret"));
         assert_eq!(read("redis://me:p%40ss@[::1]:7000").as_deref(), Ok("::1:7000 me p@ss"));
         assert!(read("http://old").is_err_and(|error| error.contains("redis://")));
-        assert!(read("redis://old/3").is_err_and(|error| error.contains("all of them")));
+        assert!(read("redis://old/3").is_err_and(|error| error.contains("all databases")));
         assert!(SourceConfig::parse("redis://old", &BTreeMap::new()).is_ok_and(|config| config.login.is_empty()));
     }
 }

@@ -95,13 +95,15 @@ fn measure_claim(from: usize, to: usize, zones: u16) -> (Row, Minimum) {
     let moves_min = new.replica_moves_min as f64;
     let lists = lists.iter().map(|list| list.iter().map(|index| usize::from(index.0)).collect()).collect();
     let row = Row {
-        owners: new.moved as f64 / new.moved_min as f64,
+        owners: new.owner_changes as f64 / new.owner_changes_min as f64,
         replicas: new.replica_moves as f64 / moves_min,
         max_to_mean: max_to_mean(to, lists),
         spacing: Some(new.spacing_violations),
     };
-    let minimum =
-        Minimum { owners: new.moved_min as f64 / f64::from(Q), replicas: moves_min / (N as f64 * f64::from(Q)) };
+    let minimum = Minimum {
+        owners: new.owner_changes_min as f64 / f64::from(Q),
+        replicas: moves_min / (N as f64 * f64::from(Q)),
+    };
     (row, minimum)
 }
 

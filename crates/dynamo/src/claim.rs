@@ -55,9 +55,9 @@ pub struct Claim {
     /// Owner of each partition.
     pub owners: Vec<MemberIndex>,
     /// Number of partitions that change owner, including those that had no owner.
-    pub moved: usize,
-    /// Lower bound on `moved` for any equally balanced assignment. The claim always reaches it, so it equals `moved`.
-    pub moved_min: usize,
+    pub owner_changes: usize,
+    /// Lower bound on `owner_changes` for any equally balanced assignment. The claim always reaches it, so it equals `owner_changes`.
+    pub owner_changes_min: usize,
     /// Number of partition copies to make: one for each member that enters a preference list. Removing a member from a list costs
     /// nothing.
     pub replica_moves: usize,
@@ -88,7 +88,7 @@ pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Cla
     let mut best = arrange(&problem, first_seed);
     for seed in 1..SEEDS {
         // The cost is a weighted sum of defects, such as spacing violations. If no partition has to move, there is no choice to make.
-        if best.cost() == 0 || problem.moved_min == 0 {
+        if best.cost() == 0 || problem.owner_changes_min == 0 {
             break;
         }
         let layout = arrange(&problem, seed);
@@ -97,11 +97,11 @@ pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Cla
         }
         best = layout;
     }
-    let moved = best.owners().iter().zip(&problem.old).filter(|(new, old)| new != old).count();
+    let owner_changes = best.owners().iter().zip(&problem.old).filter(|(new, old)| new != old).count();
     Claim {
         owners: best.owners().iter().map(|&position| problem.members[position as usize].index).collect(),
-        moved,
-        moved_min: problem.moved_min,
+        owner_changes,
+        owner_changes_min: problem.owner_changes_min,
         replica_moves: best.replica_moves(),
         replica_moves_min: problem.replica_moves_min,
         spacing_violations: best.violated().len(),

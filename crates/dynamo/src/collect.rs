@@ -1,4 +1,4 @@
-//! Garbage attempt of dead objects (tombstones and expired values), without resurrecting the values that they replaced.
+//! Garbage collection of dead objects (tombstones and expired values), without resurrecting the values that they replaced.
 //!
 //! A replica that has dropped a tombstone would accept an older value as new. A dead object may therefore be removed only when no
 //! older value can still arrive: none is on a disk, in a hint, or in flight. Cassandra waits ten days (`gc_grace_seconds`) and

@@ -4,7 +4,7 @@
 //! The walk starts at a partition and takes the owner of each partition that it visits. It skips members that are already in the
 //! list (Dynamo, `DeCandia` et al., SOSP 2007, §4.3: the list "skips positions in the ring" so that it contains distinct physical
 //! nodes). It also skips zones that are already in the list while other zones remain, as Cassandra's `NetworkTopologyStrategy`
-//! does with racks. Continuing the walk after the first n members yields the fallbacks (Dynamo §4.6).
+//! does with racks. The fallbacks are all other owners, in clockwise order from the partition (Dynamo §4.6).
 //!
 //! If there are fewer zones than replicas, the zones are used evenly: with two zones, the members are split 2 + 1 for n = 3, and
 //! 3 + 2 for n = 5. In general, every zone contributes `per_zone` members, or all its members if it has fewer. If the list

@@ -4,7 +4,7 @@
 //! missed a value with a future timestamp would give the next write an earlier timestamp, and the new write would be lost. So replicas
 //! report future timestamps in their replies, and the coordinator repeats its write with a later timestamp.
 //!
-//! A value that is newer than the write, but has no future timestamp, is not reported. It was written concurrently, so either may win.
+//! A value that is newer than the write, but has no future timestamp, need not be reported. It was written concurrently, so either may win.
 
 use super::Replica;
 use dynamo::hlc::{Clock, Hlc};
@@ -32,8 +32,8 @@ impl FutureTimestamps {
 }
 
 impl Replica {
-    /// Returns a key's newest timestamp if it may have been a future timestamp. A write with an earlier timestamp is then not
-    /// necessarily older: it may have started after the key's newest value was acknowledged.
+    /// Returns the key's highest timestamp if it may have been ahead of the wall clock when it arrived. A write that started after that
+    /// value was acknowledged may still have a lower timestamp, so its coordinator must repeat it.
     ///
     /// `placement_epoch` is the version of the key's preference lists at the sender. Returns `None` if it differs from this node's.
     #[must_use]
@@ -43,8 +43,8 @@ impl Replica {
             return None;
         }
         let object = Object::decode(self.read(token, key, placement_epoch).ok()??).ok()?;
-        // The last future timestamps may be up to `SKEW_TOLERANCE_MS` later than the recorded one, because `record` ignores timestamps
-        // once the wall clock is that close to them. (An HLC that is ahead stands still until the wall clock catches up.)
+        // `record` ignores a timestamp that leads the wall clock by less than `SKEW_TOLERANCE_MS`. Such a timestamp may be higher than
+        // the recorded one, so allow that margin.
         object.max_timestamp().filter(|newest| newest.millis() <= latest_future_ms + SKEW_TOLERANCE_MS)
     }
 }

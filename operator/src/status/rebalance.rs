@@ -4,7 +4,8 @@
 //! which the target was set identifies the rebalance. A *replica move* copies one partition to one node.
 //!
 //! The receiving nodes count the bytes moved. `bytes_total` and `bytes_minimum` are estimates: the planned and the minimum number
-//! of replica moves, times the mean size of a partition's replica when the rebalance started.
+//! of replica moves, times the mean size of a partition's replica when the rebalance started. `bytes_before` estimates the bytes that
+//! all nodes stored at that time.
 
 use super::{StatusInput, to_i32};
 use crate::crd::{KeyValueClusterStatus, LastRebalance, RebalanceStatus};
@@ -55,8 +56,8 @@ fn progress_status(
     let bytes_moved = bytes_copied(input.observed, target.epoch);
     let started_at = current.and_then(|current| current.started_at.clone()).unwrap_or(Time(input.now));
     let from = current.map_or_else(|| members_before(input, ring), |current| current.from);
-    // Estimate the sizes only at the start. Later, during a change of the replication factor, the preference lists would not match
-    // the replicas that the nodes' byte counts include.
+    // Estimate the sizes only at the start. The mean replica size is the bytes that the nodes report, divided by the number of replicas
+    // in the preference lists. While the replication factor changes, those two numbers cover different replicas.
     let (bytes_before, bytes_total, bytes_minimum) = current.map_or_else(
         || {
             let replica_counts = ring.partitions.iter().map(|placement| placement.preference.len() as u64);

@@ -121,7 +121,7 @@ fn choose_scenarios(arguments: &Arguments) -> anyhow::Result<Vec<Scenario>> {
         bail!("there is no scenario {unknown:?}; see --list");
     }
     all.retain(|scenario| arguments.names.is_empty() || arguments.names.iter().any(|name| name == scenario.name));
-    all.retain(|scenario| !arguments.short || scenario.short);
+    all.retain(|scenario| !arguments.short || scenario.in_short_suite);
     all.retain(|scenario| arguments.released.is_some() || arguments.list || scenario.name != scenarios::UPGRADE);
     Ok(all)
 }

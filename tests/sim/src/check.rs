@@ -3,7 +3,7 @@
 //! A *dot* identifies one write of a key, as an actor (the writer) and its counter. A *context* is a version vector, which *covers*
 //! the dots that it has seen. The *oracle* is the reference model: it knows the dots of each operation, which dots were replaced,
 //! and which were garbage-collected. A *strict* operation does not count fallbacks towards its quorum. An `Overwrite` replaces all
-//! siblings that its coordinator has, and a `Put` only those that the client's context covers; `is_put` is true for both.
+//! siblings that its coordinator has, and a `Put` only those that the client's context covers; `writes_value` is true for both.
 //! An *incarnation* is the UUID that identifies a node's volume, and thereby a member of the ring.
 
 use crate::copies::is_deleted;
@@ -106,7 +106,7 @@ pub fn lists_hold_writes(shared: &Shared) {
 
 fn acknowledged_puts(shared: &Shared) -> BTreeMap<Bytes, Vec<Op>> {
     let mut by_key = BTreeMap::<Bytes, Vec<Op>>::new();
-    for op in shared.history.lock().iter().filter(|op| op.acknowledged() && op.is_put()) {
+    for op in shared.history.lock().iter().filter(|op| op.acknowledged() && op.writes_value()) {
         by_key.entry(op.key.clone()).or_default().push(op.clone());
     }
     by_key
@@ -146,7 +146,7 @@ fn count_copies(shared: &Shared, op: &Op, disks: &[Vec<Context>]) -> Option<usiz
         disks.iter().filter(|contexts| contexts.iter().any(has_write)).count()
     };
     // A disk has a deletion if it has seen all dots that the client asked to delete.
-    if !op.is_put() {
+    if !op.writes_value() {
         let sent_context = op.sent_context.as_ref()?;
         let sent_context = shared.oracle.lock().without_collected(&op.key, sent_context);
         return (!sent_context.is_empty())
@@ -180,7 +180,7 @@ fn nothing_invented(shared: &Shared, op: &Op, values: &[Option<crate::history::O
     let history = shared.history.lock();
     for value in values {
         let write = value.and_then(|id| history.get(id.0 as usize));
-        if !write.is_some_and(|write| write.is_put() && write.key == op.key) {
+        if !write.is_some_and(|write| write.writes_value() && write.key == op.key) {
             shared.report_violation(
                 "only-written-values-read",
                 format!("{} shows a value that nobody wrote: {value:?}", describe(op)),
@@ -206,7 +206,7 @@ fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
     });
     let oracle = shared.oracle.lock();
     for write in before {
-        if write.is_put() {
+        if write.writes_value() {
             let dots = oracle.dots_of(write.id);
             if !dots.is_empty() && !dots.iter().any(|dot| seen.covers(*dot)) {
                 let message = format!("{} does not see {}", describe(op), describe(write));
@@ -316,7 +316,7 @@ pub fn final_state(shared: &Shared) {
 fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
     let oracle = shared.oracle.lock();
     let present: BTreeSet<Dot> = object.siblings().map(|(dot, _)| dot).collect();
-    for op in ops.iter().filter(|op| op.acknowledged() && op.is_put()) {
+    for op in ops.iter().filter(|op| op.acknowledged() && op.writes_value()) {
         let dots = oracle.dots_of(op.id);
         if dots.is_empty() && has_concurrent_write(op, ops.iter().copied()) {
             continue;
@@ -326,7 +326,7 @@ fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
         }
     }
     for (dot, value) in object.siblings() {
-        if let Some(op) = oracle.is_replaced_by_acknowledged(dot, ops) {
+        if let Some(op) = oracle.acknowledged_replacement(dot, ops) {
             let message = format!("{value:?} at {dot:?} is there, replaced by {}", describe(op));
             shared.report_violation("no-resurrection", message);
         }

@@ -74,7 +74,7 @@ impl Op {
 
     /// Whether the operation writes a value. Each written value contains the ID of its operation.
     #[must_use]
-    pub fn is_put(&self) -> bool {
+    pub fn writes_value(&self) -> bool {
         matches!(self.kind, Kind::Put | Kind::Overwrite)
     }
 }

@@ -5,7 +5,8 @@
 //! value should be present unless another event has seen it, and has therefore replaced it. The oracle learns what an event had
 //! seen from the context that the client sent, or from the object that the write's coordinator first committed.
 //!
-//! Each disk is identified by its node's *incarnation*, which changes when the disk is replaced.
+//! A *put* replaces the siblings that its context covers. An *overwrite* has no context, and replaces all siblings that its coordinator
+//! has. Each disk is identified by its node's *incarnation*, which changes when the disk is replaced.
 
 use crate::copies::{CopyTracker, is_deleted};
 use crate::history::{Kind, Op, OpId};
@@ -178,7 +179,8 @@ impl Oracle {
         all.filter(move |dot| own_timestamp.is_some() && timestamp(dot) > own_timestamp)
     }
 
-    /// Records that `op` was acknowledged because the event `later` had superseded it. From now on, `later` counts as a dot of `op`.
+    /// Records that the retried overwrite `op` was acknowledged without being stored again, because the concurrent write `later` has a
+    /// higher timestamp. From now on, `later` counts as a dot of `op`.
     pub fn supersede(&mut self, op: OpId, later: Dot) {
         self.by_op.entry(op).or_default().push(later);
     }
@@ -194,7 +196,7 @@ impl Oracle {
     #[must_use]
     pub fn is_replaced(&self, dot: Dot, ops_of_key: &[&Op]) -> bool {
         // A delete is assumed to be stored, because a tombstone cannot be traced to its operation.
-        let was_stored = |op: &Op| !op.is_put() || !self.dots_of(op.id).is_empty();
+        let was_stored = |op: &Op| !op.writes_value() || !self.dots_of(op.id).is_empty();
         let replaces_by_context = |op: &&Op| {
             op.sent_context.as_ref().is_some_and(|sent_context| sent_context.covers(dot)) && was_stored(op)
         };
@@ -218,7 +220,7 @@ impl Oracle {
 
     /// Returns an acknowledged write that has certainly seen the event `dot`, if any.
     #[must_use]
-    pub fn is_replaced_by_acknowledged<'a>(&self, dot: Dot, ops_of_key: &[&'a Op]) -> Option<&'a Op> {
+    pub fn acknowledged_replacement<'a>(&self, dot: Dot, ops_of_key: &[&'a Op]) -> Option<&'a Op> {
         ops_of_key.iter().copied().filter(|op| op.acknowledged()).find(|op| match (&op.sent_context, op.kind) {
             (Some(sent_context), _) => sent_context.covers(dot),
             (None, Kind::Overwrite) => match self.dots_of(op.id) {

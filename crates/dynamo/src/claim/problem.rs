@@ -30,7 +30,7 @@ pub(super) struct Problem {
     /// Number of partitions that each member should own.
     pub(super) quotas: Vec<usize>,
     /// Minimum number of partitions that must change owner: the sum of the members' shortfalls from their quotas.
-    pub(super) moved_min: usize,
+    pub(super) owner_changes_min: usize,
     /// Lower bound on the replica moves needed to reach balance. Each move copies one partition to one member.
     pub(super) replica_moves_min: usize,
     /// Best known lower bound on the number of spacing violations.
@@ -53,7 +53,7 @@ impl Problem {
         old.iter().filter(|&&owner| owner != UNOWNED).for_each(|&owner| owned[owner as usize] += 1);
         let fair = FairShares::new(old.len(), n, &members);
         let quotas = fair.quotas(&owned);
-        let moved_min = quotas.iter().zip(&owned).map(|(quota, owned)| quota.saturating_sub(*owned)).sum();
+        let owner_changes_min = quotas.iter().zip(&owned).map(|(quota, owned)| quota.saturating_sub(*owned)).sum();
         let zones: Vec<Zone> = members.iter().map(|member| member.zone).collect();
         let owns_partitions = |member: usize| quotas[member] > 0;
         let rule = ZoneRule::new(&zones, &owns_partitions, n);
@@ -70,7 +70,7 @@ impl Problem {
             wants_headroom,
             fair,
             quotas,
-            moved_min,
+            owner_changes_min,
             replica_moves_min,
             violations_min,
         }

@@ -123,24 +123,24 @@ impl<'a> Visible<'a> {
     /// Returns the content of a collection that is stored as a single value. Empty for strings and for collections in cells.
     #[must_use]
     pub fn packed(&self) -> Bytes {
-        self.value().map(strip_marker).unwrap_or_default()
+        self.encoded_collection().map(strip_marker).unwrap_or_default()
     }
 
     /// Returns the content of a collection that is stored as a [tree](pack_tree).
     #[must_use]
     pub fn tree(&self) -> Option<Bytes> {
-        self.value().and_then(unpack_tree)
+        self.encoded_collection().and_then(unpack_tree)
     }
 
     /// Returns the expiry times of the fields, if the key is a hash with expiring fields.
     #[must_use]
     pub fn field_expiry(&self) -> Option<FieldExpiry> {
-        self.value().and_then(|value| FieldExpiry::of(value))
+        self.encoded_collection().and_then(|value| FieldExpiry::of(value))
     }
 
     /// Returns the stored value of a collection, or `None` for strings and for collections in cells.
     #[must_use]
-    pub fn value(&self) -> Option<&'a Bytes> {
+    pub fn encoded_collection(&self) -> Option<&'a Bytes> {
         match self.object.winner() {
             Some(Value { payload: Payload::Bytes(bytes), .. })
                 if self.is_single_value && self.kind != Kind::String =>

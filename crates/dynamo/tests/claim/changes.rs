@@ -32,7 +32,7 @@ const CHANGES: [(usize, usize); 14] = [
     (100, 99),
 ];
 
-/// Adds or removes members until there are `to`. New members are spread over this number of `zones`.
+/// Adds or removes members until the cluster has `to` members. `zones` is the number of zones to spread new members over.
 fn scale(cluster: &mut Cluster, to: usize, zones: u16) {
     let from = cluster.members.len();
     match (to > from, zones) {
@@ -53,11 +53,11 @@ fn scaling_moves_nearly_the_minimum_number_of_replicas() {
             let step = cluster.step();
             assert!(step.ratio() <= 1.1, "{from} to {to} in {zones} zones: {step:?}");
             if zones == NO_ZONES {
-                // `loads` has the number of lists that each member is in. Whole partitions cannot be divided evenly.
+                // A member's *load* is the number of lists that it is in. Partitions do not divide evenly among the members, so
+                // tolerate three partitions above the mean.
                 let rounding = 3.0 * to as f64 / f64::from(PARTITIONS);
                 assert!(step.max_to_mean() <= 1.05 + rounding, "{from} to {to}: {:?}", step.loads);
-                // `moved` counts the partitions that change their owner.
-                assert_eq!(step.replica_moves, REPLICATION_FACTOR * step.claim.moved, "{from} to {to}");
+                assert_eq!(step.replica_moves, REPLICATION_FACTOR * step.claim.owner_changes, "{from} to {to}");
             }
         }
     }
@@ -145,12 +145,12 @@ fn claim_after_interrupted_rebalance_reuses_current_lists() {
             // For comparison, run a claim that knows only the current owners, not the current lists.
             let current_owners: Vec<MemberIndex> = lists.iter().map(|list| list[0]).collect();
             let without_lists = claim(&cluster.lists(&current_owners), members, REPLICATION_FACTOR);
-            assert_eq!(with_lists.moved, with_lists.moved_min);
-            assert_eq!(with_lists.moved_min, without_lists.moved_min);
+            assert_eq!(with_lists.owner_changes, with_lists.owner_changes_min);
+            assert_eq!(with_lists.owner_changes_min, without_lists.owner_changes_min);
             let (with_lists, without_lists) = (moves(&with_lists.owners), moves(&without_lists.owners));
             let case = format!("{from} to {to}, {direction}");
             println!("{case}: {with_lists} replica moves, {without_lists} without the lists, at least {minimum}");
-            assert!(with_lists <= without_lists, "{case}: the lists must help");
+            assert!(with_lists <= without_lists, "{case}: the lists must not add moves");
             assert!(with_lists as f64 <= 1.1 * minimum as f64, "{case}: {with_lists} of {minimum}");
         }
     }
@@ -160,7 +160,7 @@ fn claim_after_interrupted_rebalance_reuses_current_lists() {
 fn doubling_the_partition_count_moves_nothing() {
     let cluster = Cluster::of(8, PARTITIONS / 2, REPLICATION_FACTOR);
     let mut split = cluster.clone();
-    split.q = PARTITIONS;
+    split.partition_count = PARTITIONS;
     split.owners = cluster.owners.iter().flat_map(|&owner| [owner, owner]).collect();
     assert_eq!(split.step().replica_moves, 0);
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 #[derive(Clone)]
 pub struct Cluster {
     /// Number of partitions.
-    pub q: u32,
+    pub partition_count: u32,
     /// Replication factor.
     pub n: usize,
     /// The owner of each partition, or `None` before the first claim.
@@ -50,7 +50,7 @@ impl Step {
 impl Cluster {
     pub fn new(q: u32, n: usize) -> Self {
         let owners = vec![None; q as usize];
-        Self { q, n, owners, members: Vec::new(), zones: BTreeMap::new(), next_index: 0 }
+        Self { partition_count: q, n, owners, members: Vec::new(), zones: BTreeMap::new(), next_index: 0 }
     }
 
     /// A new ring of `size` members without zones.
@@ -127,7 +127,7 @@ impl Cluster {
         assert_eq!(claim.owners.len(), self.owners.len());
         let owned_after = |index: MemberIndex| claim.owners.iter().filter(|&&owner| owner == index).count();
         let owned_before = |index: MemberIndex| self.owners.iter().filter(|&&owner| owner == Some(index)).count();
-        let shares = oracle::fair_shares(self.q as usize, self.n, &self.members);
+        let shares = oracle::fair_shares(self.partition_count as usize, self.n, &self.members);
         for (member, share) in self.members.iter().zip(&shares) {
             let owned = owned_after(member.index) as f64;
             assert!((owned - share).abs() < 1.0 + 1e-6, "{member:?} owns {owned}, its share is {share}");
@@ -138,12 +138,15 @@ impl Cluster {
             assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
         }
         let differs = |(old, new): &(&Option<MemberIndex>, &MemberIndex)| **old != Some(**new);
-        let moved: Vec<_> = self.owners.iter().zip(&claim.owners).filter(differs).collect();
-        assert_eq!(claim.moved, moved.len());
-        assert_eq!(claim.moved, claim.moved_min);
+        let owner_changes: Vec<_> = self.owners.iter().zip(&claim.owners).filter(differs).collect();
+        assert_eq!(claim.owner_changes, owner_changes.len());
+        assert_eq!(claim.owner_changes, claim.owner_changes_min);
         let counts_before: Vec<usize> = self.members.iter().map(|member| owned_before(member.index)).collect();
-        assert_eq!(claim.moved, oracle::moved_min(self.q as usize, self.n, &self.members, &counts_before));
-        for (old, new) in moved {
+        assert_eq!(
+            claim.owner_changes,
+            oracle::owner_changes_min(self.partition_count as usize, self.n, &self.members, &counts_before)
+        );
+        for (old, new) in owner_changes {
             assert!(owned_after(*new) > owned_before(*new), "{new} had enough and got another partition");
             if let Some(old) = old {
                 assert!(owned_after(*old) < owned_before(*old), "{old} had no surplus but lost a partition");

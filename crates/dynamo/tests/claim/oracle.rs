@@ -97,7 +97,7 @@ fn roundings(share: f64) -> (usize, usize) {
 ///
 /// A member's *quota* is its fair share, rounded down or up, and costs max(0, quota − owned) moves. The quotas in a zone must add
 /// up to that zone's share, rounded down or up. Dynamic programming finds the minimum cost for each sum of quotas.
-pub fn moved_min(q: usize, n: usize, members: &[Candidate], owned: &[usize]) -> usize {
+pub fn owner_changes_min(q: usize, n: usize, members: &[Candidate], owned: &[usize]) -> usize {
     let shares = fair_shares(q, n, members);
     let mut ring_costs: BTreeMap<usize, usize> = BTreeMap::from([(0, 0)]);
     for zone in zones_of(members) {

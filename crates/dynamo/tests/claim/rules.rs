@@ -69,7 +69,11 @@ fn replica_load_is_proportional_to_weight() {
     // Raising a member's weight moves only the partitions by which its share grows.
     cluster.members[0].weight = 2;
     let step = cluster.step();
-    assert!((62..=64).contains(&step.claim.moved), "2/15 − 1/14 of 1024 is 63.4: {}", step.claim.moved);
+    assert!(
+        (62..=64).contains(&step.claim.owner_changes),
+        "2/15 − 1/14 of 1024 is 63.4: {}",
+        step.claim.owner_changes
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //!
 //! `q` is the number of partitions, and `n` is the replication factor. An assignment is *well spaced* if each partition's
 //! preference list is simply the owners of n consecutive partitions. `Cluster::of(size, q, n)` creates a model cluster, and
-//! `Cluster::step` runs `claim` on it, checks the balance and applies the result. In the returned `Step`, `claim.moved` counts the
+//! `Cluster::step` runs `claim` on it, checks the balance and applies the result. In the returned `Step`, `claim.owner_changes` counts the
 //! partitions that change owner, `replica_moves` counts the replicas that must be copied, and `replica_moves_min` is its lower bound.
 
 use super::cluster::{Cluster, Random, Step, owner_only_lists};
@@ -22,15 +22,15 @@ fn check_minimal_movement(cluster: &Cluster, before: &Cluster, step: &Step, was_
     let owned_by_leavers =
         before.owners.iter().filter(|owner| owner.is_some_and(|owner| leavers.contains(&owner))).count();
     let joined = cluster.members.iter().any(|member| !before.members.contains(member));
-    let (n, moved) = (cluster.n, step.claim.moved);
+    let (n, owner_changes) = (cluster.n, step.claim.owner_changes);
     if !joined {
-        assert_eq!(moved, owned_by_leavers, "only the leavers' partitions may move");
+        assert_eq!(owner_changes, owned_by_leavers, "only the leavers' partitions may move");
     }
-    let share_min = cluster.q as usize / cluster.members.len();
+    let share_min = cluster.partition_count as usize / cluster.members.len();
     if leavers.is_empty() {
         let newcomers = cluster.members.len() - before.members.len();
         assert!(
-            (newcomers * share_min..=newcomers * (share_min + 1)).contains(&moved),
+            (newcomers * share_min..=newcomers * (share_min + 1)).contains(&owner_changes),
             "newcomers take their share"
         );
     }
@@ -38,7 +38,7 @@ fn check_minimal_movement(cluster: &Cluster, before: &Cluster, step: &Step, was_
     if was_well_spaced && is_well_spaced && before.members.len() >= n && cluster.members.len() >= n {
         assert_eq!(
             step.replica_moves,
-            n * moved,
+            n * owner_changes,
             "if well spaced, each change of owner must copy exactly n replicas"
         );
     }
@@ -177,7 +177,7 @@ proptest! {
         cluster.members = members;
         cluster.step();
         let again = cluster.step();
-        prop_assert_eq!(again.claim.moved, 0, "a balanced assignment must not change");
+        prop_assert_eq!(again.claim.owner_changes, 0, "a balanced assignment must not change");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Commands that read some keys and write others: RENAME, RENAMENX, COPY, SMOVE, SINTERSTORE and the like, MSETNX.
 //!
-//! They execute in a transaction, so the values that they read cannot change before they write.
+//! They execute in a transaction, so no other transaction changes the values that they read before they write.
 //!
 //! A [`Store`] accesses one database, so a command that may involve two databases takes each key together with its store. A key's
 //! *visible* value is the one that clients see: `None` if the key is missing, deleted or expired. A large collection is stored as a
@@ -129,7 +129,7 @@ async fn copy_value_to(
 pub(crate) async fn write_object(store: &Store<'_>, key: &Bytes, found: &ReadResult) -> Result<(), CommandError> {
     let Some(visible) = found.visible() else { return Ok(store.delete(key.clone()).await.map(drop)?) };
     // A collection that is encoded as a single value is copied verbatim.
-    if let Some(value) = visible.value() {
+    if let Some(value) = visible.encoded_collection() {
         store.write_value(key, value.clone(), visible.expires_at_ms).await?;
         return Ok(());
     }

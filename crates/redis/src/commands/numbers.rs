@@ -29,7 +29,7 @@ pub(crate) async fn decrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     increment(store, &arguments[1], by).await
 }
 
-/// `INCRBYFLOAT key number`, in a transaction.
+/// `INCRBYFLOAT key number`
 pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let key = &arguments[1];
     let before = store.read_string(key).await?;
@@ -72,7 +72,7 @@ pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     Ok(Reply::Integer(after))
 }
 
-/// `HINCRBYFLOAT key field number`, in a transaction.
+/// `HINCRBYFLOAT key field number`
 pub(crate) async fn hincrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, field) = (&arguments[1], &arguments[2]);
     if !parse_nearest_float(&arguments[3]).ok_or(CommandError::Fixed(NOT_FLOAT))?.is_finite() {
@@ -107,7 +107,8 @@ fn add_floats(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes
         return Err(CommandError::Fixed("ERR increment would produce NaN or Infinity"));
     }
     let text = format!("{sum:.17}");
-    Ok(Bytes::from(trim_zeros(&text).to_owned()))
+    let text = trim_zeros(&text);
+    Ok(Bytes::from(if text == "-0" { "0" } else { text }.to_owned()))
 }
 
 /// Parses a decimal number as a fixed-point integer with `FRACTION_DIGITS` decimal places. Returns `None` if the text is

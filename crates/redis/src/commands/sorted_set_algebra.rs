@@ -1,6 +1,5 @@
 //! Set operations on sorted sets: `ZUNION`, `ZINTER` and `ZDIFF`, their `STORE` variants, and `ZINTERCARD`.
 
-use super::arguments::parse_positive;
 use super::concurrent_reads::read_each;
 use super::sets::{self, SetOperation};
 use super::sorted_sets::{members_reply, parse_float, store_members};
@@ -161,7 +160,8 @@ pub(crate) async fn execute(
 /// `ZINTERCARD numkeys key [key …] [LIMIT limit]`
 pub(crate) async fn zintercard(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let no_keys = CommandError::Fixed("ERR at least 1 input key is needed for 'zintercard' command");
-    let count = parse_positive(&arguments[1]).ok_or(no_keys)?;
+    let count = integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
+    let count = usize::try_from(count).ok().filter(|&count| count > 0).ok_or(no_keys)?;
     let keys = arguments.get(2..count.saturating_add(2)).ok_or(CommandError::Syntax)?;
     let limit = sets::parse_limit(&arguments[count + 2..])?;
     let common = combine(store, keys, &vec![1.0; count], Aggregate::Sum, SetOperation::Intersection).await?;

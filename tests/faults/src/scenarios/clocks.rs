@@ -10,8 +10,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name: "clock",
         description: "one clock jumps a day ahead and one a day back, then they swap offsets, then both are corrected",
         nodes: 3,
-        // Not part of the quick subset that `--short` runs.
-        short: false,
+        in_short_suite: false,
         allows_stale_reads: false,
         run: |cluster| Box::pin(off_by_a_day(cluster)),
     }]

@@ -24,16 +24,16 @@ const CONTROL_POWER_FAILURES: u32 = 60;
 /// Maximum time for a node to respond after it starts.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Values of `Scenario::short`: whether a run with `--short` includes the scenario.
+/// Values of `Scenario::in_short_suite`: whether a run with `--short` includes the scenario.
 const SHORT_RUN: bool = true;
 const FULL_RUN_ONLY: bool = false;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    let scenario = |name, description, short, run| Scenario {
+    let scenario = |name, description, in_short_suite, run| Scenario {
         name,
         description,
         nodes: 3,
-        short,
+        in_short_suite,
         allows_stale_reads: false,
         run,
     };
@@ -41,7 +41,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name,
         description,
         nodes: 3,
-        short: false,
+        in_short_suite: false,
         allows_stale_reads: true,
         run,
     };

@@ -34,8 +34,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name,
         description,
         nodes,
-        // Not in the subset that `--short` runs.
-        short: false,
+        in_short_suite: false,
         allows_stale_reads: false,
         run,
     };

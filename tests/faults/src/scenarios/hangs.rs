@@ -28,8 +28,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name: "hang",
         description: "SIGSTOP of several nodes in turn while keys are overwritten: the last write must survive",
         nodes: NODES,
-        // Include this scenario in `--short` runs.
-        short: true,
+        in_short_suite: true,
         allows_stale_reads: false,
         run: |cluster| Box::pin(hang_nodes_in_turn(cluster)),
     }]

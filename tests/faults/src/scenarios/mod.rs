@@ -35,7 +35,7 @@ pub struct Scenario {
     /// Number of nodes in the ring.
     pub nodes: usize,
     /// Whether the scenario also runs with `--short`, which selects a subset.
-    pub short: bool,
+    pub in_short_suite: bool,
     /// Whether reads may miss acknowledged writes during the fault. That is expected if fallbacks substitute for replicas, or if a
     /// replica has lost data.
     pub allows_stale_reads: bool,

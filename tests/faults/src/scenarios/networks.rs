@@ -11,12 +11,12 @@ const CLIENT_NODES: &[usize] = &[0, 1];
 const ISOLATE_NODE_2: &[(usize, usize)] = &[(2, 0), (2, 1), (0, 2), (1, 2)];
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    // The third argument, `short`, says whether `annulus-faults --short` includes the scenario.
-    let scenario = |name, description, short, run| Scenario {
+    // The third argument, `in_short_suite`, says whether `annulus-faults --short` includes the scenario.
+    let scenario = |name, description, in_short_suite, run| Scenario {
         name,
         description,
         nodes: 3,
-        short,
+        in_short_suite,
         allows_stale_reads: false,
         run,
     };

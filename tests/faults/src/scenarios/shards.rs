@@ -27,7 +27,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name,
         description,
         nodes: 1,
-        short: true,
+        in_short_suite: true,
         allows_stale_reads: false,
         run,
     };
@@ -152,8 +152,8 @@ fn wait_for_metric(cluster: &Cluster, name: &str, condition: impl Fn(u64) -> boo
 async fn crash_during_split(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.recreate_at_level(DATA_LEVEL_4).await?;
     let mut model = Model::load(cluster)?;
-    // Delete too few keys to trigger a full compaction. Once the node has garbage-collected its own, replicated tombstones, the
-    // single tree still contains the deleted values, hidden by LSM tombstones.
+    // Delete too few keys to trigger a full compaction. Then wait until the node has garbage-collected the Dynamo-level tombstones.
+    // The deleted values are still in the single tree, hidden only by LSM tombstones, and the split must not resurrect them.
     model.write(cluster, (0..KEYS).step_by(8), |_| None)?;
     wait_for_metric(cluster, "annulus_tombstones", |tombstones| tombstones == 0)?;
     ensure!(metrics(cluster)?.get("annulus_storage_shards")? == 0, "the store was split below data level 5");

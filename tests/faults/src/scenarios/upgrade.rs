@@ -14,8 +14,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         name: UPGRADE,
         description: "rolling upgrade, rollback and second upgrade: no request may fail",
         nodes: 3,
-        // Not run with `--short`.
-        short: false,
+        in_short_suite: false,
         allows_stale_reads: false,
         run: |cluster| Box::pin(upgrade_and_roll_back(cluster)),
     }]
