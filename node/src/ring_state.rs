@@ -393,7 +393,7 @@ mod tests {
             members: members.collect(),
             ..DesiredRing::default()
         };
-        let mut ring = moves::create(Uuid::nil(), HashKey([1; 16]), &desired).unwrap();
+        let mut ring = moves::create_ring(Uuid::nil(), HashKey([1; 16]), &desired).unwrap();
         for index in (0..64).step_by(3) {
             let list = ring.partitions[(index + 5) % 64].preference.clone();
             let phase = if index % 2 == 0 { Phase::Filling } else { Phase::Retiring };

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
     use crate::storage::Change;
     use bytes::Bytes;
-    use dynamo::moves::{DesiredMember, DesiredRing, create};
+    use dynamo::moves::{DesiredMember, DesiredRing, create_ring};
     use dynamo::ring::{Quorums, to_json};
     use dynamo::token::HashKey;
 
@@ -195,7 +195,7 @@ mod tests {
         let members = vec![DesiredMember { incarnation, name: "demo-0".to_owned(), ..DesiredMember::default() }];
         let quorums = Quorums { n: 1, r: 1, w: 1, sloppy: true };
         let desired = DesiredRing { quorums, members, ..DesiredRing::default() };
-        SignedRing::unsigned(to_json(&create(cluster, HashKey([hash_key; 16]), &desired).unwrap()))
+        SignedRing::unsigned(to_json(&create_ring(cluster, HashKey([hash_key; 16]), &desired).unwrap()))
     }
 
     fn open(path: &Path, cluster: Uuid) -> Volume {

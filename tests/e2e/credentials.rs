@@ -75,6 +75,7 @@ async fn certificates_and_their_authority_are_renewed_under_load_without_a_resta
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+    ensure!(steps > 0, "the rotation was not interrupted");
     // The new CA alone must be enough to verify all nodes.
     presented_certificates(&kvc, &ca_bundle(&kvc).await?).await?;
     println!("the CA was rotated after {:.0} s", started.elapsed().as_secs_f64());

@@ -91,7 +91,7 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
 /// promotes a new standby, which is the primary of the next round. The variable `FOLLOW_ROUNDS` sets the number of rounds.
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
-async fn a_region_is_lost_under_load_and_the_other_one_keeps_its_promise() -> anyhow::Result<()> {
+async fn standby_keeps_writes_up_to_its_recovery_point_after_region_loss() -> anyhow::Result<()> {
     const NAMESPACE: &str = "regions";
     // Run only on the local test cluster, whose pods are processes on this machine that the test can kill.
     if !hosts::can_be_removed() {

@@ -81,7 +81,9 @@ async fn default_user_gets_a_new_password_when_its_secret_is_deleted() -> anyhow
     let mut successes = 0;
     while successes < 20 {
         let is_rotated = connect(&new_endpoint, NO_USERINFO).await.is_ok()
-            && connect(&old_endpoint, NO_USERINFO).await.is_err();
+            && connect(&old_endpoint, NO_USERINFO)
+                .await
+                .is_err_and(|error| error.kind() == redis::ErrorKind::AuthenticationFailed);
         successes = if is_rotated { successes + 1 } else { 0 };
         ensure!(started.elapsed() < WAIT_TIMEOUT, "the nodes did not apply the new password");
         tokio::time::sleep(Duration::from_millis(100)).await;

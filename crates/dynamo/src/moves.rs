@@ -13,7 +13,7 @@ mod progress;
 mod proof;
 
 pub use advance::advance;
-pub use membership::create;
+pub use membership::create_ring;
 pub use progress::{Progress, incoming_replicas, progress};
 pub use proof::{RemovalBlocker, RemovalReport, check_removable};
 

@@ -2,7 +2,7 @@
 //!
 //! fjall truncates a journal at the first offset that it cannot parse. That is correct if a power failure tore the last commit.
 //! After corruption, however, it loses all later commits. Each commit is synced before the next is written, so only the last can
-//! be torn. A complete commit after an unreadable region therefore proves that acknowledged data is missing.
+//! be torn. A complete commit after an unreadable region therefore indicates that acknowledged data is missing.
 //!
 //! A journal is a sequence of commits, followed by preallocated zeros. A commit consists of a start marker (tag, number of items,
 //! sequence number), its items, and an end marker (tag, XXH3 of the encoded items, magic). Numbers are little endian.
@@ -49,7 +49,8 @@ pub(super) enum Tail {
     Zeros,
     /// Data that contains no complete commit. In the newest journal, this is a torn commit.
     Torn,
-    /// A complete commit at this offset, which follows an unreadable region or is out of order.
+    /// A complete commit at this offset, which follows an unreadable region or is out of order. Also returned, to be safe, if the
+    /// search for such a commit exceeds its limit.
     Commit(u64),
 }
 

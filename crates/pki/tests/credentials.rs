@@ -1,4 +1,4 @@
-//! Tests of validating and credentials credentials.
+//! Tests of validating and renewing credentials.
 //!
 //! An `Authority` is a cluster's CA. A `Bundle` holds a node's credential files: its certificate and key, the trusted CAs, and the
 //! public keys that are trusted to sign rings. An `Identity` is a bundle that has been validated.

@@ -151,7 +151,7 @@ fn create_first_ring<'a>(
     // Cap the data level at what all nodes support. A higher desired level is set later, when all members can read it.
     let level = desired.level.map_or(supported, |level| level.min(supported));
     let wanted_ring = desired_ring::with_members(desired, members, level);
-    match moves::create(desired.cluster, new_hash_key, &wanted_ring) {
+    match moves::create_ring(desired.cluster, new_hash_key, &wanted_ring) {
         Ok(ring) => Recovery::Act(Action::CreateRing(Box::new(ring))),
         Err(error) => {
             waiting.push(Reason::Unplannable { why: error.to_string() });

@@ -1,7 +1,8 @@
 //! Assigns timestamps to plain writes and transactions from this node's clock. The rules are in `dynamo::timestamping`.
 //!
 //! The node that receives a plain write from a client *proposes* a timestamp, which a replica rejects if it has a later value. A
-//! *final* timestamp can no longer change, so a later value *supersedes* the write: it is acknowledged, but its value is not stored.
+//! timestamp becomes *final* once it is known to be later than every write that was acknowledged before this write started. If a
+//! replica has a still later value, the write is *superseded*: the replica keeps its value, and acknowledges the write.
 //!
 //! A transaction's result is *backdated*: its timestamp is just after that of the value it read, not the time of its execution. A
 //! concurrent plain write that the transaction did not see is then ordered after the result, instead of being overwritten by it.
@@ -26,7 +27,7 @@ impl Replica {
         self.data_level() >= DATA_LEVEL_SINGLE_TIMESTAMP
     }
 
-    /// Returns how long after its timestamp a plain write may still be stored and acknowledged.
+    /// Returns how long after its timestamp a plain write may still be acknowledged.
     #[must_use]
     pub fn write_lifetime(&self) -> Duration {
         Duration::from_millis(self.write_lifetime_ms)
@@ -54,8 +55,8 @@ impl Replica {
     /// Returns the earliest timestamp to which a transaction's result may be backdated, or `None` if the result is not backdated.
     /// There is no backdating below data level 5, nor for internal keys, where no plain write races with a transaction.
     ///
-    /// `started` is the transaction's start time, and must be taken before its first read. If this node then stalls and a `FLUSHDB`
-    /// hides the values that were read, the flush hides the result too.
+    /// `started` is the transaction's start time, and must be taken before its first read. A `FLUSHDB` hides all values with earlier
+    /// timestamps. This way, a flush that hides the values that were read also hides the result, even if this node stalls in between.
     #[must_use]
     pub fn earliest_timestamp(&self, key: &[u8], started: Hlc) -> Option<Hlc> {
         let is_backdated = self.uses_single_timestamp()
@@ -66,8 +67,8 @@ impl Replica {
 
     /// Returns the timestamp for a plain write that this node coordinates, or `None` if the write is superseded.
     ///
-    /// `before` is the key's current object. `undecided` is the newest timestamp that a transaction with an unknown outcome writes to
-    /// the key.
+    /// `before` is the key's current object. `undecided` is the newest timestamp among the key's pending writes from transactions
+    /// that may still commit.
     pub(super) fn timestamp_for_write(
         &self,
         key: &[u8],
@@ -103,7 +104,8 @@ impl Replica {
         self.decide(mode, clock, stopped_wall_ms, self.stored_timestamps(key, before))
     }
 
-    /// Returns when the key was last replaced and last written. A flush of its database counts as both.
+    /// Returns when the whole key was last overwritten or deleted (`replaced`), and when any part of it was last written (`newest`). The
+    /// two differ only for the counters, sets and hashes of data level 1. A flush of the key's database counts as both.
     fn stored_timestamps(&self, key: &[u8], object: &Object) -> StoredTimestamps {
         let flushed = self.flushed.time_of(key);
         let newest = object.max_timestamp().unwrap_or_default();

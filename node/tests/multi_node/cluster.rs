@@ -135,7 +135,7 @@ impl Cluster {
             members: members.collect(),
             ..DesiredRing::default()
         };
-        let ring: Ring = moves::create(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
+        let ring: Ring = moves::create_ring(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
         Self {
             engines: (0..nodes).map(|_| Arc::new(MemoryEngine::new())).collect(),
             view: RingView::new(ring).unwrap(),

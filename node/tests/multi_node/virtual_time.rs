@@ -87,7 +87,7 @@ impl VirtualRing {
             partitions: PartitionCount::new(partitions).unwrap(),
             ..DesiredRing::default()
         };
-        let ring = moves::create(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
+        let ring = moves::create_ring(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
         Self {
             engines: (0..nodes).map(|_| Arc::default()).collect(),
             // Anti-entropy would add to the scans that tests count.

@@ -1,7 +1,7 @@
 //! Builds the backup and restore Jobs: a `CronJob` for the schedule, and a Job for each one-off operation.
 //!
-//! The *initial restore* (`spec.restore`) loads a new cluster in one of three ways: from a backup, by *live migration* from a
-//! running Redis server, or, with `follow`, as a *standby* cluster that keeps restoring the newest backup of another cluster.
+//! The *initial restore* (`spec.restore`) loads a new cluster from a backup, or from a running Redis server (*live migration*).
+//! With `spec.restore.follow`, the cluster is a *standby*: it keeps restoring the newest backup of another cluster.
 //! The Jobs' pods are *guests*: they use the peer protocol, but are not members of the ring.
 
 use super::guest::{TASK_LABEL, Task, guest_pod};
@@ -112,7 +112,7 @@ pub enum RequestError {
 /// The reason for a one-off Job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum JobPurpose {
-    /// `spec.backup.now`.
+    /// `spec.backup.now`: the name of a backup to take immediately. Each new name starts a backup.
     BackupNow,
     /// `spec.restore`.
     Restore,
@@ -167,8 +167,8 @@ pub fn cron_job_name(cluster: &str) -> String {
     format!("{cluster}-backup")
 }
 
-/// Builds the one-off Jobs that the spec and the request annotation ask for, even if they have already run. Invalid parts of the
-/// spec produce no Job; [`crate::validate`] reports them.
+/// Builds the one-off Jobs that the spec and the request annotation ask for, even if they have already run. An invalid location
+/// produces no Job; [`crate::validate`] reports it.
 ///
 /// If the request cannot be executed, also returns its ID and the error. The ID is empty if the annotation cannot be parsed.
 #[must_use]

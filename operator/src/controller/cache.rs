@@ -158,7 +158,7 @@ pub(super) fn cached_stable_objects(operator: &Operator, cluster: &KeyValueClust
 
 /// Adds two time-dependent facts to `snapshot`: whether an epoch was just published, and whether the Kubernetes objects are due to be
 /// reapplied. Reapplying them reverts manual edits.
-pub(super) fn add_time_based_observations(
+pub(super) fn mark_recent_publish_and_due_reapply(
     operator: &Operator,
     cluster: &KeyValueCluster,
     snapshot: &mut Snapshot,

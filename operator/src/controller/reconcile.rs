@@ -4,7 +4,7 @@
 //! the assignment of data to nodes. A *predecessor* is a deleted cluster of the same name whose pods still exist.
 
 use super::cache::{
-    ClusterCache, add_time_based_observations, cached_stable_objects, credentials, publish_delay,
+    ClusterCache, cached_stable_objects, credentials, mark_recent_publish_and_due_reapply, publish_delay,
     record_observations, requeue_delay,
 };
 use super::jobs::{self, JobsOutcome};
@@ -58,7 +58,8 @@ pub(super) async fn reconcile(
 
 /// Runs one reconciliation.
 async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Result<Action, ReconcileError> {
-    // Stable objects are observations that rarely change, so they are cached between reconciliations.
+    // The metadata of the cluster's Kubernetes objects and the zones of its hosts rarely change, so these *stable objects* are cached
+    // between reconciliations.
     let (started, cached_stable) = (Instant::now(), cached_stable_objects(operator, cluster));
     // Without credentials, the operator can neither query nodes nor verify the ring. If loading them fails, it plans nothing, and
     // reports the error in the status.
@@ -87,7 +88,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
         desired_objects.block_evictions();
     }
     let pods_error = compare_objects(operator, cluster, &mut snapshot, &mut desired_objects, &mut desired);
-    add_time_based_observations(operator, cluster, &mut snapshot);
+    mark_recent_publish_and_due_reapply(operator, cluster, &mut snapshot);
     let desired_if_plannable = desired.as_ref().ok().filter(|_| credentials_error.is_none());
     let mut plan = plan_action(desired_if_plannable, &snapshot, &nodes);
 
@@ -121,8 +122,8 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     let JobsOutcome { report: jobs, invalid: jobs_spec_error, error: api_error } =
         jobs::reconcile_jobs(operator, &executor, may_write).await;
     plan.waiting.extend(jobs.waiting(cluster));
-    // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, on which a user who
-    // deletes the cluster relies.
+    // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, and the user may
+    // delete the cluster at any time.
     let api_error = api_error.or(executor.update_claim_owners(desired_unless_paused).await.err());
     let applied = applied.and_then(|applied| api_error.map_or(Ok(applied), Err));
     let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error);

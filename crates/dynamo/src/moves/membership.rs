@@ -18,7 +18,7 @@ use uuid::Uuid;
 ///
 /// # Errors
 /// Fails with [`MoveError`] if the desired ring is impossible, for example with fewer than n members.
-pub fn create(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result<Ring, MoveError> {
+pub fn create_ring(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> Result<Ring, MoveError> {
     check(desired)?;
     let mut members = Vec::with_capacity(desired.members.len());
     for (index, desired_member) in desired.members.iter().enumerate() {

@@ -133,7 +133,7 @@ proptest! {
     fn any_change_at_any_moment_is_safe_and_settles(scenario in scenario()) {
         let mut wanted = ring_of(3, false);
         let cluster_uid = Uuid::from_u128(7);
-        let mut ring = moves::create(cluster_uid, HashKey([1; 16]), &wanted).unwrap();
+        let mut ring = moves::create_ring(cluster_uid, HashKey([1; 16]), &wanted).unwrap();
         let mut nodes = Nodes::default();
         nodes.install_and_sync_all(&ring);
         let mut published = Published::new();

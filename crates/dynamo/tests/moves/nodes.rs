@@ -37,7 +37,7 @@ pub fn desired(members: impl IntoIterator<Item = u32>) -> DesiredRing {
 
 pub fn new_ring(member_count: u32) -> Ring {
     let cluster_uid = Uuid::from_u128(7);
-    moves::create(cluster_uid, HashKey([1; 16]), &desired(0..member_count)).unwrap()
+    moves::create_ring(cluster_uid, HashKey([1; 16]), &desired(0..member_count)).unwrap()
 }
 
 /// Simulated nodes: each has installed some document, and copies the data for its moves when the test calls `sync`.

@@ -29,8 +29,9 @@ fn new_ring_is_active_without_pending_moves() {
 
 #[test]
 fn too_few_members_or_replicas_are_refused_with_actionable_errors() {
-    let refusal =
-        |desired: &DesiredRing| moves::create(Uuid::nil(), HashKey([0; 16]), desired).unwrap_err().to_string();
+    let refusal = |desired: &DesiredRing| {
+        moves::create_ring(Uuid::nil(), HashKey([0; 16]), desired).unwrap_err().to_string()
+    };
     let too_few = "2 members cannot hold 3 replicas of each key; at least 3 are needed";
     assert_eq!(refusal(&desired(0..2)), too_few);
     let none = Quorums { n: 0, r: 0, w: 0, sloppy: true };
@@ -103,7 +104,7 @@ fn all_moves_start_together_up_to_the_concurrency_limit() {
     for (partitions, expected) in [(1024, 600..=1024), (8192, 4096..=4096)] {
         let wanted =
             |members| DesiredRing { partitions: PartitionCount::new(partitions).unwrap(), ..desired(0..members) };
-        let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &wanted(3)).unwrap();
+        let ring = moves::create_ring(Uuid::from_u128(7), HashKey([1; 16]), &wanted(3)).unwrap();
         let (ring, _) = start_moves(&ring, &wanted(5));
         let filling = moves::progress(&ring).filling;
         assert!(expected.contains(&filling), "{filling} of {partitions}");
@@ -194,7 +195,7 @@ fn a_destroyed_member_does_not_keep_an_old_list_from_retiring() {
         let quorums = Quorums { n: 2, r: 1, w: 2, sloppy: false };
         DesiredRing { quorums, ..desired(members.iter().copied()) }
     };
-    let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &with_two_replicas(&[0, 1, 2])).unwrap();
+    let ring = moves::create_ring(Uuid::from_u128(7), HashKey([1; 16]), &with_two_replicas(&[0, 1, 2])).unwrap();
     let destroyed = incarnation(1);
     let replaced = DesiredRing { gone: BTreeSet::from([destroyed]), ..with_two_replicas(&[0, 2, 3]) };
     let mut ring = ring;
@@ -212,7 +213,8 @@ fn a_destroyed_member_does_not_keep_an_old_list_from_retiring() {
 
     // If the member is not marked as gone, it is merely unresponsive. It may still serve a read, so it blocks the move.
     let not_marked_gone = with_two_replicas(&[0, 2, 3]);
-    let mut ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &with_two_replicas(&[0, 1, 2])).unwrap();
+    let mut ring =
+        moves::create_ring(Uuid::from_u128(7), HashKey([1; 16]), &with_two_replicas(&[0, 1, 2])).unwrap();
     let mut nodes = Nodes::default();
     let waits = loop {
         nodes.install_and_sync_all(&ring);
@@ -330,7 +332,7 @@ fn node_is_removable_only_if_its_own_current_report_shows_no_data() {
 #[test]
 fn a_document_of_1024_partitions_stays_under_64_kib() {
     let wanted = |members| DesiredRing { partitions: PartitionCount::new(1024).unwrap(), ..desired(0..members) };
-    let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &wanted(5)).unwrap();
+    let ring = moves::create_ring(Uuid::from_u128(7), HashKey([1; 16]), &wanted(5)).unwrap();
     let (with_members, mut nodes) = publish_members(&ring, &wanted(7));
     nodes.install_and_sync_all(&with_members);
     let moving = published(nodes.advance(&with_members, &wanted(7)));

@@ -54,7 +54,7 @@ fn split_waits_for_moves_to_finish_and_is_never_undone() {
 #[test]
 fn split_ring_scales_with_nearly_minimum_movement() {
     for (from, to) in [(3, 5), (5, 3), (3, 4), (10, 7)] {
-        let ring = moves::create(Uuid::from_u128(7), HashKey([1; 16]), &desired(0..from)).unwrap();
+        let ring = moves::create_ring(Uuid::from_u128(7), HashKey([1; 16]), &desired(0..from)).unwrap();
         let ring = settle(ring, &with_partitions(256, desired(0..from)));
         // The first step of scaling computes the `target` assignment, and counts the replicas that it moves.
         let (next, _) = publish_members(&ring, &with_partitions(256, desired(0..to)));

@@ -1,7 +1,7 @@
 //! Hash field expiry: HEXPIRE, HTTL and their variants, HPERSIST, HGETEX, HSETEX.
 //!
 //! `arguments[0]` is the command name, and `arguments[1]` is the key. Several commands call `visible_as` before they parse their
-//! other arguments, so that a WRONGTYPE error takes precedence. `entry_keys` converts field names to the keys by which a `Hash`
+//! other arguments, so that a WRONGTYPE error takes precedence. `hash_prefixed_keys` converts field names to the keys by which a `Hash`
 //! identifies its fields.
 
 use super::hashes::{INVALID_FIELD_COUNT, parse_fields};
@@ -10,7 +10,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::types::collection::entry_keys;
+use crate::types::collection::hash_prefixed_keys;
 use crate::types::hash::{self, Hash};
 use bytes::Bytes;
 use dynamo::object::{ExpiryCondition, Kind};
@@ -61,7 +61,7 @@ pub(super) async fn hexpire(
         _ => None,
     };
     let rest = &arguments[if condition.is_some() { 4 } else { 3 }..];
-    let fields = entry_keys(parse_fields(rest, "ERR Parameter `numFields` should be greater than 0")?);
+    let fields = hash_prefixed_keys(parse_fields(rest, "ERR Parameter `numFields` should be greater than 0")?);
     let mut hash = Hash::open_for_update(store, &arguments[1], &fields).await?;
     let mut outcomes = Vec::with_capacity(fields.len());
     for field in &fields {
@@ -90,7 +90,7 @@ pub(super) async fn httl(
 ) -> Result<Reply, CommandError> {
     let key_read = store.read(&arguments[1]).await?;
     let mut hash = Hash::from_read(store, &arguments[1], &key_read).await?;
-    let fields = entry_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
+    let fields = hash_prefixed_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
     hash.prefetch(&fields).await?;
     let (origin_ms, unit_ms) =
         (if origin == Origin::Now { key_read.now_ms() } else { 0 }, unit.milliseconds().unsigned_abs());
@@ -109,7 +109,7 @@ pub(super) async fn httl(
 /// expiry, or -2 if it does not exist.
 pub(super) async fn hpersist(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     store.read(&arguments[1]).await?.visible_as(Kind::Hash)?;
-    let fields = entry_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
+    let fields = hash_prefixed_keys(parse_fields(&arguments[2..], INVALID_FIELD_COUNT)?);
     let mut hash = Hash::open_for_update(store, &arguments[1], &fields).await?;
     let mut outcomes = Vec::with_capacity(fields.len());
     for field in &fields {
@@ -148,7 +148,7 @@ pub(super) async fn hgetex(
     if rest.len() < 2 {
         return Err(CommandError::Arity(command.to_owned()));
     }
-    let fields = entry_keys(parse_fields(rest, INVALID_FIELD_COUNT)?);
+    let fields = hash_prefixed_keys(parse_fields(rest, INVALID_FIELD_COUNT)?);
     let mut hash = Hash::open_for_update(store, &arguments[1], &fields).await?;
     let (mut values, mut is_changed) = (Vec::with_capacity(fields.len()), false);
     for field in &fields {

@@ -109,7 +109,7 @@ pub(crate) fn decode(visible: Visible<'_>) -> Result<(Vec<Tree>, Head), CommandE
 }
 
 /// Returns the keys under which a tree stores these members or fields: each name, [prefixed with its hash](hash_prefixed).
-pub(crate) fn entry_keys(names: &[Bytes]) -> Vec<Bytes> {
+pub(crate) fn hash_prefixed_keys(names: &[Bytes]) -> Vec<Bytes> {
     names.iter().map(|name| hash_prefixed(name)).collect()
 }
 

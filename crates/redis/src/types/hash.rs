@@ -5,7 +5,7 @@
 //!
 //! An expired field is immediately invisible to all commands. It is deleted later, in batches in the background.
 
-use super::collection::{Collection, entry_keys};
+use super::collection::{Collection, hash_prefixed_keys};
 use super::encoding::field_order::FieldOrder;
 use super::value;
 use crate::collections::{Entry, Tree, hash_prefixed, name_of};
@@ -476,7 +476,7 @@ pub(crate) async fn take(
     key: &Bytes,
     fields: &[Bytes],
 ) -> Result<Vec<Option<Bytes>>, CommandError> {
-    let field_keys = entry_keys(fields);
+    let field_keys = hash_prefixed_keys(fields);
     let mut hash = Hash::open_for_update(store, key, &field_keys).await?;
     let mut taken = Vec::with_capacity(field_keys.len());
     for field_key in &field_keys {
@@ -495,7 +495,7 @@ pub(crate) async fn values(
     found: &ReadResult,
     fields: &[Bytes],
 ) -> Result<Vec<Option<Bytes>>, CommandError> {
-    Hash::from_read(store, key, found).await?.values(&entry_keys(fields)).await
+    Hash::from_read(store, key, found).await?.values(&hash_prefixed_keys(fields)).await
 }
 
 /// Returns all fields of a hash.

@@ -1,7 +1,7 @@
 //! The storage of a set: a `Collection` with a single B-tree, which has one entry for each member. An entry's key is the member,
-//! prefixed with its hash. `entry_keys` and `hash_prefixed` add the prefix, and `name_of` removes it.
+//! prefixed with its hash. `hash_prefixed_keys` and `hash_prefixed` add the prefix, and `name_of` removes it.
 
-use super::collection::{Collection, entry_keys};
+use super::collection::{Collection, hash_prefixed_keys};
 use crate::collections::{Entry, hash_prefixed, name_of};
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
@@ -20,7 +20,7 @@ pub(crate) async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Col
 pub(crate) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
     let mut set = open(store, key).await?;
     let len_before = set.len();
-    set.map_keys(MEMBER_TREE, &entry_keys(members), |tree, key| {
+    set.map_keys(MEMBER_TREE, &hash_prefixed_keys(members), |tree, key| {
         tree.set(&Entry { key: key.clone(), ..Entry::default() })
     })
     .await?;
@@ -35,7 +35,7 @@ pub(crate) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Re
 pub(crate) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
     let mut set = open(store, key).await?;
     let len_before = set.len();
-    set.map_keys(MEMBER_TREE, &entry_keys(members), |tree, key| tree.take(key)).await?;
+    set.map_keys(MEMBER_TREE, &hash_prefixed_keys(members), |tree, key| tree.take(key)).await?;
     let removed = len_before - set.len();
     if removed > 0 {
         set.save().await?;
@@ -45,7 +45,8 @@ pub(crate) async fn remove(store: &Store<'_>, key: &Bytes, members: &[Bytes]) ->
 
 /// Returns whether each of these members is in the set.
 pub(crate) async fn are_members(set: &mut Collection<'_>, members: &[Bytes]) -> Result<Vec<bool>, CommandError> {
-    set.map_keys(MEMBER_TREE, &entry_keys(members), |tree, key| tree.rank(key).map(|(_, exists)| exists)).await
+    set.map_keys(MEMBER_TREE, &hash_prefixed_keys(members), |tree, key| tree.rank(key).map(|(_, exists)| exists))
+        .await
 }
 
 /// Returns all members of a set. `found` is the result of reading its key.

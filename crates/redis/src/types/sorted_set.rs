@@ -3,7 +3,7 @@
 //! The order and the index are each a tree of a [`Collection`]. The tree nodes below the root, the *pages*, are stored under separate
 //! keys and read on demand, which is why most methods are async. Changes stay in memory until [`SortedSet::save`].
 
-use super::collection::{Collection, entry_keys};
+use super::collection::{Collection, hash_prefixed_keys};
 use super::encoding::sorted_set::{
     Members, UNINDEXED_MEMBERS_MAX, build_trees, decode_member, decode_score, encode_score, name_entry,
     score_entry, score_key,
@@ -17,7 +17,8 @@ use std::ops::Range;
 
 /// Index of the tree whose keys are a score followed by a member's name. Every sorted set has this tree.
 const BY_SCORE: usize = 0;
-/// Index of the tree that maps names to scores. It is added when a set grows beyond `UNINDEXED_MEMBERS_MAX` members.
+/// Index of the tree that maps names to scores. Its keys are a hash of the name, followed by the name.
+/// It is added when a set grows beyond `UNINDEXED_MEMBERS_MAX` members.
 const BY_NAME: usize = 1;
 
 /// The metadata that marks a sorted set as free of NaN scores. Versions up to 0.3.0 could store NaN, as the product of an
@@ -41,7 +42,8 @@ impl<'a> SortedSet<'a> {
         Ok(set)
     }
 
-    /// Opens the sorted set at a key that has already been read. Unlike `open`, this does not move members with NaN scores.
+    /// Opens the sorted set at a key that has already been read. Unlike `open`, this does not repair stored NaN scores: such members
+    /// read as score 0, but stay at either end of the order.
     pub(crate) fn from_read(
         store: &'a Store<'a>,
         key: &'a Bytes,
@@ -96,7 +98,8 @@ impl<'a> SortedSet<'a> {
             let score = |name: &Bytes| all.iter().find(|(member, _)| member == name).map(|(_, score)| *score);
             return Ok(members.iter().map(score).collect());
         }
-        let entries = self.0.map_keys(BY_NAME, &entry_keys(members), |names, name| names.find(name)).await?;
+        let entries =
+            self.0.map_keys(BY_NAME, &hash_prefixed_keys(members), |names, name| names.find(name)).await?;
         let score = |mut entry: Entry| entry.value.try_get_u64().ok().map(decode_score);
         Ok(entries.into_iter().map(|entry| entry.and_then(score)).collect())
     }
@@ -166,7 +169,7 @@ impl<'a> SortedSet<'a> {
 
     async fn remove_from_name_index(&mut self, members: &[Bytes]) -> Result<(), CommandError> {
         if self.has_name_index() {
-            self.0.map_keys(BY_NAME, &entry_keys(members), |names, name| names.take(name)).await?;
+            self.0.map_keys(BY_NAME, &hash_prefixed_keys(members), |names, name| names.take(name)).await?;
         }
         Ok(())
     }
@@ -214,7 +217,7 @@ impl<'a> SortedSet<'a> {
         Ok(self.0.with_tree(BY_SCORE, |by_score| by_score.rank(key)).await?.0)
     }
 
-    /// Like `count_below`, but compares only names: every member is treated as having `score`, which is also the score in `key`.
+    /// Returns the number of members whose names sort before the name in `key`, ignoring their scores. `key` must be built with `score`.
     /// As in Redis, the result is meaningful only if the order by score is also the order by name.
     async fn count_lex_below(&mut self, key: &Bytes, score: f64) -> Result<u64, CommandError> {
         let (mut start, mut end) = (0, self.len());

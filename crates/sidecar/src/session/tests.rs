@@ -214,7 +214,8 @@ fn after_a_broken_connection_only_reads_are_repeated_and_only_once() {
 
 #[test]
 fn unresponsive_node_times_out_sooner_if_requests_can_be_replayed() {
-    // Returns the time from the last activity until the node counts as unresponsive, as computed one second after that activity.
+    // Calls `unresponsive_at` one second after the last activity, and returns the deadline relative to that activity. For a slow
+    // command, the timeout counts from the call, so the result is one second longer.
     let timeout = |requests: &[&str], replies| {
         let session = session_after(requests, replies);
         let started = session.last_activity;

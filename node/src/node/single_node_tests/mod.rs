@@ -130,7 +130,7 @@ impl TestNode {
             members: (1..=3).map(member).collect(),
             ..DesiredRing::default()
         };
-        let ring = moves::create(Uuid::nil(), HashKey([9; 16]), &desired).unwrap();
+        let ring = moves::create_ring(Uuid::nil(), HashKey([9; 16]), &desired).unwrap();
         let (engine, limits) = (Arc::new(BlockingEngine::default()), Limits::default());
         let resources = Resources {
             wall: Arc::new(|| Duration::from_millis(NOW_MS)),
