@@ -21,7 +21,10 @@ async fn scaling_out_and_in_loses_nothing_and_moves_the_minimum() -> anyhow::Res
         let settled = kvc.wait_until_settled(replicas, WAIT_TIMEOUT).await?;
         let rebalance =
             settled.status.and_then(|status| status.last_rebalance).context("no rebalance reported")?;
-        println!("to {replicas}: {} bytes moved, at least {}", rebalance.bytes_moved, rebalance.bytes_minimum);
+        println!(
+            "scaled to {replicas} nodes: moved {} bytes; the minimum is {}",
+            rebalance.bytes_moved, rebalance.bytes_minimum
+        );
         ensure!(rebalance.to == replicas && rebalance.bytes_minimum > 0, "{rebalance:?}");
         ensure!(rebalance.bytes_moved as f64 <= 1.1 * rebalance.bytes_minimum as f64, "{rebalance:?}");
         if replicas > 3 {

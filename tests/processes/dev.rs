@@ -42,7 +42,7 @@ async fn scaling_out_and_in_under_load_loses_nothing() -> anyhow::Result<()> {
     for nodes in [5, 3, 4] {
         ring.scale(nodes)?;
         let status = ring.status()?;
-        println!("{} bytes moved, at least {}", status["bytes_moved"], status["bytes_minimum"]);
+        println!("moved {} bytes; the minimum is {}", status["bytes_moved"], status["bytes_minimum"]);
         ensure!(status["nodes"].as_array().is_some_and(|running| running.len() == nodes), "{status}");
     }
     let failures_allowed = false;
@@ -122,7 +122,8 @@ async fn restarted_ring_retains_its_data() -> anyhow::Result<()> {
     let tally = workload::verify(&addresses, &ledger).await?;
     ensure!(tally.lost == 0 && tally.wrong == 0 && tally.acknowledged as usize >= WORKLOAD_SIZE.keys, "{tally:?}");
     let log = std::fs::read_to_string(ring.dir.path().join("node-0.log"))?;
-    ensure!(log.contains("DEBUG annulus_node::ring_state"), "nodes ignore RUST_LOG");
+    // `supervise` always sets `RUST_LOG`, to enable debug logs for `ring_state`.
+    ensure!(log.contains("DEBUG annulus_node::ring_state"), "the supervisor did not pass RUST_LOG to its nodes");
     ring.stop()
 }
 
@@ -221,15 +222,6 @@ async fn locks_and_transactions_stay_available_while_any_node_is_paused() -> any
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
     let connect =
         |node| anyhow::Ok(redis::Client::open(format!("redis://{}/", ring.address(node)))?.get_connection()?);
-    // First, check that a transaction can access a large key many times. The key is held in memory only once.
-    let mut connection = connect(0)?;
-    redis::cmd("HSET").arg("large").arg("field").arg("x".repeat(100_000)).exec(&mut connection)?;
-    let mut transaction = redis::pipe();
-    transaction.atomic().set("elsewhere", 1);
-    for field in 0..500 {
-        transaction.hset("large", field, 1);
-    }
-    transaction.exec(&mut connection)?;
     // Enough slots that each node leads some of them.
     let locks: Vec<String> = (0..24).map(|number| format!("lock-{number}")).collect();
     for down in 0..3 {
@@ -363,4 +355,19 @@ fn an_invalid_acl_file_is_reported_with_its_line() -> anyhow::Result<()> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(!output.status.success() && stderr.contains("line 2: rule 2, '+nonsense'"), "{stderr}");
     Ok(())
+}
+
+/// A transaction keeps one copy of each key in memory, not one for each command.
+#[test]
+fn transaction_can_write_a_large_key_many_times() -> anyhow::Result<()> {
+    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;
+    let mut connection = redis::Client::open(format!("redis://{}/", ring.address(0)))?.get_connection()?;
+    redis::cmd("HSET").arg("large").arg("field").arg("x".repeat(100_000)).exec(&mut connection)?;
+    let mut transaction = redis::pipe();
+    transaction.atomic().set("elsewhere", 1);
+    for field in 0..500 {
+        transaction.hset("large", field, 1);
+    }
+    transaction.exec(&mut connection)?;
+    ring.stop()
 }

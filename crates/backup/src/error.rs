@@ -29,7 +29,7 @@ pub enum Error {
     /// A request to the file system or object store failed.
     #[error("{}", describe(.0))]
     Store(#[from] object_store::Error),
-    /// The upload of a file failed, and the file does not exist. Unlike [`Error::Store`], this error is transient
+    /// An upload failed, so the file was not created at the destination. Unlike [`Error::Store`], this error is transient
     /// whatever its cause, unless the destination is out of space.
     #[error("a file could not be written: {}", describe(.0))]
     Upload(object_store::Error),

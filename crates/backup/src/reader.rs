@@ -181,7 +181,10 @@ impl Reader {
         let unsettled = ring.members.iter().filter(|member| !member.gone && !hints.is_settled(member.incarnation));
         let names: Vec<&str> = unsettled.map(|member| member.name.as_str()).collect();
         let why = "are unreachable, or hold hints for nodes that were down";
-        Some(format!("too few replicas have all acknowledged writes; these nodes {why}: {}", names.join(", ")))
+        Some(format!(
+            "too few replicas are known to hold every acknowledged write; these nodes {why}: {}",
+            names.join(", ")
+        ))
     }
 
     /// Reads a span of whole hash slots into `batches`. `backup_number` identifies the backup for which the nodes retain moved
@@ -203,7 +206,8 @@ impl Reader {
                 |why| Error::Cluster(format!("a key in hash slots {next} to {end} cannot be read: {why}"));
             while let Some((stored_key, object)) = merged.next().await.map_err(Error::Cluster)? {
                 moved.add(&stored_key, &object);
-                // Collections that are stored under several keys, moved data and its possible source keys are output below.
+                // `defer` holds back three kinds of objects until after this loop: large collections, moved data, and the keys from
+                // which data may have been moved.
                 let Some((stored_key, object)) = deferred.defer(stored_key, object) else { continue };
                 if let Some(item) = converter.add(stored_key, object).map_err(unreadable)? {
                     batch.add(item);
@@ -229,7 +233,8 @@ impl Reader {
             {
                 for item in collection.finish() {
                     let item = item.map_err(unreadable)?;
-                    let add = if Database::from_number(item.database).is_some() { B::add } else { B::add_moved };
+                    let is_client_key = Database::from_number(item.database).is_some();
+                    let add = if is_client_key { B::add } else { B::add_moved };
                     moved.restore_to_source(item).into_iter().for_each(|item| add(&mut batch, item));
                 }
                 if batch.bytes() >= BATCH_BYTES && batches.send(std::mem::take(&mut batch)).await.is_err() {
@@ -276,6 +281,9 @@ impl Reader {
             }
             if Instant::now() >= deadline {
                 let (got, needed) = (exports.len(), choice.needed);
+                if failures.is_empty() {
+                    failures.push(String::from("the others are gone, or may lack acknowledged writes"));
+                }
                 let why = format!(
                     "{got} of {needed} replicas of hash slot {first} can be read: {}",
                     failures.join(", ")

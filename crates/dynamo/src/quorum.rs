@@ -214,7 +214,7 @@ impl WriteQuorum {
     /// list that contains the member.
     #[must_use]
     pub fn acknowledged(&self) -> Vec<MemberIndex> {
-        let missing = self.missing();
+        let missing = self.members_without_copy_or_hint();
         let mut acknowledged = self.members();
         acknowledged.retain(|member| !missing.contains(member));
         acknowledged
@@ -222,7 +222,7 @@ impl WriteQuorum {
 
     /// Returns the members of the lists that are not in `acknowledged`, in ascending order.
     #[must_use]
-    pub fn missing(&self) -> Vec<MemberIndex> {
+    pub fn members_without_copy_or_hint(&self) -> Vec<MemberIndex> {
         let mut missing = self.members();
         let covered: Vec<_> = self
             .lists

@@ -32,7 +32,7 @@
 //!
 //! While a slot's partition moves to other nodes, it has two lists of replicas: the *serving* list and a *pending* list. Reads use the
 //! serving list, and a batch needs a quorum of each list. Acceptor state is never copied between nodes. Before a new list may serve,
-//! each slot that has ever had a batch must therefore decide another batch on both lists: see [`Record::is_decided_since`].
+//! each slot that has ever had a batch must therefore decide another batch on both lists: see [`Record::is_decided_in_epoch`].
 //!
 //! # Several slots
 //!

@@ -95,7 +95,7 @@ impl CaseQuorum {
             (Self::Write(quorum), ["holders"]) => {
                 return String::from(if quorum.is_blocked_by_leases() { "awaited" } else { "not awaited" });
             }
-            (Self::Write(quorum), ["missing"]) => return format_members(&quorum.missing()),
+            (Self::Write(quorum), ["missing"]) => return format_members(&quorum.members_without_copy_or_hint()),
             (Self::Write(quorum), ["acknowledged"]) => return format_members(&quorum.acknowledged()),
             (Self::Read(quorum), ["answer", index]) => quorum.add_response(parse_member(index)),
             (Self::Read(quorum), ["failed", index]) => quorum.add_failure(parse_member(index)),
@@ -359,7 +359,7 @@ proptest! {
         let mut quorum = WriteQuorum::new(&lists, SLOPPY);
         let done = add_results(&mut quorum, &results) == Progress::Done;
         let model = Model::of(&results, SLOPPY);
-        let missing: BTreeSet<_> = quorum.missing().into_iter().collect();
+        let missing: BTreeSet<_> = quorum.members_without_copy_or_hint().into_iter().collect();
         let acknowledged: BTreeSet<_> = quorum.acknowledged().into_iter().collect();
         for (list, w) in &lists {
             let list: BTreeSet<MemberIndex> = list.iter().copied().collect();

@@ -41,7 +41,7 @@ pub fn prove_removable(ring: &Ring, member: &Member, node: Option<&ServingNode>)
     moves::check_removable(ring, member.incarnation, &report)?;
     if member.state != MemberState::Leaving {
         // The member is in no preference list now, but may still be assigned partitions, because it is not leaving.
-        return Err(RemovalBlocker::Listed { partitions: 0 });
+        return Err(RemovalBlocker::StillAssigned { partitions: 0 });
     }
     Ok(Proof { pod: member.name.clone(), incarnation: member.incarnation })
 }

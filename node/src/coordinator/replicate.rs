@@ -183,8 +183,9 @@ impl Replication {
                 timeout_at(deadline, self.wait_for_outcome()).await.map_err(|_| timed_out.clone())??;
             }
         }
-        // The argument lists the members that are confirmed to be down. A quorum without hints needs no such confirmation.
-        if self.state.lock().quorum.may_rely_on_hints(&[]) {
+        // Return if the quorum is safe although no member is confirmed to be down. That is the case if the quorum needs no hints.
+        let confirmed_down = [];
+        if self.state.lock().quorum.may_rely_on_hints(&confirmed_down) {
             return Ok(());
         }
         // Boxed to keep the future small for writes without hints.
@@ -225,7 +226,8 @@ impl Replication {
     }
 
     /// Returns the latest timestamp of the key that a replica has reported as possibly
-    /// [ahead of the wall clock](crate::replica::Replica::future_timestamp). Returns zero if no replica has reported one.
+    /// [ahead of the wall clock](crate::replica::Replica::future_timestamp). Returns zero if no replica has reported one. If it is
+    /// later than this write's timestamp, the write would lose to an older value, so the caller repeats it with a new timestamp.
     pub(super) fn future_timestamp(&self) -> Hlc {
         self.state.lock().future_timestamp
     }
@@ -254,7 +256,8 @@ impl Replication {
             Event::Stored { member, lease_holders, future_timestamp } => {
                 state.future_timestamp = state.future_timestamp.max(future_timestamp);
                 if fault_injection::is_enabled("quorum-counts-a-node-twice")
-                    && let Some(&other) = state.quorum.missing().iter().find(|other| **other != member)
+                    && let Some(&other) =
+                        state.quorum.members_without_copy_or_hint().iter().find(|other| **other != member)
                 {
                     state.quorum.add_result(other, Outcome::Stored);
                 }
@@ -333,7 +336,8 @@ impl Replication {
                     if !quorum.is_awaiting_lease_holder(member) {
                         return Event::NothingToCount;
                     }
-                    // The quorum may have been completed by hints, in which case the lease holder is down.
+                    // Also revoke if the quorum is complete without this member's copy. If the quorum includes hints, `confirm_outage`
+                    // may still need that copy to count.
                     quorum.is_blocked_by_leases() || quorum.progress() == Progress::Done
                 };
                 // The lease holder causes no delay while the write also waits for another replica. Once only the lease holder is
@@ -446,7 +450,7 @@ impl Replication {
     /// Finds fallbacks for members that have not responded within the replica timeout.
     fn request_hints_for_missing(self: &Arc<Self>) {
         let mut state = self.state.lock();
-        for member in state.quorum.missing() {
+        for member in state.quorum.members_without_copy_or_hint() {
             self.request_hint(&mut state, member);
         }
     }
@@ -522,7 +526,7 @@ impl State {
     fn unavailable_error(&self) -> RequestError {
         let missing: Vec<String> = self
             .quorum
-            .missing()
+            .members_without_copy_or_hint()
             .into_iter()
             .map(|index| {
                 let name = self.installed.name(index);

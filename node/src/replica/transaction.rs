@@ -351,12 +351,12 @@ impl Replica {
 
     /// Returns whether this node has either never accepted a batch on the slot, or knows that the preference lists of
     /// `placement_epoch` have decided its last one. The slot is then ready for the next change of its lists: see
-    /// [`Record::is_decided_since`].
+    /// [`Record::is_decided_in_epoch`].
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn is_decided_since(&self, slot: u16, placement_epoch: u64) -> Result<bool, ReplicaError> {
-        self.records.inspect(slot, |record| record.is_decided_since(placement_epoch))
+    pub fn is_decided_in_epoch(&self, slot: u16, placement_epoch: u64) -> Result<bool, ReplicaError> {
+        self.records.inspect(slot, |record| record.is_decided_in_epoch(placement_epoch))
     }
 
     /// Returns the slot's undecided batch on this node, if any.

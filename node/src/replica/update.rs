@@ -165,9 +165,9 @@ impl Replica {
     /// Coordinates a client's write on a replica of the key: assigns a dot, discards the values that the write replaces, and
     /// queues the result. The [`Submitted`] resolves when the local copy is durable.
     ///
-    /// `mode` says whether the write already has a timestamp, or this node assigns one. The write is *superseded* if the key has a
-    /// value with a later timestamp. The object is then stored again unchanged, because a quorum must have that later value before
-    /// the write is acknowledged.
+    /// `mode` says how the write gets its timestamp. With `Within`, this node assigns one. A `Proposed` timestamp is rejected if the key
+    /// has a later value. A write with a `Final` timestamp is instead *superseded* by a later value: the object is stored again
+    /// unchanged, because a quorum must have that later value before the write is acknowledged.
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
@@ -241,8 +241,8 @@ impl Replica {
     /// Computes the result of a change in a transaction, using a [stopped clock](Replica::stopped_clock), without storing it.
     /// Rejects the change if the object would become too large.
     ///
-    /// If `earliest` is set, the result is *backdated*: its timestamp is moved to just after that of `before`, but not before
-    /// `earliest`. A concurrent plain write that the transaction did not see then wins over the result.
+    /// If `earliest` is set, the result is *backdated*: it gets the lowest timestamp that is later than the input object's and is at
+    /// least `earliest`. A concurrent plain write that the transaction did not see then wins over the result.
     ///
     /// # Errors
     /// [`ReplicaError::TimestampRejected`].
@@ -261,8 +261,9 @@ impl Replica {
             let existed = before.visible(now_ms).is_some();
             return Ok((None, Outcome::Replaced { done: true, existed, before: None }));
         };
-        // A transaction's actor starts its counter for a key at the change's timestamp, so these timestamps must never decrease. A
-        // plain write that runs as a transaction brings its own timestamp, which may be old, so take a new one from the clock.
+        // When a transaction's actor first writes a key, its counter starts at the write's timestamp. The actor then cannot repeat a dot
+        // that it used before the key was deleted and garbage-collected. That works only if the actor's timestamps never decrease. A
+        // plain write that runs as a transaction may bring an old timestamp, so take a new one from the clock.
         let timestamp =
             if mode.timestamp().is_some() { clock.next_after(STOPPED_WALL_MS, assigned) } else { assigned };
         let (object, outcome) =
@@ -294,8 +295,8 @@ impl Replica {
         let existed = before.visible(self.now_ms()).is_some() && !self.is_flushed(key, before);
         let assigned = self.timestamp_for_write(key, before, undecided_timestamp, mode)?;
         let timestamp = assigned.or(mode.timestamp()).unwrap_or_default();
-        // `assigned` is `None` if the write is superseded, so return the object unchanged. There may be no object if a flush
-        // superseded the write. In that case, continue and create the value, which the flush hides.
+        // The write is superseded if `assigned` is `None`. If the key has an object, return it unchanged. If it has none, a flush
+        // superseded the write: create the value anyway, and the flush hides it.
         if assigned.is_none() && stored.is_some() {
             return Ok(CoordinatedWrite { object: before.clone(), encoded: before.encode(), timestamp, existed });
         }

@@ -80,8 +80,8 @@ pub struct Scenario {
     /// Whether to run the clients that check that acknowledged writes are not undone. They need [fresh
     /// reads](Self::reads_are_fresh) and synchronized wall clocks.
     pub checks_freshness: bool,
-    /// Whether clients read from a key's first replica, which may hold a read lease. The ordinary clients do so for even-numbered
-    /// keys. The clients of `checks_freshness` do so before and after writing a numeric key.
+    /// Whether clients read from a key's first replica, which may hold a read lease. Ordinary clients do so for even-numbered
+    /// keys. The clients that check freshness do so before and after each `SET`, `DEL` or increment.
     pub ring_aware_clients: bool,
     /// The only node that has faults. `None`: any node may have them.
     pub victim: Option<usize>,

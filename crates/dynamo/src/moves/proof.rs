@@ -45,7 +45,7 @@ pub enum RemovalBlocker {
     },
     /// Some partitions still list the node.
     #[error("{partitions} partitions are still assigned to it")]
-    Listed {
+    StillAssigned {
         /// Number of partitions that list the node.
         partitions: usize,
     },
@@ -80,7 +80,7 @@ pub fn check_removable(ring: &Ring, incarnation: Uuid, report: &RemovalReport) -
     let listed = ring.member_by_incarnation(incarnation).map_or(0, |member| ring.listed_partitions(member.index));
     let partitions = listed.max(report.listed_partitions as usize);
     if partitions > 0 {
-        return Err(RemovalBlocker::Listed { partitions });
+        return Err(RemovalBlocker::StillAssigned { partitions });
     }
     if report.hints > 0 {
         return Err(RemovalBlocker::Hints { hints: report.hints });

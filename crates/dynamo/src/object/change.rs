@@ -132,7 +132,7 @@ pub enum Outcome {
     Number(i64),
     /// The result of `Change::Replace`, or of `Change::Expire` with `read` set.
     Replaced {
-        /// Whether anything was written.
+        /// Whether the change counts as applied. This is also true for a write that a later value supersedes.
         done: bool,
         /// Whether the key existed.
         existed: bool,

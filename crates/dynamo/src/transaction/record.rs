@@ -4,6 +4,9 @@
 //! An accepted batch is kept apart from the replica's key-value data, and is merged into that data once it is known to be decided.
 //! A replica remembers only its last accepted batch, so accepting a proposal *displaces* the batch before it.
 //! An *intent* is this slot's part of a cross-slot transaction: a batch that is decided only if that transaction commits.
+//!
+//! A proposal's `previous_writes` let a lagging replica catch up. They are the keys of the previous decided batch, with their current
+//! objects if the replica may lack them. Before accepting, a replica adds the keys of a displaced batch whose outcome it does not know.
 
 use super::{BallotNumber, BatchId, CommitCondition, Item, Proposal};
 use bytes::Bytes;
@@ -20,8 +23,9 @@ pub enum Rejection {
 
 /// A replica's acceptor state: the highest ballot that it has promised, and the last batch that it has accepted.
 ///
-/// The caller must store each change in the same disk commit as the items that the change returns for merging. The commit must be
-/// durable before the replica responds to the leader, except after [`decide`](Record::decide), whose effects may be lost in a crash.
+/// After a method modifies the record, the caller must write the record to disk. If the method returns items, the caller must merge
+/// them into the data in the same atomic commit. The commit must be durable before the replica responds to the leader, except after
+/// [`decide`](Record::decide), whose effects may be lost in a crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub(super) promised: BallotNumber,
@@ -170,11 +174,11 @@ impl Record {
         Some((batch.id, batch.items.iter().find(|item| item.key == key)?))
     }
 
-    /// Returns whether the slot is ready for the next step of a partition move. `placement_epoch` identifies the partition's current
-    /// replicas, both old and new. The slot is ready if its last batch was accepted in that epoch and is decided, or if this replica
+    /// Returns whether the slot is ready for the next step of a partition move. `placement_epoch` is the ring epoch in which the
+    /// partition's lists of replicas last changed. The slot is ready if its last batch was accepted in that epoch and is decided, or if this replica
     /// has never accepted a batch.
     #[must_use]
-    pub fn is_decided_since(&self, placement_epoch: u64) -> bool {
+    pub fn is_decided_in_epoch(&self, placement_epoch: u64) -> bool {
         self.accepted.as_ref().is_none_or(|accepted| self.decided && accepted.placement_epoch == placement_epoch)
     }
 }

@@ -3,7 +3,7 @@
 //! In a document, each partition has a serving list of replicas (`preference`), and also a `pending` list while it moves. Its
 //! *placement epoch* is the ring epoch in which either list last changed. A node is identified by a UUID, its *incarnation*.
 //!
-//! Two models check the effect on clients. `Complete` tracks which members have all acknowledged writes. `Published` tracks the
+//! Two models check the effect on clients. `Complete` tracks which members hold every acknowledged write. `Published` tracks the
 //! outdated placements from which lagging members may still serve.
 
 use super::nodes::{Nodes, assert_placement_epochs, desired, incarnation, members_with_partitions, settle};

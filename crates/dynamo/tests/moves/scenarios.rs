@@ -4,7 +4,9 @@
 //! Then the new list serves reads, and the old list is pending and *retiring*. A member is `gone` if its data is destroyed.
 //!
 //! `new_ring(3)` has the members 0 to 2, `desired(0..5)` requests the members 0 to 4, and `incarnation(3)` is the UUID of member 3.
-//! `publish_members` publishes the document that adds the new members, `start_moves` also the next, and `settle` all that remain.
+//! `publish_members` publishes the document that adds the new members. `start_moves` publishes that document and the next, which
+//! starts the moves. `settle` publishes documents until the ring is as desired. A member's *listed* partitions are those whose current
+//! or pending list contains it.
 
 use super::nodes::{
     Nodes, desired, incarnation, members_with_partitions, new_ring, publish_members, published, settle,
@@ -315,7 +317,7 @@ fn node_is_removable_only_if_its_own_current_report_shows_no_data() {
     assert_eq!(refused(RemovalReport { epoch: epoch - 1, ..report }), behind);
     assert_eq!(
         refused(RemovalReport { listed_partitions: 2, ..report }),
-        RemovalBlocker::Listed { partitions: 2 }
+        RemovalBlocker::StillAssigned { partitions: 2 }
     );
     assert_eq!(refused(RemovalReport { hints: 1, ..report }), RemovalBlocker::Hints { hints: 1 });
     assert_eq!(
@@ -325,7 +327,7 @@ fn node_is_removable_only_if_its_own_current_report_shows_no_data() {
     let serving = RemovalReport { incarnation: incarnation(0), ..report };
     assert_eq!(
         moves::check_removable(&ring, incarnation(0), &serving).unwrap_err(),
-        RemovalBlocker::Listed { partitions: 64 }
+        RemovalBlocker::StillAssigned { partitions: 64 }
     );
 }
 

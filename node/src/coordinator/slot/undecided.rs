@@ -28,7 +28,7 @@ impl Coordinator {
         slot: u16,
         placement_epoch: u64,
     ) -> Result<(), AttemptError> {
-        let is_done = || self.parts.replica.is_decided_since(slot, placement_epoch);
+        let is_done = || self.parts.replica.is_decided_in_epoch(slot, placement_epoch);
         let mut preemptions = 0;
         while !is_done()? {
             let mut guard = self.slot(slot).lock.lock().await;

@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of pending announcements. Beyond this number, the oldest is dropped, and this node reports its flush as failed.
+/// Maximum number of pending announcements. Beyond this number, the oldest is dropped. When the flush that it announced
+/// arrives, this node replies with an error.
 const ANNOUNCED_MAX: usize = 256;
 
 /// The flushes that this node waits for.
@@ -39,8 +40,8 @@ impl AnnouncedFlushes {
         announced.push_back(Announcement { id, database, deadline, ended: CancellationToken::new() });
     }
 
-    /// Releases the transactions that wait for a flush. Returns `false` if the announcement is unknown, has timed out or was
-    /// dropped, in which case transactions may have run during the flush.
+    /// Releases the transactions that wait for a flush. Returns `false` if transactions may have run during the flush: the
+    /// announcement is unknown or was dropped, or a transaction stopped waiting for it.
     pub fn end(&self, id: u64) -> bool {
         let mut announced = self.0.lock();
         let at = announced.iter().position(|announcement| announcement.id == id);
