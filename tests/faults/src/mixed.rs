@@ -19,7 +19,7 @@ const THINK_TIME: Duration = Duration::from_millis(3);
 const ATTEMPTS_MAX: u32 = 4;
 /// The backoff grows by this much after each attempt, as in standard clients.
 const BACKOFF_STEP: Duration = Duration::from_millis(100);
-/// Stands for the hash field of a number that is stored in a string key.
+/// The field name that `Expected::numbers` uses for string keys, which have no fields.
 const NO_FIELD: &str = "";
 /// Maximum time for replicas to converge after the last fault.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -150,7 +150,7 @@ impl Expected {
             let read = if field == NO_FIELD { command("GET", key, &[]) } else { command("HGET", key, &[field]) };
             let number: u64 = read.query_async::<Option<u64>>(&mut node).await?.unwrap_or_default();
             if number < *low || number > *high {
-                eprintln!("{address} has {number} for {key} {field}, which is {low} to {high}");
+                eprintln!("{address}: {key} {field} is {number}, expected {low} to {high}");
             }
             lost += u64::from(number < *low);
             invented += u64::from(number > *high);

@@ -81,7 +81,8 @@ pub struct Shared {
     /// Number of upcoming transactions that will find that another client has just written their keys.
     pub conflicts_left: AtomicU64,
     pub ring_missing: AtomicBool,
-    /// Whether the store claims to report all changed keys for `CLIENT TRACKING`. It reports none, so the test has to do that.
+    /// Whether the store claims to report all changed keys for `CLIENT TRACKING`. This store never reports any, so a
+    /// test that sets this flag must report them itself.
     pub reports_changes: AtomicBool,
     /// The names of the members to report as unreachable.
     pub unreachable: Mutex<Vec<String>>,
