@@ -1,8 +1,8 @@
 //! Plans a cluster's backup and restore Jobs, and computes their status. Performs no I/O.
 //!
-//! A `CronJob` runs the scheduled backups. Single Jobs run `spec.backup.now`, `spec.restore` and *requests*: operations that
-//! `kubectl annulus` asks for in an annotation on the cluster. The status records that each of these three has started or completed,
-//! so deleting its Job does not repeat the operation.
+//! A `CronJob` runs the scheduled backups. Three operations each get a one-off Job: a backup for `spec.backup.now`, a restore for
+//! `spec.restore`, and a *request*, which `kubectl annulus` makes by annotating the cluster. The status records that a backup or
+//! request has started, and that a restore has succeeded. After that, deleting the Job does not repeat the operation.
 //!
 //! A cluster with `spec.restore.follow` is a *standby*: it blocks clients, and *follows* another cluster by restoring each new backup.
 
@@ -35,6 +35,7 @@ pub fn may_have_jobs(cluster: &KeyValueCluster) -> bool {
         || status.backup.is_some()
         || (cluster.spec.restore.is_some() || status.restore.is_some()) && !is_restored(cluster)
         || has_request && !is_request_finished
+        || status.request.as_ref().is_some_and(|request| !request.job.phase.is_final())
 }
 
 /// The changes to make to Jobs and the `CronJob`.
@@ -169,7 +170,8 @@ impl JobReport {
     pub fn previous(cluster: &KeyValueCluster) -> Self {
         let status = cluster.status.clone().unwrap_or_default();
         // `initial_restore_status` records that clients are blocked, even if the first reconciliation cannot read or create Jobs.
-        // Without that record, a new cluster that has received its ring would look as if it had already served clients.
+        // Otherwise, once the cluster has a ring, `is_awaiting_restore` would assume that `spec.restore` was added to a running
+        // cluster, and would let clients in.
         Self {
             backup: status.backup,
             restore: status.restore.or_else(|| initial_restore_status(cluster)),
@@ -416,16 +418,20 @@ fn request_status(
         let recorded = previous.filter(|previous| previous.id == *id && previous.job.phase.is_final());
         return recorded.or_else(|| Some(RequestStatus { id: id.clone(), job: failed(error.to_string()) }));
     }
-    let (Some(name), Ok(Some(request))) = (desired.name(JobPurpose::Request), build::request(cluster)) else {
-        return previous;
-    };
-    let recorded = previous.clone().filter(|previous| previous.id == request.id);
+    let (name, id) =
+        if let (Some(name), Ok(Some(request))) = (desired.name(JobPurpose::Request), build::request(cluster)) {
+            (name, request.id)
+        } else {
+            // The annotation may have been removed while its Job was running. Keep tracking that Job.
+            previous.as_ref().map(|previous| (previous.job.job.clone(), previous.id.clone()))?
+        };
+    let recorded = previous.clone().filter(|previous| previous.id == id);
     match (observed.jobs.iter().find(|job| job.name == name), recorded) {
         (_, Some(recorded)) if recorded.job.phase.is_final() => Some(recorded),
-        (Some(found), _) => Some(RequestStatus { id: request.id, job: reported_status(cluster, found, now) }),
+        (Some(found), _) => Some(RequestStatus { id, job: reported_status(cluster, found, now) }),
         (None, Some(_)) => {
             let job = JobStatus { job: name, ..failed("its Job was deleted before it finished".to_owned()) };
-            Some(RequestStatus { id: request.id, job })
+            Some(RequestStatus { id, job })
         }
         // The Job was not created, because the cluster is paused or the API server rejected it.
         (None, None) => previous,

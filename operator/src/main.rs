@@ -1,5 +1,5 @@
-//! The `annulus-operator` binary. `run` reconciles clusters, `crd` prints the CRDs, and `check` verifies that the API server
-//! provides what `run` needs.
+//! The `annulus-operator` binary. `run` reconciles clusters, `crd` prints the CRDs, and `check` verifies that the operator
+//! can list clusters.
 
 use annulus_operator::api_server::{self, LastResponseTime, describe_error};
 use annulus_operator::build::{Defaults, NODE_USER};
@@ -131,7 +131,7 @@ async fn run_operator(options: Run) -> anyhow::Result<()> {
 
     let config = Config::infer().await.context("cannot determine how to reach the API server")?;
     let state = HttpState::default();
-    // Readiness and leader election depend on the time of the last response to `lease_client`. That of `client` is not used.
+    // Readiness and leader election use the time of the last response to a Lease request. Responses to `client` do not count.
     let client = api_server::client(config.clone(), REQUEST_TIMEOUT, &LastResponseTime::default());
     let client = client.context("cannot connect to the API server")?;
     let lease_client = api_server::client(config, LEASE_REQUEST_TIMEOUT, &state.last_response_time);

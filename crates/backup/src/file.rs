@@ -29,7 +29,7 @@ const PART_BYTES_MAX: u64 = 256 << 20;
 pub struct DataFile {
     /// File name within the backup's directory.
     pub name: String,
-    /// Number of keys, excluding those that exist only to hold a value in transit between hash slots.
+    /// Number of keys, excluding the internal keys that hold a value during a cross-slot `RENAME` below data level 5.
     pub keys: u64,
     /// Size in bytes.
     pub bytes: u64,
@@ -85,7 +85,7 @@ impl DataFileWriter {
         self.append(piece).await
     }
 
-    /// Compresses and appends `bytes`. More than `PART_BYTES`, as for a large collection, become several parts.
+    /// Compresses and appends `bytes`. Input longer than `PART_BYTES`, such as a large collection, is split into several parts.
     async fn append(&mut self, bytes: Bytes) -> Result<(), Error> {
         for part in bytes.chunks(PART_BYTES) {
             let compressed = compress(&[&self.rdb_header.take().unwrap_or_default(), part]);
@@ -206,7 +206,7 @@ impl Download {
 
 impl BufRead for Download {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.chunk.is_empty()
+        while self.chunk.is_empty()
             && let Some(chunk) = self.chunks.blocking_recv()
         {
             self.chunk = chunk.map_err(|error| {

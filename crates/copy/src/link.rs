@@ -102,7 +102,7 @@ impl SourceConfig {
     /// Parses `redis://USER:PASSWORD@HOST:PORT` or `rediss://…`. Certificates, and any credentials that the URL omits, come from
     /// the environment.
     pub fn parse(url: &str, environment: &BTreeMap<String, String>) -> anyhow::Result<Self> {
-        let uri: http::Uri = url.parse().context("it is not a valid URL")?;
+        let uri: http::Uri = url.parse().context("the URL is invalid")?;
         let authority = uri.authority().context("the URL has no host")?.as_str();
         let (user, password) = match authority.rsplit_once('@') {
             Some((login, _)) => login.split_once(':').unwrap_or((login, "")),
@@ -121,9 +121,12 @@ impl SourceConfig {
         let tls = match uri.scheme_str() {
             Some("redis") => None,
             Some("rediss") => Some(Arc::new(tls_config(environment)?)),
-            _ => anyhow::bail!("it must start with redis:// or rediss://"),
+            _ => anyhow::bail!("the URL must start with redis:// or rediss://"),
         };
-        let address = Address { host, port: uri.port_u16().unwrap_or(6379) };
+        // `port_u16` also returns `None` for an invalid port. Do not send the password to the default port instead.
+        let has_no_port = authority.rsplit('@').next() == uri.host();
+        let port = uri.port_u16().or(has_no_port.then_some(6379)).context("the URL has an invalid port")?;
+        let address = Address { host, port };
         Ok(Self { address, login: login.unwrap_or_default(), tls })
     }
 }
@@ -144,7 +147,10 @@ fn tls_config(environment: &BTreeMap<String, String>) -> anyhow::Result<ClientCo
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots);
-    let Some(key) = environment.get("REDIS_KEY") else { return Ok(builder.with_no_client_auth()) };
+    let Some(key) = environment.get("REDIS_KEY") else {
+        anyhow::ensure!(certificates("REDIS_CERT")?.is_empty(), "REDIS_CERT is set, but REDIS_KEY is not");
+        return Ok(builder.with_no_client_auth());
+    };
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("REDIS_KEY cannot be read")?;
     builder
         .with_client_auth_cert(certificates("REDIS_CERT")?, key)
@@ -375,6 +381,10 @@ mod tests {
         assert_eq!(read("redis://old").as_deref(), Ok("old:6379 secret"));
         assert_eq!(read("redis://me@old:7000/").as_deref(), Ok("old:7000 me secret"));
         assert_eq!(read("redis://me:p%40ss@[::1]:7000").as_deref(), Ok("::1:7000 me p@ss"));
+        for url in ["redis://old:70000", "redis://old:638o", "redis://old:old"] {
+            assert!(read(url).is_err(), "{url}");
+        }
+        assert_eq!(read("redis://[::1]").as_deref(), Ok("::1:6379 secret"));
         assert!(read("http://old").is_err_and(|error| error.contains("redis://")));
         assert!(read("redis://old/3").is_err_and(|error| error.contains("all databases")));
         assert!(SourceConfig::parse("redis://old", &BTreeMap::new()).is_ok_and(|config| config.login.is_empty()));

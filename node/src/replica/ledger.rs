@@ -1,14 +1,17 @@
 //! Updates the per-slot counters and the anti-entropy checksums on every change of an object. Each update is also appended to the
 //! summary log, from which [`checkpoint`](super::checkpoint) restores the counters and checksums after a crash.
 //!
-//! A log entry names a *leaf*: a token range with one checksum. The fields from `hash` to `dead` are deltas: of the leaf's checksum,
-//! and of the slot's bytes, live keys, live keys outside database 0, objects, and dead objects such as tombstones. `due_ms` is when
-//! the garbage collector must scan the slot. An object is *hidden* if `FLUSHDB` has deleted it, but it is still on disk.
+//! A log entry names a *leaf*: a token range with one checksum. An object is *hidden* if `FLUSHDB` has deleted it, but it is
+//! still on disk.
 //!
 //! ```text
 //! entry = leaf:u16  hash:u64  bytes:i32  live:i8  live_other_dbs:i8  items:i8  dead:i8  flags:u8  [due_ms:u64]  little endian
 //!         flags bits 0 to 5: the database; bit 6: due_ms is present; bit 7: the object is hidden
 //! ```
+//!
+//! `hash` is the change in the leaf's checksum. The next five fields are changes in the slot's counters: `bytes`, `live` (live keys),
+//! `live_other_dbs` (live keys outside database 0), `items` (all objects) and `dead` (dead objects, such as tombstones). `due_ms` is
+//! when the garbage collector must scan the slot.
 
 use super::counters::Delta;
 use super::flushed::FlushTimes;
@@ -50,7 +53,8 @@ impl Ledger {
         self.leaves.add(leaf(token), hash_delta);
         let mut delta = self.counters.replace(token, old, new);
         // A page (a part of a large collection, under its own key) is garbage if its collection has been deleted. The garbage
-        // collector tracks such pages only in memory, so the entry makes a scan of the slot due immediately after a crash.
+        // collector tracks possible garbage only in memory. So log every page write with `due_ms` = 0: after a crash, the slot is then
+        // scanned immediately.
         if after.is_some() && is_page(key) {
             delta.due_ms = Some(0);
         }

@@ -506,6 +506,21 @@ fn request_is_executed_once() {
 }
 
 #[test]
+fn request_finishes_even_if_its_annotation_is_removed() {
+    let mut world = JobsWorld::with_ring(&json!({}));
+    world.set_request(
+        &json!({"id": "a", "command": {"restore": {"from": "s3://backups/demo/latest", "keys": "*"}}}),
+    );
+    world.reconcile();
+    world.cluster.annotations_mut().remove(REQUEST_ANNOTATION);
+    world.reconcile();
+    assert!(!world.status().request.clone().unwrap().job.phase.is_final());
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.reconcile();
+    assert_eq!(world.status().request.clone().unwrap().job.phase, JobPhase::Succeeded);
+}
+
+#[test]
 fn secret_in_a_request_overrides_the_secret_in_the_spec() {
     for command in [
         json!({"restore": {"from": "latest", "keys": "*", "secretName": "other"}}),

@@ -115,7 +115,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The requested data level. With `None`, a new cluster uses the newest level.
     pub level: Option<u32>,
-    /// What the planner remembers between reconciles: the published ring and the number of nodes. That number includes nodes that
+    /// The planner's substitute for Kubernetes objects in a ring of local processes: the published ring and the number of nodes.
+    /// That number includes nodes that
     /// a fault has stopped.
     processes: Processes,
 }

@@ -1,7 +1,8 @@
 //! Improves a *layout*, a proposed owner for each partition, by local search. A partition is *reassigned* if its owner in the layout
 //! differs from its old owner. A partition's preference list comes from a clockwise *walk* that collects n suitable owners.
 //!
-//! The layout's cost counts spacing defects, uneven loads and avoidable replica moves. The search lowers it with two kinds of
+//! The layout's cost counts uneven loads, avoidable replica moves and *spacing defects*: places where partitions of the same owner
+//! or zone are too close together on the ring. The search lowers it with two kinds of
 //! *exchange*. In the first, two reassigned partitions swap their new owners. In the second, a partition returns to its old owner,
 //! and the member that took it gets another partition of that owner instead. Neither changes how many partitions each member owns.
 //! An exchange is kept if it does not increase the cost, so that the search can cross plateaus.
@@ -67,8 +68,8 @@ impl LocalSearch {
     fn attempt(&mut self, layout: &mut Layout<'_>) {
         let p = self.pick_partition(layout);
         let n = layout.problem.rule.n;
-        // If a list may use each zone only once, sample until the new owner of `p` `fits`: no partition within n - 1 places has an
-        // owner in the same zone. That check is cheaper than evaluating the cost.
+        // If a preference list may use each zone only once, sample several exchanges. Stop at the first that gives `p` an owner whose
+        // zone differs from that of every other owner within n - 1 partitions. That check is cheaper than evaluating the cost.
         let samples = if layout.problem.distinct_zones { SAMPLES_MAX } else { 1 };
         let mut sampled = None;
         for _ in 0..samples {
@@ -115,7 +116,8 @@ impl LocalSearch {
     fn exchange(&mut self, layout: &Layout<'_>, p: usize) -> Option<Exchange> {
         let (owner, old) = (layout.owners()[p], layout.problem.old[p]);
         if !self.reassigned.contains(p) {
-            // Give `p` to a member that took another partition from the owner of `p`, and return that other partition.
+            // `p` is still with its old owner. Find a partition that this owner has lost and give it back. In exchange, give `p` to
+            // the member that had taken that partition.
             let other = self.sample_partition(owner, true)?;
             return Some(((p, layout.owners()[other]), (other, owner)));
         }

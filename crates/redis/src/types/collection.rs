@@ -27,13 +27,13 @@ const BATCH_PAGES_MAX: usize = 256;
 const WALK_ENTRIES: u64 = 256;
 /// Maximum number of entries that `walk_ranges` reads in one batch.
 const WALK_ENTRIES_MAX: u64 = 1 << 16;
-/// `walk_ranges` adapts the number of entries, to keep the size of a batch near this many bytes.
+/// `walk_ranges` adapts the number of entries, to keep the size of a batch below this many bytes.
 const WALK_BYTES: usize = 1 << 20;
 
 /// Maximum number of unused pages that a command deletes itself. The limit is low because deleting a page reads it first, and a page
 /// may contain an element of 8 MiB. The remaining pages are left to the garbage collector.
 const PAGE_DELETES_MAX: usize = 3;
-/// The number of the page that stores the collection's key instead of a tree node.
+/// This page is not a tree node. It contains the name of the key that owns the pages.
 const OWNER_PAGE: u64 = 0;
 /// Pages never expire, even if their collection does.
 const NO_EXPIRY: Option<u64> = None;
@@ -86,8 +86,8 @@ fn pop_ranges(remaining: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) 
     parts
 }
 
-/// Creates a tree from entries in ascending order. At data level 1 the tree is flat, because nodes of that level cannot read
-/// pages.
+/// Creates a tree from entries in ascending order. At data level 1 the tree is flat, because the cluster may contain servers
+/// that cannot read pages.
 fn new_tree(store: &Store<'_>, entries: Vec<Entry>) -> Tree {
     if store.supports_trees() { Tree::from_entries(entries) } else { Tree::flat(entries) }
 }
@@ -446,7 +446,8 @@ impl<'a> Collection<'a> {
     /// Must be called in a transaction.
     pub(crate) async fn save(mut self) -> Result<(), CommandError> {
         let is_deleted = self.len() == 0 && self.kind != Kind::Stream;
-        // Use the flat format only if the collection is not paged yet. If it is, the node that wrote it had seen a higher data level.
+        // At data level 1, write the flat format. A collection that already has pages keeps them: the server that wrote it had already
+        // seen the level being raised.
         if !self.store.supports_trees() && self.trees.iter().all(Tree::is_flat) {
             return match is_deleted {
                 true => Ok(self.store.delete(self.key.clone()).await.map(drop)?),

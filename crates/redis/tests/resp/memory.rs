@@ -2,7 +2,8 @@
 //! key, but real objects, real tokens and a ring of three members.
 //!
 //! An *object* is the replicated state of a key: its concurrent values (*siblings*) and their version vector. An *actor* is the
-//! identity of a writer in that vector. A *program* is an encoded transaction. Keys reach the store in their *stored form*, which
+//! identity of a writer in that vector. A *program* is an encoded transaction. A *change* is a read-modify-write operation on one
+//! key, such as `INCR`, that runs without a program. Keys reach the store in their *stored form*, which
 //! also encodes their database. A *storage key* is such a key prefixed with its token.
 
 use annulus_redis::broker::events::KeyEvent;
@@ -62,9 +63,9 @@ pub struct Shared {
     pub clock_offset_ms: AtomicU64,
     /// If set, every request fails with this error.
     pub failure: Mutex<Option<RequestError>>,
-    /// Hash slots in which transactions fail, although reads still work.
+    /// Hash slots in which programs fail, although reads still work.
     pub read_only_slots: Mutex<BTreeSet<u16>>,
-    /// The next transaction on this hash slot pauses until the test sends on this channel.
+    /// The next program on this hash slot pauses until the test sends on this channel.
     pub paused_slot: Mutex<Option<(u16, oneshot::Receiver<()>)>>,
     /// How long reads and writes take.
     pub delay_ms: AtomicU64,
@@ -74,11 +75,11 @@ pub struct Shared {
     in_flight: AtomicU64,
     /// The highest value of `in_flight` so far.
     pub in_flight_peak: AtomicU64,
-    /// Number of transactions so far.
+    /// Number of programs so far.
     pub transactions: AtomicU64,
     /// Number of calls of `announce_listeners`, with which a real node sends its keyspace event subscriptions to its peers.
     pub announcements: AtomicU64,
-    /// Number of upcoming transactions that will find that another client has just written their keys.
+    /// Number of upcoming programs that will find that another client has just written their keys.
     pub conflicts_left: AtomicU64,
     pub ring_missing: AtomicBool,
     /// Whether the store claims to report all changed keys for `CLIENT TRACKING`. This store never reports any, so a
@@ -109,7 +110,7 @@ impl MemoryStore {
         Self::with_ring(limits, Ring { level, created_at_level: Some(level), ..ring(addresses) })
     }
 
-    /// Returns a copy of the store with another data level.
+    /// Returns a store with the same objects, limits and members, and another data level.
     pub fn clone_at_level(&self, level: u32) -> Self {
         let other = Self::with_ring(self.limits.clone(), Ring { level, ..self.view.ring().clone() });
         other.objects.lock().unwrap().clone_from(&self.objects.lock().unwrap());
@@ -301,8 +302,8 @@ impl KeyValue for MemoryStore {
                 let actor = TRANSACTION_ACTOR;
                 let write_context = WriteContext { actor, timestamp, now_ms, level: self.level() };
                 match self.program_runner.run(&program, &Snapshot { objects, slot, write_context }) {
-                    // Large collections are stored under several keys. If a program asks for a key that it already got, that key
-                    // does not exist.
+                    // Large collections are split into pages, each under its own key. A program requests a page a second time only
+                    // if the page is missing or has the wrong version. This store has no other copy, so fail.
                     ProgramOutcome::NeedsKeys(more) if more.iter().any(|key| wanted.contains(key)) => {
                         return Err(RequestError::Storage(String::from("parts of a collection are missing")));
                     }
