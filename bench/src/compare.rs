@@ -121,7 +121,7 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let is_selected = |load: &Workload| arguments.only.is_empty() || arguments.only.contains(&load.name());
     let loads: Vec<Workload> = workloads().into_iter().filter(is_selected).collect();
     report::print_setup(arguments.clients, arguments.keys, arguments.value_bytes)?;
-    // `--pids` means that a profiler is attached. Omit the r = 1 ring then, so that the profiled ring is under load all the time.
+    // With `--pids`, a profiler watches the default ring. Omit the r = 1 ring, so that the two rings do not take turns under load.
     let with_read_one = arguments.pids.is_none() && loads.iter().any(|load| load.mix == Mix::Get);
     let mut systems = start(arguments, data_dir.path(), &keys, with_read_one)?;
     for system in &systems {
@@ -179,7 +179,7 @@ async fn measure_with_node_down(
     settings: RunSettings,
     rounds: usize,
 ) -> anyhow::Result<Vec<Row>> {
-    // The processes resume when `paused` is dropped.
+    // `paused` holds a guard for each paused process. Dropping the guard resumes the process.
     let (mut degraded_systems, mut paused) = (Vec::new(), Vec::new());
     for system in systems.iter().filter(|system| [ANNULUS, systems::REDIS].contains(&system.name)) {
         let (degraded, process) =
@@ -247,7 +247,7 @@ async fn measure_alternately(
     let mut outcomes: Vec<Vec<Outcome>> = vec![Vec::new(); systems.len()];
     for _ in 0..rounds {
         for (system, outcomes) in systems.iter().zip(&mut outcomes) {
-            // Both Redis variants behave the same here: reads send no `WAIT`, and pipelined workloads always pipeline their `WAIT`.
+            // Skip the second Redis variant where it is redundant: reads send no `WAIT`, and pipelined workloads always pipeline it.
             let is_duplicate =
                 system.name == systems::REDIS_PIPELINED_WAIT && (load.mix == Mix::Get || load.pipeline_depth > 1);
             // The read quorum affects only reads.

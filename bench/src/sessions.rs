@@ -103,7 +103,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     arguments.svg.iter().try_for_each(|path| Ok(std::fs::write(path, &chart)?))
 }
 
-/// Counts the keys that it writes in `written`, and the pipelines that return an error in `failed`.
+/// Runs one client. `written` counts the keys that were written, and `failed` counts the pipelines that returned an error.
 fn write_until_stopped(
     arguments: &Arguments,
     address: &str,
@@ -134,7 +134,7 @@ fn collect_samples(arguments: &Arguments, directory: &Path, written: &AtomicU64)
     println!("seconds  live MB  disk MB");
     while started.elapsed().as_secs() < arguments.seconds {
         std::thread::sleep((interval * (samples.len() as u32 + 1)).saturating_sub(started.elapsed()));
-        // The keys that were written up to one key lifetime ago have expired.
+        // All keys that had been written one key lifetime ago have expired by now.
         let expired = samples.len().checked_sub(SAMPLES_PER_EXPIRY).map_or(0, |index| samples[index].written);
         let (seconds, written) = (started.elapsed().as_secs_f64(), written.load(Relaxed));
         let live_bytes = (written - expired) * (KEY_BYTES + arguments.value_bytes) as u64;

@@ -1,8 +1,8 @@
 //! Connects backups, restores and live migrations to a ring as a *guest*: a process that has a node's certificate but is not a
 //! member. A guest coordinates requests as a node does, by querying the replicas, but stores no data.
 //!
-//! A guest sends no read repairs or hints to members. Tombstone collection waits only for the in-flight operations of members, so
-//! a late repair or hint from a guest could resurrect a deleted key.
+//! A guest sends no read repairs or hints to members. If it did, one that arrived late could resurrect a deleted key: before
+//! tombstones are collected, members wait for their own in-flight operations, but not for those of guests.
 
 use crate::config::Limits;
 use crate::dispatcher::Dispatcher;
@@ -99,7 +99,7 @@ impl Guest {
         let resources = Resources::open(Arc::new(MemoryEngine::new()), &limits, tls.clone())?;
         let dispatcher = Dispatcher::new(node::assemble(identity, limits, connector, resources, &background)?);
         let parts = &dispatcher.parts;
-        // `fence_writers` waits for local writes that started under the previous ring.
+        // `install` takes a callback that waits for local writes under the previous ring, although a guest has no such writes.
         parts.ring.install(ring, || parts.replica.fence_writers()).await?;
         // Keep a connection to each member of the current ring.
         tokio::spawn(parts.peers.clone().follow_ring());
@@ -170,6 +170,7 @@ impl Cluster for Guest {
         BackupRegistry::begin(&*self.dispatcher).await.map_err(|error| error.to_string())
     }
 
+    /// Renews the backup's registration, and returns whether the backup was still registered.
     async fn renew_backup(&self, number: u64) -> Result<bool, String> {
         BackupRegistry::renew(&*self.dispatcher, number).await.map_err(|error| error.to_string())
     }
@@ -203,7 +204,7 @@ async fn poll_rings(parts: Arc<NodeParts>) {
         // A member is `gone` if its data has been destroyed.
         let members = installed.view.ring().members.iter().filter(|member| !member.gone);
         for member in members {
-            // Members exchange rings, so one response is enough.
+            // `fetch_status` installs the member's ring if it is newer. Members exchange rings, so one response is enough.
             if fetch_status(&parts, member.index).await.is_ok() {
                 break;
             }

@@ -7,6 +7,9 @@
 //!
 //! [`ring_state`] holds the current ring, which assigns partitions to nodes. [`sync`] moves data to the assigned nodes, and repairs
 //! replicas. [`tombstones`] garbage-collects deleted and expired keys.
+//!
+//! [`control`] is the API that the operator calls. [`volume`] opens the data directory. If the data is unusable, the node runs in
+//! [`quarantine`] mode, and serves neither clients nor peers. `guest` lets a backup or restore access the ring without joining it.
 #![forbid(unsafe_code)]
 
 pub mod control;

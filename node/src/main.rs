@@ -91,9 +91,11 @@ fn default_log_filter() -> Targets {
 /// for two threads uses a single thread, even on a host with many CPUs.
 const MEMORY_BYTES_PER_THREAD: u64 = 64 << 20;
 
-/// Builds the runtime. The desired number of threads is the first of these that is set: `TOKIO_WORKER_THREADS`, `threads`, or the
-/// number of CPUs limited by the available memory. If the desired number is 1, the runtime has no work-stealing scheduler.
-/// Otherwise Tokio chooses the number of threads itself: `TOKIO_WORKER_THREADS`, or by default the number of CPUs.
+/// Builds a single-threaded runtime if only one thread is wanted, and a multi-threaded runtime otherwise. `TOKIO_WORKER_THREADS` says
+/// how many threads are wanted. If it is not set, `threads` does. The default is one for each CPU, limited by the available memory.
+///
+/// That number only selects the kind of runtime. Tokio sizes a multi-threaded runtime itself, from `TOKIO_WORKER_THREADS` or else the
+/// number of CPUs.
 fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
     let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
     let threads = configured.or(threads).unwrap_or_else(|| {

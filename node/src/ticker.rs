@@ -20,9 +20,9 @@ pub struct Ticks {
     ticker: Ticker,
     short_period: Duration,
     long_period: Duration,
-    /// Fires at the next multiple of the period that was in use when it was last reset.
+    /// Fires at the next multiple of either `short_period` or `long_period`.
     timer: Pin<Box<Sleep>>,
-    /// Whether that period is `short_period`.
+    /// Whether `timer` was set for `short_period`.
     timer_is_short: bool,
 }
 
@@ -60,7 +60,7 @@ impl Default for Ticker {
 
 impl Ticks {
     /// Waits for the next tick, and skips missed ones. `needs_short_period` is evaluated whenever the task is woken, so any code
-    /// that changes its result must wake the task. This method is cancel safe.
+    /// that changes the closure's result must wake the task. This method is cancel safe.
     pub async fn next(&mut self, needs_short_period: impl Fn() -> bool) {
         poll_fn(|cx| {
             loop {

@@ -201,7 +201,8 @@ impl ActionExecutor<'_> {
                 let reverted_editor = self.revert_template_edits().await;
                 applied.reverted_editor = record_rejection(reverted_editor, &mut applied.rejections)?.flatten();
                 self.apply_objects(*replicas, decommissioned, &mut applied).await?;
-                // This comes last and does not fail the action, because nodes can fall back to the cluster's own certificate.
+                // Request the certificate last. An error does not fail the action, because nodes can fall back to the certificate
+                // that the operator generates.
                 applied.certificate_error = self.request_certificate().await.err();
                 return Ok(applied);
             }
@@ -221,12 +222,13 @@ impl ActionExecutor<'_> {
                 self.apply_stateful_set(*replicas, decommissioned, resource_version).await?;
             }
             Action::RetryPods => {
-                // Any change to the `StatefulSet` makes its controller retry.
+                // Any change to the `StatefulSet` makes its controller try again to create the pods that were rejected.
                 let now = Timestamp::now().to_string();
                 let patch = serde_json::json!({"metadata": {"annotations": {build::RETRIED_ANNOTATION: now}}});
                 self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "retry annotation").await?;
             }
             Action::KeepClaims { uid } => {
+                // The `StatefulSet` was left by an earlier cluster with the same name. Its PVCs must survive its deletion.
                 let policy = serde_json::json!({"whenDeleted": "Retain"});
                 let patch = serde_json::json!({"metadata": {"uid": uid}, "spec": {"persistentVolumeClaimRetentionPolicy": policy}});
                 self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "PVC retention policy").await?;
@@ -286,8 +288,8 @@ impl ActionExecutor<'_> {
         Ok(())
     }
 
-    /// Adopts any existing PVCs that new pods would mount: labels them, so that later reconciliations find them. Fails if such a
-    /// PVC belongs to something else, because a pod would write to it, and `onDelete: Delete` would delete it with the cluster.
+    /// Labels any existing PVCs that new pods would mount, so that later reconciliations find them. Fails if such a PVC belongs to
+    /// something else. If it were adopted, a pod would write to it, and `onDelete: Delete` would delete it with the cluster.
     async fn adopt_claims(&self, replicas: u32) -> Result<(), ApplyError> {
         let current_replicas = self.snapshot.observed.workload.as_ref().map_or(0, |workload| workload.replicas);
         let names =
@@ -380,8 +382,8 @@ impl ActionExecutor<'_> {
         let result = self.api::<StatefulSet>().patch(&name, &parameters, &patch).await;
         let target = || format!("StatefulSet {name}");
         let result = result.map_err(|source| ApplyError::Write { target: target(), source })?;
-        // Report the editor only if the patch changed the template while the desired `StatefulSet`, and so its fingerprint, stayed
-        // the same. A new desired template changes the generation even if there was no edit to revert.
+        // Report the editor only if the patch has reverted something, which shows as a new generation. A change of the desired
+        // `StatefulSet` also causes a new generation, so rule that out by comparing the fingerprints (hashes of the desired object).
         let same_spec = existing.annotations().get(FINGERPRINT_ANNOTATION)
             == self.desired_objects.stateful_set.annotations().get(FINGERPRINT_ANNOTATION);
         Ok((same_spec && result.metadata.generation != existing.metadata.generation).then_some(editor))
@@ -472,8 +474,8 @@ impl ActionExecutor<'_> {
         }
     }
 
-    /// Requests a new size for a PVC. A size other than `spec.storage.size` comes from automatic growth, so a rejection then refers
-    /// the user to `spec.storage.maxSize`.
+    /// Requests a new size for a PVC. A size other than `spec.storage.size` comes from automatic growth. If such a size is
+    /// rejected, the message refers the user to `spec.storage.maxSize` instead.
     async fn grow_volume(&self, name: &str, bytes: u128) -> Result<Applied, ApplyError> {
         let size = &self.cluster.spec.storage.size;
         let is_automatic = quantity::bytes(size) != Some(bytes);
@@ -510,7 +512,7 @@ impl ActionExecutor<'_> {
         let name = object.name_any();
         let mut object = object.clone();
         // If the object exists, set its UID, so that the API server rejects the write if the object is replaced in the meantime.
-        // Otherwise do not force the apply, so that it conflicts with any object that is created in the meantime.
+        // If it does not exist, do not force the apply, so that the write conflicts with any object that is created in the meantime.
         object.meta_mut().uid = self.owned_uid::<T>(&name).await?;
         let force = object.meta().uid.is_some();
         let parameters = PatchParams { force, ..PatchParams::apply(FIELD_MANAGER) };

@@ -12,7 +12,7 @@ use uuid::Uuid;
 pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Event> {
     match action {
         Action::ApplyObjects { replicas, .. } => {
-            // If the StatefulSet had fewer replicas, someone had scaled it in directly, and applying it has reverted that.
+            // If the StatefulSet's count was below `replicas`, someone had scaled it in directly. The action has restored the count.
             let found_replicas = observed.workload.as_ref().map(|stateful_set| stateful_set.replicas);
             found_replicas
                 .filter(|found| found < replicas)
@@ -81,7 +81,7 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
     }
 }
 
-/// Returns the Events for backups and restores that finished between two reports.
+/// Returns the Events for backups and restores that finished between two versions of the cluster's status.
 #[must_use]
 pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
     let failure_message =
@@ -121,7 +121,8 @@ pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
 
 /// Returns the Event for adopting the volumes of an earlier cluster of the same name, whose UID is `from`.
 fn adoption_event(cluster: &str, ring: &Ring, from: Uuid, observed: &Observed) -> Event {
-    // `quarantine` is the status of a node that cannot use its data. Here, the data still has the UID of the earlier cluster.
+    // `quarantine` is the status of a node that cannot use its data. Until the adoption, a node cannot use data that has
+    // the UID of the earlier cluster.
     let is_adopted = |pod: &&Pod| pod.quarantine().is_some_and(|quarantine| quarantine.belongs_to(ring));
     let pods: Vec<&str> = observed.pods.iter().filter(is_adopted).map(|pod| pod.name.as_str()).collect();
     let note = format!(

@@ -12,6 +12,14 @@
 //!
 //! The planner, `build`, `validate` and `status` perform no I/O. All durable state is in Kubernetes objects, so the operator can
 //! crash at any point and its replacement continues. A separate controller, [`users`], reconciles `KeyValueUser`s.
+//!
+//! Other modules whose names may not be obvious:
+//!
+//! * `ca_copies` copies a cluster's CA certificate into the namespaces of applications.
+//! * `check` verifies, for `helm test`, that the API server is set up for the operator.
+//! * `jobs` plans backup and restore Jobs. `location` parses their URLs, and `schedule` evaluates the cron schedule of backups.
+//! * `rejection` tracks which desired objects the API server has rejected.
+//! * `token_keys` fetches the public keys with which nodes verify `ServiceAccount` tokens.
 #![forbid(unsafe_code)]
 
 pub mod api_server;

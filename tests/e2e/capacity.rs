@@ -88,11 +88,12 @@ async fn scaling_out_frees_full_volumes_and_writes_resume() -> anyhow::Result<()
 
     // The filler writes values through the cluster's Service, and remembers which were acknowledged. `fill` writes until all writes
     // are refused.
-    let service_address = kvc.address_with_credentials(None).await?;
+    let address_override = None;
+    let service_address = kvc.address_with_credentials(address_override).await?;
     let mut filler = Filler::connect(&service_address)?;
     ensure!(filler.fill(BULK_TIMEOUT)?, "the volumes did not fill up");
     let (written_bytes, first_refusal) = (filler.bytes(), filler.bytes_at_first_refusal.unwrap_or(0));
-    report(&format!("full with {written_bytes} bytes of values, first refused at {first_refusal}"))?;
+    report(&format!("full with {written_bytes} bytes of values (first refusal after {first_refusal} bytes)"))?;
     ensure!(written_bytes >= VOLUME_BYTES / 4 * 3, "the values fill less than three quarters of a volume");
 
     let started = Instant::now();
@@ -105,12 +106,13 @@ async fn scaling_out_frees_full_volumes_and_writes_resume() -> anyhow::Result<()
             let [live, tables, _] = disk_use(node)?;
             ensure!(
                 live < written_bytes * 3 / 5 && tables <= live * 13 / 10,
-                "{node}: {live} live bytes take {tables}"
+                "{node} has not freed enough space: {live} bytes of live data, {tables} bytes of tables"
             );
             Ok(())
         })
     })?;
     report(&format!("freed after {:.0?}", started.elapsed()))?;
+    // New writes must succeed again, and all acknowledged values must be readable.
     filler.write(written_bytes / 10, WAIT_TIMEOUT)?;
     filler.verify()?;
     clean_up(&kvc).await?;

@@ -23,7 +23,7 @@ const SOURCE_PASSWORD: &str = "swordfish";
 async fn cluster_copies_a_running_redis_and_admits_clients_after_cutover() -> anyhow::Result<()> {
     let (kvc, source) = start_source("from-redis", SOURCE_PASSWORD).await?;
     let mut source_client = connect(&format!("127.0.0.1:{}", source.port)).await?;
-    // Each entry has the commands that write and read one key of another data type, such as a hash or a list.
+    // Each entry of `TYPED_KEYS` has the commands that write and read one key, such as a hash or a list.
     for (write, _read) in TYPED_KEYS {
         execute(&mut source_client, write).await?;
     }
@@ -49,7 +49,7 @@ async fn cluster_copies_a_running_redis_and_admits_clients_after_cutover() -> an
     let mut cluster_client = connect(&kvc.address_with_credentials(None).await?).await?;
     ensure!(
         read_typed_keys(&mut cluster_client).await? == read_typed_keys(&mut source_client).await?,
-        "items differ"
+        "the keys of `TYPED_KEYS` differ between the cluster and the source"
     );
     for key in ["key:1", "key:2", "key:3", "key:4999"] {
         let read = format!("GET {key}");
@@ -59,7 +59,7 @@ async fn cluster_copies_a_running_redis_and_admits_clients_after_cutover() -> an
         );
     }
     let count = execute(&mut cluster_client, "DBSIZE").await?;
-    ensure!(count == format!("int({})", KEYS - 1 + TYPED_KEYS.len()), "{count} keys");
+    ensure!(count == format!("int({})", KEYS - 1 + TYPED_KEYS.len()), "unexpected DBSIZE: {count}");
     clean_up(&kvc).await
 }
 
@@ -88,7 +88,8 @@ async fn wrong_source_password_is_reported_until_corrected() -> anyhow::Result<(
     clean_up(&kvc).await
 }
 
-/// Starts a Redis on this machine, and creates a namespace with a Secret that has `password_in_secret` as the Redis password.
+/// Starts a Redis on this machine, and creates a namespace with the Secret from which the cluster reads its login to that Redis.
+/// The login succeeds only if `password_in_secret` is `SOURCE_PASSWORD`.
 async fn start_source(namespace: &str, password_in_secret: &str) -> anyhow::Result<(Kvc, RedisServer)> {
     fresh_namespace(namespace).await?;
     let kvc = Kvc::new(kube::Client::try_default().await?, namespace, "kv");

@@ -15,7 +15,7 @@ const NO_STDIN: &str = "";
 /// Connects to the cluster's Service, not to another address.
 const VIA_SERVICE: Option<&str> = None;
 
-/// Deletes the cluster, and waits until no pods and `expected` volume claims remain.
+/// Deletes the cluster, and waits until its pods are gone and the number of volume claims is `expected`.
 async fn delete_and_expect_volumes(kvc: &Kvc, expected: usize) -> anyhow::Result<()> {
     kubectl_ok(&["-n", &kvc.namespace, "delete", "kvc", &kvc.name, "--wait=true", "--timeout=120s"], NO_STDIN)
         .await?;
@@ -28,7 +28,7 @@ async fn delete_and_expect_volumes(kvc: &Kvc, expected: usize) -> anyhow::Result
         }
         ensure!(
             std::time::Instant::now() < deadline,
-            "{expected} volumes and no pods were expected, there are:\n{volumes}{pods}"
+            "expected {expected} volume claims and no pods, but found:\n{volumes}{pods}"
         );
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -45,7 +45,8 @@ async fn delete_policy_deletes_the_volumes_with_the_cluster() -> anyhow::Result<
     clean_up(&kvc).await
 }
 
-/// Sets `onDelete`, and waits until the kinds of all volume claims' owners, separated by spaces, equal `owner_kinds`.
+/// Sets `onDelete` to `policy`, and waits until the volume claims have the expected owners. `owner_kinds` lists the kind of each
+/// claim's owner, separated by spaces.
 async fn set_on_delete(kvc: &Kvc, policy: &str, owner_kinds: &str) -> anyhow::Result<()> {
     kvc.patch(&format!(r#"{{"spec":{{"storage":{{"onDelete":"{policy}"}}}}}}"#)).await?;
     let output_format = "jsonpath={.items[*].metadata.ownerReferences[*].kind}";

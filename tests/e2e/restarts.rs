@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// The workload of `SET` and `GET`.
+/// The size of the background workload, which sends `SET` and `GET`.
 const SHAPE: Shape = Shape { writers: 16, keys: 4_000, value_bytes: 200 };
 const NODES: i32 = 3;
 /// Number of clients that send `INCR`.
@@ -22,6 +22,7 @@ async fn rolling_restart_causes_no_error_replies() -> anyhow::Result<()> {
     let extra_spec = "";
     // `kvc` is a handle for the new KeyValueCluster, which is named `kv`.
     let kvc = cluster("restarts", NODES, extra_spec).await?;
+    // Write the initial keys, and start the background workload.
     let (addresses, workload) = load_with_shape(&kvc, SHAPE).await?;
     let (stop, mut counting) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
     for client in 0..COUNTER_CLIENTS {
@@ -73,7 +74,7 @@ async fn increment_counters(
         }
         let key = format!("count:{client}:{number}");
         if let Some(value) = request::<i64>(&mut connection, redis::cmd("INCR").arg(&key), &request_stats).await {
-            ensure!(value > last_values[number], "{key} is {value} after {}", last_values[number]);
+            ensure!(value > last_values[number], "{key} went from {} to {value}", last_values[number]);
             last_values[number] = value;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The sidecar's port. The tests override the default, as an application that listens on port 6379 itself would have to.
+/// The sidecar's port. The tests override the default, 6379. An application that listens on 6379 itself must do the same.
 const PORT: u16 = 6380;
 /// The `replicas` of the stores that these tests create.
 const REPLICAS: i32 = 3;
@@ -98,7 +98,7 @@ async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow:
     .await?;
     kubectl_ok(&["-n", "sidecar", "rollout", "status", "deployment/web", "--timeout=60s"], "")
         .await
-        .context("an application does not start without the store")?;
+        .context("the application must start even though the store does not exist yet")?;
     kvc.apply(&manifest("kv", &format!("replicas: {REPLICAS}\npartitions: 256\nstorage: {{size: 1Gi}}"))).await?;
     kvc.wait_until_settled(REPLICAS, WAIT_TIMEOUT).await?;
     let started = Instant::now();
@@ -108,7 +108,7 @@ async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow:
         ensure!(started.elapsed() < WAIT_TIMEOUT, "the application does not find the store");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    println!("the application has found the store {:.1} s after it was ready", started.elapsed().as_secs_f64());
+    println!("the store was ready, and the application found it {:.1} s later", started.elapsed().as_secs_f64());
 
     // Injection must also work while the operator is down.
     scale_operator(0).await?;
@@ -117,7 +117,7 @@ async fn labelled_application_reaches_a_store_that_is_created_later() -> anyhow:
         .await?;
     let result = wait_for_job("sidecar", "once").await;
     scale_operator(1).await?;
-    result.context("without the operator")?;
+    result.context("the Job must succeed while the operator is down")?;
 
     let requested = "jsonpath={.items[0].spec.initContainers[0].resources.requests.cpu}";
     for (pods, expected) in [("job-name=once", "20m"), ("app=web,!job-name", "10m")] {
@@ -154,6 +154,7 @@ async fn service_account_authenticates_from_another_namespace_without_a_secret()
         request_command("SET web:greeting hello"),
         request_command("SET other:greeting hello")
     );
+    // A store in another namespace is named as `NAME.NAMESPACE`.
     let web = job("web", "kv.sidecar-store", "", &script);
     kubectl_ok(&["-n", "sidecar-web", "apply", "-f", "-"], &web).await?;
     wait_for_job("sidecar-web", "web").await?;

@@ -21,10 +21,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// Lets a restore discard existing data. The operator sets this only while clients are blocked.
+/// Lets a restore discard existing data, like the flag `--anew`. The operator sets this variable only while it keeps clients out of
+/// the cluster.
 const ALLOW_DISCARD: [(&str, &str); 1] = [("ANNULUS_RESTORE_ANEW", "true")];
 
-/// Interval between backups.
+/// The pause between two backups in `back_up`.
 const BACKUP_INTERVAL: Duration = Duration::from_millis(180);
 
 /// A background `annulus-node` subcommand that reports its progress over HTTP. Dropping it kills the process.
@@ -73,7 +74,7 @@ impl BackgroundTool {
             if predicate(&progress) {
                 return Ok(progress);
             }
-            ensure!(Instant::now() < deadline, "{description}: {progress}");
+            ensure!(Instant::now() < deadline, "timed out ({description}); last progress report: {progress}");
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -190,6 +191,7 @@ fn a_follower_exits_with_a_retryable_error_when_its_credentials_are_refused() ->
     ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "first"])?.status.success());
     BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "first")?;
 
+    // A fake S3 endpoint that refuses every request.
     let bucket = TcpListener::bind("127.0.0.1:0")?;
     let endpoint = format!("http://{}", bucket.local_addr()?);
     std::thread::spawn(move || {
@@ -202,6 +204,7 @@ fn a_follower_exits_with_a_retryable_error_when_its_credentials_are_refused() ->
     command.envs([("AWS_ENDPOINT", endpoint.as_str()), ("AWS_ALLOW_HTTP", "true")]);
     command.envs([("AWS_ACCESS_KEY_ID", "revoked"), ("AWS_SECRET_ACCESS_KEY", "revoked")]);
     let arguments = ["restore", "--from", "s3://backups/demo", "--follow", "--anew"];
+    // This follower serves no progress reports, so `port` is unused.
     let mut follower =
         BackgroundTool { process: tool_command(&mut command, &standby, &arguments)?.spawn()?, port: 0 };
     let exit_status = eventually(Duration::from_secs(60), || {
@@ -229,9 +232,10 @@ fn resumed_restore_preserves_client_writes() -> anyhow::Result<()> {
         if interrupt_restore(&standby, &url)? == KEYS {
             continue;
         }
-        let _: () = standby_client.set("of a client", "x")?;
+        let client_key = "of a client";
+        let _: () = standby_client.set(client_key, "x")?;
         ensure!(run_tool(&standby, &["restore", "--from", &url])?.status.success());
-        ensure!(standby_client.exists("of a client")? && count(&mut standby_client)? == KEYS + 1);
+        ensure!(standby_client.exists(client_key)? && count(&mut standby_client)? == KEYS + 1);
 
         // A follower that takes over from an interrupted restore must complete it, and report the recovery point.
         cmd("FLUSHALL").exec(&mut standby_client)?;
@@ -275,10 +279,11 @@ fn planned_switchover_is_idempotent() -> anyhow::Result<()> {
     ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", "last"])?.status.success());
     BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "last")?;
     let mut standby_client = connect(&standby, 0)?;
+    let client_key = "of a client";
     for written in 1..=2 {
         let done = run_tool_with_env(&standby, &["restore", "--from", &format!("{url}/last")], &ALLOW_DISCARD)?;
         ensure!(done.status.success(), "{done:?}");
-        ensure!(standby_client.incr::<_, _, u64>("of a client", 1)? == written);
+        ensure!(standby_client.incr::<_, _, u64>(client_key, 1)? == written);
     }
     primary.stop()?;
     standby.stop()
@@ -400,10 +405,11 @@ fn circulate_items(mut client: Connection, should_continue: impl Fn() -> bool) -
     Ok(())
 }
 
-/// Checks that a restored cluster lacks none of the moved data. The source keys of `MOVES` must have the values `before` the moves.
+/// Checks that a restored cluster lacks none of the moved data. `before` has the values that the source keys of `MOVES` had
+/// before the moves. The restored keys must have the same values.
 fn check_moved(client: &mut Connection, before: &[Value]) -> anyhow::Result<()> {
     for ((found, before), (_, moves, _)) in read_moved(client)?.iter().zip(before).zip(MOVES) {
-        ensure!(found == before, "after {moves:?}: {:.200}", format!("{found:?}"));
+        ensure!(found == before, "the source key of {moves:?} has the wrong value: {:.200}", format!("{found:?}"));
     }
     // `{40}again` was renamed and then written again, so the backup stores its old value under a generated name.
     let moved_keys: Vec<String> = client.keys("annulus-moved:*:{40}again")?;
@@ -457,7 +463,7 @@ fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Resu
         {
             execute(&mut primary_client, line)?;
         }
-        // The nodes retain a copy of the moved data for the backup. Give their cleanup time to run: it must not delete that copy.
+        // The nodes retain a copy of the moved data for the backup. Pause so that their cleanup runs. It must keep that copy.
         std::thread::sleep(Duration::from_secs(18));
         signal(pid, Signal::SIGCONT)?;
         ensure!(backup.process.wait()?.success(), "the backup has failed");
@@ -481,7 +487,7 @@ fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Resu
     while stored_keys(&primary)? > stored_keys(&standby)? + 20 {
         ensure!(
             Instant::now() < deadline,
-            "{} keys instead of {}",
+            "the primary still stores {} keys, while the standby stores {}",
             stored_keys(&primary)?,
             stored_keys(&standby)?
         );
@@ -495,8 +501,8 @@ fn backup_contains_data_moved_between_hash_slots_while_it_runs() -> anyhow::Resu
     standby.stop()
 }
 
-/// Takes backups until `is_region_lost` is set. Once `is_followed` is set, also simulates another cluster that writes a backup named
-/// `foreign` to the same directory. The standby must ignore that backup.
+/// Takes backups until `is_region_lost` is set. Once the standby has applied its first backup (`is_followed`), also simulates
+/// another cluster that writes a backup named `foreign` to the same directory. The standby must ignore the foreign backup.
 fn back_up(
     ring: &Ring,
     directory: &Path,
@@ -526,7 +532,7 @@ fn back_up(
             continue;
         }
         if !directory.join("foreign").exists() {
-            // The foreign backup keeps its old data, but always appears to be the newest.
+            // Copy the data only once. Each iteration rewrites the manifest below, so that the foreign backup always looks newest.
             let (from, to) = (directory.join(&name), directory.join("foreign"));
             ensure!(Command::new("cp").arg("-r").args([&from, &to]).status()?.success());
         }
@@ -551,7 +557,7 @@ fn newest_backup(directory: &Path) -> anyhow::Result<String> {
     for backup in std::fs::read_dir(directory)?.flatten().filter(|backup| backup.file_name() != "foreign") {
         let Ok(manifest) = std::fs::read(backup.path().join("manifest.json")) else { continue };
         let manifest: serde_json::Value = serde_json::from_slice(&manifest)?;
-        newest = newest.max(manifest["beganAt"].as_str().context("no time")?.to_owned());
+        newest = newest.max(manifest["beganAt"].as_str().context("beganAt is missing")?.to_owned());
     }
     Ok(newest)
 }
@@ -601,9 +607,9 @@ fn lose_a_region(round: u32) -> anyhow::Result<()> {
 
     let done = run_tool_with_env(&standby, &["restore", "--from", &url], &ALLOW_DISCARD)?;
     ensure!(done.status.success(), "{done:?}");
-    let (reported_ms, up_to_ms) =
+    let (up_to_before_ms, up_to_ms) =
         (parse_time_ms(&progress_before["upTo"])?, parse_time_ms(&report(&done)?["upTo"])?);
-    ensure!(up_to_ms >= reported_ms, "the recovery point moved back from {reported_ms} to {up_to_ms}");
+    ensure!(up_to_ms >= up_to_before_ms, "the recovery point moved back from {up_to_before_ms} to {up_to_ms}");
     let newest = newest_backup(directory.path())?;
     ensure!(
         report(&done)?["upTo"] == newest.as_str(),

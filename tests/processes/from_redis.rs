@@ -1,8 +1,9 @@
-//! `annulus-node copy` migrates a constantly changing redis-server into a ring of real processes. All data must arrive, although
-//! clients write and processes are killed.
+//! `annulus-node copy` migrates a constantly changing redis-server into a ring of real processes. All data must arrive, even
+//! though clients keep writing and the tests kill processes.
 //!
-//! *The copy* is that process. It follows the source's changes until the *cutover*, which is triggered by setting the key
-//! `annulus:switch` on the source. With `--once`, it exits as soon as all keys are equal. With `--anew`, it overwrites existing data.
+//! *The copy* is the `annulus-node copy` process. It follows the source's changes until the *cutover*, which is triggered by setting
+//! the key `annulus:switch` on the source. With `--once`, the copy exits as soon as all keys are equal on both sides. With `--anew`,
+//! it accepts a ring that already has data, and deletes the keys that the source does not have.
 //!
 //! `fill` writes keys of all types, `Clients` change them at random, and `Probe` measures latency. `wait_for` waits for any of its
 //! `|`-separated phrases in the copy's progress message. `compare` fails unless both sides are equal, and returns the number of keys.
@@ -65,7 +66,7 @@ fn killed_copy_resumes_and_loses_nothing() -> anyhow::Result<()> {
     clients.stop()?;
     let downtime = cut_over(&source, copy)?;
     let keys = compare(&mut source_client, &mut connect(&ring)?)?;
-    println!("{keys} keys; applications wait for {downtime:?}");
+    println!("{keys} keys are equal; the cutover took {downtime:?}");
     ensure!(keys > KEYS as usize / 2);
 
     // When run again, the copy detects that it has finished, and does not overwrite new client writes.
@@ -115,7 +116,7 @@ fn copy_uses_keyspace_notifications_without_psync() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// Models the restart of a source without persistence. Only the cluster then has the data, so the copy must not delete it. The
+/// Models the restart of a source without persistence. Only the cluster then has the data, so the copy must delete nothing. The
 /// test uses database 3, to check that this protection is not limited to database 0.
 #[test]
 fn data_loss_at_the_source_deletes_nothing_in_the_cluster() -> anyhow::Result<()> {
@@ -139,20 +140,21 @@ fn data_loss_at_the_source_deletes_nothing_in_the_cluster() -> anyhow::Result<()
     ring.stop()
 }
 
-/// The source is a Redis replica. It forwards its primary's replication stream, so the cutover is as fast as with the primary.
+/// The copy reads from a Redis replica of `source`. The replica forwards the primary's replication stream, so the cutover is as fast
+/// as when the copy reads from the primary.
 #[test]
 fn copy_follows_the_replication_stream_of_a_replica() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
     let replica = RedisServer::start(&["--replicaof", "127.0.0.1", &source.port.to_string()])?;
     let (mut source_client, mut replica_client) = (source.connect()?, replica.connect()?);
-    // Select the database before the copy connects, so that the stream has no `SELECT` for the later writes.
+    // Select the database before the copy connects, so that the copy has to discover which database the stream is in.
     cmd("SELECT").arg(3).exec(&mut source_client)?;
     fill(&mut source_client, KEYS)?;
     let mut copy = CopyProcess::start(&replica.url(), &ring, &[])?;
     copy.wait_for("all keys are equal")?;
     cmd("SET").arg(&["late", "1"]).exec(&mut source_client)?;
     let replication: String = cmd("INFO").arg("replication").query(&mut replica_client)?;
-    ensure!(replication.contains("connected_slaves:1"), "the copy does not follow its stream: {replication}");
+    ensure!(replication.contains("connected_slaves:1"), "the copy is not replicating: {replication}");
     cut_over(&source, copy)?;
     compare(&mut source_client, &mut connect(&ring)?)?;
     ring.stop()
@@ -177,7 +179,8 @@ fn all_databases_of_another_ring_are_copied() -> anyhow::Result<()> {
     ring.stop()
 }
 
-/// In Redis 7, users may access no Pub/Sub channels by default. Such a user can neither replicate nor subscribe.
+/// By default, a Redis 7 user has no access to Pub/Sub channels. The copy then cannot subscribe to keyspace notifications. Nor can it
+/// follow the replication stream, because it needs `PUBLISH` to discover which database the stream is in.
 #[test]
 fn a_user_without_channels_copies_all_databases() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
@@ -267,7 +270,7 @@ fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {
     let (probe, started) = (Probe::start(source.url()), Instant::now());
     copy.wait_for("all keys are equal")?;
     println!(
-        "they were compared within {:?}; the source's latency was {}",
+        "the keys were compared within {:?}; the source's latency was {}",
         started.elapsed(),
         probe.stop_after(0)?
     );
@@ -277,7 +280,7 @@ fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {
     let mut copy = CopyProcess::start(&source.url(), &ring, &[])?;
     signal(ring.pid_of(2)?, Signal::SIGKILL)?;
     copy.wait_for("all keys are equal")?;
-    println!("after the copy and a node were killed, it caught up in {:?}", started.elapsed());
+    println!("after the copy and a node were killed, the copy caught up in {:?}", started.elapsed());
     let started = Instant::now();
     source.restart()?;
     copy.wait_for("lost the connection to the source")?;
@@ -286,7 +289,7 @@ fn many_keys_come_over_while_the_source_is_busy() -> anyhow::Result<()> {
 
     std::thread::sleep(Duration::from_secs(5));
     clients.stop()?;
-    println!("applications wait for {:?}", cut_over(&source, copy)?);
+    println!("the cutover took {:?}", cut_over(&source, copy)?);
     let mut source_client = source.connect()?;
     println!("{} keys are equal", compare(&mut source_client, &mut connect(&ring)?)?);
     ring.stop()

@@ -40,6 +40,7 @@ impl Drop for Disk {
 /// Three nodes, each on its own disk.
 struct SmallRing {
     /// The client. It remembers the keys whose writes were acknowledged: `verify` reads them back, and `forget` clears the list.
+    /// `fill` writes until the disks are full, and returns `false` if it times out first.
     filler: Filler,
     disks: Vec<Disk>,
     ring: Ring,
@@ -70,7 +71,8 @@ impl SmallRing {
         Ok((ring, bytes))
     }
 
-    /// Waits until each node's disk usage, without its write-ahead log, is at most `bytes_max` of that node's metrics.
+    /// Waits until each node's disk usage, without its write-ahead log, is within a limit. `bytes_max` computes the limit from the
+    /// node's metrics.
     fn wait_until_freed(&self, bytes_max: impl Fn(&Metrics) -> anyhow::Result<u64>) -> anyhow::Result<()> {
         for (node, disk) in (0..).zip(&self.disks) {
             eventually(TIMEOUT, || {
@@ -80,7 +82,7 @@ impl SmallRing {
                 let bytes_max = bytes_max(&metrics)?;
                 ensure!(
                     table_bytes <= bytes_max,
-                    "node {node} uses {table_bytes} bytes, not {bytes_max}: {metrics:?}"
+                    "node {node} uses {table_bytes} bytes, expected at most {bytes_max}: {metrics:?}"
                 );
                 Ok(())
             })?;
@@ -88,7 +90,7 @@ impl SmallRing {
         Ok(())
     }
 
-    /// Checks that the disks become empty and accept half as much as before.
+    /// Checks that the disks become empty, and that the ring then accepts half of `bytes_before`, the amount that had filled it.
     fn wait_until_empty_and_writable(&mut self, bytes_before: u64) -> anyhow::Result<()> {
         self.wait_until_freed(|_| Ok(EMPTY_BYTES))?;
         self.filler.write(bytes_before / 2, TIMEOUT)?;

@@ -49,7 +49,7 @@ fn no_node_runs_old_code_after_a_library_is_replaced() -> anyhow::Result<()> {
     let call_repeatedly = |node: u16| -> anyhow::Result<()> {
         let (mut connection, mut newest) = (connect(&ring, node)?, 0);
         for calls in 0.. {
-            // `newest` was read before the previous call, so that call has checked the last version.
+            // Stop after one call has been checked against the last version. `newest` still has the value from the previous call.
             if newest == LAST_VERSION {
                 break;
             }

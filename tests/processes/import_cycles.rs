@@ -26,7 +26,7 @@ fn source_files_have_no_import_cycles() -> anyhow::Result<()> {
             cycles.push(format!("{}: {cycle}", directory.display()));
         }
     }
-    assert!(import_count > 100, "the imports were not found");
+    assert!(import_count > 100, "the parser found only {import_count} imports, so it is probably broken");
     assert!(cycles.is_empty(), "import cycles:\n{}", cycles.join("\n"));
     Ok(())
 }
@@ -90,7 +90,7 @@ fn tokenize(text: &str) -> Vec<String> {
                 }
             }
         }
-        // A top-level item ends at an unindented line that ends with `;` or `}`.
+        // The test item ends at the first unindented line whose last character is `;` or `}`.
         is_test &= line.starts_with(' ') || !line.ends_with([';', '}']);
     }
     code.split_whitespace().map(str::to_owned).collect()

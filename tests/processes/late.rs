@@ -1,6 +1,6 @@
-//! Tests of a node that is paused with `SIGSTOP` and then resumed. The node executes the requests that it received during the pause,
-//! although they have meanwhile been retried on other nodes and followed by newer writes. It must neither overwrite the newer writes
-//! nor return stale values.
+//! Tests of a node that is paused with `SIGSTOP`. When it is resumed, the node executes the requests that were sent to it
+//! during the pause. Meanwhile, those requests have been retried on other nodes, and newer writes have followed. The node must neither
+//! overwrite the newer writes nor return stale values.
 
 use annulus_tests::ring::{Ring, signal};
 use anyhow::{Context, ensure};

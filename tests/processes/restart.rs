@@ -1,5 +1,5 @@
-//! A graceful rolling restart of all nodes, while clients keep sending requests. The nodes are local processes, which
-//! the ring's supervisor restarts whenever they exit.
+//! A graceful rolling restart of all nodes, while clients keep sending requests. `Ring` runs the nodes as local
+//! processes, under a supervisor that restarts a node whenever it exits.
 
 use annulus_tests::ring::{Ring, signal};
 use anyhow::ensure;
@@ -27,9 +27,9 @@ struct Tally {
     /// Connections that were closed or refused. Retrying their requests is up to the client.
     closed: u64,
     error_replies: Vec<String>,
-    /// Acknowledged increments.
+    /// Number of acknowledged increments.
     added: i64,
-    /// Unacknowledged increments, which may have been executed.
+    /// Number of unacknowledged increments, which may have been executed.
     uncertain: i64,
 }
 
@@ -40,7 +40,7 @@ fn connect(ring: &Ring, node: u16) -> RedisResult<Connection> {
     Ok(connection)
 }
 
-/// Sends a random request. Returns the amount that it adds to a counter, and its result.
+/// Sends a random request. Returns the amount that the request adds to a counter if it is executed, and the request's result.
 fn send_random_request(connection: &mut Connection, random: &mut StdRng) -> (i64, RedisResult<()>) {
     let key = format!("{{{}}}", random.random_range(0..KEYS));
     let count = format!("{key}:count");
@@ -139,7 +139,7 @@ fn rolling_restart_causes_no_error_replies() -> anyhow::Result<()> {
         "{succeeded} requests succeeded, {closed} connections closed, {uncertain} increments with unknown outcome"
     );
     let errors: Vec<&String> = tallies.iter().flat_map(|tally| &tally.error_replies).collect();
-    ensure!(errors.is_empty(), "{} of {succeeded} requests got an error: {errors:#?}", errors.len());
+    ensure!(errors.is_empty(), "{} requests failed, {succeeded} succeeded: {errors:#?}", errors.len());
     ensure!(succeeded > 100 && added > 0, "the load was too small: {tallies:?}");
     let mut connection = connect(&ring, 0)?;
     let mut counted = 0;

@@ -86,11 +86,11 @@ mod tests {
     #[test]
     fn key_frequencies_match_the_distribution() {
         let uniform = key_frequencies(Distribution::Uniform);
-        assert!(uniform[0] < 200 && uniform[999] > 30, "{} {}", uniform[0], uniform[999]);
+        assert!(uniform[0] < 200 && uniform[999] > 30, "counts range from {} to {}", uniform[999], uniform[0]);
         let zipfian = key_frequencies(Distribution::Zipfian);
         // With the Zipf exponent 0.99, the most popular of 1000 keys has the probability 1 / Σ k^-0.99 = 0.13.
-        assert!((11_000..15_000).contains(&zipfian[0]), "{}", zipfian[0]);
+        assert!((11_000..15_000).contains(&zipfian[0]), "the most popular key was drawn {} times", zipfian[0]);
         let ratio = zipfian[0] as f64 / zipfian[1] as f64;
-        assert!((1.8..2.2).contains(&ratio), "2^0.99, not {ratio}");
+        assert!((1.8..2.2).contains(&ratio), "the ratio of the two highest counts is {ratio}, expected 2^0.99");
     }
 }

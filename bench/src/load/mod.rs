@@ -78,7 +78,8 @@ impl WriteCommand {
 }
 
 impl Mix {
-    /// Whether this mix measures atomic operations: conditional writes, read-modify-write commands or transactions.
+    /// Whether this mix measures atomic operations: conditional writes, read-modify-write commands or transactions. Their
+    /// baseline, `WriteCommand::Set`, also counts, so that it uses the same client code.
     #[must_use]
     pub fn is_atomic(self) -> bool {
         matches!(self, Self::Lock | Self::LockAndRelease | Self::Multi | Self::WriteCommand(_))

@@ -43,8 +43,8 @@ struct NodeStatus {
 }
 
 impl Annulus {
-    /// Starts the ring, which serves any data that the directory already contains. `keys` are the benchmark's keys; the node of each
-    /// is looked up in advance.
+    /// Starts the ring, which serves any data that the directory already contains. Also looks up which node serves each of the
+    /// benchmark's `keys`.
     ///
     /// # Errors
     /// Fails if the ring does not become ready.

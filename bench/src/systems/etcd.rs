@@ -44,9 +44,9 @@ pub(super) fn start(directory: &Path) -> anyhow::Result<System> {
     for (process, member) in processes.iter_mut().zip(0..MEMBERS) {
         process.wait_until_ready("etcd", || check_health(PORT + member))?;
     }
-    let servers = processes.iter().map(Process::pid).collect();
+    let server_pids = processes.iter().map(Process::pid).collect();
     let target = Target::Etcd((0..MEMBERS).map(client_url).collect());
-    Ok(System { name: "etcd", target, servers, _processes: processes })
+    Ok(System { name: "etcd", target, servers: server_pids, _processes: processes })
 }
 
 fn check_health(port: u16) -> anyhow::Result<()> {

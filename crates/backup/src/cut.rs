@@ -1,13 +1,17 @@
-//! A consistent *cut* of a cluster: one snapshot on each node, such that together they contain each transaction completely or not
-//! at all. Before a transaction across hash slots commits, a majority of the replicas of each slot except its home slot must accept
-//! its writes as an *intent*. The steps below need a read quorum of each partition, which overlaps every such majority.
+//! A consistent *cut* of a cluster: one snapshot on each node. Together, the snapshots contain each transaction completely or not at
+//! all.
+//!
+//! A transaction across hash slots records its commit in one of them, the *home slot*. Before the commit, a majority of the replicas
+//! of every other slot must accept that slot's writes as an *intent*. A cut is taken in three steps:
 //!
 //! 1. **Pause.** Each node rejects new intents for at most a second, and waits until the intents that it has accepted are decided.
 //! 2. **Take.** Each paused node takes a snapshot of all its data.
 //! 3. **Confirm.** Each node ends its pause, and confirms that the pause was uninterrupted.
 //!
-//! Each intent of a committed transaction was therefore accepted by a node that paused. If that happened before the pause, the
-//! transaction was decided before the first snapshot. Otherwise the transaction committed after the last snapshot.
+//! No such transaction can commit between two snapshots. The steps need a read quorum of each partition, and a read quorum overlaps
+//! every majority. So each intent of a committed transaction was accepted by a node that paused. If the node accepted the intent
+//! before its pause, the transaction was decided before the first snapshot. If it accepted the intent after its pause, the
+//! transaction committed after the last snapshot.
 
 use crate::Error;
 use crate::cluster::{Cluster, SnapshotStep};
@@ -57,6 +61,7 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
 /// Fails if too few nodes respond for too long.
 pub(crate) async fn resume(reader: &Reader, cut: &Cut) -> Result<Option<Snapshots>, Error> {
     let (current, _) = wait_for_members(reader).await?;
+    // The cut needs the ring of its own epoch. If the reader is already using the cut, the reader still has that ring.
     let view = reader.snapshots().map_or(current.view, |snapshots| snapshots.view);
     let snapshots = Snapshots { cut: cut.clone(), view };
     let is_intact = snapshots.view.epoch() == cut.epoch
@@ -94,6 +99,7 @@ async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error
         let view = reader.cluster.ring().unwrap_or(view);
         // Keep the ID below 2^53, so that every JSON parser represents it exactly.
         let id = Uuid::new_v4().as_u64_pair().1 & ((1 << 53) - 1);
+        // `hints` records for which members hints are pending. The snapshots of those members may lack the hinted writes.
         let snapshots = Snapshots { cut: Cut { id, epoch: view.epoch(), hints: reader.hints() }, view };
         if snapshots.has_read_quorums(&members) {
             return Ok((snapshots, members));

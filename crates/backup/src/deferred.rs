@@ -2,8 +2,8 @@
 //! an *export*, the stream of keys that a node sends for a backup, the pages are interleaved with the other keys of their hash
 //! slot.
 //!
-//! Pages are buffered until the slot has been read, up to a memory limit. Pages beyond the limit are fetched again when their
-//! collection is written, so that a backup needs memory for only one such collection at a time.
+//! A large collection is therefore *deferred*: it is written only after its whole slot has been read. Meanwhile, its pages are
+//! buffered, up to a memory limit. Pages that do not fit are fetched again when their collection is written, one collection at a time.
 //!
 //! [Moved values](MovedValues) are deferred in the same way. These are values that a command such as `LMOVE` took to another slot
 //! during the backup, and that the backup returns to their source keys. Small lists and sets are deferred because they may be such
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 /// Maximum size of the buffered pages and moved values, in bytes.
 const BUFFER_BYTES_MAX: usize = 32 << 20;
-/// Maximum size of the buffered small lists and sets, in bytes. If a list or set is beyond this limit, the values that were moved
+/// Maximum size of the buffered small lists and sets, in bytes. If a list or set no longer fits, the values that were moved
 /// out of it cannot be returned, and are backed up under a separate key.
 const SMALL_BYTES_MAX: usize = 32 << 20;
 /// Overhead that is counted for each small list or set.
@@ -86,15 +86,17 @@ impl Deferred {
         })
     }
 
-    /// Sorts the collections after their slots have been read. Moved elements come before the keys to which they are returned.
-    /// Within each of these two groups, collections that need another fetch come first. The reason is that nodes abort an export
-    /// that is idle for long, and writing a fully buffered collection sends them no request.
+    /// Sorts the collections for `next`, once their slots have been read. Moved elements of lists and sets form the first group, so
+    /// that they can be returned to their source keys. Whole keys form the second group.
+    ///
+    /// Within each group, collections that need another fetch come first. Writing buffered collections sends no requests, so the nodes
+    /// could otherwise abort the export as idle before the fetch.
     pub(crate) fn sort(&mut self, moved: &MovedValues) {
         let lacks_pages = |object: &Object| {
             let mut pages = referenced_collections(object).filter_map(|id| self.pages.get(&id)).flatten();
             pages.any(|page| page.buffered.is_none())
         };
-        // Drop the moved values that nodes retain only for other backups.
+        // Drop the moved values that nodes retain only for other backups. These values have no conversion order.
         self.collections.retain(|(stored_key, _)| moved.conversion_order(stored_key).is_some());
         // `next` pops from the end, so the highest sort key comes first.
         self.collections.sort_by_cached_key(|(stored_key, buffered)| {
@@ -102,9 +104,10 @@ impl Deferred {
         });
     }
 
-    /// Returns a converter that contains the next collection, or `None` at the end. If parts of the collection must be fetched
-    /// again, first sends `batch`, the keys converted so far, to the `batches` channel, and waits until the channel is empty. This
-    /// keeps only one such collection in memory at a time.
+    /// Returns the next collection inside an `ItemConverter`, which converts it to the backup's format. Returns `None` at the end.
+    ///
+    /// `batch` holds the keys converted so far. Before fetching any part of a collection again, this method sends `batch` to the
+    /// `batches` channel, and waits until the channel is empty. As a result, only one refetched collection is in memory at a time.
     pub(crate) async fn next<B: Default>(
         &mut self,
         now_ms: u64,

@@ -145,7 +145,7 @@ impl Encryptor {
     #[allow(deprecated, reason = "age recommends post-quantum keys, but backups use X25519 keys")]
     fn write_header(recipient: &Recipient, output: SharedBuffer) -> Option<StreamWriter<SharedBuffer>> {
         // Reject a public key that is a low-order point, because `age` panics on it. With such a key, the shared secret is zero for
-        // every private key, so any private key serves as a test.
+        // every private key, so an arbitrary private key (`[1; 32]`) detects it.
         if x25519([1; 32], recipient.0) == [0; 32] {
             return None;
         }
@@ -352,7 +352,8 @@ mod tests {
     #[test]
     fn header_with_zero_shared_secret_or_wrong_size_is_rejected() {
         let encode = |bytes: &[u8]| base64::engine::general_purpose::STANDARD_NO_PAD.encode(bytes);
-        // A valid stanza has a 32-byte body. A stanza of an unknown type pads the header.
+        // Returns the error from decrypting a file whose header has two *stanzas* (entries). The first has an unknown type, and only
+        // pads the header. The second is an X25519 stanza, whose body must have 32 bytes to be valid.
         let error = |ephemeral_key: [u8; 32], body_bytes: usize, padding_bytes: usize| {
             let padding = format!("-> {}\n\n", "x".repeat(padding_bytes));
             let stanza = format!("-> X25519 {}\n{}\n", encode(&ephemeral_key), encode(&vec![7; body_bytes]));

@@ -206,8 +206,8 @@ impl Location {
         }
     }
 
-    /// Deletes the files of the backup in this directory, and nothing else. `unfinished.json` identifies the directory as a
-    /// backup, so it is deleted last: an interrupted deletion can then be repeated.
+    /// Deletes the files of the backup in this directory, and nothing else. `unfinished.json` is deleted last, because
+    /// that file identifies the directory as a backup. An interrupted deletion can therefore be repeated.
     pub(crate) async fn remove_backup(&self) -> Result<(), Error> {
         self.remove_partial_files();
         let files = self.files().await?;

@@ -1,7 +1,7 @@
 //! A backup is read from snapshots, one on each node. This module sends the requests that manage them.
 //!
-//! Each request is a *step*. Nodes `Pause` cross-slot transactions, `Take` their snapshots, and `Confirm` that the pause lasted.
-//! Later, they `Renew` or `Release` the snapshots. `cut.rs` explains why the snapshots are consistent.
+//! Each request is a *step*. Nodes `Pause` cross-slot transactions, `Take` their snapshots, and `Confirm` that the pause was
+//! uninterrupted. Later, they `Renew` or `Release` the snapshots. `cut.rs` explains why the snapshots are consistent.
 
 use crate::cluster::{Cluster, SnapshotStep};
 use crate::replicas::PendingHints;
@@ -28,8 +28,8 @@ pub struct Cut {
     pub(crate) id: u64,
     /// Epoch of the ring in which the snapshots were taken.
     pub(crate) epoch: u64,
-    /// Which nodes stored hints for which members before the cut. The snapshots of those members may lack the hinted writes, even if
-    /// the hints are delivered later.
+    /// For each node, the members for which it stored hints before the cut. The snapshots of those members may lack the hinted
+    /// writes, even if the hints are delivered later.
     pub(crate) hints: PendingHints,
 }
 
@@ -79,8 +79,8 @@ impl Snapshots {
         }
     }
 
-    /// Returns whether `members` includes enough replicas of each partition to read it. That is always at least half of the replicas,
-    /// so `members` then overlaps every majority.
+    /// Returns whether `members` includes enough replicas of each partition to read it. A read needs at least half of the replicas,
+    /// so it overlaps every majority that has stored a transaction.
     pub(crate) fn has_read_quorums(&self, members: &Members) -> bool {
         let ring = self.view.ring();
         ring.partitions.iter().all(|placement| {

@@ -2,6 +2,9 @@
 //! of another cluster, the *primary*, until it is *promoted* to replace that cluster.
 //!
 //! *Synchronizing* with a backup makes the standby equal to it. Nothing is merged: keys that the backup lacks are deleted.
+//!
+//! `StandbyState` describes the last backup that the standby was synchronized with. Its field `is_in_sync` becomes false when the
+//! next synchronization starts.
 
 use crate::manifest::{Listing, rfc3339};
 use crate::marker::{RestoreMarker, StandbyState, cluster_uid};
@@ -38,8 +41,8 @@ pub(crate) async fn next_source(
     let unreadable_warning = listing.newer_unreadable(&parent).await?;
     let found = listing.backups;
     let source = |backup: &Manifest| Some(Source::Backup(parent.child(&backup.name), Box::new(backup.clone())));
-    // Start over, as a new standby, if the URL has changed and the new directory has no backups of the previous primary. This lets
-    // an administrator correct a mistyped URL.
+    // Keep the standby's state only if the URL is unchanged, or the new directory has backups of the same primary. Otherwise start
+    // over as a new standby, so that an administrator can correct a mistyped URL.
     let is_same_primary = |standby: &&StandbyState| {
         marker.is_some_and(|marker| marker.from == url)
             || found.iter().any(|backup| standby.is_same_cluster(backup))
@@ -93,7 +96,7 @@ fn choose<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms: u64) 
         )
     };
     let (mut skip_reason, mut first_untried) = (None, 0);
-    // `latest` returns the newest backup, but prefers backups from before a data loss.
+    // `latest` returns the newest backup that is not affected by a data loss or, if all are affected, the newest of all.
     while let Some(backup) = latest(candidates[first_untried..].iter().copied()).filter(is_next) {
         if seems_complete(backup, standby) {
             return Choice { backup: Some(backup), skip_reason };
@@ -126,13 +129,14 @@ pub(crate) struct Promotion {
 }
 
 impl Promotion {
-    /// Returns the record's path in the backup directory `parent`. `id` is the primary's data ID, which stays the same when a
-    /// new cluster adopts the volumes. If the backups record no data ID, `id` is the primary's cluster UID.
+    /// Returns the record's path in the backup directory `parent`. `id` is the ID of the primary's data, which stays the same if
+    /// a new cluster is created on the primary's volumes. If the backups record no data ID, `id` is the primary's cluster UID.
     fn path(parent: &Location, id: Uuid) -> Location {
         parent.child(&format!("taken-over-{id}.json"))
     }
 
-    /// Writes the record. A failure is only reported, because the loss of the primary's region must not block the promotion.
+    /// Writes the record. A failure is reported but does not block the promotion, because the backup directory may have been lost
+    /// together with the primary's region.
     pub(crate) async fn record(
         directory: &Location,
         standby: &StandbyState,
@@ -231,7 +235,7 @@ mod tests {
         assert_eq!(
             choose(&all, Some(&partial), now_ms).backup,
             Some(&all[0]),
-            "a partly overwritten backup is restored again"
+            "after an interrupted synchronization, the last backup is restored again"
         );
     }
 }

@@ -48,7 +48,8 @@ pub async fn list(
     Ok(format_table(&log))
 }
 
-/// Restores keys from a backup into the cluster, and waits for the restore to finish.
+/// Restores keys from a backup into the cluster, and waits for the restore to finish. `keys` is a glob pattern that selects the keys.
+/// If `only_missing` is set, keys that already exist in the cluster are left unchanged.
 pub async fn restore(
     kubernetes: &Kubernetes,
     cluster: &str,

@@ -21,8 +21,8 @@ const LOG_BYTES_MAX: usize = 1 << 20;
 const OPERATOR_SELECTOR: &str = "app.kubernetes.io/name=annulus-operator";
 const REDACTED: &str = "(redacted)";
 
-/// Builds the report on the `KeyValueCluster` `name`, which must be readable. If any other part cannot be read, the report contains
-/// the error instead.
+/// Builds the report on the cluster `name`. Fails if its `KeyValueCluster` cannot be read. If anything else cannot be read, the
+/// report contains the error in its place.
 pub async fn report(kubernetes: &Kubernetes, name: &str) -> anyhow::Result<String> {
     let resource = kubernetes.resource(name).await?;
     // Use the cluster's label until the operator has written `status.selector`. An empty selector would match the whole namespace.

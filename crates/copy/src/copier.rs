@@ -27,7 +27,7 @@ const IDLE_DELAY: Duration = Duration::from_millis(20);
 const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
 /// Delay between copying a key and verifying it.
 const VERIFY_DELAY: Duration = Duration::from_secs(1);
-/// If writing a collection takes longer than `SLOW_WRITE`, its next copy is delayed by `THROTTLE_FACTOR` times that duration.
+/// If writing a collection takes longer than `SLOW_WRITE`, its next copy is delayed by `THROTTLE_FACTOR` times the write's duration.
 /// Otherwise, a collection that changes constantly would starve the other keys.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
 const THROTTLE_FACTOR: u32 = 20;
@@ -41,8 +41,8 @@ const MISMATCHED_KEYS_MAX: usize = 10_000;
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks for the cutover key.
 const CUTOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of keys that are logged by name, separately for skipped keys and for keys whose fields lost their expiry.
-/// Further keys are only counted.
+/// Maximum number of keys that are logged by name. The limit applies separately to skipped keys, and to hashes whose fields were
+/// copied without their expiry. Further keys are only counted.
 const LOGGED_KEYS_MAX: u64 = 1000;
 
 /// A scan over all keys.
@@ -85,8 +85,8 @@ pub struct Copier {
     failure: Option<String>,
     /// Whether changes on the source may have been missed.
     missed_changes: bool,
-    /// Disables `check_source_data_loss` until the passes at the start of the migration are complete. Those passes may then delete
-    /// most of the cluster's keys, if the source lacks them.
+    /// Allows the migration's first passes to delete most of the cluster's keys, if the source lacks them. This flag disables
+    /// `check_source_data_loss`, and is cleared when those passes are complete.
     pub may_shrink: bool,
 }
 
@@ -122,7 +122,7 @@ impl Copier {
     }
 
     /// Copies until the cutover is requested and all keys are in sync, or until the connection to the source fails. `missed_changes`
-    /// means that changes on the source may have been missed.
+    /// means that the source may have changed unobserved before this connection was opened.
     pub async fn run(&mut self, source: &mut Source, missed_changes: bool) -> Result<(), SourceError> {
         self.cutover_offsets = None;
         self.missed_changes |= missed_changes;
@@ -131,7 +131,8 @@ impl Copier {
             self.check_source_data_loss(source_keys).await?;
         }
         if std::mem::take(&mut self.missed_changes) || self.pass.is_some() {
-            // Restart the pass, because a source that has restarted lists its keys in a different order.
+            // A pass finds the missed changes. An interrupted pass also starts over, because its cursor is invalid if the source has
+            // restarted.
             let is_initial_load =
                 matches!(self.pass, Some(Pass::Source { compare: false, .. })) && self.scanned_keys == 0;
             self.start_pass(!is_initial_load);
@@ -140,7 +141,7 @@ impl Copier {
         loop {
             // Fails if the source has stopped reporting changes.
             source.check()?;
-            // The applications are stopped, so after the cutover offsets, the only changes on the source are expirations.
+            // Changes beyond the cutover offsets can be ignored: the applications have stopped, so such changes are only expirations.
             let reached_cutover =
                 self.cutover_offsets.as_ref().is_some_and(|offsets| source.has_received(offsets));
             self.found_difference = false;
@@ -178,7 +179,7 @@ impl Copier {
     }
 
     /// Fails if the source appears to have lost its data, for example in a restart. The cluster then has the only copy, which a full
-    /// comparison would delete. Deletions that happen while the source is connected are replicated normally.
+    /// comparison would delete. The check runs only on connecting, so it does not block deletions that the source reports.
     async fn check_source_data_loss(&self, source_keys: u64) -> Result<(), SourceError> {
         let is_lost = dataset::has_more_keys_than(&*self.store, source_keys.saturating_mul(2)).await;
         if !is_lost.map_err(|error| SourceError::Transient(error.to_string()))? {
@@ -189,7 +190,7 @@ impl Copier {
         )))
     }
 
-    /// Copies a batch of changed keys. Returns whether there were any, and whether the queue was drained.
+    /// Copies a batch of changed keys. Returns whether there were any keys to copy, and whether the queue was drained.
     async fn copy_changed(&mut self, source: &mut Source) -> Result<(bool, bool), SourceError> {
         let (batch_size, now) = (source.batch_size(), Instant::now());
         let changed = self.changes.lock().take(batch_size, now);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The capacity of the bucket, in seconds at the full rate. It allows a burst after a brief disk or timer stall, so that the stall
-/// costs no throughput.
+/// The capacity of the bucket, in seconds at the full rate. After a brief disk or timer stall, the accumulated tokens allow a
+/// burst that makes up for the lost time.
 const BURST_SECONDS: f64 = 0.25;
 
 /// The budget of bytes that may be copied now. The rate is an argument, so that it can change at any time.
@@ -36,7 +36,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Simulates copying as fast as the bucket allows, 100 bytes at a time, from the time `start` on. Returns the bytes copied.
+    /// Simulates copying as fast as the bucket allows, 100 bytes at a time, beginning at `start`. Returns the bytes copied.
     fn bytes_copied(bucket: &mut TokenBucket, bytes_per_second: u64, start: Duration, duration: Duration) -> u64 {
         let (mut now, mut bytes) = (start, 0);
         loop {

@@ -43,8 +43,8 @@ pub enum Progress {
 
 /// Returns how many existing replicas a new replica must copy from, to receive every write that is stored on w of them.
 ///
-/// The list has `replicas` members, of which `gone` have lost their data. Those cannot be sources, so the result is at most
-/// `replicas - gone`. A write that only they had is lost.
+/// The list has `replicas` members, of which `gone` have lost their data. Those members cannot be sources, so the result is at most
+/// `replicas - gone`. A write that was stored only on those members is lost.
 #[must_use]
 pub fn copy_sources_needed(replicas: usize, w: usize, gone: usize) -> usize {
     (replicas + 1).saturating_sub(w.clamp(1, replicas.max(1))).min(replicas.saturating_sub(gone))
@@ -88,8 +88,8 @@ pub struct WriteQuorum {
     /// (member, the fallback that holds a hint for it), in order of arrival.
     hinted: Vec<(MemberIndex, MemberIndex)>,
     failed: Vec<MemberIndex>,
-    /// Pairs (grantor, lease holder): the grantor's copy counts only once the holder of its read lease has the write too. `None`
-    /// stands for a lease holder that is not a replica. It never gets the write, so the copy does not count until
+    /// Pairs (grantor, holder) of read leases. The grantor's copy counts only once the holder has the write too. `None` stands for a
+    /// holder that is not a replica. Such a holder never gets the write, so the grantor's copy counts only after a call to
     /// `ignore_lease_holders`.
     leases: Vec<(MemberIndex, Option<MemberIndex>)>,
 }
@@ -122,8 +122,9 @@ impl WriteQuorum {
         self.progress()
     }
 
-    /// Makes the member's copy count only once `lease_holder`, which holds a read lease from it, has the write too. Otherwise the
-    /// lease holder could keep serving the old value after the write is acknowledged. Pass `None` if the holder is not a replica.
+    /// Records that `member` has granted a read lease to `lease_holder`. The member's copy then counts only once the holder has the
+    /// write too. If it counted earlier, the holder could keep serving the old value after the write is acknowledged. Pass `None` if
+    /// the holder is not a replica.
     pub fn require_lease_holder(&mut self, member: MemberIndex, lease_holder: Option<MemberIndex>) {
         push_unique(&mut self.leases, (member, lease_holder));
     }
@@ -290,7 +291,8 @@ impl WriteQuorum {
 
     /// Assigns a fallback to a member, reassigning other members to their other fallbacks if necessary (an augmenting path in a
     /// bipartite matching). This maximises the number of covered members, and is cheap because a write has few hints.
-    /// `assignments` holds pairs (member, fallback). Returns whether the member got a fallback.
+    /// `assignments` holds pairs (member, fallback), and `tried` holds the fallbacks that this search has visited. Returns whether the
+    /// member got a fallback.
     fn assign_fallback(
         &self,
         list: &List,

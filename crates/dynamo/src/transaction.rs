@@ -9,15 +9,15 @@
 //!    promise to accept nothing from a lower ballot. It then re-proposes the latest batch that any of those replicas has accepted,
 //!    unless their responses show that the batch is already decided.
 //! 2. *Accept.* For each batch, the leader reads the keys from a quorum, executes the transactions in memory, and proposes their
-//!    writes. A read-only transaction needs no proposal, because the read has shown that no higher ballot was promised. The leader
-//!    keeps its ballot for subsequent batches.
+//!    writes. A read-only transaction needs no proposal: the read itself shows that no other leader has taken over, because a
+//!    replica that has promised a higher ballot refuses the read. The leader keeps its ballot for subsequent batches.
 //! 3. *Decided.* A replica keeps an accepted batch separate from the stored keys until it learns that the batch is decided, at the
 //!    latest from the next proposal. Until then, a read of one of the batch's keys [waits](Record::undecided_item).
 //!
 //! The quorum read costs a round trip, so it is skipped [where possible](ReplicaLists::allows_local_copies). The leader then executes
-//! the transactions on its local copies, and replicas accept the batch only if their copies match. The leader accepts such a batch
-//! only after another replica has accepted it. Otherwise a leader with stale copies could accept a wrong batch alone and crash, and
-//! the next leader would complete that batch. If too many replicas differ, the ballot ends, and the next ballot reads from a quorum.
+//! the transactions on its local copies, and replicas accept the batch only if their copies match. If too many replicas differ,
+//! the ballot ends, and the next ballot reads from a quorum. The leader's own replica accepts such a batch only after another replica
+//! has. If it accepted first, a leader with stale copies could store a wrong batch and crash, and the next leader would re-propose it.
 //!
 //! A leader that loses its ballot after proposing a batch cannot know whether the batch will be decided. It takes over again,
 //! completes any batch that it finds, and reads the keys. Their version vectors show whether its own batch was applied. This holds
@@ -25,14 +25,15 @@
 //! A batch that was not applied by then never will be, so the leader executes its transactions again.
 //!
 //! A replica that has missed messages may still hold an accepted batch B when it receives a proposal that is neither B nor the
-//! successor of B. Either B was never decided, and no longer can be. Or B was decided, and a quorum merged it into the stored keys
-//! when it accepted B's successor. The replica cannot distinguish these cases, so it [reads](Proposer::for_catch_up) the keys of B
-//! from a quorum before it discards B. Otherwise a later plain read could miss B's acknowledged writes, if this replica is the only
-//! one in that read's quorum that accepted B.
+//! successor of B. Either B was never decided, and no longer can be. Or B was decided, and a quorum has merged B into the stored keys
+//! on accepting B's successor. The replica cannot distinguish these cases, so it [reads](Proposer::for_catch_up) the keys of B from a
+//! quorum before it discards B. If it simply discarded B, a later plain read could miss B's acknowledged writes, because this replica
+//! may be the only one in that read's quorum that accepted B.
 //!
 //! While a slot's partition moves to other nodes, it has two lists of replicas: the *serving* list and a *pending* list. Reads use the
-//! serving list, and a batch needs a quorum of each list. Acceptor state is never copied between nodes. Before a new list may serve,
-//! each slot that has ever had a batch must therefore decide another batch on both lists: see [`Record::is_decided_in_epoch`].
+//! serving list, and a batch needs a quorum of each list. Acceptor state is never copied between nodes, so a new replica learns the
+//! register's value only by accepting a batch. Before a new list may serve, each slot that has ever had a batch must therefore decide
+//! another batch on both lists: see [`Record::is_decided_in_epoch`].
 //!
 //! # Several slots
 //!
@@ -41,10 +42,12 @@
 //! writes and an update of its *commit record*, a hidden key. That update satisfies the condition. An intent is decided only when its
 //! condition is known to be satisfied.
 //!
-//! * After an intent, a leader proposes nothing until the intent is committed. To abort, it abandons its ballot.
-//! * On an abort, the leader of the home slot abandons its ballot too, so that no later commit can satisfy the condition.
+//! * A leader that has proposed an intent proposes nothing else until the intent is committed. To abort, it abandons its ballot.
+//! * The condition can be satisfied in only one ballot of the home slot. On an abort, the home slot's leader abandons that ballot,
+//!   so that no later commit can satisfy the condition.
 //! * A new leader that finds an intent is [in doubt](Step::InDoubt) until the home slot reports the outcome.
-//! * The home slot reports an abort only after a quorum has accepted a batch in a [later ballot](Proposer::has_fenced).
+//! * The home slot reports an abort only after a quorum has accepted a batch in a [higher ballot](Proposer::has_fenced) than the
+//!   condition's. From then on, the commit can no longer be decided.
 //!
 //! This module implements both roles as state machines: [`Record`] is a replica's acceptor state, and [`Proposer`] is a leader
 //! for the duration of one ballot. `examples/write.rs` shows each step of a write. `tests/transaction` adds crashes, lost

@@ -25,7 +25,7 @@ fn quorums_scale_to_lists_of_other_lengths() {
         for members in 1..=11 {
             let (reading, writing) = quorums.for_list(members);
             assert!((1..=members).contains(&reading) && (1..=members).contains(&writing));
-            assert!(r + w <= n || reading + writing > members, "{quorums:?} with {members}");
+            assert!(r + w <= n || reading + writing > members, "no overlap: {quorums:?}, {members} members");
         }
         let lengths = [usize::from(n), usize::from(n) + 2];
         assert!(
@@ -131,7 +131,7 @@ fn parse_member(word: &str) -> MemberIndex {
 }
 
 fn parse_number(word: &str) -> usize {
-    word.parse().unwrap_or_else(|_| panic!("no number: {word}"))
+    word.parse().unwrap_or_else(|_| panic!("not a number: {word}"))
 }
 
 fn format_members(members: &[MemberIndex]) -> String {
@@ -153,11 +153,11 @@ fn incomplete_write_reports_the_list_furthest_from_quorum() {
     assert_eq!(quorum.worst_progress(), (1, 2));
 }
 
-/// `copy_sources_needed` is the number of replicas that a new replica must copy from. It must be the smallest k for which any k
-/// surviving replicas together have every surviving write. Sets of replicas are bit masks; `gone` is the set that has lost its data.
+/// `copy_sources_needed` returns how many replicas a new replica must copy from. The result must be the smallest k for which any k
+/// surviving replicas together have every surviving write. Sets of replicas are bit masks. Those in `gone` have lost their data.
 #[test]
 fn copy_sources_are_the_minimum_that_covers_every_write() {
-    let subsets = |of: u32, size: u32| (0..1_u32 << of).filter(move |set| set.count_ones() == size);
+    let subsets = |replicas: u32, size: u32| (0..1_u32 << replicas).filter(move |set| set.count_ones() == size);
     for replicas in 1..=6_u32 {
         for (w, gone) in (1..=replicas).flat_map(|w| (0..1 << replicas).map(move |gone: u32| (w, gone))) {
             let surviving_sets: Vec<u32> = (0..1 << replicas).filter(|set| set & gone == 0).collect();
@@ -182,14 +182,14 @@ fn cases_in_the_text_file_pass() {
             continue;
         }
         let Some((event, expected)) = line.split_once("->") else {
-            assert!(line.trim().is_empty(), "line {line_number} expects nothing: {line}");
+            assert!(line.trim().is_empty(), "line {line_number} has no expected result: {line}");
             continue;
         };
         cases += usize::from(matches!(case, CaseQuorum::NotStarted));
         let actual = case.execute(event);
         if actual != expected.trim() {
             failures.push(format!(
-                "line {line_number}: {} -> {actual}, not {} ({description})",
+                "line {line_number}: {} -> {actual}, expected {} ({description})",
                 event.trim(),
                 expected.trim()
             ));
@@ -300,6 +300,7 @@ impl Model {
                 .filter(|member| self.stored.contains(member) || !self.failed.contains(member))
                 .copied()
                 .collect();
+            // The write has failed if it would lack a quorum even with a copy on every member that has not failed.
             if self.count_copies(&list, &not_failed, need) < need {
                 return Progress::Failed { list: at, got, need };
             }
@@ -363,9 +364,9 @@ proptest! {
         let acknowledged: BTreeSet<_> = quorum.acknowledged().into_iter().collect();
         for (list, w) in &lists {
             let list: BTreeSet<MemberIndex> = list.iter().copied().collect();
-            let own = list.intersection(&model.stored).copied();
+            let with_copy = list.intersection(&model.stored).copied();
             let hints = model.hints.iter().filter(|(target, _)| list.contains(target)).map(|(_, fallback)| *fallback);
-            let disks: BTreeSet<MemberIndex> = own.chain(hints).collect();
+            let disks: BTreeSet<MemberIndex> = with_copy.chain(hints).collect();
             prop_assert!(!done || disks.len() >= (*w).min(list.len()).max(1));
             for member in list {
                 prop_assert!(missing.contains(&member) != acknowledged.contains(&member));

@@ -170,9 +170,9 @@ pub struct DiskUsage {
     pub journal_bytes: u64,
     /// Estimated space that deleted and overwritten entries occupy in SST files.
     pub garbage_bytes: u64,
-    /// Free bytes that new writes must leave for compaction and deletions.
+    /// Disk space that is kept free for compaction and deletions. New writes may not use it.
     pub reserved_bytes: u64,
-    /// Number of shards that have received all their keys. Zero means that the data is still in one unsharded tree.
+    /// Number of shards that the split of the data has completed so far. Zero means that the data is still in one unsharded tree.
     pub shards: u64,
     /// Number of full compactions since the engine was opened.
     pub full_compactions: u64,
@@ -348,8 +348,8 @@ pub trait RangeSnapshot: Send + Sync {
     /// [`EngineError::Read`].
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Passes the items to `visitor` in key order until it returns `Break`. Starts after the key `after`. If `after` is `None`,
-    /// starts at the first key.
+    /// Passes the items to `visitor` in key order until it returns `Break`. `after` is the last key that was already read, or
+    /// `None` to start at the first key.
     ///
     /// # Errors
     /// [`EngineError::Read`].

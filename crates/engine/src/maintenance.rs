@@ -2,8 +2,8 @@
 //! the disk.
 //!
 //! The store consists of several LSM trees in one fjall database, which share a sequence of *journals* (write-ahead log files).
-//! All journals but the newest are *sealed*. fjall deletes a sealed journal once every tree has flushed its entries from that
-//! journal. A tree's *version* identifies its current set of tables (SSTables).
+//! All journals but the newest are *sealed*. fjall deletes a sealed journal once all of the journal's entries have been flushed
+//! to tables (SSTables). A tree's *version* identifies its current set of tables.
 
 use crate::accounting::{Accounting, Measurement};
 use crate::compaction::Compactions;
@@ -27,7 +27,7 @@ const RELEASE_BYTES_MAX: u64 = 16 << 20;
 const JOURNAL_AGE_MAX: Duration = Duration::from_secs(30);
 /// Replaces `JOURNAL_AGE_MAX` while the journals are too large or the disk is full.
 const JOURNAL_AGE_MAX_UNDER_PRESSURE: Duration = Duration::from_secs(2);
-/// The limit for the total size of sealed journals is at most the total size of tables divided by this ratio.
+/// Sealed journals may occupy the total size of tables divided by this ratio, or `journal_bytes_max` if that is less.
 const TABLES_TO_JOURNALS_RATIO: u64 = 12;
 /// A store that was opened read-only for lack of space is reopened once the free space exceeds `read_only_below_bytes` by this much.
 const REOPEN_MARGIN_BYTES: u64 = 64 << 20;
@@ -105,8 +105,8 @@ impl Maintenance {
 
     fn check_and_clean_up(&mut self) -> Result<(), fjall::Error> {
         let (store, free_bytes) = (self.store.clone(), free_bytes(&self.store.directory).unwrap_or(u64::MAX));
-        // Every commit flushes the journal's buffer, so this writes nothing. It is a health check: it fails if a fjall worker has
-        // failed.
+        // `persist` serves as a health check: it fails if a fjall worker has failed. It writes nothing, because every commit has
+        // already emptied the journal's buffer.
         if let Err(error) = store.database.persist(PersistMode::Buffer) {
             let reason = format!("background work failed with {free_bytes} bytes free on the disk: {error}");
             // If the disk is not nearly full, the cause may be a corrupt table.
@@ -152,17 +152,17 @@ impl Maintenance {
         let is_under_pressure = sealed_bytes > bytes_max.min(writable_bytes);
         let is_old =
             since.elapsed() >= if is_under_pressure { JOURNAL_AGE_MAX_UNDER_PRESSURE } else { JOURNAL_AGE_MAX };
-        // Under heavy load no journal stays the oldest for long, so their size must also trigger an eviction.
+        // Under heavy load no journal stays the oldest for long, so the journals' total size must also trigger an eviction.
         let is_too_large = sealed_bytes > bytes_max + inspection::SEALED_JOURNAL_BYTES_MIN;
         let trees: Vec<&Tree> = self.store.managed_trees().collect();
-        // Each eviction adds a level 0 run to every tree, so it is skipped while compaction is behind, unless the disk is full.
+        // Do not evict while compaction is behind, unless the disk is full. Each eviction adds a level 0 run to every tree.
         let is_behind = writable_bytes > 0 && trees.iter().any(|tree| tree.is_behind());
         if !(is_old || is_too_large) || is_behind || !trees.iter().all(|tree| accepts_flush(tree)) {
             return Ok(false);
         }
         self.oldest_journal = None;
-        // A marker is a dummy entry. fjall deletes a journal only if every tree has a flushed entry that is at least as new as its
-        // entries in that journal, and compaction may have dropped the real entries.
+        // fjall decides whether a tree still needs a journal from the highest sequence number in the tree's tables. That number falls
+        // if compaction drops the newest entries. Raise it by flushing a *marker*, a dummy entry, in each tree.
         self.store.commit_markers(&trees)?;
         for tree in trees {
             self.store.flush(tree)?;
@@ -175,8 +175,10 @@ impl Maintenance {
     fn record_needed_journal(&self) {
         let Store { directory, last_sync, .. } = &*self.store;
         let Some(&journal) = inspection::list_journals(directory).unwrap_or_default().first() else { return };
-        // `last_sync` knows only the commits since the store was opened. For earlier commits, rely on the existing file.
+        // `last_sync` records which memtables received the commits in each journal, but only since the store was opened. For earlier
+        // commits, rely on the existing file.
         let recorded = NeededJournal::read(directory).filter(|recorded| recorded.journal == journal);
+        // Releases before 0.6.0 expect the file to have an entry for each of their trees, of which `Slots` is the last.
         let padded_tree_count = self.store.tree(Keyspace::Slots).id();
         let mut needed = NeededJournal::new(journal, padded_tree_count);
         for tree in self.store.managed_trees() {
@@ -193,7 +195,7 @@ impl Maintenance {
                 needed.add(tree.id(), version);
             }
         }
-        // Check last that the journal exists, which proves that fjall did not delete it while the versions were read.
+        // Check that the journal still exists, because fjall may have deleted it while the versions were being read.
         if !needed.is_empty()
             && recorded.as_ref() != Some(&needed)
             && directory.join(format!("{journal}.jnl")).exists()

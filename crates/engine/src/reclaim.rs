@@ -13,12 +13,12 @@ const IMMEDIATE_DIVISOR: u64 = 3;
 /// tree therefore occupies at most 1.2 times the size of its live data.
 const DELAYED_DIVISOR: u64 = 6;
 const GARBAGE_DELAY: Duration = Duration::from_secs(60);
-/// Replaces `IMMEDIATE_DIVISOR` while the garbage of all trees exceeds `FreeSpace::writable_bytes`.
+/// Replaces `IMMEDIATE_DIVISOR` while space is short: the garbage of all trees exceeds the space that clients may still fill.
 const URGENT_DIVISOR: u64 = 128;
 /// Minimum amount of garbage that justifies a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
-/// A full compaction suspends leveled compaction of its tree. Level 0 can absorb about this many bytes in the meantime, and then
-/// all commits stall.
+/// A full compaction suspends leveled compaction of its tree. Level 0 can absorb about this many bytes of writes in the meantime.
+/// If the tree receives more, all commits stall.
 const ABSORBED_BYTES_MAX: f64 = 200e6;
 /// The assumed throughput of a compaction.
 const COMPACTION_BYTES_PER_SECOND: f64 = 100e6;
@@ -117,6 +117,7 @@ mod tests {
     /// Returns the ID of the chosen tree, and whether its compaction is urgent.
     fn chosen(candidates: &[Candidate], reserved_mib: u64, writable_mib: u64) -> Option<(u64, bool)> {
         let (reserved_bytes, writable_bytes) = (reserved_mib * MIB, writable_mib * MIB);
+        // The disk also has some free space that is neither reserved for compaction nor writable by clients.
         let available_bytes = reserved_bytes + writable_bytes + 128 * MIB;
         let chosen_tree = choose(candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes })?;
         Some((chosen_tree.id, chosen_tree.is_urgent))

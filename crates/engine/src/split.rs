@@ -31,8 +31,9 @@ const STEPS_PER_DROP: u32 = 8;
 const FREE_BYTES_MIN: u64 = 2 * HEADROOM_BYTES;
 /// Delay before retrying a step or a flush that was not possible, for example because the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// A shard above this size is fully compacted once all its keys have been moved. The split writes in key order, so its tables reach
-/// the last LSM level without being rewritten. Such tables keep their indexes and filters in memory.
+/// A shard above this size is fully compacted once all its keys have been moved, to free memory. Tables that are written in level 0
+/// pin their indexes and filters in memory until they are rewritten. The split writes in key order, so these tables do not overlap,
+/// and would otherwise reach the last LSM level without a rewrite.
 const REWRITE_ABOVE_BYTES: u64 = 256 << 20;
 
 /// Returns how much more free space the split needs, given the live data of each future shard.
@@ -49,7 +50,7 @@ pub(super) fn missing_bytes(shards: &[LiveData], measured: &Measurement) -> u64 
     needed_bytes.saturating_sub(measured.available_bytes + measured.usage.garbage_bytes)
 }
 
-/// The main loop of the split thread. It sleeps after each step for as long as the step took, and exits when the unsharded tree is empty.
+/// The main loop of the split thread. It sleeps after each step for as long as the step took, and exits when all data has moved.
 pub(super) fn run(store: &Store, compactions: &Compactions) -> Result<(), fjall::Error> {
     create_shards(store)?;
     let mut steps = 0;
@@ -122,7 +123,7 @@ fn move_next_page(store: &Store) -> Result<(), EngineError> {
     let mut writer = store.lock_for_commit()?;
     let concurrent_changes = writer.concurrent_changes.take().unwrap_or_default();
     let (mut changes, boundary) = page?;
-    // `shard_of` returns `Some` only for keys below the boundary.
+    // Keep only the changes to keys below the new boundary. For all other keys, `shard_of` returns `None`.
     changes.extend(concurrent_changes.into_iter().filter(|change| boundary.shard_of(change.key()).is_some()));
     changes.push(Change::Put {
         space: Keyspace::Meta,
@@ -187,7 +188,7 @@ mod tests {
             measured.available_bytes = available_gb * GB + HEADROOM_BYTES;
             missing_bytes(&shards, &measured) / GB
         };
-        // The arguments, in GB: one shard (the other 15 have 10 each), all tables, their garbage, and the free disk space.
+        // The arguments are sizes in GB: the largest shard (the other 15 have 10 GB each), all tables, their garbage, and free space.
         assert_eq!(missing_gb(10, 160, 0, 10), 0);
         assert_eq!(missing_gb(10, 160, 0, 1), 9);
         assert_eq!(missing_gb(10, 80, 0, 5), 0, "compressed data");

@@ -100,17 +100,17 @@ impl Tree {
 
     /// Opens or creates a shard.
     pub(super) fn open_shard(database: &Database, shard: usize) -> Result<Self, fjall::Error> {
-        // A keyspace's options cannot be changed after it is created. These thresholds are never reached, so fjall never flushes
-        // or compacts a shard by itself, and later releases can change the policy.
+        // Set thresholds that are never reached, so that fjall never flushes or compacts a shard by itself. The store does both
+        // instead. fjall cannot change the options of an existing tree, so real thresholds here would bind all later releases.
         let disabled_strategy = Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 40);
         let options = || {
             KeyspaceCreateOptions::default()
                 .compaction_strategy(Arc::new(disabled_strategy))
                 .max_memtable_size(u64::MAX)
-                // Compress all levels, so that no compaction of a shard writes more than it reads.
+                // Compress all levels. If only some were compressed, a compaction could write more than it reads.
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-                // Use partitioned indexes and filters except in level 0, where they are pinned in memory. Without partitioning, a
-                // block cache miss would load a table's whole index or filter. The arrays mean [level 0, all other levels].
+                // Partition the indexes and filters, so that a block cache miss does not load a table's whole index or filter.
+                // Level 0 is exempt, because it pins both in memory. The arrays mean [level 0, all other levels].
                 .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
         };
@@ -159,8 +159,9 @@ impl Tree {
 
     /// Adds a *marker* to a batch: a dummy entry that no read returns, and that raises the tree's highest sequence number.
     ///
-    /// fjall deletes a journal only after every tree has flushed its writes in that journal. It judges this by the highest sequence
-    /// number in the tree's tables. If compaction drops the newest entries, that number falls, and the journal would never be deleted.
+    /// fjall deletes a journal only after every tree has flushed the writes that the journal holds. It judges this by the highest
+    /// sequence number in each tree's tables. If compaction drops the newest entries, that number falls. Without a marker, the journal
+    /// would then never be deleted.
     ///
     /// A shard's marker is a value, so it survives compaction. Its key is outside the shard's range, so reads never look for it.
     /// Other trees get a tombstone, because releases before 0.6.0 would read a value as data.
@@ -199,7 +200,7 @@ impl Tree {
         compacted
     }
 
-    /// Returns the bytes that the largest expected leveled compaction writes before it frees any.
+    /// Returns the free disk space that the largest expected leveled compaction needs for its output.
     pub(super) fn leveled_compaction_bytes(&self) -> u64 {
         let version = self.keyspace.tree.current_version();
         let levels = (0..).zip(version.iter_levels());
@@ -211,7 +212,7 @@ impl Tree {
 
     /// Returns an upper estimate of the bytes that a full compaction writes.
     pub(super) fn full_compaction_bytes(&self) -> u64 {
-        // Add 25% for the index. It has one key for each 4 KiB block, so that is enough for keys of up to 1 KiB.
+        // Add 25% for the index, which has one key for each 4 KiB block. This is enough for keys of up to 1 KiB.
         let live =
             self.live.lock().map(|live| live.bytes + live.bytes / 4 + live.items * 2 * ENTRY_OVERHEAD_BYTES);
         self.keyspace.disk_space().min(live.unwrap_or(u64::MAX))
@@ -260,7 +261,7 @@ impl Tree {
     }
 }
 
-/// Returns the name of a shard's keyspace.
+/// Returns the name of a shard's `fjall::Keyspace`.
 pub(super) fn shard_name(shard: usize) -> String {
     format!("data-{shard:02}")
 }

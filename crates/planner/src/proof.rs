@@ -6,8 +6,8 @@ use dynamo::moves::{self, RemovalBlocker};
 use dynamo::ring::{Member, MemberState, Ring};
 use uuid::Uuid;
 
-/// Proof that a member is in no preference list, has no undelivered hints and stores no data. Only [`prove_removable`] creates one, from
-/// the member's own report.
+/// Proof that a member is in no preference list, has no undelivered hints and stores no data. Only [`prove_removable`] creates one,
+/// from the member's own status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     pod: String,
@@ -40,7 +40,7 @@ pub fn prove_removable(ring: &Ring, member: &Member, node: Option<&ServingNode>)
     let report = annulus_proto::removal_report(status).map_err(|_| RemovalBlocker::OtherCluster)?;
     moves::check_removable(ring, member.incarnation, &report)?;
     if member.state != MemberState::Leaving {
-        // The member is in no preference list now, but may still be assigned partitions, because it is not leaving.
+        // The member is in no preference list now. But it is not leaving, so a later ring may assign partitions to it.
         return Err(RemovalBlocker::StillAssigned { partitions: 0 });
     }
     Ok(Proof { pod: member.name.clone(), incarnation: member.incarnation })

@@ -2,7 +2,7 @@
 //! version number. `Observed::known_epoch` is the epoch that the cluster's status records, and 0 means that there is no ring.
 //!
 //! A lost `ConfigMap` is restored from the nodes' copy with the highest epoch. A new ring is created only after every node that
-//! might hold a ring has confirmed that it has none. Until then, `waiting` collects the reasons, which are shown in the status.
+//! might hold a ring has confirmed that it has none. `waiting` collects the reasons for waiting, which the status shows.
 //!
 //! A node is in *quarantine* if it responds but cannot use its data.
 
@@ -69,8 +69,8 @@ fn restore<'a>(
         let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.quarantine().is_some_and(can_be_ignored);
         observed.pods.iter().any(|pod| pod.name == name && is_conclusive(pod))
     };
-    // Skip members that a scale-in has decommissioned. Their pods were removed only after all remaining members had installed the
-    // latest ring, so they cannot hold a newer ring than the remaining members.
+    // Skip members that a scale-in has decommissioned. Such a member cannot hold a newer ring than the remaining members, because
+    // its pod was removed only after they had all installed the latest ring.
     let is_removed =
         |incarnation| observed.workload.as_ref().is_some_and(|w| w.decommissioned.contains(incarnation));
     let members = candidate.members.iter().filter(|member| !is_removed(&member.incarnation));
@@ -127,7 +127,8 @@ fn create_first_ring<'a>(
         }
     }
     if waiting.len() == reasons_before {
-        // Check the surplus volumes only once all pods have responded, because a response may reveal which cluster owns them.
+        // Check the volumes beyond the desired replica count only once all pods have responded, because a response may reveal which
+        // cluster owns those volumes.
         waiting.extend(unchecked_volumes(desired, observed));
     }
     if waiting.len() > reasons_before {

@@ -4,16 +4,16 @@
 use super::{Action, Desired, Observed, Reason, Volume, Workload};
 use dynamo::ring::{MemberState, Ring};
 
-/// Bytes that are added to a node's disk use before it is compared with the growth threshold. A node rejects writes before its
-/// volume is full, and on a small volume the space that it keeps free is a large fraction.
+/// Bytes that are added to a node's disk use before it is compared with the growth threshold. A node rejects writes in order to
+/// keep some space free. Without this addition, a node with a small volume could reject writes before it reached the threshold.
 const RESERVE_BYTES: u64 = 256 << 20;
 /// Volumes grow by half when a node has used this percentage of its volume.
 const GROWTH_THRESHOLD_PERCENT: u64 = 75;
 /// Storage providers allocate whole gibibytes.
 const GROWTH_UNIT_BYTES: u128 = 1 << 30;
 
-/// Deletes the volume of a decommissioned member, once its pod is gone. Adds pods and volumes that are still terminating to
-/// `waiting`, which is shown in the cluster's status. `workload` is the `StatefulSet`.
+/// Deletes the volume of a decommissioned member, once its pod is gone. If the pod or the volume is still terminating, adds a reason
+/// to `waiting`, which is shown in the cluster's status. `workload` is the `StatefulSet`.
 pub(super) fn delete_unused(
     desired: &Desired,
     observed: &Observed,
@@ -67,15 +67,15 @@ pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
 }
 
 /// Returns the size that all volumes should have. With automatic expansion (`volume_bytes_max > 0`), that is the largest size that
-/// any volume needs, up to `volume_bytes_max`. A new node gets this size at once, because it receives as much data as the existing
-/// nodes. Its volume could not grow step by step: some providers allow only one expansion in several hours.
+/// any volume needs, up to `volume_bytes_max`. A new node's volume is expanded to this size in one step, because the node will
+/// receive as much data as the existing nodes. Several steps would be too slow: some providers allow one expansion every few hours.
 fn target_bytes(desired: &Desired, observed: &Observed) -> u128 {
     let needed = |volume: &Volume| {
         let disk = observed.pod(volume.ordinal).and_then(|pod| observed.disk_use(pod));
         let is_nearly_full = disk.is_some_and(|disk| {
             disk.used_bytes + RESERVE_BYTES >= disk.capacity_bytes / 100 * GROWTH_THRESHOLD_PERCENT
         });
-        // A file system that is much smaller than its volume has yet to be resized.
+        // If the file system is much smaller than its volume, it has not been resized since the last expansion.
         let is_resized = disk.is_some_and(|disk| u128::from(disk.capacity_bytes) >= volume.bytes / 4 * 3);
         match is_nearly_full && is_resized && volume.actual_bytes >= volume.bytes {
             true => (volume.actual_bytes / 2 * 3).next_multiple_of(GROWTH_UNIT_BYTES),

@@ -121,7 +121,7 @@ pub async fn serve<I, IO>(
 fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut io: IO, endpoints: Endpoints) {
     let Some((permit, abort_registration)) = server.metrics.limiter.try_acquire() else {
         server.metrics.rejected_connections.fetch_add(1, Relaxed);
-        // Sending the error takes a task. To bound the number of tasks, close without a reply at twice `connections_max`.
+        // Sending the error needs a task. To bound the number of tasks, close without a reply once they reach twice `connections_max`.
         if connections.len() < server.store.limits().connections_max.saturating_mul(2) {
             connections.spawn(close(io, b"-ERR max number of clients reached\r\n"));
         }

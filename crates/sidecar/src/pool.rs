@@ -53,7 +53,7 @@ const REPLY_BYTES_MAX: usize = 4096;
 pub struct NodeConnection {
     pub stream: TlsStream<TcpStream>,
     address: SocketAddr,
-    /// The user name and password that the node accepted. `None` if it needs no authentication.
+    /// The user name and password that the node accepted. `None` if the node requires no authentication.
     login: Option<Login>,
     /// When the connection should be replaced by a new one, possibly to another node.
     pub expires_at: Instant,
@@ -126,7 +126,7 @@ impl ConnectionPool {
             let mut retry_lock = None;
             if self.outage.lock().backoff().is_some() {
                 retry_lock = Some(self.retry_lock.lock().await);
-                // The store may have recovered meanwhile. In that case, all waiting tasks proceed concurrently.
+                // If the store recovered while this task waited for the lock, release the lock so that all tasks connect concurrently.
                 let backoff = self.outage.lock().backoff();
                 match backoff {
                     Some(backoff) => tokio::time::sleep(backoff).await,
@@ -153,6 +153,8 @@ impl ConnectionPool {
         if reason.is_empty() { String::from("it is not responding") } else { reason }
     }
 
+    /// Records a failed connection attempt. Only an attempt under `retry_lock` doubles the backoff, and the first such attempt logs
+    /// the outage.
     fn record_failure(&self, reason: String, holds_retry_lock: bool) {
         let mut outage = self.outage.lock();
         outage.attempts += 1;
@@ -349,6 +351,7 @@ mod tests {
             tokio::spawn(serve(listener, TlsAcceptor::from(Arc::new(server))));
         }
         let pool = ConnectionPool::new(Credentials::new(directory.path().to_owned(), addresses));
+        // Connections alternate between the two nodes, so each node gets a full handshake and then a resumed one.
         for expected in [Full, Full, Resumed, Resumed] {
             let node = pool.connect().await;
             assert_eq!(node.stream.get_ref().1.handshake_kind(), Some(expected));

@@ -22,7 +22,8 @@ pub(super) const SUSPECTED_AFTER: Duration = Duration::from_millis(750);
 pub(super) const SILENCE_MAX: Duration = Duration::from_millis(1000);
 /// Replaces `SILENCE_MAX` while a stream is idle and its heartbeats are slow.
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(16);
-/// A peer is also suspected if it should reply quickly, but sends no reply for this long. A sync on a busy disk takes less time.
+/// A peer is suspected despite its heartbeats if it sends no reply for this long to requests that it should answer quickly. The
+/// limit is longer than a sync on a busy disk.
 const STALL_MAX: Duration = Duration::from_millis(2000);
 
 /// The heartbeat mode of both ends of a stream while no reply is outstanding.
@@ -68,7 +69,8 @@ impl PeerHealth {
         self.state.lock().0 = Detector::new(self.started.elapsed());
     }
 
-    /// Records that a stream has opened. Requests may already be waiting for it.
+    /// Records that a stream has opened. Does not reset the detector, which may already count requests that are queued for
+    /// this stream.
     pub(super) fn record_connect(&self, idle: IdleMode) {
         self.state.lock().1 = idle;
         self.record_message();
@@ -133,7 +135,8 @@ pub(super) struct IdleTimeout {
 impl IdleTimeout {
     pub(super) fn new(idle: IdleMode) -> Self {
         let started = Instant::now();
-        // If a check is more than `lateness_max` late, `SilenceTimer` assumes that this process was paused.
+        // If a check is more than `lateness_max` late, `SilenceTimer` assumes that this process was paused, and restarts
+        // the timeout.
         let (lateness_max, now) = (HEARTBEAT_INTERVAL, Duration::ZERO);
         let silence = SilenceTimer::new(SILENCE_MAX, idle.silence_max(), lateness_max, now);
         Self { started, silence, timer: Box::pin(sleep_until(started + idle.silence_max())) }

@@ -66,7 +66,7 @@ fn saved_counters_decoder_survives_corrupt_input() {
     fuzz("saved counters", |rng| {
         let mut bytes = mutate(rng, &good, &good[..100]);
         if rng.one_in(2) && bytes.len() > 4 {
-            // Fix the checksum, so that the corrupt bytes reach the decoder.
+            // Recompute the trailing CRC, so that the decoder goes on to parse the corrupt bytes.
             let end = bytes.len() - 4;
             let checksum = crc32fast::hash(&bytes[..end]).to_le_bytes();
             bytes[end..].copy_from_slice(&checksum);
@@ -136,7 +136,7 @@ async fn use_hints_among_corrupt_entries(rng: &mut FuzzRng) {
                 assert_eq!(Object::decode(stored), Ok(before.merge(&second)));
             }
             (Err(ReplicaError::Codec(_)), Err(_)) => {}
-            (stored, decoded) => panic!("{} of {decoded:?}", if stored.is_ok() { "held" } else { "refused" }),
+            (stored, decoded) => panic!("second hint accepted: {}; first hint: {decoded:?}", stored.is_ok()),
         }
         hints.remove_delivered(&[hint]).await.unwrap();
     }

@@ -1,9 +1,9 @@
 //! This node's local data: the *objects* (each key's values and version vector) of its partitions, and hints for other members.
 //!
 //! Every write of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a client's write) or
-//! [`Replica::handle_message`] (transactions). Under the key's lock, each checks that the sender and this node agree on the
-//! partition's *placement epoch*: the ring epoch in which its replicas last changed. The change is then queued for the *committer*,
-//! which syncs it to disk.
+//! [`Replica::handle_message`] (transactions). Under the key's lock, each method checks that the sender and this node agree on
+//! the partition's *placement epoch*: the ring epoch in which the partition's replicas last changed. The resulting *change* to the
+//! stored object is then queued for the *committer*, which syncs it to disk.
 //!
 //! A change is readable before it is durable, and is rolled back if its commit fails. Code that must not depend on such a change
 //! saves [`Replica::failed_commits`] before it reads, and retries if that number has increased afterwards.
@@ -81,7 +81,7 @@ use unreplicated::Unreplicated;
 /// A function that returns the wall-clock time since the Unix epoch.
 pub type WallClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// A plain write may be stored until its timestamp is as old as the request timeout plus this margin.
+/// Added to the request timeout to give a plain write's *lifetime*. A write whose timestamp is older than that is rejected.
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
 /// The token (ring position) used when this node coordinates a write to a key that it does not store. The value does not matter,
@@ -99,17 +99,19 @@ pub struct Replica {
     pub change_tracker: ChangeTracker,
     /// The read leases that this node holds or has granted. They allow reads without a quorum.
     pub read_leases: ReadLeases,
-    /// Pauses of cross-slot transactions, for backups.
+    /// The pauses of cross-slot transactions that backups request while they take snapshots.
     pub pauses: Pauses,
     /// Writes that this node has stored as their coordinator, but that may not have reached a quorum yet.
     unreplicated: Unreplicated,
     /// The CASPaxos acceptor state of each hash slot. A slot is *undecided* while this node does not know the outcome of the
     /// transactions that it has accepted.
     records: Records,
+    /// Keeps each hash slot's Paxos messages in order while they wait for the disk.
     message_queues: MessageQueues,
     ring: Arc<RingState>,
     /// Chooses the actor for each write.
     actors: Actors,
+    /// The numbers of local keys and bytes.
     counters: Arc<Counters>,
     /// The time of each database's last `FLUSHDB` or `FLUSHALL`.
     flushed: Arc<FlushTimes>,
@@ -207,8 +209,8 @@ pub struct Overlays {
 impl Overlays {
     /// The committer's callback. Removes `changes` from the pending writes after their commit has succeeded or failed.
     pub fn committed(&self, changes: &[Change], is_committed: bool) {
-        // Transaction records come first. After a failed commit, the slot is then marked as undecided again before its
-        // transactions' writes disappear from `data`.
+        // Handle `slots` first, because rolling back a transaction record marks its slot as undecided again. Reads must see that
+        // mark before the transactions' writes disappear from `data`.
         for overlay in [&self.slots, &self.data, &self.hints] {
             overlay.committed(changes, is_committed);
         }
@@ -341,8 +343,8 @@ impl Replica {
         self.committer().failed_batches()
     }
 
-    /// Waits until all failed commits have been rolled back, and returns their number. If `failed_commits` is higher after a
-    /// subsequent read, that read may have missed an acknowledged transaction.
+    /// Waits until all failed commits have been rolled back, and returns their number. Call it before a read, and `failed_commits`
+    /// after the read. If the number has grown, the read may have missed an acknowledged transaction.
     pub async fn wait_for_rollbacks(&self) -> u64 {
         self.committer().wait_for_rollbacks().await
     }
@@ -433,8 +435,9 @@ impl Replica {
             .unwrap_or(Err(ReplicaError::RingBehind))
     }
 
-    /// Returns a stopped copy of the clock, for timestamping a transaction's writes. The copy does not advance while the transaction
-    /// reads. A concurrent `FLUSHDB` that hides the values that were read therefore also hides the results computed from them.
+    /// Returns a copy of the clock that does not advance with real time. A transaction takes the copy before it reads, and uses it
+    /// to timestamp its writes. If a concurrent `FLUSHDB` hides the values that the transaction has read, it therefore hides the
+    /// transaction's writes too.
     #[must_use]
     pub fn stopped_clock(&self) -> Clock {
         let mut clock = Clock::default();

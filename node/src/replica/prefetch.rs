@@ -2,8 +2,8 @@
 //! locks. The data is *objects* (the stored state of a key) and *transaction records* (the Paxos acceptor state of a hash slot).
 //!
 //! This is only an optimization: data that is evicted before its use is read on the runtime thread. Prefetching is skipped while
-//! reads are fast, which `Reader::is_slow` decides from recent latencies. The returned `Prefetch` is a future that resolves when
-//! the data is cached.
+//! reads are fast, which `Reader::is_slow` decides from recent latencies. A `Prefetch`, which most methods here return, is a
+//! future that resolves when the data is cached.
 
 use super::objects::Prefetch;
 use super::storage_key::with_storage_key;
@@ -43,6 +43,7 @@ impl Replica {
 
     /// Prefetches the given keys, skipping those that this node does not replicate.
     pub fn prefetch<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Prefetch {
+        // `installed` is the current ring. If reads are fast or there is no ring, return a `Prefetch` that is already complete.
         let installed = self.reader().is_slow().then(|| self.ring.load()).flatten();
         let Some(installed) = installed else { return None.into() };
         let local_keys = keys.into_iter().filter_map(|key| {
@@ -79,8 +80,8 @@ impl Replica {
             // A proposal carries its own writes (`items`) and those of the previous proposal, which this replica may have missed.
             keys.extend(proposal.items.iter().chain(&proposal.previous_writes).map(|item| item.key.clone()));
         }
-        // The last *batch* is the set of writes in the last accepted proposal. Its keys are needed in two cases: the reply to
-        // `Prepare` includes the batch, and any message may decide the batch if it is still undecided.
+        // The last *batch* is the set of writes in the last accepted proposal. The reply to `Prepare` includes this batch. While the
+        // batch is undecided, any other message also needs its keys, because that message may decide the batch.
         if matches!(message, Message::Prepare(_)) || self.records.may_be_undecided(slot) {
             keys.extend(self.keys_of_last_batch(slot));
         }

@@ -1,5 +1,5 @@
-//! Prunes obsolete entries from version vectors. An entry is obsolete once the [garbage collector](crate::tombstones) has
-//! confirmed with all members that every write that the entry covers has been overwritten or deleted.
+//! Prunes obsolete entries from version vectors. An entry is obsolete once all of its writes have been overwritten or deleted, and
+//! the [garbage collector](crate::tombstones) has confirmed this with all members.
 
 use super::{Replica, ReplicaError, token_and_key};
 use crate::storage::Submitted;
@@ -32,8 +32,8 @@ struct Pruning {
     at: Instant,
     /// The pruned entries, as a version vector.
     entries: Context,
-    /// The IDs of the key's replicas, as in version vectors: the low 64 bits of the UUID of each node's data directory. Entries
-    /// that these replicas may still reuse for new writes are not pruned.
+    /// The IDs of the key's replicas, as in version vectors: the low 64 bits of the UUID of each node's data directory. The
+    /// newest entry of each replica is not pruned, because the replica may still use that entry for new writes.
     replica_ids: Vec<u64>,
 }
 
@@ -48,7 +48,7 @@ impl Pruning {
 }
 
 impl RecentlyPruned {
-    /// Removes the entries that were recently pruned from `key` again. `merged` is the local object, merged with an incoming write.
+    /// Repeats the recent pruning of `key`, if there was one. `merged` is the local object, merged with an incoming write.
     pub(super) fn reapply(&self, key: &[u8], merged: Object) -> Object {
         if !self.has_entries.load(Ordering::Relaxed) {
             return merged;
@@ -79,7 +79,7 @@ impl RecentlyPruned {
 }
 
 impl Replica {
-    /// Forgets pruned version vector entries that are too old to be restored by in-flight writes.
+    /// Forgets the version vector entries that were pruned so long ago that no in-flight write can still carry them.
     pub fn expire_recently_pruned(&self) {
         self.recently_pruned.expire();
     }

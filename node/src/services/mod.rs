@@ -2,6 +2,9 @@
 //!
 //! Each service is one struct, which holds only the parts of the node that it uses. Most services have two sides: they send requests
 //! to other nodes, and they answer such requests in their `handle_*` methods.
+//!
+//! `bulk` serves large transfers between nodes, `key_counter` implements `DBSIZE`, and `tracking` implements `CLIENT TRACKING`.
+//! `wait_queues` queues the clients that are blocked in commands such as `BLPOP`.
 
 mod bulk;
 mod client_lists;

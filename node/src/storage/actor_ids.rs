@@ -11,15 +11,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Number of low bits of a birth that hold its counter within a series.
 const COUNTER_BITS: u32 = 31;
 
-/// Prefix of the keys that record each reserved series, except monotonic series.
+/// Prefix of the keys that record the reserved series below `MONOTONIC_SERIES_MIN`, one key for each series.
 const SERIES_KEY_PREFIX: &[u8] = b"births";
 
-/// The first *monotonic* series. Such series are derived from the clock, and lower series from a random number.
+/// The first *monotonic* series. Series from here on are derived from the clock, so that they increase across restarts. Lower series
+/// are derived from a random number.
 const MONOTONIC_SERIES_MIN: u64 = (1 << 32) + 1;
 /// The key under which the most recently reserved monotonic series is stored.
 const MONOTONIC_SERIES_KEY: &[u8] = b"growing-births";
-/// Upper limit for the Unix time from which a monotonic series is derived, reached at the end of 2103. Even if a clock is far
-/// ahead, about 2²⁶ series remain for later process starts.
+/// Caps the Unix time from which a monotonic series is derived. The cap corresponds to the end of the year 2103. It leaves about 2²⁶
+/// series for later process starts, even if a clock is far ahead.
 const SECONDS_MAX: u64 = (1 << 32) - (1 << 26);
 
 /// Allocates births: 64-bit numbers that increase while the process runs, and are never issued twice.
@@ -31,9 +32,9 @@ const SECONDS_MAX: u64 = (1 << 32) - (1 << 26);
 /// Rolling a volume back to an older copy loses the later reservations. A new process then picks a given lost series with a
 /// probability of only 2⁻³².
 ///
-/// After [`enable_monotonic`](ActorIds::enable_monotonic), births also increase across restarts. A node calls it once all nodes
-/// support monotonic series. The series is then `MONOTONIC_SERIES_MIN` plus the Unix time in seconds, but always higher than the
-/// previous monotonic series.
+/// After [`enable_monotonic`](ActorIds::enable_monotonic), births also increase across restarts. A node calls that method when the
+/// ring is at data level 4 or higher. A monotonic series is `MONOTONIC_SERIES_MIN` plus the Unix time in seconds, but always higher
+/// than the previous monotonic series.
 pub struct ActorIds {
     engine: Arc<dyn Engine>,
     /// `COUNTER_BITS`, or fewer in tests.
@@ -123,7 +124,7 @@ impl ActorIds {
 
     fn switch_to(&self, next_series: u64, used_series: &mut Vec<u64>) {
         used_series.push(next_series);
-        // Use the maximum, so that births that other threads have taken meanwhile are not issued again.
+        // Other threads may already have counted past the start of `next_series`. Use the maximum, so that `next` never decreases.
         self.next.fetch_max(next_series << self.counter_bits, Ordering::AcqRel);
         self.current_series.store(next_series, Ordering::Release);
     }
@@ -181,7 +182,7 @@ mod tests {
     fn exhausted_series_is_followed_by_an_unused_one() {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let counter_bits = 4;
-        // `other` reserves series 11 and `actor_ids` series 10, so `actor_ids` must skip 11.
+        // A process starts at series `random + 1`. `other` reserves series 11, so `actor_ids`, which starts at 10, must skip 11.
         let other = ActorIds::open_with(engine.clone(), 10, counter_bits).unwrap();
         let actor_ids = ActorIds::open_with(engine.clone(), 9, counter_bits).unwrap();
         let mut last = 0;
@@ -194,7 +195,7 @@ mod tests {
         }
         assert!(!actor_ids.is_from_this_process(11 << counter_bits));
         let later = ActorIds::open_with(engine, 9, counter_bits).unwrap();
-        assert!(later.next() > last, "every series used is recorded");
+        assert!(later.next() > last, "a later process must skip all series that were used");
     }
 
     #[test]

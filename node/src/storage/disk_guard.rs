@@ -10,6 +10,9 @@
 //! | rebalancing | 1/2 |
 //! | deletions, which write tombstones | 3/8 |
 //! | physical removal of entries (such as old tombstones), and the node's own metadata | 1/4 |
+//!
+//! The last two rows are checked against `Engine::disk_for_deletions`. It may report more free space than `Engine::disk`, because
+//! it sets less aside for compactions.
 
 use super::error::StorageError;
 use annulus_engine::{DiskSpace, Engine, EngineError};
@@ -20,14 +23,14 @@ use std::time::{Duration, Instant};
 
 /// While this much is free above the reserve, the disk cannot fill up within `RECHECK_INTERVAL`.
 const AMPLE_BYTES: u64 = 1 << 30;
-/// How long the file system is not queried again after a query has found `AMPLE_BYTES` above the reserve.
+/// How long checks of the free space are skipped after one check has found `AMPLE_BYTES` above the reserve.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A full disk admits data again only when it has *headroom* above the reserve: space for the write that did not fit. The
 /// headroom is capped at about `bytes_reserved / HEADROOM_DIVISOR`.
 const HEADROOM_DIVISOR: u64 = 8;
 
-/// The size to pass when only the current free space is checked.
+/// The write size to pass in order to check only the current free space.
 const NO_BYTES: u64 = 0;
 
 /// The purpose of a write. It matters only while the disk is full.
@@ -107,6 +110,7 @@ impl DiskGuard {
         if fits.is_err() {
             self.headroom_bytes.fetch_max(headroom, Ordering::Relaxed);
         } else if headroom >= self.headroom_bytes.load(Ordering::Relaxed) {
+            // The disk has the required headroom. A smaller write that fits would not prove that, so it leaves the disk marked full.
             self.headroom_bytes.store(0, Ordering::Relaxed);
         }
         fits
@@ -166,7 +170,7 @@ mod tests {
         assert!(guard.is_full(), "the disk is queried even if nothing is written");
     }
 
-    /// Otherwise the node would report that it has space, and then reject the next write of that size.
+    /// If the disk-full state ended sooner, the node would report that it has space, and then reject the next write of that size.
     #[test]
     fn the_disk_stays_full_until_the_write_that_filled_it_would_fit() {
         let (guard, set_free_bytes) = guard(1050);
@@ -181,7 +185,8 @@ mod tests {
         let (guard, set_free_bytes) = guard(999);
         for (bytes_free, accepted) in [(999, 4), (749, 3), (499, 2), (374, 1), (249, 0)] {
             set_free_bytes(bytes_free);
-            // From the highest priority to the lowest. The first `accepted` of these writes must succeed.
+            // From the highest priority to the lowest: a removal, a deletion, rebalancing, queued data and new data. The first
+            // `accepted` of these writes must succeed.
             let outcomes = [
                 guard.check(WITHOUT_DATA, 0),
                 guard.admit(Purpose::Deletion),

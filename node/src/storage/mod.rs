@@ -3,13 +3,16 @@
 //! Writes go through a [`Committer`], which makes all queued changes durable with one `fdatasync`. Reads go through a [`Reader`],
 //! which uses another thread if a read would block on the disk.
 
+// Allocates the IDs under which this node writes in version vectors.
 mod actor_ids;
 mod committer;
 mod directory;
+// Rejects writes before the disk runs out of space.
 mod disk_guard;
 mod error;
 mod reader;
 mod stats;
+// A log from which the object counters and anti-entropy checksums are restored at startup.
 mod summary_log;
 
 pub use actor_ids::ActorIds;

@@ -18,8 +18,8 @@ const SLOW_READ: Duration = Duration::from_micros(200);
 /// A slow read adds this to the score, and a fast read subtracts 1. The score therefore rises if more than about 3% of reads are
 /// slow.
 const SLOW_READ_SCORE: u32 = 32;
-/// Keys are prefetched while the score is at least this. One slow read does not reach it, because that read may only have been
-/// preempted.
+/// Keys are prefetched while the score is at least this. The threshold is higher than the score of one slow read, because a read
+/// can also be slow when its thread is preempted.
 const PREFETCH_SCORE: u32 = 48;
 const SCORE_MAX: u32 = 512;
 
@@ -48,8 +48,8 @@ pub struct Reader(Arc<Shared>);
 struct Shared {
     engine: Arc<dyn Engine>,
     score: AtomicU32,
-    /// One runtime for each kind of [`Work`], in the order of its variants. Only the blocking pools are used. `None` in simulation
-    /// tests, where the engine only reports how long a read would take.
+    /// One runtime for each kind of [`Work`], in the order of its variants. The runtimes serve only as pools of blocking threads.
+    /// `None` in simulation tests, where the engine does not block, but reports how long a read would take.
     pools: Option<Vec<Runtime>>,
 }
 

@@ -1,8 +1,9 @@
 //! Copies partitions to a new replica. While a partition moves from an old to a new preference list, it is *filling* until the
-//! members of the new list have copied it. The ring document assigns these moves, and each version of it has a number, its *epoch*.
+//! members of the new list have copied it. The ring document assigns these moves. Its version number is the *epoch*.
 //!
-//! A new replica pulls each partition from enough replicas that every write quorum (w) of the old list includes one of them. It then
-//! reports the partition as synced. If the new list is shorter than the old one, the members that stay in it also pull.
+//! A new replica pulls each partition from several members of the old list: enough that every write quorum (w) includes one of these
+//! *sources*. The new replica then reports the partition as synced. If the list shrinks, the members that remain in it also pull,
+//! because a write may have been stored mostly on the members that leave.
 //!
 //! Progress is not persisted. A restarted node pulls again, which transfers only the data that still differs.
 
@@ -28,10 +29,10 @@ const GROUP_PARTITIONS_MAX: usize = 16;
 /// Maximum number of groups that are pulled concurrently.
 const GROUPS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// After this long without progress, the status names the member that copying waits for.
+/// After this long without progress, the status reports that copying has stalled, and names the source.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
-/// How long an old replica may take to *recover* a partition: to make the last transaction of each of the partition's hash slots
-/// known to a quorum of the new list.
+/// How long an old replica may take to *recover* a partition. Recovery makes the last transaction in each of the partition's hash
+/// slots known to a quorum of the new list.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The key under which the counters of moved data are persisted.
 const MOVED_KEY: &[u8] = b"moved";
@@ -121,7 +122,7 @@ impl PartitionCopier {
         }
     }
 
-    /// Describes which member copying waits for, if it has stalled.
+    /// If copying has stalled, returns a message that names the member from which data is awaited.
     fn describe_stall(&self, state: &State) -> Option<String> {
         let (partition, source) = state.waiting_for.first_key_value()?;
         let idle = state.progress_at.map(|at| at.elapsed()).filter(|idle| *idle > STALL_THRESHOLD)?;
@@ -182,7 +183,7 @@ impl PartitionCopier {
         let (_, w) = installed.view.ring().quorums.for_list(replicas.len());
         // A member is *gone* if its data has been destroyed.
         let gone = replicas.iter().filter(|&&source| installed.view.ring().is_gone(source)).count();
-        // A transaction's writes are on a majority, regardless of w.
+        // A plain write is stored on w replicas, and a transaction's write on a majority. The smaller number is what counts.
         let majority = replicas.len() / 2 + 1;
         let extra = if gone >= w.min(majority) { self.extra_sources(installed, placement) } else { Vec::new() };
         let mut pulls_needed = copy_sources_needed(replicas.len(), w.min(majority), gone);
@@ -208,8 +209,8 @@ impl PartitionCopier {
     /// Returns the members outside the old list that may have copied a partition before its old replicas lost their data.
     ///
     /// The other members of the new list are included even if they are down, because reads must not use that list until all its
-    /// members have the same data. Members of neither list may have data from an abandoned move. They are included only if they are
-    /// available; otherwise they hand over their data when they return.
+    /// members have the same data. A member that is in neither list may still have data from an abandoned move. Such a member is
+    /// included only if it is available. Otherwise, it hands over its data when it returns.
     fn extra_sources(&self, installed: &InstalledRing, placement: Option<&Placement>) -> Vec<MemberIndex> {
         let is_available = |member: &Member| {
             let peer = self.puller.peers.by_incarnation(member.incarnation);
@@ -266,14 +267,14 @@ impl PartitionCopier {
             request_from_enough(members, needed, pull).await.map_err(|why| format!("partition {first}: {why}"))?;
         }
         // The Paxos state of the hash slots is not copied. Instead, the old replicas make the last transaction of each slot known to
-        // a quorum of the new list. Every majority of the old list includes one of the `recoveries_needed` replicas that are asked.
+        // a quorum of the new list. Any `recoveries_needed` replicas overlap every majority of the old list.
         let recovered =
             request_from_enough(replicas, *recoveries_needed, |source| self.request_recovery(moves, source));
         recovered.await.map_err(|why| format!("transactions: {why}"))?;
         self.persist_moved().await.map_err(|error| format!("partition {first}: {error}"))
     }
 
-    /// Asks `source` to recover the transactions of each partition: see [`RECOVERY_TIMEOUT`].
+    /// Asks `source` to recover each partition, as defined at [`RECOVERY_TIMEOUT`]. The reply `Stored` means success.
     async fn request_recovery(&self, moves: &[Move], source: MemberIndex) -> Result<(), String> {
         let peer = self.puller.peers.by_index(source).ok_or("a replica is not a peer of this node")?;
         for &(partition, placement_epoch) in moves {
@@ -290,7 +291,7 @@ impl PartitionCopier {
         Ok(())
     }
 
-    /// Adds pulled data to the counters. `moved` is reset when a new rebalance starts, which gives the ring a new `target`.
+    /// Adds pulled data to the counters. Resets `moved` first if the ring has a new `target`, which means a new rebalance.
     fn record_pulled(&self, pulled: Pulled) {
         let installed = self.puller.ring.load();
         let target = installed.as_ref().and_then(|installed| installed.view.ring().target.as_ref());

@@ -1,9 +1,10 @@
 //! Hands over *unlisted* data: local data of partitions whose preference lists do not include this node, for example after a move.
-//! This node asks the current replicas to pull the data. When they confirm that they have it, this node deletes what has not changed
-//! since. A partition has two lists while it moves: the old one and the new one.
+//! (A partition normally has one list. While it moves, it has an old and a new list.) This node asks the current replicas to pull the
+//! data. When they confirm that they have it, this node deletes the data, except for parts that have changed in the meantime.
 //!
-//! The data cannot simply be deleted. The move copies every write that was on w of the old replicas. But if a hint counted towards a
-//! write's quorum, fewer old replicas have that write. The local copy may then be one of the w copies that the client was promised.
+//! The data cannot simply be deleted, because a move may miss some writes. A move is only certain to copy a write that w of the old
+//! replicas have. If a hint counted towards a write's quorum, fewer of them have that write. This node's copy may then be one of the
+//! w copies that the client was promised.
 //!
 //! A node that is leaving the ring deletes nothing, because other nodes may still copy from it, and it may be added back. Once all
 //! its data is confirmed, it *releases* its data directory: it marks the directory as no longer needed.
@@ -43,7 +44,7 @@ pub struct Handover {
     puller: Arc<Puller>,
     /// If this node is leaving, the partitions whose replicas have confirmed its data, as (partition count, partition, placement
     /// epoch). The *placement epoch* is the ring epoch in which the partition's lists last changed. Until they change again, the
-    /// partition receives no writes here, so the confirmation stays valid. It is ignored once a replica has lost its data.
+    /// partition receives no writes here, so the confirmation stays valid, unless a replica loses its data.
     confirmed: BTreeSet<(u32, u32, u64)>,
     last_failure: LastFailure,
 }
@@ -134,8 +135,8 @@ impl Handover {
         }
     }
 
-    /// Releases the data directory (`RingState::retire`), unless it contains hints. The hints would be lost, because a released
-    /// directory is wiped when the node restarts on it.
+    /// Releases the data directory (`RingState::retire`), unless it contains hints. A released directory is wiped when the node
+    /// restarts, so any hints in it would be lost.
     async fn release(&self, installed: &InstalledRing) {
         let Puller { replica, ring, .. } = &*self.puller;
         // Hints that were accepted under an earlier ring may not have reached the disk yet.
@@ -192,8 +193,8 @@ impl Handover {
     }
 
     /// Asks the reachable replicas of a partition to pull this node's data, and fails unless enough of them confirm. If this node is
-    /// leaving, w confirmations are enough. Otherwise every reachable replica must confirm too, unless its disk is full. Waiting for
-    /// a full replica could deadlock: that replica may itself be waiting for this node to accept its unlisted data.
+    /// leaving, w confirmations are enough. Otherwise at least w replicas must confirm, including every reachable replica whose disk
+    /// is not full. Waiting for a full replica could deadlock: it may itself be waiting to hand over unlisted data to this node.
     async fn replicate_and_confirm(
         &self,
         installed: &InstalledRing,

@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size of an item's header, which holds the lengths of its key and object.
 const HEADER_BYTES: usize = 8;
-/// Maximum page size, in bytes of keys and objects. The last item may take a page over this limit.
+/// Maximum page size, in bytes of keys and objects. A page may exceed this limit by part of its last item.
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 
 /// Builds the buffer of a page.
@@ -117,7 +117,7 @@ mod tests {
             let (good, _) = pack(&[item(rng), item(rng), item(rng)]);
             let bytes = Bytes::from(mutate(rng, &good, &good[..20]));
             let checksum = crc32fast::hash(&bytes);
-            // The memory limit is a multiple of the page size, because an empty item takes only 8 bytes in the page, but unpacks to
+            // Allow `unpack` to allocate many times the size of the page. An empty item takes only 8 bytes in the page, but unpacks to
             // two 32-byte `Bytes` handles.
             if let Some(items) = with_memory_limit(1024 + 32 * bytes.len(), || unpack(bytes.clone(), checksum)) {
                 let items: Vec<_> =

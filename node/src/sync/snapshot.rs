@@ -2,6 +2,9 @@
 //!
 //! A backup sends three steps to each node: `Pause`, `Take` and `Confirm` (see `annulus_backup`). During the brief *pause*, the
 //! node rejects new *intents*, the prepared writes of cross-slot transactions, so that no such transaction is captured halfway.
+//! Later, the backup sends `Renew` to keep its snapshot, or `Release` to drop it.
+//!
+//! `fault_injection` enables deliberate bugs, which tests must detect.
 
 use super::handlers::ring_for_request;
 use crate::fault_injection;
@@ -105,6 +108,7 @@ impl Snapshots {
                 let confirmed = retained.get_mut(&id).filter(|_| is_uninterrupted);
                 confirmed.ok_or_else(pause_expired_error)?.is_confirmed = true;
             }
+            // `get` marks the snapshot as used, which postpones its expiry.
             Step::Renew => drop(self.get(id)?),
             Step::Release => {
                 pauses.end(id);
@@ -135,6 +139,7 @@ impl Snapshots {
         if fault_injection::is_enabled("snapshot-without-draining-intents") {
             return Ok(());
         }
+        // An intent counts as stored only once its transaction is decided.
         Ok(self.replica.wait_until_stored(0..=SLOTS - 1, deadline).await?)
     }
 

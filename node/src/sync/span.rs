@@ -1,8 +1,8 @@
 //! Spans of Merkle tree leaves, whose checksums two nodes compare to find where their data differs.
 //!
 //! The token range is divided into [`LEAVES`] equal *leaves*, and the node's local store ([`Replica`]) keeps a checksum for each. A
-//! partition's *placement epoch* is the ring version in which its preference lists last changed. Two nodes with the same placement
-//! epoch agree about the partition's replicas.
+//! partition's *placement epoch* is the ring version in which its preference lists last changed. Two nodes that have the same
+//! placement epoch for a partition therefore agree about its replicas.
 
 use crate::replica::Replica;
 use crate::ring_state::InstalledRing;
@@ -34,7 +34,7 @@ impl Span {
         self.leaves.clone().step_by(width).map(move |first| Self { leaves: first..first + width, placement_epoch })
     }
 
-    /// Returns the checksum of the local data in the span, including data that is not durable yet. An empty span has checksum 0.
+    /// Returns the checksum of the local data in the span, including data that is not durable yet. A span without data has checksum 0.
     pub(super) fn checksum(&self, replica: &Replica) -> u64 {
         let sums = || replica.leaves().checksums(self.leaves.clone());
         if sums().all(|sum| sum == 0) { 0 } else { merkle_root(sums()) }
@@ -51,7 +51,7 @@ impl Span {
         }
     }
 
-    /// Validates a span from a peer's request, and checks that its placement epoch matches that of `installed`, this node's ring.
+    /// Validates a span from a peer's request. Its leaves must have the same placement epoch in `installed`, this node's ring.
     pub(super) fn from_request(installed: &InstalledRing, span: &v1::Span) -> Result<Self, Status> {
         let first = span.first as usize;
         let leaves = first..first.saturating_add(span.leaves as usize);

@@ -1,11 +1,12 @@
-//! Garbage collection of deleted and expired data. The first reachable replica of a hash slot collects its garbage, in three
-//! loops. Only `remove` needs every member of the ring, and the other two loops never wait for it:
+//! Garbage collection of deleted and expired data. A hash slot's garbage is collected by the slot's first reachable replica, in
+//! three loops. Only the `remove` loop needs every member of the ring to be reachable. The other two never wait for that loop.
 //!
 //! * `due_scanner` scans each slot when its next scan is due, and expires keys. `expiry` holds the keys that expire soon.
 //! * `sweep` runs transactions that delete expired hash fields and unused *pages* (the separately stored B+tree nodes of large
 //!   collections). It also finishes commands such as `RENAME` that were interrupted while moving a value between slots.
 //! * `remove` removes tombstones, expired keys and the keys hidden by `FLUSHDB` or `FLUSHALL` from all replicas.
 //!
+//! `collector` holds the state that the loops share. `scan` finds the garbage in a slot, and `pages` turns it into work for `sweep`.
 //! `leader` sends the requests of the removal protocol, and `handlers` responds to them. `dynamo::collect` explains why the protocol
 //! never resurrects a deleted value.
 //!
@@ -13,6 +14,8 @@
 //! the queue has capacity.
 //!
 //! In cache mode, `evict` deletes live keys before the disk fills, and `backpressure` delays writes while eviction is behind.
+//!
+//! `legacy` publishes keyspace notifications for deletions while the ring has nodes of version 0.4.0 or earlier.
 
 mod backpressure;
 mod collector;
@@ -47,14 +50,14 @@ impl Collector {
         tokio::join!(
             DueScanner::new(&self).run(),
             Remover::new(&self).run(),
-            // Combines small removals that nodes delegate to this one.
+            // Other nodes may delegate small removals to this node, which combines them to save messages.
             self.leader.run_delegated(self.interval),
             self.run_housekeeping()
         );
     }
 
     /// Periodically drops bookkeeping that the replica no longer needs: its list of recently pruned version-vector entries, and its
-    /// marks on the slots that contained flushed keys.
+    /// marks on slots that no longer contain keys hidden by `FLUSHDB` or `FLUSHALL`.
     async fn run_housekeeping(&self) {
         loop {
             tokio::time::sleep(self.interval).await;
@@ -66,8 +69,8 @@ impl Collector {
     }
 }
 
-/// When the collector stops, schedules an immediate scan of each slot that may have pending work. A clean shutdown saves the time
-/// of each slot's next scan, but not the collector's queues.
+/// When the collector stops, makes each slot that may have queued work (a `tracked` slot) due for a scan. A clean shutdown saves the
+/// scan schedule but not the queues, so these scans find the work again after the restart.
 struct RescanAfterRestart<'a>(&'a Collector);
 
 impl Drop for RescanAfterRestart<'_> {

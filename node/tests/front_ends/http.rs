@@ -36,7 +36,7 @@ async fn fetch_as(address: SocketAddr, path: &str, credentials: &str) -> String 
     response
 }
 
-/// Starts the HTTP server on a free port, with the users from the ACL file in the store's limits, if there is one.
+/// Starts the HTTP server on a free port. If `store.limits` names an ACL file, the server takes its users from that file.
 async fn serve(store: &MemoryStore, shutdown: &CancellationToken) -> (SocketAddr, JoinHandle<()>) {
     let (address, incoming) = annulus_node::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
     let (acl, metrics) = (Arc::new(Acl::open(&store.limits.redis)), metrics(store));
@@ -116,6 +116,7 @@ async fn oldest_connection_is_closed_at_the_limit() {
             assert!(fetch(address, "/healthz").await.starts_with("HTTP/1.1 200 OK\r\n"));
         }
     }
+    // Only 16 of the 100 connections may stay open, so the oldest 80 must be among the closed ones.
     for connection in &mut open[..80] {
         assert!(is_closed(connection).await);
     }

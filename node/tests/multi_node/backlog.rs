@@ -1,7 +1,8 @@
 //! The garbage collector keeps up with clients, and garbage that it cannot remove yet does not delay its other work.
 //!
-//! A `VirtualRing` runs three nodes on tokio's paused clock, so all durations are virtual. Its `max_object_count()` is the highest number of
-//! objects on any node, including tombstones and *pages*: the separate objects into which a large collection is divided.
+//! A `VirtualRing` runs three nodes on tokio's paused clock, so all durations are virtual. `ring.isolated` selects a node to cut
+//! off from the others. `ring.max_object_count()` is the highest number of objects on any node, including tombstones and *pages*:
+//! the separate objects into which a large collection is divided.
 
 use super::cluster::{with_payload, with_value};
 use super::virtual_time::{START_MS, VirtualRing};
@@ -89,7 +90,7 @@ async fn expired_sessions_are_removed_within_seconds_without_rescans() {
     assert_eq!(ring.max_object_count(), 0);
     let scanned: u64 = ring.engines.iter().map(|engine| engine.scan_stats(Keyspace::Data).items).sum();
     let keys = (3 * TTL * PER_SECOND) as u64;
-    assert!(scanned <= 3 * keys, "{scanned} objects were scanned to remove {keys}");
+    assert!(scanned <= 3 * keys, "{scanned} objects were scanned to remove {keys} keys");
     ring.stop().await;
 }
 
@@ -150,7 +151,8 @@ async fn pages_of_flushed_hashes_are_removed_within_seconds() {
 #[tokio::test(start_paused = true)]
 async fn pages_are_removed_even_if_a_slot_overflows_the_collectors_queue() {
     let mut ring = VirtualRing::new();
-    // One orphaned page for each of 17,000 deleted collections, which is more than the queue holds. `tree` is the collection's ID.
+    // Preload one orphaned page for each of 17,000 deleted collections. The collector's queue cannot hold that many collections.
+    // `tree` is the collection's ID.
     let pages = (1..=17_000).map(|tree| PageKey { slot: 1, tree, number: 1 }.stored_key());
     ring.preload(pages, &with_value(&Object::default(), PRELOAD_WRITER, PRELOAD_TIME_MS, b"page"));
     ring.start().await;
@@ -184,8 +186,8 @@ async fn keys_expire_while_a_node_is_down_and_tombstones_pile_up() {
     sleep(20 * SECOND).await;
     assert_eq!(dbsize(&mut client).await, 2);
     assert_eq!(received(&mut subscriber).await, [""; 0]);
-    // The expired keys may remain. Node 2 has missed them, so they cannot be removed until anti-entropy copies them to node 2, and
-    // anti-entropy does not run in this test.
+    // The expired keys may remain. They were written while node 2 was cut off, and cannot be removed until anti-entropy has copied
+    // them to node 2. Anti-entropy does not run in this test.
     assert!(ring.max_object_count() <= keys.len() + 1, "{} objects are left", ring.max_object_count());
     ring.stop().await;
 }
@@ -217,11 +219,12 @@ async fn interrupted_lmoves_are_finished_while_a_node_is_down_and_flushed_keys_p
         }
     }
     ring.isolated.send_replace(Some(2));
-    let mut jobs = async || client.exists::<_, usize>([&queues[..], &taken[..]].concat()).await.unwrap();
+    // A list exists only while it holds its job, so a job that has left its queue but has not arrived is not counted.
+    let mut count_jobs = async || client.exists::<_, usize>([&queues[..], &taken[..]].concat()).await.unwrap();
     sleep(5 * SECOND).await;
-    assert!(jobs().await < JOBS, "no move was interrupted");
+    assert!(count_jobs().await < JOBS, "no move was interrupted");
     sleep(8 * SECOND).await;
-    assert_eq!(jobs().await, JOBS);
+    assert_eq!(count_jobs().await, JOBS);
     ring.isolated.send_replace(None);
     ring.stop().await;
 }
@@ -237,7 +240,7 @@ async fn events_around_a_pause(delay: Duration) -> [usize; 2] {
     // Emulate the pause by cutting node 2 off and stopping its clock.
     ring.isolated.send_replace(Some(2));
     *ring.stopped_clock.lock().unwrap() = Some((2, ring.now_ms()));
-    // Nodes 0 and 1 notice the pause only when they send node 2 a message, so have both publish one.
+    // Nodes 0 and 1 notice the pause only when they send node 2 a message. `PUBLISH` makes each of them send one.
     let publish = async |node| ring.client(node).await.publish::<_, _, ()>("channel", "message").await.unwrap();
     tokio::join!(publish(0), publish(1), sleep(10 * SECOND));
     let during = received(&mut subscriber).await;

@@ -1,5 +1,20 @@
 //! Tests of replication, repair, transactions and rebalancing, with several complete nodes in one process. The nodes run either over
 //! loopback (see `cluster`), or over in-memory pipes on tokio's paused clock (see `virtual_time`).
+//!
+//! `sender` is a mock peer that sends raw frames. These test modules have less obvious names:
+//!
+//! * `atomic`: transactions over several hash slots.
+//! * `backlog`: garbage collection keeps up with clients.
+//! * `blocked`: blocking commands, such as `BLPOP`.
+//! * `caching`: client-side caching.
+//! * `checkpoint`: a node restores its key counts and checksums after a crash.
+//! * `converge`: anti-entropy.
+//! * `events`: keyspace events.
+//! * `flushed`: `FLUSHDB` and `FLUSHALL`.
+//! * `large`: large collections.
+//! * `stall`: a joining node copies from a replica that stops responding.
+//! * `streams`: the streams that carry requests between nodes, not Redis streams.
+//! * `transfers`: commands such as `RENAME` that move a value to another hash slot.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 mod atomic;

@@ -1,5 +1,4 @@
-//! Read and write quorums, including after a change of n, when preference lists are longer or shorter than n until the data has
-//! moved.
+//! Tests read and write quorums. Some tests change n: until the data has moved, preference lists are then longer or shorter than n.
 //!
 //! `Cluster::new(nodes, PARTITIONS)` creates stopped nodes whose preference lists contain all nodes. They start with the ring in
 //! `cluster.view`. A partition that is moving also has a `pending` list. In the `Filling` phase, the members of that list are still
@@ -39,8 +38,9 @@ async fn query(cluster: &Cluster, node: usize, command: &str) -> String {
     String::from_utf8_lossy(&reply[..bytes]).into_owned()
 }
 
-/// n was lowered from 5 to 3, but the preference lists still have five members. A write is on three members, so a read must also
-/// query three. While only the two members without the write are up, a read must fail instead of reporting a missing key.
+/// n was lowered from 5 to 3, but the preference lists still have five members. A write is on three of the five, so a read must
+/// query three to be sure of seeing it. While only the two members without the write are up, a read must fail instead of reporting
+/// a missing key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_of_a_list_longer_than_n_needs_a_majority_of_the_list() {
     let mut cluster = Cluster::new(5, PARTITIONS);
@@ -60,7 +60,7 @@ async fn read_of_a_list_longer_than_n_needs_a_majority_of_the_list() {
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(3) {
         let reply = get(&cluster, 3).await;
-        assert!(reply.starts_with('-'), "two of five answered {reply:?}");
+        assert!(reply.starts_with('-'), "expected an error with only two of five nodes up, got {reply:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.start(2, limits).await;
@@ -178,12 +178,12 @@ async fn leader_uses_the_current_quorums() {
         cluster.control(node).await.install_ring(request).await.unwrap();
     }
     let reply = query(&cluster, 0, "INCR a").await;
-    assert!(reply.starts_with('-'), "two of three replicas acknowledged the increment: {reply:?}");
+    assert!(reply.starts_with('-'), "expected an error with w = 3 and two nodes up, got {reply:?}");
     cluster.stop().await;
 }
 
-/// A filling node may not have a key's old value yet. A write that is sent to this node must still replace the old value on the
-/// other replicas, instead of becoming a sibling of that value.
+/// A filling node may not have a key's old value yet. If it coordinated a write of that key, the write would become a sibling of the
+/// old value on the other replicas, instead of replacing that value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filling_node_forwards_writes_to_another_coordinator() {
     let mut cluster = Cluster::new(4, PARTITIONS);
@@ -257,7 +257,8 @@ async fn remaining_replicas_of_a_shortened_list_get_the_data_of_departing_ones()
     cluster.stop().await;
 }
 
-/// Before the restart, the node may have granted read leases to other nodes. It cannot have granted any before it first had a ring.
+/// A restarted node must wait, because it may have granted read leases to other nodes before the restart. On its first start, a node
+/// need not wait: it has never had a ring, so it has granted no leases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_serves_only_after_its_granted_leases_expire() {
     let mut cluster = Cluster::new(1, PARTITIONS);
@@ -266,8 +267,8 @@ async fn restarted_node_serves_only_after_its_granted_leases_expire() {
         cluster.start(0, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
         assert_eq!(get(&cluster, 0).await, "$-1\r\n");
         let took = started.elapsed();
-        println!("the node serves after {took:?}; it had a ring: {is_restart}");
-        assert!(!is_restart || took >= READ_LEASE_TERM, "after {took:?}");
+        println!("the node serves after {took:?}; restarted: {is_restart}");
+        assert!(!is_restart || took >= READ_LEASE_TERM, "served too early, after {took:?}");
         cluster.stop().await;
     }
 }

@@ -14,7 +14,7 @@ const PARTITIONS: u32 = 16;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Requests the status of each node, and returns what the *planner*, the operator's decision logic, would do if all pods had an
-/// outdated template. There are no real pods: `Process` and `Processes` describe the nodes to the planner as if there were.
+/// outdated template. There are no real pods: `Process` and `Processes` present each node to the planner as a pod.
 async fn plan_rollout(cluster: &Cluster) -> Plan {
     let ring = cluster.view.ring();
     let copy_rate = ring.copy_bytes_per_second;
@@ -35,6 +35,7 @@ async fn plan_rollout(cluster: &Cluster) -> Plan {
     let mut observed = processes.observed(&desired, nodes, ordinals_with_volumes);
     // Give the StatefulSet a revision that no pod has.
     observed.workload.as_mut().unwrap().revision = "new".to_owned();
+    // The planner needs a hash key only to create a new ring.
     plan(&desired, &observed, HashKey([0; 16]))
 }
 

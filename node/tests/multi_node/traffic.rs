@@ -57,7 +57,7 @@ async fn propagate_ring(cluster: &VirtualRing) -> String {
     next
 }
 
-/// Writes keys and deletes them. Returns the traffic from the deletion until no node stores any of them.
+/// Writes keys and deletes them. Returns the traffic from the deletion until all nodes have dropped the tombstones.
 async fn delete_keys(cluster: &VirtualRing, keys: usize) -> Traffic {
     let mut client = cluster.client(0).await;
     let keys: Vec<String> = (0..keys).map(|number| format!("key:{number}")).collect();
@@ -86,8 +86,8 @@ async fn a_new_ring_is_sent_to_each_node_once() {
     assert_eq!(copies, NODES - 1);
 }
 
-/// Each tombstone has an *owner*, the replica that is responsible for collecting it. Owners pass small batches to one node, which
-/// collects them together. Otherwise, each owner would query all members about only a few keys.
+/// Each tombstone has an *owner*, the replica that is responsible for collecting it. A round of collection queries all members, even
+/// for only a few keys. Owners therefore pass small batches to one node, which collects them in a single round.
 #[tokio::test(start_paused = true)]
 async fn tombstones_of_several_owners_are_collected_together() {
     let mut cluster = start_cluster(6, PARTITIONS).await;
@@ -146,7 +146,8 @@ async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
     let _: u64 = query(&mut client, "INCR key").await;
     cluster.network.latency_ms.store(LATENCY_MS, Ordering::Relaxed);
     sleep(Duration::from_secs(1)).await;
-    // A leader skips the quorum read before a proposal only if it has recently heard from another replica. This write ensures that.
+    // A leader skips the quorum read before a proposal only if it has recently heard from another replica. The `SET` makes
+    // the other replicas respond to the leader.
     let () = query(&mut client, "SET other 1").await;
     sleep(Duration::from_millis(LATENCY_MS)).await;
     let started = Instant::now();
@@ -161,7 +162,7 @@ async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
 #[ignore = "prints measurements, and asserts nothing"]
 async fn traffic_per_node_in_rings_of_6_and_24() {
     const IDLE: Duration = Duration::from_secs(16);
-    println!("for each node, messages and KiB: idle for {IDLE:?}, 100 deletions, a new ring");
+    println!("messages, KiB per node: while idle for {IDLE:?}; for 100 deletions; for a new ring");
     for (nodes, partitions) in [(6, 16), (24, 32)] {
         let mut cluster = start_cluster(nodes, partitions).await;
         let before = Traffic::of(&cluster);

@@ -67,8 +67,8 @@ async fn a_restart_adds_one_actor_to_a_key_and_writes_add_none() {
     assert_eq!(version_vector.iter().len(), RESTARTS);
 }
 
-/// Returns objects as earlier releases left them: a string with an actor for each write, and a counter with an actor for each
-/// Paxos ballot. Each has 999 actors and the value 999.
+/// Returns two objects as earlier releases left them: a string that gained an actor with every write, and a counter that gained an
+/// actor with every Paxos ballot. Both objects have 999 actors and the value 999.
 fn bloated_objects() -> [Object; 2] {
     let actor =
         |birth| Actor { incarnation: incarnation(birth as usize % NODES).as_u64_pair().1, birth: birth << 50 };
@@ -79,7 +79,7 @@ fn bloated_objects() -> [Object; 2] {
     };
     let string = (1..1000).fold(Object::default(), |object, birth| object.overwrite(actor(birth), value(birth)));
     let counter = (1..1000).fold(Object::default(), |object, birth| {
-        // The actor of a transaction has the bitwise complement of the incarnation.
+        // A transaction's actor uses the bitwise complement of the incarnation, so that it differs from the actors of plain writes.
         let actor = Actor { incarnation: !actor(birth).incarnation, birth };
         let context =
             WriteContext { actor, timestamp: timestamp_of(birth), now_ms: wall_ms(), level: DATA_LEVEL_4 - 1 };
@@ -91,7 +91,7 @@ fn bloated_objects() -> [Object; 2] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bloated_version_vectors_shrink_on_busy_and_idle_keys() {
     let mut cluster = Cluster::new(NODES, PARTITIONS);
-    // With w = n, every node has each acknowledged write. The next write then replaces it instead of becoming a concurrent sibling.
+    // With w = n, an acknowledged value is on every node. The next write thus replaces that value instead of becoming its sibling.
     let all = NODES as u8;
     let quorums = Quorums { n: all, r: all, w: all, sloppy: false };
     cluster.view = RingView::new(Ring { quorums, ..cluster.view.ring().clone() }).unwrap();
@@ -122,7 +122,7 @@ async fn bloated_version_vectors_shrink_on_busy_and_idle_keys() {
             sum_max += 1;
             match client.incr::<_, _, i64>("counter", 1).await {
                 Ok(count) => {
-                    assert!(sum < count && count <= sum_max, "{count} after {sum}, of {sum_max} at most");
+                    assert!(sum < count && count <= sum_max, "got {count}, expected > {sum} and <= {sum_max}");
                     sum = count;
                 }
                 Err(_) => are_acknowledged = false,
@@ -138,7 +138,7 @@ async fn bloated_version_vectors_shrink_on_busy_and_idle_keys() {
     })
     .await;
     assert_eq!(values[..2], [written, 999]);
-    assert!((sum..=sum_max).contains(&values[2]), "{} after {sum}, of {sum_max} at most", values[2]);
+    assert!((sum..=sum_max).contains(&values[2]), "got {}, expected {sum} to {sum_max}", values[2]);
     let siblings = |node: usize| stored_object(&cluster, node, b"busy").sibling_count();
     assert!((0..NODES).all(|node| siblings(node) == 1), "an overwritten value was resurrected");
     cluster.stop().await;

@@ -34,7 +34,7 @@ impl ActionExecutor<'_> {
             Some(None) => {
                 self.remove::<NetworkPolicy>(&build::jobs_network_policy_name(&self.cluster.name_any())).await?
             }
-            // The policy is not due to be written.
+            // Leave the policy unchanged. It is applied only when a resync is due.
             None => {}
         }
         if let Some(cron_job) = cron_job {

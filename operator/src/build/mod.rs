@@ -1,4 +1,6 @@
 //! Builds the Kubernetes objects of a cluster. Each one is a pure function of the `KeyValueCluster` and the operator's defaults.
+//!
+//! `jobs` builds the Jobs for backups and restores, and `guest` builds their pods.
 
 mod client_certificate;
 mod credentials;
@@ -60,7 +62,7 @@ pub const CLUSTER_UID_LABEL: &str = "annulus.dev/cluster-uid";
 /// The annotation with a fingerprint of the desired object, which is used to detect changes.
 pub const FINGERPRINT_ANNOTATION: &str = "annulus.dev/built-from";
 
-/// The `StatefulSet` annotation with the last time that the operator made Kubernetes retry creating its pods.
+/// The `StatefulSet` annotation with the last time that the operator made Kubernetes retry creating the cluster's pods.
 pub const RETRIED_ANNOTATION: &str = "annulus.dev/retried";
 
 /// Default user and group ID of nodes.
@@ -129,8 +131,8 @@ pub struct DesiredObjects {
     pub network_policy: Option<NetworkPolicy>,
     /// The `StatefulSet`, without its replica count. The planner (`annulus_planner`) decides that count as the cluster scales.
     pub stateful_set: StatefulSet,
-    /// The cert-manager `Certificate` for client connections, if the spec names an issuer. It has no fingerprint: the nodes
-    /// report whether the certificate has been issued.
+    /// The cert-manager `Certificate` for client connections, if the spec names an issuer. It needs no fingerprint, because the
+    /// operator does not compare it with the existing object. The nodes report whether the certificate has been issued.
     pub certificate: Option<Certificate>,
     /// Name of the default user's Secret, unless the spec declares its own users. The Secret is created once, with a random
     /// password.
@@ -138,8 +140,8 @@ pub struct DesiredObjects {
 }
 
 impl DesiredObjects {
-    /// Makes the `PodDisruptionBudget` block all pod evictions. This is needed while a node that lost its data is being rebuilt,
-    /// because its pod becomes ready before the rebuild finishes.
+    /// Makes the `PodDisruptionBudget` block all pod evictions. This is needed, for example, while a node that lost its data is
+    /// being rebuilt. Its pod becomes ready before the rebuild finishes, so the usual budget would allow evicting another replica.
     pub fn block_evictions(&mut self) {
         if let Some(spec) = &mut self.pod_disruption_budget.spec {
             spec.max_unavailable = Some(IntOrString::Int(0));
@@ -197,8 +199,8 @@ impl DesiredObjects {
     }
 }
 
-/// Builds all objects of a cluster except the ring's `ConfigMap`. `claim_size` overrides the spec's size in the `StatefulSet`'s
-/// volume claim template, which cannot change once the `StatefulSet` exists.
+/// Builds the objects that depend only on the spec. If `claim_size` is set, the volume claim template requests that size instead of
+/// the spec's. The override is needed because the template cannot change once the `StatefulSet` exists.
 #[must_use]
 pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<&Quantity>) -> DesiredObjects {
     let mut objects = DesiredObjects {

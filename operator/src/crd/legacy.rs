@@ -4,8 +4,8 @@
 use super::KeyValueClusterStatus;
 
 impl KeyValueClusterStatus {
-    /// Fills in each renamed field under both its old and its new name, because the release that wrote the status may have set
-    /// only one of them. A missing field is zero.
+    /// Sets `target_epoch` and `since` to the same value, because the release that wrote the status may have set only one of them.
+    /// A missing field is zero, so the larger value is the one that was set.
     #[must_use]
     pub fn with_renamed_fields(mut self) -> Self {
         let running = self.rebalance.as_mut().map(|running| (&mut running.target_epoch, &mut running.since));

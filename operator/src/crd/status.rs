@@ -219,7 +219,7 @@ pub struct LastRebalance {
 }
 
 impl KeyValueCluster {
-    /// Returns the incarnations whose data an administrator has abandoned with the `annulus.dev/give-up` annotation.
+    /// Returns the *abandoned* incarnations: those whose loss an administrator has confirmed in the annotation `annulus.dev/give-up`.
     #[must_use]
     pub fn abandoned_incarnations(&self) -> BTreeSet<Uuid> {
         let listed = self.annotations().get(GIVE_UP_ANNOTATION).map(String::as_str).unwrap_or_default();
@@ -248,9 +248,10 @@ impl KeyValueCluster {
     #[must_use]
     pub fn last_backup(&self) -> Option<JobStatus> {
         let last = self.status.as_ref()?.backup.as_ref().and_then(|backup| backup.last_success.clone());
+        // Ignore a backup that was taken while the cluster reported data loss.
         let last = last.filter(|job| !job.after_loss);
         let Some(lost) = self.lost_data() else { return last };
-        // A status that an earlier release wrote has neither `lost.last_backup` nor `job.after_loss`, so fall back to comparing times.
+        // Older operators set neither `lost.last_backup` nor `job.after_loss`, so fall back to comparing times.
         let is_before_loss = |job: &JobStatus| {
             let times = job.finished_at.as_ref().zip(self.lost_at());
             times.is_some_and(|(finished_at, lost_at)| finished_at.0 <= lost_at.0)

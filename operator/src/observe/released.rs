@@ -1,7 +1,7 @@
 //! Finds `PersistentVolumes` without a PVC: those retained after their PVC was deleted, and those reserved for a future PVC.
 //!
 //! An *incarnation* is the ID of a node's data directory, and identifies a member of the ring. A pod that gets an empty volume
-//! reports a new incarnation. If the pod's previous volume still exists, it can be bound again instead of rebuilding the node.
+//! reports a new incarnation. If the pod's previous volume still exists, binding that volume again avoids rebuilding the node.
 
 use super::{ObserveError, read_error};
 use crate::crd::KeyValueCluster;
@@ -14,8 +14,8 @@ use kube::{Api, Client, ResourceExt};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// Volumes without a PVC that belonged to a cluster or are reserved for it, with their pod ordinals, oldest first. Also includes
-/// `Bound` volumes with the `Retain` policy, because their PVC may have just been deleted.
+/// A cluster's retained and reserved volumes, each with its pod's ordinal, oldest first. Also includes `Bound` volumes with the
+/// `Retain` policy, because their PVC may have just been deleted.
 #[derive(Clone, Debug, Default)]
 pub struct UnclaimedVolumes(Vec<(u32, PersistentVolume)>);
 
@@ -41,7 +41,7 @@ pub(super) async fn released(
     if lost.is_empty() {
         return Ok(BTreeMap::new());
     }
-    // Propagate a failure. With an empty result, the operator would replace nodes whose volumes could still be rebound.
+    // Propagate a failure. If it were treated as "no volumes", the operator would replace nodes whose volumes can still be rebound.
     let unclaimed = unclaimed(client, cluster).await?;
     let found = lost
         .into_iter()
@@ -60,8 +60,8 @@ pub struct LeftoverVolumes {
     pub reserved_size: Option<Quantity>,
 }
 
-/// Returns the volumes that an earlier cluster left behind. Searches for them only while `cluster` is being created. After
-/// that, returns the volumes listed in its status. With `recheck`, omits any that have since been deleted or bound again.
+/// Returns the volumes that an earlier cluster left behind. Searches for them only while `cluster` is being created. Later calls
+/// return the volumes in `status.left_volumes`. With `recheck`, they omit volumes that have since been deleted or bound again.
 pub(super) async fn leftover(
     client: &Client,
     cluster: &KeyValueCluster,
@@ -116,7 +116,7 @@ impl UnclaimedVolumes {
     }
 
     /// Returns the volume that the cluster's status records for a member, even if the member's pod has used other volumes since.
-    /// Earlier versions of the operator did not record volumes, so without a record, returns the pod's newest volume.
+    /// If there is no record, returns the pod's newest volume. Earlier versions of the operator did not record volumes.
     fn volume_of_member(&self, cluster: &KeyValueCluster, ordinal: u32, incarnation: Uuid) -> Option<String> {
         let incarnation = incarnation.to_string();
         let recorded = cluster
@@ -151,8 +151,8 @@ impl UnclaimedVolumes {
         self.0.iter().filter(is_relevant).map(|(ordinal, volume)| (*ordinal, volume.name_any())).collect()
     }
 
-    /// Returns the size of the smallest reserved volume, if it is below `requested`. Kubernetes would not bind it to a PVC that
-    /// requests more.
+    /// Returns the size of the smallest reserved volume, if that size is below `requested`. Kubernetes does not bind a volume to a
+    /// PVC that requests more than the volume's size.
     #[must_use]
     pub fn reserved_size(&self, requested: &str) -> Option<Quantity> {
         let size = |volume: &PersistentVolume| volume.spec.as_ref()?.capacity.as_ref()?.get("storage").cloned();
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(
             unclaimed("shop").retain_unbound(known),
             ["older", "reserved"],
-            "a newer volume of the same PVC does not hide an older one"
+            "a newer volume of the same PVC must not hide an older one"
         );
     }
 
@@ -280,12 +280,12 @@ mod tests {
         assert_eq!(
             volume_for(recorded("older")).as_deref(),
             Some("older"),
-            "the newest volume was used only temporarily"
+            "the recorded volume must be preferred to the newest one"
         );
         assert_eq!(
             volume_for(recorded("in-use")).as_deref(),
             Some("in-use"),
-            "Kubernetes has yet to see that the claim is gone"
+            "a Bound volume must count, because its PVC may have just been deleted"
         );
         assert_eq!(volume_for(recorded("to-be-deleted")), None, "no remaining volume has the member's data");
         assert_eq!(volume_for(json!([])).as_deref(), Some("newest"));

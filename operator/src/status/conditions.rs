@@ -86,7 +86,7 @@ fn standby_message(input: &StatusInput<'_>) -> String {
 }
 
 /// Returns why clients are blocked, if they are: a restore has not completed, or a standby was promoted in place of this cluster
-/// (`TakenOver`). The client Service then selects no pods.
+/// (`TakenOver`). While clients are blocked, the client Service selects no pods.
 fn clients_blocked_reason<'a>(input: &'a StatusInput<'_>) -> Option<&'a Reason> {
     let blocks_clients = |reason: &&Reason| {
         matches!(
@@ -129,8 +129,8 @@ fn available(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
     ConditionValue { type_: "Available", is_true, reason, message }
 }
 
-/// Returns whether enough pods are ready for all quorums. It uses pod readiness instead of the nodes' responses, because
-/// the operator may have lost its credentials for querying nodes.
+/// Returns whether the cluster has had a ring, and enough pods are ready for reads, writes and transactions. It uses pod readiness
+/// instead of the nodes' responses, because the operator may have lost its credentials for querying nodes.
 fn are_enough_pods_ready(input: &StatusInput<'_>) -> bool {
     let had_ring = input.cluster.status.as_ref().is_some_and(|status| status.ring.is_some());
     let ready = input.observed.pods.iter().filter(|pod| pod.ready && !pod.terminating).count();
@@ -147,6 +147,7 @@ fn progressing(input: &StatusInput<'_>) -> ConditionValue {
     {
         (Some(error), ..) => (false, error.code(), error.to_string()),
         (None, Some(reason), ..) => (false, reason.code(), reason.to_string()),
+        // An action that only reapplies unchanged objects does not count as progress.
         (None, None, Some(action), _) if input.makes_changes() => {
             // For a code such as `ScaleWorkload/Grow`, the reason is the part before the slash.
             (true, action.code().split('/').next().unwrap_or_default(), format!("last step: {}", action.code()))
@@ -227,6 +228,7 @@ fn auth_required(input: &StatusInput<'_>) -> ConditionValue {
             (true, "UsersDeclared", format!("clients log in as the users in Secret {secret}"))
         }
         AuthMode::Required => {
+            // `password_since` is set if the operator has regenerated the password, because the Secret was deleted.
             let password_notice = input.password_since.map(|at| {
                 format!(". It was deleted, and has had a new password since {at}: restart applications that use the old one")
             });

@@ -1,4 +1,4 @@
-//! Tests backups and restores across reconciliations: each runs once, and the status reports it.
+//! Tests backups and restores across reconciliations: each backup or restore runs once, and the status reports its outcome.
 //!
 //! The operator runs a Job for a new name in `spec.backup.now`, for `spec.restore`, and for a *request*: a command that
 //! `kubectl annulus` writes to an annotation. A cluster gets `status.ring` once it has been formed. If a cluster has `spec.restore`
@@ -82,7 +82,7 @@ impl JobsWorld {
         let has_ring = self.status().ring.is_some();
         let is_resync_due = false;
         let plan = plan(&self.cluster, &desired, &self.observed, has_ring, is_resync_due);
-        // A one-off Job comes from the spec. Unlike the Job of a request, it has no TTL.
+        // The Job of a request has a TTL. A Job for `spec.backup.now` or `spec.restore` has none.
         let is_from_spec = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
         for job in &plan.create {
             let task = job.labels()["annulus.dev/task"].clone();
@@ -225,8 +225,8 @@ fn clients_are_blocked_until_the_initial_restore_completes() {
     assert_eq!(world.reconcile().create.len(), 1);
     assert!(is_awaiting_restore(&world.cluster));
     let selector = build(&world.cluster, &defaults(), None).client_service.spec.unwrap().selector.unwrap();
-    // The Service blocks clients with an extra label in its selector, which no pod has.
-    assert!(selector.len() > 3, "it selects no pod");
+    // The selector normally has three labels. To block clients, it gets a fourth, which no pod has.
+    assert!(selector.len() > 3, "the Service must select no pod");
     world.finish_jobs(JobPhase::Succeeded, "");
     world.reconcile();
     assert!(!is_awaiting_restore(&world.cluster) && !may_have_jobs(&world.cluster));
@@ -281,12 +281,12 @@ fn failed_restore_is_retried_after_spec_fix_or_job_deletion() {
     assert_eq!(world.reconcile().create.len(), 1);
     world.cluster.spec.restore = None;
     assert_eq!(world.reconcile().delete.len(), 1);
-    assert!(is_awaiting_restore(&world.cluster), "its pod may still write");
+    assert!(is_awaiting_restore(&world.cluster), "the deleted Job's pod may still write");
     world.reconcile();
     assert!(!is_awaiting_restore(&world.cluster) && world.status().restore.is_none());
 }
 
-/// Otherwise both restores would write to the cluster concurrently.
+/// If the new restore did not wait, both restores would write to the cluster concurrently.
 #[test]
 fn restore_waits_for_the_pod_of_the_previous_restore() {
     let mut world = JobsWorld::new(&json!({"restore": {"from": "s3://backups/demo/damaged"}}));
@@ -325,8 +325,8 @@ fn restore_may_delete_existing_keys_only_while_clients_are_blocked() {
     assert!(!may_delete_keys(&world.cluster, JobPurpose::Restore), "the cluster has already served clients");
 }
 
-/// Otherwise Kubernetes would wait forever for the backup's pod. The Job would never finish, and would block all later scheduled
-/// backups.
+/// If the backup were not aborted, Kubernetes would wait forever for its pod. The Job would never finish, and would block all later
+/// scheduled backups.
 #[test]
 fn backup_on_a_lost_host_is_aborted() {
     let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
@@ -339,7 +339,7 @@ fn backup_on_a_lost_host_is_aborted() {
     });
     world.observed.jobs.iter_mut().for_each(|job| job.is_lost = true);
     assert_eq!(world.reconcile().delete.len(), 2);
-    assert_eq!(world.reconcile().create.len(), 0, "its pod may still write to that backup's directory");
+    assert_eq!(world.reconcile().create.len(), 0, "the lost pod may still write to the backup's directory");
     let backup = world.status().backup.clone().unwrap();
     assert!(backup.running.is_none());
     assert!(backup.last_failure.unwrap().message.unwrap().contains("the host of its pod"));
@@ -410,8 +410,8 @@ fn backups_after_data_loss_are_marked_and_last_good_one_is_remembered() {
     );
 }
 
-/// An earlier release neither records the last backup before a loss nor marks later backups. The operator then compares the backup's
-/// finish time with the time of the loss, which is second 100 here.
+/// Earlier releases did not record the last good backup in the status, and did not mark backups taken after a loss. For such a
+/// status, the operator compares the backup's finish time with the time of the loss, which is second 100 here.
 #[test]
 fn unmarked_backup_after_data_loss_is_not_mistaken_for_the_last_good_backup() {
     for (second, expected) in [(99, Some("unmarked")), (101, None)] {
@@ -493,7 +493,7 @@ fn request_is_executed_once() {
     world.finish_jobs(JobPhase::Succeeded, "");
     world.reconcile();
     world.observed.jobs.clear();
-    assert_eq!(world.reconcile().create.len(), 0, "it would overwrite what was written since");
+    assert_eq!(world.reconcile().create.len(), 0, "a second restore would overwrite newer writes");
     let request = world.status().request.clone().unwrap();
     assert_eq!((request.id.as_str(), request.job.phase), ("a", JobPhase::Succeeded));
 

@@ -14,7 +14,7 @@ use serde_json::json;
 const GIB: u64 = 1 << 30;
 
 /// Three nodes with volumes of 10 GiB. The first node uses `used_bytes`, and the other two use half as much. On each node, half of the
-/// used space is live data.
+/// used space is live data. A volume's `bytes` is its requested size, and `actual_bytes` is the size that it has.
 fn cluster_using(used_bytes: u64) -> (Desired, Observed) {
     let (replicas, seed) = (3, 1);
     let mut world = World::new(replicas, seed);
@@ -34,9 +34,10 @@ fn cluster_using(used_bytes: u64) -> (Desired, Observed) {
     (world.desired, observed)
 }
 
-/// The volume that is enlarged next, and its size in GiB.
+/// The volume that is enlarged next, and its new size in GiB.
 fn next_expansion(desired: &Desired, observed: &Observed) -> Option<(String, u128)> {
-    match plan(desired, observed, HashKey([0; 16])).action? {
+    let unused_hash_key = HashKey([0; 16]);
+    match plan(desired, observed, unused_hash_key).action? {
         Action::GrowVolume { name, bytes } => Some((name, bytes >> 30)),
         other => panic!("{other:?}"),
     }
@@ -67,7 +68,7 @@ fn all_volumes_grow_by_half_when_one_is_three_quarters_full() {
     };
     let next_gib =
         |(desired, observed): (Desired, Observed)| next_expansion(&desired, &observed).map(|(_, size)| size);
-    assert_eq!(next_gib(cluster_using(9 * GIB)), None, "there is no maximum");
+    assert_eq!(next_gib(cluster_using(9 * GIB)), None, "volumes grow only if a maximum size is set");
     assert_eq!(next_gib(with_max_gib(100, cluster_using(7 * GIB))), None);
     assert_eq!(next_gib(with_max_gib(12, cluster_using(8 * GIB))), Some(12));
     assert_eq!(next_gib(with_max_gib(10, cluster_using(9 * GIB))), None);
@@ -79,7 +80,7 @@ fn all_volumes_grow_by_half_when_one_is_three_quarters_full() {
     }
     assert_eq!(next_expansion(&desired, &observed), None, "the expansion is in progress");
     observed.volumes.iter_mut().for_each(|volume| volume.actual_bytes = volume.bytes);
-    assert_eq!(next_expansion(&desired, &observed), None);
+    assert_eq!(next_expansion(&desired, &observed), None, "the enlarged volumes have enough room");
     if let Observation::Serving(node) = &mut observed.pods[0].node {
         node.status.disk_bytes_total = 10 * GIB;
     }
@@ -93,6 +94,7 @@ fn the_eviction_policy_is_published_in_the_ring_and_requires_data_level_5() {
     // The volumes have already grown beyond the size in the spec.
     resource.status.get_or_insert_default().volume_size = Some("2Gi".to_owned());
     let default_image = Some("node:1");
+    // `policy` is the ring's policy for client writes, which includes the eviction settings.
     world.desired.policy = validate(&resource, default_image).unwrap().policy;
     world.converge();
     let ring = from_json(to_json(world.ring().unwrap()).as_bytes()).unwrap();

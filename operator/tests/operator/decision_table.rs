@@ -136,6 +136,7 @@ fn first_ring_rows() -> Vec<(&'static str, Situation)> {
     ]
     .into_iter()
     .map(|(text, (mut desired, observed))| {
+        // One row also needs a different desired state: four replicas, although there are five volumes.
         if text.contains("beyond the desired") {
             desired.replicas = 4;
         }
@@ -185,7 +186,8 @@ fn recreated(replicas: u32) -> World {
     world
 }
 
-/// The previous cluster was deleted, but its `StatefulSet` was left behind.
+/// The previous cluster was deleted, but its `StatefulSet` was left behind. `deletes_claims` is whether the retention policy of
+/// the `StatefulSet` would delete the volume claims with it.
 fn leftover_stateful_set(deletes_claims: bool, owned_claims: &[&str]) -> Situation {
     let mut world = converged(3);
     world.recreate();
@@ -517,7 +519,7 @@ fn claims_deleted_with_replication_factor(n: u8) -> Situation {
 fn data_loss_rows() -> Vec<(&'static str, Situation)> {
     let mut reported = all_lost();
     let (desired, observed) = situation(&reported);
-    // Record the data loss that the planner detects in the status.
+    // Make the status report the data loss that the planner has detected.
     reported.loss = plan(&desired, &observed, NEW_HASH_KEY).loss(&observed).cloned();
     vec![
         ("all volumes are lost", situation(&all_lost())),
@@ -660,7 +662,7 @@ fn host_gone_for(seconds: usize) -> Situation {
             break;
         }
     }
-    // If the loop has replaced the volume, lose the new one too, so that the replacement is still to be decided.
+    // The row must show the planner's decision about a lost volume. The loop may have replaced that volume, so lose the host again.
     world.lose_host(1);
     world.tick();
     with_observed(&world, |observed| pod(observed, 1).unscheduled_seconds = Some(seconds as u64))

@@ -5,7 +5,8 @@
 //! indexed by ordinal, and a `silent` pod does not respond.
 //!
 //! An *incarnation* is the ID of a node's data directory. `world.destroyed` holds the incarnations whose data no longer exists, and
-//! `world.abandoned_incarnations` holds the ones that an administrator has abandoned with `GIVE_UP_ANNOTATION`.
+//! `world.abandoned_incarnations` holds the ones that an administrator has abandoned with `GIVE_UP_ANNOTATION`. `world.loss` is the
+//! data loss that the cluster's status reports, if any.
 
 use crate::world::node::PARTS;
 use crate::world::{PARTITIONS, World};
@@ -84,7 +85,7 @@ fn partitions_that_lost_all_replicas_are_counted() {
     worst_triple.into_iter().for_each(|ordinal| world.lose_volume(ordinal));
     tick_until_serving(&mut world);
     assert_eq!(world.loss.as_ref().map(|loss| loss.partitions), Some(partitions_lost_with(&worst_triple)));
-    // Losing two of three replicas is not reported as data loss.
+    // Losing two of three replicas is not reported as data loss. If it were, `converge` would panic.
     let mut other = World::new(3, 33);
     other.converge();
     [0, 1].into_iter().for_each(|ordinal| other.lose_volume(ordinal));
@@ -111,11 +112,12 @@ fn copied_data_is_not_lost_when_its_sources_are() {
 
 #[test]
 fn operator_waits_for_released_volumes_to_be_rebound() {
-    // The operator must wait even with a write quorum of 3, because a transaction's writes may be on only two of the three replicas.
+    // One rebound volume is not enough, even with a write quorum of 3: a transaction's writes may be on only the other two volumes.
     [2, 3].into_iter().for_each(check_waits_for_volumes);
 }
 
-/// A volume is *released* if its PVC was deleted, but the volume itself was retained.
+/// Checks that the operator leaves the ring unchanged until the *released* volumes are rebound. A volume is released if its PVC was
+/// deleted, but the volume itself was retained.
 fn check_waits_for_volumes(write_quorum: u8) {
     let mut world = World::new(3, 34);
     world.desired.quorums.w = write_quorum;

@@ -1,5 +1,8 @@
 //! Integration tests of the operator's decisions, its writes to the Kubernetes API, and the status that it reports. Only
-//! `api_server` needs Kubernetes. `fake_api` is a fake API server, and `world` is an in-memory cluster for the other tests.
+//! `api_server` needs Kubernetes. The other tests can use `fake_api`, a fake API server, and `world`, an in-memory cluster.
+//!
+//! `closed_loop` runs the operator's decisions against `world`, and `pairs` interrupts each kind of change with every other.
+//! `guests` tests how backup and restore Jobs are built, and `losses` tests the loss of volumes, hosts and data.
 //!
 //! All tests are in one binary, so that the libraries are linked only once.
 

@@ -55,7 +55,7 @@ fn example_stateful_set_matches_the_golden_file() {
     let path = "tests/operator/objects/stateful_set.yaml";
     let removed_members = BTreeSet::new();
     let stateful_set = with_replicas(built(PLAIN).stateful_set, 3, &removed_members);
-    // Omit the annotation `built-from`. It is only a hash of the other fields, the *fingerprint*.
+    // Omit the annotation `built-from`. It only holds the object's *fingerprint*, which is a hash of the other fields.
     let mut value = serde_json::to_value(&stateful_set).unwrap();
     value["metadata"]["annotations"].as_object_mut().unwrap().remove("annulus.dev/built-from").unwrap();
     let yaml = serde_saphyr::to_string(&value).unwrap();
@@ -272,7 +272,7 @@ fn numeric_size_and_empty_storage_class_are_accepted() {
     assert_eq!((storage.size.as_str(), storage.storage_class_name.as_deref()), ("39696061952", Some("")));
 }
 
-/// The Secret's volume is not `optional`, so that no client is admitted before the users are loaded.
+/// The Secret's volume must not be `optional`. If it were, a pod could start and admit clients before the users are loaded.
 #[test]
 fn users_come_from_a_secret() {
     for (auth, name, key, is_generated, is_login_optional) in [

@@ -1,11 +1,14 @@
 //! Tests standby clusters across reconciliations: which Job may write, and when clients are admitted.
 //!
 //! A *standby* cluster *follows* another cluster: a Job keeps restoring that cluster's newest backup. Its *recovery point*, `up_to`,
-//! is the time up to which it has the data. Unsetting `spec.restore.follow` *promotes* the standby, which admits clients after a
-//! final restore.
+//! is the time up to which it has the data. Unsetting `spec.restore.follow` *promotes* the standby: it runs a final restore, and
+//! then admits clients.
 //!
 //! `JobsWorld` simulates a cluster's Jobs, and `reconcile` returns the Jobs to create and delete. A restore starts only once the
 //! status has a ring. `observed.restoring` names the Jobs whose pods may still write, and `names()` returns the names of all Jobs.
+//!
+//! `is_awaiting_restore` means that the client Service selects no pods. `is_closed_to_clients` means that clients that bypass the
+//! Service are blocked too.
 
 use crate::backups::{JobsWorld, arguments, at, defaults, job};
 use crate::fake_api::ApiServer;
@@ -47,7 +50,7 @@ fn standby_admits_clients_only_after_promotion() {
     assert!(!is_following(&world.cluster), "no backup has been restored yet");
     assert_eq!(report_progress(&mut world, JobPhase::Running, Some(7)), None);
     assert!(is_following(&world.cluster) && is_awaiting_restore(&world.cluster));
-    // The pod may be gone for a while, and the recovery point that it reported remains valid.
+    // The Job's pod disappears. The recovery point that the pod reported must stay in the status.
     assert_eq!(report_progress(&mut world, JobPhase::Waiting, None), Some("NotFollowing"));
     let restore_status = world.status().restore.clone().unwrap();
     assert_eq!(restore_status.up_to, Some(Time(at(7))));
@@ -60,7 +63,7 @@ fn standby_admits_clients_only_after_promotion() {
     world.cluster.spec.restore.as_mut().unwrap().follow = false;
     world.observed.restoring = world.names();
     let plan = world.reconcile();
-    assert_eq!((plan.create.len(), plan.delete.len()), (0, 1), "two Jobs would write concurrently");
+    assert_eq!((plan.create.len(), plan.delete.len()), (0, 1), "the old Job must stop before the next starts");
     world.observed.restoring.clear();
     let final_restore = world.reconcile().create.remove(0);
     assert!(!arguments(&final_restore.spec.unwrap().template).contains(&"--follow".to_owned()));
@@ -68,7 +71,7 @@ fn standby_admits_clients_only_after_promotion() {
         is_awaiting_restore(&world.cluster) && !is_following(&world.cluster),
         "the newest backup is not completely restored yet"
     );
-    assert!(is_closed_to_clients(&world.cluster), "direct writes to a node would be deleted");
+    assert!(is_closed_to_clients(&world.cluster), "the final restore would delete writes sent to a node");
     world.finish_jobs(JobPhase::Succeeded, "");
     world.reconcile();
     assert!(!is_awaiting_restore(&world.cluster) && !is_closed_to_clients(&world.cluster));
@@ -93,7 +96,7 @@ fn clients_stay_blocked_while_the_pod_of_a_cancelled_restore_runs() {
     assert!(!is_awaiting_restore(&world.cluster) && !may_have_jobs(&world.cluster));
 }
 
-/// The pod may keep writing while its host is unreachable, even if its Job was deleted or recreated with the same name.
+/// A restore's pod may keep writing while its host is unreachable, even if its Job was deleted or recreated with the same name.
 #[tokio::test]
 async fn pod_of_a_deleted_job_blocks_clients_and_new_restores() {
     let (server, pods_path) = (ApiServer::default(), "/api/v1/namespaces/shop/pods");
@@ -109,7 +112,7 @@ async fn pod_of_a_deleted_job_blocks_clients_and_new_restores() {
         server.insert(pods_path, json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [pod]}));
         world.cluster.spec.restore.as_mut().unwrap().follow = follow;
         world.observed = observe::jobs(&server.client(), &world.cluster, Duration::from_secs(1)).await.unwrap();
-        assert_eq!(world.reconcile().create.len(), jobs_created, "its pod is {phase}, follow: {follow}");
+        assert_eq!(world.reconcile().create.len(), jobs_created, "old pod: {phase}, follow: {follow}");
         assert!(is_awaiting_restore(&world.cluster));
     }
 }
@@ -194,8 +197,8 @@ fn standby_stays_closed_if_restore_is_removed_before_promotion() {
 #[test]
 fn old_primary_is_fenced_while_its_backups_find_a_failover_marker() {
     let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
-    // The number of labels in the client Service's selector, the number of ingress rules, and whether the pods are marked as closed.
-    // Fencing adds a label that no pod has, and removes the ingress rule for clients.
+    // Each tuple has the number of labels in the client Service's selector, the number of ingress rules, and whether the pods are
+    // marked as closed. Fencing makes the selector require a label that no pod has, and removes the ingress rule for clients.
     let (open, fenced) = ((3, 3, false), (4, 2, true));
     let client_access = |world: &JobsWorld| {
         let claim_size = None;

@@ -1,8 +1,8 @@
 //! Tests the status in scenarios such as scaling out, unresponsive nodes and an invalid spec.
 //!
 //! `World::new(nodes, seed)` simulates a Kubernetes cluster with Annulus nodes. `world.desired` is the spec. `tick` runs one
-//! reconciliation, and `converge` ticks until the cluster matches the spec. A `silent` pod does not respond. A ring has a `target`
-//! while it is being rebalanced.
+//! reconciliation, and `converge` ticks until the cluster matches the spec. A `silent` pod does not respond. The *ring* assigns the
+//! data, in *partitions*, to the nodes. It has a `target` while it is being rebalanced.
 
 use crate::world::{PARTITIONS, World};
 use annulus_operator::crd::{
@@ -54,7 +54,8 @@ pub fn compute_status(
     compute_status_with_leftovers(observed, plan, spec_error, cluster, now_seconds, &[])
 }
 
-/// `left_volumes` are volumes of an earlier cluster with the same name, which this cluster has not adopted.
+/// `left_volumes` are volumes of an earlier cluster with the same name. This cluster has not *adopted* them: it does not use
+/// their data.
 fn compute_status_with_leftovers(
     observed: &Observed,
     plan: &Plan,
@@ -125,6 +126,7 @@ fn status_tracks_the_progress_of_a_scale_out() {
     }
     let moves = world.ring().unwrap().target.as_ref().unwrap().replica_moves;
     let started = update_status(&world, &mut cluster, 110).rebalance.unwrap();
+    // `from` and `to` are numbers of members. `bytes_before` is the size of all stored data, and `bytes_total` the amount to move.
     assert_eq!((started.from, started.to), (3, 5));
     assert_eq!(started.bytes_before, 3 * PARTITION_BYTES * i64::from(PARTITIONS));
     assert_eq!(started.bytes_total, PARTITION_BYTES * i64::from(moves));
@@ -150,7 +152,8 @@ fn status_tracks_the_progress_of_a_scale_out() {
     assert_eq!(after.ring.unwrap().members, 5);
 }
 
-/// The estimate is based on the data size at the start, with three replicas. It must not change as partitions gain replicas.
+/// The bytes to move are estimated from the data size at the start, when each partition has three replicas. The estimate must not
+/// change as partitions gain replicas. `bytes_minimum` is the least that any equally balanced placement would have to move.
 #[test]
 fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     let (mut world, mut cluster) = (World::new(5, 3), cluster());
@@ -178,7 +181,8 @@ fn bytes_to_move_are_estimated_once_when_replication_factor_grows() {
     assert_eq!((last.bytes_moved, last.bytes_minimum), (started.bytes_total, started.bytes_minimum));
 }
 
-/// The spec has the deprecated field `parallelMoves`. The status has only `since`, the former name of `targetEpoch`.
+/// The spec has the deprecated field `parallelMoves`. The status lacks `targetEpoch`, and has that value under its former name,
+/// `since`.
 #[test]
 fn resource_from_an_earlier_release_is_supported() {
     let (mut world, mut cluster) = (World::new(3, SEED), cluster());
@@ -271,7 +275,7 @@ fn an_event_names_the_pods_that_are_removed() {
     }
 }
 
-/// The status must keep its ring when the ring's `ConfigMap` is lost, because that entry shows that the cluster is not new.
+/// `status.ring` must remain when the ring's `ConfigMap` is lost, because that field shows that the cluster is not new.
 #[test]
 fn a_lost_ring_stays_in_the_status() {
     let (mut world, mut cluster) = (World::new(3, SEED), cluster());
@@ -311,7 +315,7 @@ fn a_node_that_restarts_does_not_degrade_the_cluster() {
     assert_eq!(
         status_with_pods(&|pods| drop(pods.remove(1))),
         restarting,
-        "its replacement is about to be created"
+        "the deleted pod is about to be recreated"
     );
     let start = |pod: &mut Pod| {
         silence(pod);
@@ -322,7 +326,7 @@ fn a_node_that_restarts_does_not_degrade_the_cluster() {
     assert_eq!(
         status_with_pods(&|pods| pods[1..].iter_mut().for_each(start)),
         degraded,
-        "the planner never restarts two pods at once"
+        "two starting pods are not a planned restart"
     );
     let lose_host = |pod: &mut Pod| {
         terminate(pod);
@@ -348,7 +352,8 @@ fn member_volume_stays_in_the_status_until_the_member_is_replaced() {
         world.tick();
         assert_eq!(update_status(&world, &mut cluster, now_seconds).volumes, before);
     }
-    // An administrator abandons the original volumes, so the operator replaces their members.
+    // An administrator abandons the original volumes, so the operator replaces their members. An incarnation is the ID of the data
+    // on a volume.
     world.abandoned_incarnations = world.released.values().map(|volume| volume.node.incarnation).collect();
     world.destroyed = world.abandoned_incarnations.clone();
     world.converge();
@@ -518,6 +523,8 @@ fn the_degraded_condition_agrees_with_the_phase() {
     assert_eq!((now.phase.as_deref(), condition(&now, "Degraded")), (Some("Degraded"), ("True", "DataLost", 100)));
 }
 
+/// A ring's *policy* restricts client writes, and requires the data level `DATA_LEVEL_POLICY`. A standby's policy is read-only until
+/// the standby is promoted.
 #[test]
 fn a_promoted_standby_is_available_only_once_its_nodes_accept_writes() {
     let (mut world, mut cluster) = (World::at_level(DATA_LEVEL_POLICY), cluster());
@@ -529,7 +536,7 @@ fn a_promoted_standby_is_available_only_once_its_nodes_accept_writes() {
     assert_eq!(condition(&update_status(&world, &mut cluster, 101), "Available"), ("True", "QuorumsUp", 101));
 }
 
-/// A ring's *policy* restricts client writes. Nodes of earlier releases would refuse a ring that has one.
+/// Nodes of earlier releases would refuse a ring that has a policy.
 #[test]
 fn a_ring_of_an_earlier_data_level_has_no_policy() {
     let mut world = World::at_level(DATA_LEVEL_POLICY - 1);
@@ -542,8 +549,8 @@ const ALERTS: &str = include_str!("../../../charts/annulus/files/alerts.yaml");
 const STATUS_REFERENCE: &str = include_str!("../../../docs/reference/status.md");
 const REASON_SOURCE: &str = include_str!("../../../crates/planner/src/reason.rs");
 
-/// Each status reason that needs manual action (`needs_help`) is marked as such in the reference, and has an alert. The test finds
-/// the reasons by parsing the source of two functions in `reason.rs`.
+/// Each status reason that needs manual action (`needs_help`) must be marked as such in `STATUS_REFERENCE`, and have an alert. The
+/// test finds the reasons by parsing the source of two functions in `reason.rs`.
 #[test]
 fn reasons_that_need_manual_action_are_documented_and_have_alerts() {
     let function_body =

@@ -39,8 +39,8 @@ pub struct Outcome {
     pub lost_keys: u64,
     /// Keys for which at least one node returns a value that was never written.
     pub invented: u64,
-    /// Reads during the faults that missed an acknowledged write. With r + w > n, this is possible only if fallbacks substituted
-    /// for replicas.
+    /// Reads that missed an acknowledged write while the clients were running. With r + w > n, this is possible only if fallbacks
+    /// substituted for replicas.
     pub stale: u64,
 }
 
@@ -108,7 +108,8 @@ pub async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
     redis::Client::open(format!("redis://{address}/"))?.get_multiplexed_async_connection_with_config(&config).await
 }
 
-/// Waits until each of three nodes has all acknowledged writes locally. Returns the final numbers of lost and invented keys.
+/// Waits until each of the three nodes stores every acknowledged write, or until `CONVERGENCE_TIMEOUT` has passed. Returns the final
+/// numbers of lost and invented keys.
 async fn wait_until_converged(cluster: &Cluster, ledger: &Ledger) -> anyhow::Result<(u64, u64)> {
     let started = Instant::now();
     loop {

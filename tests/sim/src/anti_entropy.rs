@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const KEY: &[u8] = b"alone";
-/// Time for anti-entropy to find all replicas equal before the check starts.
+/// Delay before the check starts, during which anti-entropy compares the replicas and finds no difference.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Time within which the object must spread. Replicas that were equal are compared again after a minute in any case. This timeout is
 /// shorter, so the check passes only if the new object itself triggers a comparison.
@@ -50,7 +50,8 @@ pub async fn check_object_spreads(shared: &Arc<Shared>) {
 /// Sends a node an object to merge, as a peer would.
 async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
     let Some(view) = shared.view() else { return Ok(()) };
-    // An incarnation is a node's unique ID. The fake peer uses it in its handshake, and as the writer (`Actor`) of the value.
+    // Pose as a peer with a random *incarnation*, a node's unique ID. It identifies the sender in the handshake, and the writer
+    // (`Actor`) of the value.
     let fake_incarnation = shared.random();
     let value = Value {
         timestamp: Hlc::from_wall(shared.wall_ms(node)),

@@ -2,7 +2,7 @@
 //!
 //! A seed determines everything: the cluster, the clients' requests, network delays and losses, crashes, power losses, clocks and
 //! scaling. The nodes run the production code in one thread, on simulated sockets and disks. The same seed reproduces a run
-//! bit for bit. See this crate's `README.md`.
+//! bit for bit. This crate's `README.md` describes the main modules.
 
 pub mod anti_entropy;
 pub mod check;

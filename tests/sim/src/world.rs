@@ -112,6 +112,7 @@ async fn drive(shared: Arc<Shared>) -> anyhow::Result<()> {
     while shared.phase() == Phase::Start {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    // A scripted scenario replaces the random clients and faults with a fixed sequence.
     match shared.scenario.scripted {
         Some(scripted) => scripted.run(&shared).await?,
         None => run_chaos_phase(&shared).await?,
@@ -143,7 +144,9 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
     let deadline = trace::now() + shared.scenario.chaos_duration;
     while trace::now() < deadline {
         tokio::time::sleep(DURABILITY_CHECK_INTERVAL).await;
+        // Each acknowledged write must be on enough disks.
         check::still_durable(shared);
+        // Every read quorum must have each write that a strict quorum has acknowledged.
         check::lists_hold_writes(shared);
     }
     shared.enter_phase(Phase::Healing);
@@ -153,8 +156,7 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `still_durable` checks that each acknowledged write is on enough disks. `lists_hold_writes` checks that every read quorum has each
-/// acknowledged write that used a strict quorum. The last two checks run for only some seeds.
+/// Checks the settled cluster. The checks of anti-entropy and of metadata size run for only some seeds.
 async fn run_final_checks(shared: &Arc<Shared>) {
     shared.enter_phase(Phase::Checking);
     check::still_durable(shared);

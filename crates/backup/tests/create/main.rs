@@ -2,6 +2,7 @@
 //!
 //! A backup reads from the nodes through *exports*, which are streams of pages of keys. `cluster(pages_left, page_time)` creates
 //! three nodes with `KEYS` keys. Each page takes `page_time` to read, and one export fails after a total of `pages_left` pages.
+//! `cluster.0` is the state of the in-memory cluster.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod cut;
@@ -79,8 +80,8 @@ async fn backup_has_each_key_once_although_a_replica_is_killed() {
     }
 }
 
-/// A backup normally starts exports before it needs their data. If the destination is slow, these exports sit idle and nodes abort
-/// them, so reading ahead after a failure could cause the next failure.
+/// A backup normally *reads ahead*: it starts exports before it needs their data. If the destination is slow, these exports sit idle
+/// and nodes abort them. A backup that continued to read ahead after a failure could therefore fail again and again.
 #[tokio::test]
 async fn nothing_is_read_ahead_after_a_failure() {
     let (_temp_dir, to) = directory();
@@ -132,7 +133,7 @@ async fn backup_whose_registration_is_dropped_completes_with_a_warning() {
         while progress.report().keys == 0 {
             tokio::task::yield_now().await;
         }
-        // The backup registered under the number 1, so its renewals now fail.
+        // `number` is the only registration ID that the cluster renews. The backup's ID is 1, so its renewals now fail.
         cluster.0.number.store(2, Relaxed);
     });
     let manifest = ended.unwrap();
@@ -145,7 +146,7 @@ async fn backup_whose_registration_is_dropped_completes_with_a_warning() {
 async fn cluster_that_rejects_writes_is_still_backed_up() {
     let (temp_dir, to) = directory();
     let (cluster, progress) = (cluster_at(DATA_LEVEL_4, NO_FAILURE, Duration::ZERO), Progress::default());
-    // Zero makes the cluster reject the write that registers the backup.
+    // A registration ID of zero makes the cluster reject the write that registers the backup.
     cluster.0.number.store(0, Relaxed);
     assert_has_all_keys(&temp_dir, &create(cluster, &to, &options("one"), &progress).await.unwrap());
     assert!(progress.report().message.contains("may be missing"), "{}", progress.report().message);
@@ -180,8 +181,8 @@ async fn old_backups_are_deleted_after_a_new_one_and_names_are_not_reused() {
     assert_eq!(names().await, ["d", "b"]);
 }
 
-/// Retention spares a backup with more than twice as many keys as the new one, because it may predate a data loss. It also spares
-/// the backups of another cluster, such as a deleted cluster that had the same name.
+/// Retention spares an old backup with more than twice as many keys as the new backup, because data may have been lost in between.
+/// Retention also spares the backups of another cluster, such as a deleted cluster that had the same name.
 #[tokio::test]
 async fn older_backups_that_may_have_more_data_are_retained() {
     let (temp_dir, to) = directory();
@@ -206,8 +207,8 @@ async fn older_backups_that_may_have_more_data_are_retained() {
     assert!(progress.report().message.starts_with("whole from "), "{}", progress.report().message);
 }
 
-/// Failed backups would otherwise accumulate, because each has a different name, and retention deletes nothing until a backup
-/// succeeds. The limit is 12 hours without a write, so a backup that is still writing after a day is not deleted.
+/// An incomplete backup is deleted after 12 hours without a write, regardless of when it started. Failed backups would otherwise
+/// accumulate, because each has a different name, and retention deletes nothing until a backup succeeds.
 #[tokio::test]
 async fn incomplete_backups_are_deleted_after_a_long_time_without_writes() {
     let (temp_dir, to) = directory();
@@ -310,7 +311,8 @@ async fn retention_keeps_the_last_backup_before_a_loss_and_skips_a_corrupt_manif
 async fn retention_keeps_the_backup_that_is_named_as_the_last_before_a_loss() {
     let (temp_dir, to) = directory();
     let (cluster, keep) = (cluster(NO_FAILURE, Duration::ZERO), Retention { newest: Some(1), days: None });
-    // Only the operator sets `before_loss`. "later" stands for a backup that an administrator starts by hand, without that option.
+    // The operator sets `before_loss` to the name of the last backup that predates the loss. "later" stands for a backup that an
+    // administrator starts by hand, without that option.
     for (name, before_loss) in [("before", None), ("confirmed", Some("before")), ("later", None)] {
         cluster.0.now_ms.fetch_add(60_000, Relaxed);
         let before_loss = before_loss.map(str::to_owned);

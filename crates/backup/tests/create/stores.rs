@@ -1,8 +1,9 @@
 //! Backups to object stores that execute requests but lose the response, or that grant few permissions.
 //!
-//! `ObjectStore::start` runs a fake S3 server, and returns it as a `Served`. Its closure decides how to handle each request, given
-//! the request's kind (`Action`), its 1-based number among requests of that kind, and its headers. `Begin`, `Part`, `Complete` and
-//! `Abort` are the steps of a multipart upload. `cluster` creates an in-memory Annulus cluster with `KEYS` keys.
+//! `ObjectStore::start` runs a fake S3 server, and returns a handle of type `Served`. The closure passed to `start` decides how to
+//! handle each request, given the request's kind (`Action`), its 1-based number among requests of that kind, and its headers.
+//! `Handling::Served` executes the request normally. `Begin`, `Part`, `Complete` and `Abort` are the steps of a multipart upload.
+//! `cluster` creates an in-memory Annulus cluster with `KEYS` keys.
 
 use crate::memory::{KEYS, cluster};
 use crate::object_store::{Action, Handling, ObjectStore, Served};
@@ -14,6 +15,8 @@ use std::time::Duration;
 const NEVER_FAIL: i64 = -1;
 /// Makes the nodes of `cluster` respond immediately.
 const NO_DELAY: Duration = Duration::ZERO;
+/// Adds no environment variables to the S3 client's defaults.
+const NO_EXTRA_VARIABLES: &[(&str, &str)] = &[];
 
 /// Takes a backup. If `keep` is set, only that many of the newest backups are retained.
 async fn take_backup(
@@ -23,17 +26,17 @@ async fn take_backup(
     progress: &Progress,
 ) -> Result<Manifest, Error> {
     let cluster = cluster(NEVER_FAIL, NO_DELAY);
-    // Advance the clock by the first letter of the name, so that backups start in alphabetical order.
+    // Derive the start time from the first letter of the name, so that the backup "b" is newer than "a".
     cluster.0.now_ms.fetch_add(60_000 * u64::from(name.as_bytes()[0]), Relaxed);
     let keep = Retention { newest: keep, days: None };
     let options = Options { name: Some(name.to_owned()), keep, file_bytes: 5_000, ..Options::default() };
-    create(cluster, &server.directory(&[])?, &options, progress).await
+    create(cluster, &server.directory(NO_EXTRA_VARIABLES)?, &options, progress).await
 }
 
 /// Asserts that the backup is complete and intact, and that the store contains only its data files and its manifest.
 async fn assert_only_backup(server: &Served, manifest: &Manifest) {
     assert_eq!(manifest.keys, KEYS as u64);
-    let directory = server.directory(&[]).unwrap().child(&manifest.name);
+    let directory = server.directory(NO_EXTRA_VARIABLES).unwrap().child(&manifest.name);
     let corrupt = verify(&directory, manifest, None).await.unwrap();
     assert!(corrupt.is_empty(), "{corrupt:?}");
     assert_eq!(server.files().len(), manifest.files.len() + 1, "nothing else is left: {:?}", server.files());
@@ -78,7 +81,7 @@ async fn lost_upload_is_rewritten_under_a_new_name() {
         let server = server.await;
         let manifest = take_backup(&server, "one", None, &Progress::default()).await.unwrap();
         assert_only_backup(&server, &manifest).await;
-        assert!(manifest.files[2].name != "00003.rdb.gz", "a late upload may still create that name");
+        assert!(manifest.files[2].name != "00003.rdb.gz", "the name of the lost upload must not be reused");
         assert!(
             server.count(Action::Begin) <= manifest.files.len() + 2,
             "the backup resumes after the last complete file"
@@ -98,8 +101,9 @@ async fn backup_without_delete_permission_completes_and_reports_leftovers() {
     take_backup(&server, "b", Some(1), &progress).await.unwrap();
     let message = progress.report().message;
     assert!(message.contains("is complete") && message.contains("demo/b/unfinished.json, demo/a"), "{message}");
+    // The message must have the store's error code, but not the XML of its response.
     assert!(message.contains("AccessDenied") && !message.contains('<'), "{message}");
-    assert_eq!(backups(&server.directory(&[]).unwrap()).await.unwrap().len(), 2);
+    assert_eq!(backups(&server.directory(NO_EXTRA_VARIABLES).unwrap()).await.unwrap().len(), 2);
 }
 
 #[tokio::test]

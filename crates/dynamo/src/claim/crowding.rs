@@ -2,9 +2,11 @@
 //!
 //! Each partition has an *owner*, its first replica. Two partitions are *near* each other if they are at most n − 1 positions apart on
 //! the ring, where n is the replication factor. When a member leaves, each of its partitions goes to a member that owns no partition
-//! near it. With more than 2n members, such a member always exists. With fewer, member b can take over its share from member a only if
-//! enough of a's partitions are not near b's. Otherwise, the pair (a, b) is *crowded*. The worst case is a ring whose owners repeat
-//! in a fixed order. The counts here are by zone; if zones are unknown, each member is its own zone.
+//! near that partition. With more than 2n members, such a member always exists. With fewer, suppose that member `a` leaves. Member `b`
+//! can take over a fair share of `a`'s partitions only if enough of them are not near `b`'s. Otherwise, the pair (a, b) is *crowded*.
+//! The worst case is a ring whose owners repeat in a fixed order.
+//!
+//! This module counts by zone instead of by member. If zones are unknown, each member is its own zone.
 
 use super::problem::Problem;
 use crate::preference::DenseId;
@@ -29,7 +31,7 @@ impl Crowding {
         let members_by_zone = &problem.fair.zones;
         let (n, zone_count) = (problem.rule.n, members_by_zone.len());
         let mut near_max = Vec::new();
-        // `per_zone` is the number of replicas that every zone gets of each partition.
+        // Every zone gets `per_zone` replicas of each partition. That number is 0 if there are too many zones for each to get one.
         let has_more_zones_than_replicas = problem.rule.per_zone == 0;
         // More than 2n zones are never crowded. The limit of 64 comes from the bit set in `each_pair`.
         if has_more_zones_than_replicas && (n + 2..=2 * n).contains(&zone_count) && zone_count <= 64 {

@@ -7,14 +7,14 @@ use super::optimize::Random;
 /// Returns the item at each position.
 ///
 /// With k items, turn j of item i is due at the fraction `(j + i/k) / counts[i]` of the circle, and turns are sorted by that
-/// fraction. Items with equal counts keep the same order all the way round. An item with one extra turn overtakes each other item
-/// once, and the offsets i/k spread these events around the circle. Two turns of an item are therefore never much closer than k
-/// positions.
+/// fraction. Items with equal counts keep the same order all the way round. An item with one extra turn overtakes each of the
+/// others once, and the offsets i/k make it overtake them at different points of the circle. If the counts differ by at most one, two
+/// turns of an item are therefore never much closer than k positions.
 pub(super) fn sequence(counts: &[usize]) -> Vec<usize> {
     let k = counts.len();
     let mut turns: Vec<(usize, usize)> =
         counts.iter().enumerate().flat_map(|(item, &count)| (0..count).map(move |turn| (item, turn))).collect();
-    // The numerator and denominator of the fraction at which a turn is due, multiplied by k.
+    // Returns k times the fraction at which a turn is due, as a numerator and a denominator.
     let due = |(item, turn): (usize, usize)| ((turn * k + item) as u64, counts[item] as u64);
     turns.sort_by(|&a, &b| {
         let ((a_num, a_den), (b_num, b_den)) = (due(a), due(b));
@@ -23,15 +23,17 @@ pub(super) fn sequence(counts: &[usize]) -> Vec<usize> {
     turns.into_iter().map(|(item, _)| item).collect()
 }
 
-/// Like [`sequence`], but varies the order while keeping two turns of an item `distance` positions apart where possible.
+/// Like [`sequence`], but varies the order. Where possible, at least `distance` other turns lie between two turns of an item.
 ///
 /// In a fixed order, each member would always have the same neighbours. If a member failed, a single node would be the fallback for
-/// all its partitions. If a member left, its neighbours could take over none of its partitions without owning two that are too close
-/// together. Each position is therefore filled at random from the items that are nearly due and have no turn nearby.
+/// all its partitions. If a member left, its neighbours could not take over its partitions, because they would then own partitions
+/// that are too close together.
+///
+/// Each position is therefore filled at random from the items that are nearly due and have no turn nearby.
 pub(super) fn shuffled(counts: &[usize], distance: usize, random: &mut Random) -> Vec<usize> {
     let positions: usize = counts.iter().sum();
-    // Cap the distance at the average spacing of the most frequent item. Adding `count_max / 8` rounds that spacing up if its
-    // fractional part is at least about 7/8, in which case a few turns end up closer than `distance`.
+    // Keep the distance below the average spacing of the most frequent item. Adding `count_max / 8` rounds that spacing up if
+    // its fractional part is at least about 7/8, in which case a few turns end up closer than `distance`.
     let count_max = counts.iter().copied().max().unwrap_or_default().max(1);
     let distance = distance.min(counts.len().min((positions + count_max / 8) / count_max).saturating_sub(1));
     let mut assigned = vec![0; counts.len()];

@@ -1,11 +1,14 @@
 //! Exact fair shares: how many partition replicas each member should store (its *load*), and how many partitions it should own.
 //!
 //! The ring has Q partitions. Each has a preference list of n members, which starts with the partition's owner. The n·Q replicas
-//! are distributed in proportion to the members' weights, under two constraints. A member appears in a list at most once. A zone
-//! of c members contributes at least min(c, `per_zone`) members to every list, and at most one more (see [`ZoneRule`]).
+//! are distributed in proportion to the members' weights, under two constraints:
 //!
-//! A member's share of owned partitions is then 1/n of its load: ideally, each list consists of the owners of n consecutive
-//! partitions, so a member is in n lists for each partition that it owns.
+//! * A member appears in a list at most once.
+//! * Each list is spread evenly over the zones. [`ZoneRule`] computes a number `per_zone`. Every zone contributes that many members
+//!   to each list, or all its members if it has fewer. A zone may contribute one extra member.
+//!
+//! The number of partitions that a member should own is its load divided by n. The reason is that each list ideally consists of the
+//! owners of n consecutive partitions, so a member is in n lists for each partition that it owns.
 
 use super::Candidate;
 use crate::preference::{Zone, ZoneRule};
@@ -55,6 +58,7 @@ impl FairShares {
         let member_zones: Vec<Zone> = members.iter().map(|member| member.zone).collect();
         let owns_a_partition = |_: usize| true;
         let rule = ZoneRule::new(&member_zones, &owns_a_partition, n);
+        // `rule.zone` has the zone number of each member. Zones are numbered consecutively from 0.
         let mut zones = vec![Vec::new(); rule.zone.iter().max().map_or(0, |last| last + 1)];
         for (member, &zone) in rule.zone.iter().enumerate() {
             zones[zone].push(member);
@@ -96,8 +100,8 @@ impl FairShares {
     /// Returns the number of partitions that each member should own. `owned` is the number that each owns now. The share of each
     /// member and of each zone is rounded down or up, so that as few partitions as possible have to move.
     ///
-    /// Rounding up is free for a member that already owns enough partitions, and costs one move otherwise. Among the zones that
-    /// may round either way, the zones with the lowest cost for one more partition round up. This greedy choice is optimal because
+    /// Rounding up is free for a member that already owns enough partitions, and costs one move otherwise. If several zones have a
+    /// fractional share, the zones for which one more partition is cheapest are rounded up. This greedy choice is optimal because
     /// each further partition of a zone costs at least as much as the previous one.
     pub(super) fn quotas(&self, owned: &[usize]) -> Vec<usize> {
         let n = self.rule.n;
@@ -144,8 +148,9 @@ struct Recipient {
 
 /// Distributes `total` in proportion to weight, within each recipient's bounds. The bounds must allow that total.
 ///
-/// This iterates as CSS flexbox layout does. It compares the total excess over the maximums with the total shortfall below the
-/// minimums, and fixes the shares on the side with the larger total at their bounds. It then redistributes the remainder.
+/// This iterates as CSS flexbox layout does. Each round compares the total excess over the maximums with the total shortfall below
+/// the minimums. If the excess is larger, the shares that are too large are fixed at their maximums. If the shortfall is larger, the
+/// shares that are too small are fixed at their minimums. In a tie, both are fixed. The next round distributes the remainder.
 ///
 /// No sum overflows: there are at most 2^16 weights of 32 bits, and `total.num` is at most 2^22 times `total.den`, which is 1 or a
 /// sum of weights.

@@ -1,7 +1,9 @@
 //! One step of a rebalance: collects all transitions that are currently safe into the next version of the ring document.
 //!
-//! The ring's *target* names the desired owner of each partition, which determines the partition's desired preference list. A
-//! moving partition has two lists, and both receive writes: the *serving* list (`preference`), which also serves reads, and a
+//! The ring's *target* names the desired *owner* (first replica) of each partition. The desired preference lists follow from the
+//! owners. A *report* is the status of a node that has responded. A `Change` summarises a step.
+//!
+//! A moving partition has two lists, and both receive writes: the *serving* list (`preference`), which also serves reads, and a
 //! *pending* list. First the new list is pending and *filling*: its members copy the data. Then reads switch to the new list, and
 //! the old list is pending and *retiring* until no node reads from it. A partition's *placement epoch* is the ring epoch (version)
 //! in which its lists last changed.
@@ -32,6 +34,7 @@ pub fn advance(ring: &Ring, desired: &DesiredRing, reports: &Reports) -> Result<
     next.quorums = desired.quorums;
     next.level = ring.level.max(desired.level);
     next.copy_bytes_per_second = desired.copy_bytes_per_second;
+    // The policy says whether client writes are refused, and how keys are evicted. Low data levels do not support it.
     next.policy = desired.policy.at_level(next.level);
     let members_differ = membership::update(&mut next, desired, &mut change)?;
     if members_differ || n_differs {
@@ -74,6 +77,7 @@ enum Decision {
     Stay,
     /// The list has the same members in a different order, so no data moves.
     Reorder,
+    /// Starts filling the desired list.
     Start,
     /// Cancels the move, because the serving list is already the desired one.
     Cancel,
@@ -123,8 +127,9 @@ fn decide(
     }
 }
 
-/// Returns whether the move may start. Every new replica must have sent a report, and every report must show a ring that includes
-/// the target, and a connection to the new replicas. Otherwise a write could wait for a replica that is not connected yet.
+/// Returns whether the move may start. Every new replica must have sent a report. Every node that has sent a report must have
+/// installed the target, and must be connected to the new replicas. Without this check, a write could wait for a replica that is not
+/// connected yet.
 fn is_connected(
     context: &PartitionContext<'_>,
     placement: &Placement,
@@ -147,8 +152,8 @@ fn is_connected(
     complete
 }
 
-/// Returns whether every new replica has reported the partition as synced. If the list shrinks, the remaining replicas must
-/// report it too, because too few of the replicas that have a write might remain.
+/// Returns whether every new replica has reported the partition as synced. If the list shrinks, the remaining replicas must sync too:
+/// a write may be stored mostly on the replicas that leave.
 fn is_filled(
     context: &PartitionContext<'_>,
     placement: &Placement,
@@ -252,17 +257,17 @@ fn activate(ring: &mut Ring) {
 
 /// Returns the ring split into `wanted` partitions, if it has fewer and no move is in progress. Does not change the epoch.
 ///
-/// No key moves: each new partition inherits the lists of its parent, and deriving the lists from the new ring's owners gives the
-/// same members. The next target redistributes the new partitions. (Dynamo never changes the number of partitions: see strategy 3
-/// in §6.2 of its paper. The split follows linear hashing, Litwin 1980.)
+/// No key moves: each new partition inherits the lists of its parent. Recomputing the lists from the inherited owners would give the
+/// same members. The new partitions are redistributed when the next target is set. (Dynamo never changes the number of partitions:
+/// see strategy 3 in §6.2 of its paper. The split follows linear hashing, Litwin 1980.)
 fn split(ring: &Ring, wanted: PartitionCount) -> Option<Ring> {
     let current = ring.partitions.len();
     let wanted = wanted.get() as usize;
-    // There is a target whenever a move is in progress. Both counts are powers of two, so the larger is a multiple of the
-    // smaller.
+    // There is a target whenever a move is in progress.
     if ring.target.is_some() || current == 0 || wanted <= current {
         return None;
     }
+    // Both counts are powers of two, so the division is exact.
     let children = |placement: &Placement| std::iter::repeat_n(placement.clone(), wanted / current);
     let partitions = ring.partitions.iter().flat_map(children).collect();
     Some(Ring { partitions, ..ring.clone() })

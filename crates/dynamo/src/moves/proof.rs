@@ -63,10 +63,10 @@ pub enum RemovalBlocker {
     },
 }
 
-/// Checks whether `report` proves that the member of `ring` whose data directory has the ID `incarnation` can be removed.
+/// Checks whether `report` proves that a member can be removed from `ring`. `incarnation` is the ID of that member's data directory.
 ///
 /// # Errors
-/// Fails with the first reason why it cannot be removed.
+/// Fails with the first reason why the member cannot be removed.
 pub fn check_removable(ring: &Ring, incarnation: Uuid, report: &RemovalReport) -> Result<(), RemovalBlocker> {
     if report.cluster != ring.cluster {
         return Err(RemovalBlocker::OtherCluster);

@@ -3,15 +3,17 @@
 //!
 //! `q` is the number of partitions, and `n` is the replication factor. An assignment is *well spaced* if each partition's
 //! preference list is simply the owners of n consecutive partitions. `Cluster::of(size, q, n)` creates a model cluster, and
-//! `Cluster::step` runs `claim` on it, checks the balance and applies the result. In the returned `Step`, `claim.owner_changes` counts the
-//! partitions that change owner, `replica_moves` counts the replicas that must be copied, and `replica_moves_min` is its lower bound.
+//! `Cluster::step` runs `claim` on it, checks the balance and applies the result.
+//!
+//! In the returned `Step`, `claim.owner_changes` counts the partitions that change owner. `replica_moves` counts the replicas that
+//! must be copied, `replica_moves_min` is the lower bound for that count, and `ratio()` divides the count by the bound.
 
 use super::cluster::{Cluster, Random, Step, owner_only_lists};
 use dynamo::claim::{Candidate, claim};
 use dynamo::preference::MemberIndex;
 use proptest::prelude::*;
 
-/// Checks that a step moved as little as possible. These guarantees hold only for members with equal weights and no zones.
+/// Checks that a step moved as little data as possible. The checks are valid only for members with equal weights and no zones.
 fn check_minimal_movement(cluster: &Cluster, before: &Cluster, step: &Step, was_well_spaced: bool) {
     let leavers: Vec<MemberIndex> = before
         .members
@@ -31,7 +33,7 @@ fn check_minimal_movement(cluster: &Cluster, before: &Cluster, step: &Step, was_
         let newcomers = cluster.members.len() - before.members.len();
         assert!(
             (newcomers * share_min..=newcomers * (share_min + 1)).contains(&owner_changes),
-            "newcomers take their share"
+            "newcomers must take exactly their share of the partitions"
         );
     }
     let is_well_spaced = step.claim.spacing_violations == 0;
@@ -61,7 +63,7 @@ fn joins_and_leaves_move_minimally_at_every_size() {
         for (q, n) in [(64, 1 + size % 5), ([256, 1024][size % 2], 1 + (size + 2) % 5), (1024, 3)] {
             let mut cluster = Cluster::of(size, q, n);
             let mut well_spaced = cluster.step().claim.spacing_violations == 0;
-            assert!(well_spaced || size <= n, "a new ring of {size} with Q = {q} and n = {n}");
+            assert!(well_spaced || size <= n, "a new ring is badly spaced: {size} members, q = {q}, n = {n}");
             change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.join(1));
             change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.leave_at(size / 2));
             change_and_check(&mut cluster, &mut well_spaced, |cluster| cluster.join(2 + size % 4));
@@ -98,7 +100,10 @@ fn walks_between_5_and_20_members_never_break_the_spacing() {
                 }
             });
             let size = cluster.members.len();
-            assert_eq!(step.claim.spacing_violations, 0, "seed {seed}, {count} to {size} members");
+            assert_eq!(
+                step.claim.spacing_violations, 0,
+                "seed {seed}, {count} joined or left, now {size} members"
+            );
         }
     }
 }
@@ -139,7 +144,12 @@ fn walks_with_zones_stay_near_minimum_moves() {
                 (0..count).for_each(|_| cluster.leave_at(random.below(cluster.members.len())));
             }
             let step = cluster.step();
-            assert!(step.ratio() <= 1.1, "seed {seed}: {} of {}", step.replica_moves, step.replica_moves_min);
+            assert!(
+                step.ratio() <= 1.1,
+                "seed {seed}: {} moves, min {}",
+                step.replica_moves,
+                step.replica_moves_min
+            );
         }
     }
 }

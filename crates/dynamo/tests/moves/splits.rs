@@ -2,7 +2,7 @@
 //!
 //! `new_ring(n)` has n members and 64 partitions. `desired(0..n)` is the goal for such a ring. `advance` computes the next step
 //! towards a goal from the reports of the simulated `Nodes`, and `settle` takes all steps. A *move* copies a partition to new
-//! replicas.
+//! replicas. `install_and_sync_all` gives a ring to all nodes, and lets them copy the partitions that are moving to them.
 
 use super::nodes::{Nodes, desired, new_ring, publish_members, published, settle, start_moves};
 use dynamo::moves::{self, DesiredRing, Step};
@@ -29,7 +29,7 @@ fn a_split_moves_nothing() {
     for (partition, placement) in split.partitions.iter().enumerate() {
         assert_eq!(*placement, before.partitions[partition / 4]);
     }
-    // Computes the preference list of each 256th of the ring from the partitions' owners.
+    // Divides the ring into 256 equal ranges, and computes the preference list of each range from the partitions' owners.
     let lists_from_owners = |ring: &Ring| {
         let (replication_factor, no_zones) = (3, &|_: MemberIndex| None);
         let lists = preference_lists(&ring.owners(), replication_factor, no_zones);
@@ -56,10 +56,10 @@ fn split_ring_scales_with_nearly_minimum_movement() {
     for (from, to) in [(3, 5), (5, 3), (3, 4), (10, 7)] {
         let ring = moves::create_ring(Uuid::from_u128(7), HashKey([1; 16]), &desired(0..from)).unwrap();
         let ring = settle(ring, &with_partitions(256, desired(0..from)));
-        // The first step of scaling computes the `target` assignment, and counts the replicas that it moves.
+        // The first step of scaling computes the `target` assignment, and counts the replicas that must move to reach it.
         let (next, _) = publish_members(&ring, &with_partitions(256, desired(0..to)));
         let target = next.target.unwrap();
-        println!("{from} -> {to}: {} replica moves, at least {}", target.replica_moves, target.replica_moves_min);
+        println!("{from} -> {to}: {} replica moves (minimum: {})", target.replica_moves, target.replica_moves_min);
         assert!(target.replica_moves * 10 <= target.replica_moves_min * 11, "{from} -> {to}: {target:?}");
     }
 }

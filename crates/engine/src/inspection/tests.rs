@@ -120,7 +120,7 @@ fn commit_torn_by_power_failure_is_discarded_entirely() {
             assert_eq!(
                 stored_commits(&engine),
                 (0..COMMITS).collect::<Vec<_>>(),
-                "{end}, {hole:?}, {appended_zeros}"
+                "cut at {end}, hole at {hole:?}, {appended_zeros} zeros appended"
             );
         }
     }
@@ -204,7 +204,7 @@ fn corrupt_table_fails_reads_and_is_reported_at_later_starts() {
     expect_corruption(&directory);
 }
 
-/// It is corruption if a sealed journal is missing, has an unreadable page, or is shorter than the size at which fjall seals it.
+/// Opening must fail if a sealed journal is missing, has an unreadable page, or is shorter than the size at which fjall seals it.
 #[test]
 fn sealed_journals_are_verified_too() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -212,7 +212,7 @@ fn sealed_journals_are_verified_too() {
     let engine = open(&directory).unwrap();
     // This hint stays in its memtable, which prevents any journal from being deleted.
     engine.commit(&[put(Keyspace::Hints, 1, 20)]).unwrap();
-    // Stop the background threads, which would otherwise flush the hint so that the journals can be deleted.
+    // Stop the background threads. If they ran, they would flush the hint, and the journals could then be deleted.
     let store = engine.store();
     store.lifecycle.close();
     let mut key = 0;
@@ -231,7 +231,7 @@ fn sealed_journals_are_verified_too() {
     }
     drop(engine);
     let numbers = list_journals(&directory).unwrap();
-    assert_eq!(inspect(&directory).unwrap(), None);
+    assert_eq!(inspect(&directory).unwrap(), None, "no commit should be torn");
     let journal_path = |index: usize| directory.join(format!("{}.jnl", numbers[index]));
     let moved = temp_dir.path().join("aside");
     for missing in [0, 1, 2, 3] {

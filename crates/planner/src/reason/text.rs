@@ -1,4 +1,4 @@
-//! The user-facing message for each [`Reason`] why the operator is waiting: what is blocked, and what to do about it.
+//! The user-facing message for each [`Reason`]. It says why the operator is waiting, and what to do about it.
 //!
 //! A *ring* is the versioned document that lists the members and assigns the partitions; its version is the *epoch*. An
 //! *incarnation* is the UUID of a member's data: a node that gets an empty volume is a new incarnation. A *standby* is a cluster
@@ -118,6 +118,8 @@ impl Reason {
                 f,
                 "the volumes contain the data of an earlier cluster with this name, which will be adopted once {pod} has reported the contents of its volume"
             ),
+            // `member` names the ring member that the volume belongs to. If that is the pod's own name, the pod has returned to an
+            // old volume, whose member is already being replaced.
             Self::VolumesSwapped { namespace, pod, member } if pod == member => write!(
                 f,
                 "{pod} is running on an abandoned volume, and its data is being rebuilt from other replicas; give the pod a new volume with kubectl delete{} pvc/data-{pod} pod/{pod}",
@@ -239,7 +241,7 @@ impl Reason {
             Self::NotFollowing { from, up_to, why } => {
                 write!(f, "the standby has restored {from} up to {up_to}, and is not advancing: {why}")
             }
-            // `by` says which cluster was promoted in place of this one, and when.
+            // `by` reads "FILE records a failover to cluster ID at TIME". The message refers to FILE as "that file".
             Self::TakenOver { by } => write!(
                 f,
                 "clients are blocked: {by}. Copy any writes that the standby lacks, and then delete this cluster; to accept clients again, remove that file and take a backup"

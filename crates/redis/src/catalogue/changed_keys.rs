@@ -1,4 +1,4 @@
-//! Determines which keys a command has changed, for commands in the replication stream of a Redis server that is being migrated.
+//! Determines which keys a command has changed. A migration from Redis uses this to follow the Redis server's replication stream.
 
 use super::table::{Access, Id, Spec};
 use crate::protocol::parse::integer;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 /// The effect of a replicated command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangedKeys {
-    /// No keys changed. The following commands apply to the database with this number.
+    /// `SELECT`: no keys changed, but subsequent commands apply to the database with this number.
     Database(u64),
     /// At most these keys changed. Each comes with the number of its database, or `None` for the selected database.
     Keys(Vec<(Option<u64>, Bytes)>),
@@ -41,7 +41,8 @@ pub fn changed_keys(arguments: &[Bytes]) -> ChangedKeys {
             let database = db_option.and_then(|index| number_at(first_option + index + 1));
             ChangedKeys::Keys(vec![(database, arguments[2].clone())])
         }
-        // A script may change keys that it does not declare. Scripts are rare here: by default, Redis replicates their effects.
+        // A script may change keys that it does not declare. Scripts are rare in the stream, because by default Redis
+        // replicates only the writes that they execute.
         Id::Eval | Id::Evalsha | Id::Fcall => ChangedKeys::All,
         _ if spec.access == Access::Write => ChangedKeys::Keys(keys()),
         _ => ChangedKeys::Keys(Vec::new()),
@@ -53,8 +54,8 @@ fn changed_by_unsupported(name: &[u8], arguments: &[Bytes]) -> ChangedKeys {
     let is_listed_in = |names: &str| names.split(' ').any(|known| known == name);
     match arguments.get(1) {
         _ if is_listed_in(KEYLESS_COMMANDS) => ChangedKeys::Keys(Vec::new()),
-        // A name with a dot is a module command, such as `JSON.SET`. Some of those change several keys, but only keys of data
-        // types that Annulus cannot store.
+        // A name with a dot is a module command, such as `JSON.SET`. Some module commands change further keys. Those keys can
+        // be ignored, because they have data types that Annulus cannot store.
         Some(key) if name.contains('.') || is_listed_in(SINGLE_KEY_COMMANDS) => {
             ChangedKeys::Keys(vec![(None, key.clone())])
         }

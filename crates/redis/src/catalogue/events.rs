@@ -17,8 +17,8 @@ const REMOVAL_EVENTS: &str =
 /// Events that already imply that the key is gone, so no `del` follows them.
 const DELETION_EVENTS: &str = "del rename_from move_from";
 
-/// Returns the keyspace events of an executed command, in the same order as Redis. Excludes the events that only the command's
-/// handler can detect, which it [publishes itself](crate::store::KeyValue::publish_keyspace_events).
+/// Returns the keyspace events of an executed command, in the same order as Redis. Some events can be detected only by the
+/// command's handler. They are excluded, because the handler [publishes them](crate::store::KeyValue::publish_keyspace_events).
 ///
 /// `exists_after` takes a stored key and returns whether the key exists after the command, or `None` if the command did not write
 /// the key. An unwritten key has no event.
@@ -87,7 +87,7 @@ fn candidate_events(database: Database, spec: &Spec, arguments: &[Bytes]) -> Vec
 
 /// Returns the event name of a command. The default is the command's own name, so the caller must check that it is a valid event.
 fn event_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
-    // Whether a command such as LMPOP pops from the end `word`. The end is named after the keys, whose number is at `count_index`.
+    // Whether a command such as `LMPOP numkeys key… LEFT` has `word` right after its keys. `count_index` is the index of `numkeys`.
     let pops_from = |count_index: usize, word: &[u8]| {
         let count = arguments
             .get(count_index)
@@ -187,6 +187,7 @@ mod tests {
     #[test]
     fn commands_newer_than_redis_7_emit_the_events_of_similar_commands() {
         for (line, expected) in [
+            // The key `ex` must not be mistaken for the option `EX`.
             ("MSETEX 2 ex 1 b 2 EX 5", "set ex, expire ex, set b, expire b"),
             ("MSETEX 1 ex 1 KEEPTTL", "set ex"),
             ("HSETEX h EX 5 FIELDS 1 f v", "hset h"),

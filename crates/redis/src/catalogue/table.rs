@@ -14,7 +14,7 @@ pub enum Access {
     Read,
     /// Writes its keys, and may read them.
     Write,
-    /// Accesses keys that are not among its arguments.
+    /// May access any key, including keys that are not among its arguments.
     All,
 }
 
@@ -105,7 +105,7 @@ impl Spec {
         matches!(self.id, Id::Auth | Id::Hello | Id::Quit | Id::Reset)
     }
 
-    /// Whether pipelined commands of this kind that are queued for the same key can be combined into one transaction.
+    /// Whether pipelined calls of this command on the same key can be combined into one transaction.
     pub(crate) fn is_batchable(&self) -> bool {
         let is_update = matches!(self.id, Id::Incr | Id::Decr | Id::Incrby | Id::Decrby | Id::Append);
         is_update || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
@@ -136,7 +136,8 @@ impl Spec {
     }
 }
 
-/// Returns the access flags of a command's keys if its options or subcommand override the flags in the table.
+/// Returns the access flags of a command's keys if its options or subcommand override the flags in the table. The flag constants
+/// are explained at `for_commands`.
 fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<KeyFlags> {
     let has_option = |first_index: usize, word: &[u8]| {
         arguments.iter().skip(first_index).any(|argument| argument.eq_ignore_ascii_case(word))
@@ -178,7 +179,7 @@ const ALL_KEYS: Attributes = Attributes { access: Access::All, plan: Plan::PerKe
 /// A key specification says which arguments are keys:
 /// * `at(i, flags)`: argument `i`.
 /// * `all(i, flags)`, `all_but_last(i, flags)`: the arguments from `i` on. With `with_values()`, each key is followed by a value.
-/// * `counted(i, flags)`: as many arguments from `i` on as argument `i - 1` says.
+/// * `counted(i, flags)`: `n` arguments from `i` on, where `n` is the value of argument `i - 1`.
 /// * `streams(i, flags)`: the keys after the word STREAMS, which is searched for from argument `i` on.
 /// * `option(find, flags)`: the optional key that the function `find` returns, such as the destination after STORE.
 ///

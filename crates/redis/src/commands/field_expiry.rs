@@ -1,8 +1,8 @@
 //! Hash field expiry: HEXPIRE, HTTL and their variants, HPERSIST, HGETEX, HSETEX.
 //!
-//! `arguments[0]` is the command name, and `arguments[1]` is the key. Several commands call `visible_as` before they parse their
-//! other arguments, so that a WRONGTYPE error takes precedence. `hash_prefixed_keys` converts field names to the keys by which a `Hash`
-//! identifies its fields.
+//! `arguments[0]` is the command name, and `arguments[1]` is the key. Several commands check the key's type with `visible_as` before
+//! they parse their other arguments, so that a WRONGTYPE error takes precedence. `hash_prefixed_keys` converts field names to the form
+//! that the methods of `Hash` expect: each name is prefixed with its hash code.
 
 use super::hashes::{INVALID_FIELD_COUNT, parse_fields};
 use super::ttl::{Origin, Unit, parse_time_option, to_epoch_ms};

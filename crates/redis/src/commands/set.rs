@@ -1,7 +1,8 @@
 //! `SET`, its older variants (`SETNX`, `SETEX`, `PSETEX`, `GETSET`), `MSETEX` and `GETDEL`.
 //!
 //! `Store::overwrite` is a plain write. A `Change` is a read-modify-write operation on one key, which runs as a transaction. In
-//! `Change::Replace`, `only` is the precondition, and `read` requests the previous value. `Expiry::At(None)` means no expiry.
+//! `Change::Replace`, `only` is the precondition, and `read` requests the previous value. In `Outcome::Replaced`, `done` means
+//! that the write was applied, and `before` is the previous value. `Expiry::At(None)` means no expiry.
 
 use super::arguments::parse_positive;
 use super::digest::{WriteCondition, replace_if};
@@ -64,6 +65,7 @@ pub(crate) async fn write_each(store: &Store<'_>, pairs: &[Bytes], expiry: Expir
         let results = store.overwrite_all(values, expires_at_ms).await;
         return Ok(results.into_iter().try_for_each(|result| result.map(drop))?);
     }
+    // The only other kind of expiry here is `KEEPTTL`.
     let write = async |(key, value): (Bytes, Bytes)| overwrite_keeping_ttl(store, &key, value).await;
     let results: Vec<Result<(), CommandError>> =
         stream::iter(pairs).map(write).buffer_unordered(OPERATIONS_MAX).collect().await;

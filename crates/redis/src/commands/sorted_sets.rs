@@ -255,7 +255,7 @@ impl RangeQuery {
         Ok(query)
     }
 
-    /// Returns the selected range of ranks, in ascending order.
+    /// Returns the selected range of ranks. Rank 0 is the member with the lowest score, even in a reverse query.
     async fn rank_range(
         &self,
         set: &mut SortedSet<'_>,
@@ -332,8 +332,8 @@ pub(super) async fn store_members(
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE`, `ZREMRANGEBYLEX`
 pub(crate) async fn zremrange(store: &Store<'_>, arguments: &[Bytes], by: RangeBy) -> Result<Reply, CommandError> {
-    let reverse = false;
-    let query = RangeQuery::parse(Some(by), reverse, &[])?;
+    let (reverse, no_options) = (false, &[]);
+    let query = RangeQuery::parse(Some(by), reverse, no_options)?;
     let mut set = SortedSet::open(store, &arguments[1]).await?;
     let ranks = query.rank_range(&mut set, &arguments[2], &arguments[3]).await?;
     let removed = ranks.end - ranks.start;

@@ -25,7 +25,7 @@ use std::collections::HashSet;
 use std::slice::from_mut;
 use transaction::{exec, watch};
 
-/// How often [`run_per_key`] tries a command on a collection that keeps changing, before it falls back to a transaction.
+/// How many times [`run_per_key`] tries a command on a collection that keeps changing, before it falls back to a transaction.
 const PER_KEY_ATTEMPTS_MAX: u32 = 2;
 
 /// Executes a batch of commands: a single command, several GETs, or several writes to one key. Stores each result in the
@@ -45,14 +45,15 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
         }
         // The reply is already computed, but is held back until other nodes know of the subscription or `CLIENT TRACKING`.
         (Id::Subscribe | Id::Psubscribe | Id::Client, _) => return server.store.announce_listeners().await,
-        // XREADGROUP takes the blocking path even without BLOCK, because that path checks for new entries before it writes.
+        // XREADGROUP takes the blocking path even without BLOCK. That path reads first, and skips the transaction if there is no work.
         (Id::Xreadgroup, _) | (_, Plan::Blocking) => Box::pin(blocking::wait(server, client, command)).await,
         _ => return run_without_blocking(server, commands).await,
     };
     command.outcome = Some(outcome);
 }
 
-/// Whether a command may add data, and so has to wait while cache eviction is behind. Deletions free space, so they never wait.
+/// Whether a command may add data, and so has to wait while cache eviction is falling behind. Deletions free space, so they
+/// never wait.
 fn may_add_data(Command { spec, arguments, .. }: &Command) -> bool {
     let deletes = spec.is_flush() || matches!(spec.id, Id::Del | Id::Unlink);
     spec.id == Id::Exec || (may_write(spec, arguments) && !deletes)
@@ -65,8 +66,8 @@ async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
     let is_atomic = match plan {
         Plan::Program => true,
         Plan::Blocking => spec.access == Access::Write,
-        // If keyspace events have subscribers, a read-modify-write command runs as a program. Only the node that executes such a
-        // command knows what it did to its key.
+        // If keyspace events have subscribers, a read-modify-write command runs as a program. Its events depend on how it changes
+        // its key, which only the slot's leader knows.
         _ => {
             server.broker.events.has_subscribers()
                 && spec.access == Access::Write
@@ -95,6 +96,7 @@ fn string_reply(found: &ReadResult) -> Result<Reply, CommandError> {
 
 /// Executes a batch of GETs.
 async fn get_all(server: &Server, commands: &mut [Command]) {
+    // The `scope` holds the connection's settings, such as its database. All commands of a batch have the same scope.
     let store = Store::new(&*server.store, commands[0].scope);
     let found = store.read_all(commands.iter().map(|command| command.arguments[1].clone()).collect()).await;
     for (command, found) in commands.iter_mut().zip(found) {
@@ -144,7 +146,7 @@ async fn write_and_publish_events(server: &Server, command: &Command) -> Result<
         }
         _ => (Ok(dispatch::execute(&store, spec, arguments).await?), None),
     };
-    // `None` means that the command did not write the key, which then gets no event.
+    // Returns whether a key exists after the command, or `None` if the command did not write the key. Such a key gets no event.
     let exists_after = |key: &Bytes| match &deleted {
         Some(deleted) => deleted.contains(key).then_some(false),
         None => Some(true),
@@ -166,6 +168,6 @@ mod tests {
     fn future_of_a_running_command_is_small() {
         let run = |(server, client): (&'static Server, &'static Client)| run(server, client, &mut []);
         let bytes = future_bytes(run);
-        assert!(bytes <= 2000, "{bytes} bytes are moved for every command, and retained by every connection");
+        assert!(bytes <= 2000, "the future has {bytes} bytes; every command moves it, every connection keeps it");
     }
 }

@@ -9,8 +9,8 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Size of one chunk of the [`ReadAhead`] buffer, in bytes. A parsed argument is a slice that keeps its buffer allocated. With a
-/// single buffer instead of chunks, one long-lived argument would keep all input in memory.
+/// Size of one chunk of the [`ReadAhead`] buffer, in bytes. Chunks are used because a parsed argument is a slice that keeps its
+/// whole buffer allocated. With a single buffer, one long-lived argument would keep all input in memory.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Minimum spare capacity for a read into a chunk, in bytes.
 const CHUNK_SPARE_BYTES_MIN: usize = 16 << 10;
@@ -124,9 +124,9 @@ impl Input {
 
 /// A buffer for the requests of a client that sends its whole pipeline before it reads any reply, as many clients do.
 ///
-/// If the server stopped reading from such a client, they would deadlock: the client blocks on sending, while the server waits for
-/// the client to read. So the requests are buffered unparsed, and their commands start as the client reads replies. A client that
-/// reads while it sends gets backpressure instead.
+/// If the server stopped reading from such a client, the two would deadlock: the client would block on sending, while the server
+/// would wait for the client to read. So the requests are buffered unparsed, and their commands start as the client reads replies.
+/// A client that reads replies while it sends requests gets backpressure instead.
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
     chunks: VecDeque<BytesMut>,

@@ -17,9 +17,9 @@ use std::collections::hash_map::{Entry, RandomState};
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 
-/// Maximum number of commands in a *batch*: consecutive commands of one kind on one key, which run as one transaction.
+/// Maximum number of commands in a *batch*: consecutive commands with the same name and key, which run as one transaction.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// Maximum total size of the requests that are added to the first command of a batch.
+/// Maximum total size of the requests in a batch, not counting the first request.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// The commands in flight on a connection, both running and waiting for keys.
@@ -98,24 +98,24 @@ impl KeyScheduler {
         watched_keys: impl Iterator<Item = &'a Bytes>,
     ) -> KeyFootprint {
         let mut hashes: Vec<u64> = watched_keys.map(|key| self.hasher.hash_one(key)).collect();
-        let mut declares_all_keys = true;
+        let mut knows_all_keys = true;
         for Command { spec, arguments, .. } in commands {
             match self.footprint(spec, arguments) {
                 KeyFootprint::All => return KeyFootprint::All,
                 footprint => {
-                    declares_all_keys &= !matches!(footprint, KeyFootprint::Declared(_));
+                    knows_all_keys &= !matches!(footprint, KeyFootprint::Declared(_));
                     hashes.extend(footprint.hashes());
                 }
             }
         }
         let hashes = deduplicated(hashes);
-        if declares_all_keys { KeyFootprint::Many(hashes) } else { KeyFootprint::Declared(hashes) }
+        if knows_all_keys { KeyFootprint::Many(hashes) } else { KeyFootprint::Declared(hashes) }
     }
 
     /// Whether a command can be admitted now.
     ///
     /// * A command that touches all keys runs alone.
-    /// * `PUBLISH` waits for all earlier writes, so that subscribers can read them.
+    /// * `PUBLISH` waits for all earlier writes, so that a subscriber that receives the message can read what was written.
     /// * Scripts run concurrently with other scripts, but not with other commands on keys, because a script may touch undeclared
     ///   keys. Among scripts, the declared keys are trusted: job queue workers pipeline many scripts on one connection, and those
     ///   scripts declare the keys that they depend on.
@@ -196,8 +196,8 @@ impl KeyScheduler {
         runnable
     }
 
-    /// Extends a batch with the commands at the front of its key's queue that are of the same kind, and have the same scope
-    /// (connection settings, such as the database). The batch runs as one transaction, which takes about as long as one command.
+    /// Extends a batch of one command with the commands that wait next for the same key. They must have the same name and the same
+    /// scope (connection settings, such as the database). The batch runs as one transaction, which takes about as long as one command.
     fn extend_batch(&mut self, commands: &mut Vec<Command>) {
         let Command { spec, scope, footprint: KeyFootprint::One(key), .. } = commands[0] else { return };
         if !spec.is_batchable() || scope.consistency != Consistency::default() {
@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(connection.submit("dbsize"), None, "a command on all keys waits for all others");
         assert!(connection.finish(0).is_empty());
         assert_eq!(connection.finish(1), [2], "the last of the reads has ended");
-        assert_eq!(connection.finish(2), [4], "the other read waits for c, too");
+        assert_eq!(connection.finish(2), [4], "MGET still waits for the write to c");
         assert_eq!(connection.finish(3), [5]);
         assert!(connection.finish(4).is_empty());
         assert_eq!(connection.finish(5), [6]);

@@ -15,7 +15,7 @@ use dynamo::object::Object;
 use dynamo::token::slot;
 use futures::future::join_all;
 
-/// Maximum number of partitions to scan for one page, even if the page then has few keys.
+/// Maximum number of partitions (ranges of hash slots) to scan for one page of keys, even if the page is not full yet.
 const PAGE_PARTITIONS_MAX: u32 = 512;
 /// The approximate number of keys in a full page: a tenth of the maximum `COUNT` of `SCAN`.
 const PAGE_KEYS: usize = COUNT_MAX / 10;
@@ -58,7 +58,7 @@ pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<
     join_all(values).await
 }
 
-/// Returns the value that clients see in `object`, the replicated state of `key`, and its expiry time in milliseconds since 1970.
+/// Returns the value that clients see, and its expiry time in milliseconds since 1970. `object` is the replicated state of `key`.
 pub(super) async fn visible_value(
     store: &dyn KeyValue,
     database: Database,

@@ -58,7 +58,7 @@ impl From<RequestError> for PutError {
 pub struct ItemConverter {
     now_ms: u64,
     libraries: Vec<Bytes>,
-    /// Serves as the source of pages for objects that have none.
+    /// Passed to `to_item`, which requires a store of pages, for objects that have no pages.
     empty_store: SnapshotStore,
     deferred: Vec<(Bytes, Object)>,
     pages: HashMap<Bytes, Object>,
@@ -142,8 +142,8 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
         return Ok(());
     }
     let parts = split(key, value);
-    // Write a large list to a temporary key. An RPUSH that seemed to fail may still be executed later, and must not append to the list
-    // that a retry of this function has written.
+    // Write a list that has several parts to a unique temporary key. An RPUSH that seemed to fail may still be executed later. If it
+    // went to `key`, it could append duplicates to the list that a retry of this function has written.
     if matches!(value, Value::List(_))
         && !parts.rest.is_empty()
         && let Some(temporary) = write_temporary(store, database, key, value).await?
@@ -164,6 +164,7 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     let database_view = Store::new(store, scope);
     if let Value::String(string) = value {
         let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
+        // `read` requests the previous value. In the outcome, `done` is whether the condition held and the write was applied.
         let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
         return match store.change(database_view.stored_key(key), change, scope.consistency).await? {
             Outcome::Refused(refusal) => Err(refused(&CommandError::Refused(refusal))),
@@ -246,10 +247,11 @@ async fn write_parts(
     Split { first, rest }: Split,
     expires_at_ms: Option<u64>,
 ) -> Result<(), PutError> {
+    // The first part replaces the whole key, including anything that an interrupted attempt has left.
     let replace = true;
     let restore_first = restore_command(key, &first, expires_at_ms, replace);
-    // An interrupted write restarts with the first part, which replaces the whole key. Every later part sets the expiry time again:
-    // if the key has expired before that part, the part recreates it without an expiry time.
+    // Set the expiry time again with every later part. Otherwise, if the key expired between two parts, the next part would recreate
+    // the key without an expiry time.
     let expire = expires_at_ms.is_some().then(|| expiry_command(key, expires_at_ms));
     let rest = rest.into_iter().map(|part| part.into_iter().chain(expire.clone()).collect());
     for commands in std::iter::once(vec![restore_first]).chain(rest) {
@@ -338,8 +340,8 @@ pub async fn put_libraries(
     replace: bool,
 ) -> Result<Vec<String>, RequestError> {
     let (functions, mut errors) = (Functions::default(), Vec::new());
-    // First try to replace all libraries atomically, because a function may have moved from one library to another. Otherwise load
-    // them one by one.
+    // First try to replace the libraries all at once. Loading them one by one, which is the fallback, can report a name conflict if a
+    // function has moved from one library to another.
     if replace && functions.put(store, codes).await.is_ok() {
         return Ok(errors);
     }

@@ -24,8 +24,8 @@ const FREE_PAGES_MAX: usize = 512;
 /// Maximum total size of those pages, unless the first page alone is larger.
 const FREE_PAGE_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
 
-/// Builds the program that deletes pages of one collection, unless its key still references the collection. The caller must delete
-/// page zero last, because the program finds the key through that page.
+/// Builds the program that deletes pages of one collection, unless the key named in page zero still references the collection. The
+/// caller must delete page zero last, because the program cannot check the key without it.
 ///
 /// If `pages` consists of one [free list](PageKey::is_free_list), the program unconditionally deletes the pages in that list.
 #[must_use]
@@ -52,11 +52,12 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
     if let Some(key) = objects.pop().and_then(|page_zero| Some(page_zero.visible(now_ms)?.string())) {
         let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
         let is_referenced = referenced_collections(&object).any(|tree| tree == page.tree);
-        // Ignore the expiry, because one node's clock must not decide it. An expired key keeps its pages until the key is deleted.
+        // One node's clock must not decide that the key has expired, so an expired key keeps its pages until the key is deleted.
         let key_exists = object.visible_ignoring_expiry().is_some();
         match (key_exists, is_referenced) {
             (true, true) => return done(Vec::new()),
-            // A concurrent deletion won, but a losing sibling still references the pages. Replace both with one tombstone.
+            // The key has siblings (concurrent values). A deletion has won, but a losing sibling still references the pages.
+            // Replace all siblings with one tombstone.
             (false, true) => writes.push((key, tombstone_over(&object))),
             // The key does not reference the pages. Rewrite it unchanged, unless it has never been written.
             _ if !object.is_empty() => writes.push((key, object)),
@@ -65,7 +66,7 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
     }
     let live = pages.iter().zip(&objects).filter(|(_, page)| page.is_live_at(now_ms));
     writes.extend(live.map(|(page, object)| (page.clone(), tombstone_over(object))));
-    // `backdated` gives the writes the earliest timestamps that the store allows.
+    // `backdated` gives the writes the earliest allowed timestamps, so that they do not override a concurrent plain write.
     done(snapshot.backdated(writes))
 }
 

@@ -60,7 +60,7 @@ fn requested_event_classes(arguments: &[Bytes]) -> Option<&Bytes> {
 /// the other nodes.
 pub(crate) async fn answer_cluster_wide(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     if !arguments[1].eq_ignore_ascii_case(b"set") {
-        // Called because it also reloads the setting from the store, so that the reply is current.
+        // As a side effect, `announce_listeners` reloads the setting from the store, so the reply has the current value.
         server.store.announce_listeners().await;
         return answer(server, arguments);
     }
@@ -133,7 +133,7 @@ const UNKNOWN_CLASS: &str =
 /// The error text that follows the command's name when a setting cannot be changed.
 const CONFIGURED_ELSEWHERE: &str = "is not available: a cluster is configured by its KeyValueCluster resource";
 
-/// Redis's encoding thresholds for small collections, with Redis's default values.
+/// Redis's encoding thresholds for small collections, with Redis's default values. Setting them has no effect.
 const IGNORED_SETTINGS: [(&str, &str); 14] = [
     ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),

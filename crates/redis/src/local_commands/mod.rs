@@ -1,6 +1,7 @@
 //! Commands that a node answers without reading or writing keys: those about the connection, the ring and the server.
 
 pub(crate) mod acl;
+// The `ANNULUS` command: a connection's consistency settings, and the placement of keys.
 pub(crate) mod annulus;
 pub(crate) mod client;
 pub(crate) mod client_filter;
@@ -198,14 +199,14 @@ fn reset(server: &Server, client: &Client, session: &mut Session) -> Reply {
     }
     session.subscriptions.clear(&server.broker, client);
     *session = Session::default();
-    // Return to the login that a new connection has, if any.
+    // Log in as a new connection would. If the server requires authentication, this logs the client out.
     session.log_in(server.acl.anonymous(), client);
     client.names.lock().name.clear();
     Reply::Status("RESET")
 }
 
-/// `WAITAOF local replicas timeout`. Returns 1 and w − 1 immediately, because a write is acknowledged only once the write quorum of w
-/// nodes has it on disk. The 1 stands for one of those nodes, which is not necessarily this node.
+/// `WAITAOF local replicas timeout`. Replies immediately, because every acknowledged write is already on the disks of w nodes, the
+/// write quorum. The reply counts one of those nodes as local, even if it is not this node, and the other w − 1 as replicas.
 fn waitaof(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let local = integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
     if !(0..=1).contains(&local) {
@@ -216,8 +217,8 @@ fn waitaof(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> 
     Ok(Reply::Array(vec![Reply::Integer(1), replica_count]))
 }
 
-/// `WAIT replicas timeout`. Returns w − 1 immediately, because a write is acknowledged only once the write quorum of w nodes
-/// has it on disk.
+/// `WAIT replicas timeout`. Replies immediately, because every acknowledged write is already on the disks of w nodes, the write
+/// quorum. The reply is w − 1, because Redis does not count the primary.
 fn wait(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
     parse_timeout_ms(&arguments[2])?;

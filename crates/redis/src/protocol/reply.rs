@@ -215,7 +215,7 @@ pub(crate) fn format_double(number: f64) -> String {
     if magnitude.is_infinite() {
         return String::from(if number > 0.0 { "inf" } else { "-inf" });
     }
-    // As Redis does, write all digits of an integer up to 2^62, instead of the shortest representation.
+    // Above 2^53, `to_string` may replace an integer's last digits with zeros. Redis writes the exact digits up to 2^62.
     if (2f64.powi(53)..=2f64.powi(62)).contains(&magnitude) {
         return format!("{number:.0}");
     }

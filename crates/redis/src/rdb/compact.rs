@@ -60,6 +60,7 @@ pub(super) fn listpack(mut input: Bytes) -> Result<Vec<Bytes>, RdbError> {
 
 /// Encodes the length that follows a listpack element, with seven bits in each byte.
 fn encode_trailing_length(length: usize) -> Vec<u8> {
+    // These limits match Redis's `lpEncodeBacklen`. It uses three bytes for 16,383, although two would be enough.
     let groups = match length {
         0..=127 => 1,
         128..16_383 => 2,

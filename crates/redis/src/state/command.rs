@@ -69,8 +69,8 @@ impl KeyFootprint {
 
 /// Maps each watched key and its database to a hash of the key's state. The hash is `None` until WATCH has read the key.
 ///
-/// The map is shared with the WATCH commands in flight. UNWATCH replaces the map instead of clearing it, so that an earlier WATCH
-/// cannot add to the new map.
+/// The map is shared with the WATCH commands in flight. UNWATCH replaces the map instead of clearing it, so that a WATCH that
+/// is still in flight cannot add its keys after the UNWATCH.
 pub(crate) type WatchedKeys = Arc<Mutex<BTreeMap<(Database, Bytes), Option<u64>>>>;
 
 /// The queued commands and watched keys of a transaction.
@@ -95,13 +95,14 @@ impl Transaction {
 }
 
 impl Command {
-    /// Returns the kind of access by which the command is ordered on its connection. Blocking and local commands count as writes.
+    /// Returns how the command accesses its keys, which determines the commands of its connection that may run concurrently with it.
+    /// Blocking and local commands count as writes.
     pub(crate) fn access(&self) -> Access {
         if matches!(self.plan, Plan::Blocking | Plan::Local) { Access::Write } else { self.spec.access }
     }
 
-    /// Whether memory must be reserved for the reply, because it may contain stored data of any size. False for a blocking command,
-    /// which could hold the reservation forever.
+    /// Whether memory must be reserved for the reply, because the reply may contain stored data of any size. False for a blocking
+    /// command, which could hold the reservation forever.
     pub(crate) fn returns_data(&self) -> bool {
         match self.spec.id {
             _ if matches!(self.plan, Plan::Blocking | Plan::Local) => false,

@@ -36,14 +36,14 @@ pub(crate) struct Program {
     /// unrestricted.
     #[prost(string, tag = "6")]
     pub(crate) user: String,
-    /// The results of the `KEYS` and `SCAN` calls that earlier runs of this program requested in `missing_listings`.
+    /// The results of the `KEYS` and `SCAN` calls that earlier runs of this program requested. See [`Listing`].
     #[prost(message, repeated, tag = "7")]
     pub(crate) listings: Vec<Listing>,
     /// The seed for the program's random numbers.
     #[prost(fixed64, tag = "8")]
     pub(crate) seed: u64,
-    /// The keys of pages to delete, all of one collection. They are kept if a key still references the collection. If this is set,
-    /// the program does nothing else.
+    /// The hidden keys of pages to delete, all of one collection. The pages are kept if a client's key still references the
+    /// collection. If this field is set, the program does nothing else.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub(crate) pages_to_sweep: Vec<Bytes>,
     /// The stored key of a hash from which to delete a batch of expired fields. The reply is the number of expired fields
@@ -57,8 +57,8 @@ pub(crate) struct Program {
     /// Whether to return keyspace events. It is set if some client listens to them. Nodes of earlier releases return no events.
     #[prost(bool, tag = "12")]
     pub(crate) returns_events: bool,
-    /// The keys from which the objects in `writes` were computed. The program does not execute if `FLUSHDB` or `FLUSHALL` has
-    /// removed any of these keys.
+    /// Keys from which the objects in `writes` were computed. The program does not execute if `FLUSHDB` or `FLUSHALL` has removed any
+    /// of these keys. The oldest key of each database suffices to detect such a flush.
     #[prost(message, repeated, tag = "13")]
     pub(crate) sources: Vec<KeyTimestamp>,
     /// The listings that are not [complete](Listing::is_complete). They cannot be in `listings`, because earlier releases treat
@@ -95,7 +95,8 @@ pub(crate) struct Transfer {
     /// For `Put`: the value that `Take` removed from the source key, and its pages.
     #[prost(message, repeated, tag = "4")]
     pub(crate) moved_objects: Vec<ObjectWrite>,
-    /// The encoded error reply if the value cannot be written to the destination. If empty, the write is attempted.
+    /// For `Put`: an encoded error reply, if the sender already knows that the value cannot be written to the destination. If this
+    /// field is empty, `Put` attempts the write.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) refusal: Bytes,
     /// When the transfer started, in milliseconds since 1970. A `Put` that runs long after this time is *late*, and does not replace
@@ -105,8 +106,8 @@ pub(crate) struct Transfer {
     /// The timestamp of the destination key at the start, or zero if it had none.
     #[prost(fixed64, tag = "7")]
     pub(crate) target_timestamp: u64,
-    /// Whether the destination had a live value at the start. If it had, and its object is now missing, a client has deleted the
-    /// key. Otherwise a missing object may only mean that an old tombstone was garbage-collected.
+    /// Whether the destination had a live value at the start. If so, a destination that has no object at `Put` has been deleted since
+    /// the start. If not, the missing object proves nothing, because an old tombstone may have been garbage-collected.
     #[prost(bool, tag = "8")]
     pub(crate) target_existed: bool,
 }
@@ -123,7 +124,7 @@ pub(crate) enum Step {
 }
 
 /// A script's call of `KEYS` or `SCAN`, and the keys that it found. A program cannot list keys itself, so it returns the call in
-/// `missing_listings` and is run again with the result.
+/// [`ProgramResult::missing_listings`]. The sender lists the keys, and sends the program again with the result.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Listing {
     #[prost(bytes = "bytes", tag = "1")]

@@ -29,8 +29,8 @@ fn hash_with_timestamp(timestamp: u64, object: &Object, now_ms: u64) -> u64 {
     let Some(visible) = object.visible(now_ms) else { return hash.digest() };
     add(&[visible.kind as u8]);
     add(&visible.expires_at_ms.unwrap_or(0).to_le_bytes());
-    // Each accessor is empty unless the value has its representation: a string, a collection that is encoded as a single value
-    // (`packed`), or a set or hash whose members or fields are stored individually.
+    // At most one of the next four accessors returns anything. `packed` is for a collection that is encoded as a single value.
+    // `members` and `fields` are for a set or hash whose elements are stored individually.
     add(&visible.string());
     add(&visible.packed());
     visible.members().for_each(|member| add(member));

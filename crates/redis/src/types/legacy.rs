@@ -1,4 +1,4 @@
-//! The storage format of collections at data level 1, which is the only one that versions 0.1.0 and 0.2.0 can read.
+//! The storage format of collections at data level 1. Versions 0.1.0 and 0.2.0 can read only this format.
 //!
 //! A list, sorted set or stream is *packed* into a single value. A set or hash is a CRDT with one *cell* for each member or field.
 //! This format is always readable, and is written only while level 1 nodes may need to read it.
@@ -20,7 +20,8 @@ use std::collections::BTreeMap;
 /// Size of the `f64` score and the `u32` length that precede each member of a packed sorted set.
 const SCORE_AND_LENGTH_BYTES: usize = 12;
 
-/// Decodes a key's current value, a level 1 collection. Returns the entries of each tree, and the metadata.
+/// Decodes a level 1 collection from `visible`, the value of a key as clients see it. Returns the entries of each tree, and the
+/// encoded metadata (a `stream::Head`, or empty for the other types).
 pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Vec<Entry>>, Bytes), CommandError> {
     let mut data = visible.packed();
     let mut entries = Vec::new();

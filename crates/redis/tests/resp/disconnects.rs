@@ -1,5 +1,5 @@
-//! Tests that nothing is popped for a *worker*, a client in a blocking command such as `BLPOP`, once it has disconnected. Each test
-//! runs against Annulus with an in-memory store, and also against Redis if it is installed.
+//! Tests that nothing is popped for a worker that has disconnected. A *worker* is a client in a blocking command such as `BLPOP`.
+//! Each test runs against Annulus with an in-memory store, and also against Redis if it is installed.
 
 use crate::memory::{MemoryStore, TestServer, serve};
 use annulus_redis::config::Limits;
@@ -71,8 +71,8 @@ impl Server {
         }
     }
 
-    /// Returns how long the server needs to notice a disconnect. Redis first reads the client's remaining input, and may serve
-    /// other clients in between.
+    /// Returns how long the server needs to notice a disconnect. Redis notices it only after reading the client's remaining
+    /// input, and may serve other clients in the meantime.
     fn disconnect_delay(&self) -> Duration {
         Duration::from_millis(if matches!(self, Self::Redis(..)) { 200 } else { 0 })
     }

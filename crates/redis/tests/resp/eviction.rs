@@ -1,4 +1,4 @@
-//! Tests that eviction deletes keys only if none of them has been written since it was chosen.
+//! Tests that eviction deletes a group of chosen keys only if none of the keys has been written in the meantime.
 //!
 //! `connect` serves an in-memory store and connects to it. `exchange` sends a request and asserts the reply.
 

@@ -25,6 +25,7 @@ async fn xtrim_removes_no_more_entries_than_its_limit() {
     }
     assert_eq!(query::<u64>(&mut client, "XTRIM s MAXLEN ~ 0 LIMIT 100").await, 100);
     query::<String>(&mut client, "XADD s MINID ~ 99999999999999 LIMIT 100 * a b").await;
+    // `XADD` has added one entry to the remaining 250, and trimmed 100. `LIMIT 0` means no limit.
     assert_eq!(query::<u64>(&mut client, "XTRIM s MAXLEN ~ 0 LIMIT 0").await, 151);
 }
 
@@ -71,7 +72,7 @@ async fn info_reports_peak_memory_percentage_and_works_in_scripts() {
 async fn small_hashes_keep_the_order_of_insertion() {
     let server = serve(MemoryStore::new(Limits::default())).await;
     let (mut client, mut expected) = (client(&server).await, Vec::<String>::new());
-    // Values of this size make the hash too large for one stored object, so it is divided into several (its pages).
+    // Values of this size make the hash too large for one stored object, so the test covers a hash that spans several objects.
     let value = "v".repeat(60);
     for step in 0..1500u32 {
         // Pick one of 401 fields pseudorandomly. A hash keeps its order only up to 512 fields.
@@ -127,6 +128,7 @@ async fn monitor_redacts_passwords_and_ends_on_reset() {
     let request = b"SELECT 2\r\nSET \"a b\" \"x\\n\\xff\"\r\nSLOWLOG LEN\r\nAUTH app secret\r\n";
     exchange(&mut other, request, "+OK\r\n+OK\r\n:0\r\n+OK\r\n").await;
     let (address, mut lines) = (other.local_addr().unwrap(), BufReader::new(&mut monitor).lines());
+    // As in Redis, `MONITOR` omits administrative commands such as `SLOWLOG`.
     for (database, command) in
         [(0, r#""SELECT" "2""#), (2, r#""SET" "a b" "x\n\xff""#), (2, r#""AUTH" "(redacted)" "(redacted)""#)]
     {

@@ -204,7 +204,7 @@ async fn store_errors_have_the_prefixes_that_clients_know() {
             "-CLUSTERDOWN 1 of 2 required replicas responded; missing: demo-2\r\n",
         ),
         (RequestError::TimedOut(Duration::from_secs(5)), "-CLUSTERDOWN timed out after 5s\r\n"),
-        // Client libraries must not retry after the next error, so its prefix is one that they do not know.
+        // Client libraries must not retry after `UNCERTAIN`, so this prefix is deliberately one that they do not know.
         (RequestError::Uncertain("it may have taken place".into()), "-UNCERTAIN it may have taken place\r\n"),
         (
             RequestError::Overloaded("the queue is full"),
@@ -476,12 +476,13 @@ async fn client_that_does_not_read_replies_times_out() {
         let mut list = [0; 4096];
         let bytes = observer.read(&mut list).await.unwrap();
         let list = String::from_utf8_lossy(&list[..bytes]).into_owned();
-        if list.matches("id=").count() == 1 {
+        let is_only_observer_left = list.matches("id=").count() == 1;
+        if is_only_observer_left {
             break;
         }
         assert!(attempt < 50, "the client is still connected: {list}");
     }
-    // The client read nothing at all, so its outstanding replies were dropped with the connection.
+    // `stalled` requested 200 MiB. It can still read what was in the socket buffers, but the rest was dropped with the connection.
     let mut received = 0;
     let mut buffer = vec![0; 1 << 16];
     while let Ok(bytes @ 1..) = stalled.read(&mut buffer).await {

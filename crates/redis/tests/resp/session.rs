@@ -16,6 +16,7 @@ async fn script_is_ordered_with_commands_on_its_undeclared_keys() {
     server.store.delay_ms.store(20, SeqCst);
     let request = b"EVAL \"redis.call('SET', 'b', 1)\" 1 a\r\nGET b\r\n";
     exchange(&mut connection, request, "$-1\r\n$1\r\n1\r\n").await;
+    // `SORT` also reads keys that are not among its arguments. It must not see the last `SET`.
     let request = b"SET w_1 1\r\nSET w_2 2\r\nRPUSH l 1 2\r\nSORT l BY w_*\r\nSET w_1 3\r\n";
     exchange(&mut connection, request, "+OK\r\n+OK\r\n:2\r\n*2\r\n$1\r\n1\r\n$1\r\n2\r\n+OK\r\n").await;
 }
@@ -33,6 +34,7 @@ async fn aborted_transaction_does_not_change_the_session() {
     let queued = "+QUEUED\r\n".repeat(3);
     exchange(&mut connection, request, &format!("+OK\r\n{queued}*-1\r\n+OK\r\n$-1\r\n")).await;
     exchange(&mut other, b"GET y\r\n", "$1\r\n1\r\n").await;
+    // `a` and `b` are in different hash slots, so this server refuses the transaction.
     let request = b"MULTI\r\nSELECT 5\r\nMSET a 1 b 1\r\nEXEC\r\n";
     exchange(&mut connection, request, "+OK\r\n+QUEUED\r\n+QUEUED\r\n-CROSSSLOT").await;
     let (_server, mut connection) = connect(Limits::default()).await;
@@ -63,8 +65,8 @@ async fn enabling_tracking_again_still_invalidates_earlier_reads() {
     exchange(&mut connection, request, &format!("+OK\r\n_\r\n+OK\r\n{INVALIDATE_A}")).await;
 }
 
-/// A slow `GET` delays the reply to `SUBSCRIBE`, and a message waits behind that reply. The client unsubscribes in the meantime, so
-/// it must not receive the message.
+/// A slow `GET` delays the reply to `SUBSCRIBE`, and a published message waits behind that reply. The client unsubscribes in the
+/// meantime, so it must not receive the message.
 #[tokio::test]
 async fn no_message_is_delivered_after_unsubscribing() {
     let confirmation = |command: &str, channel: &str, count: u8| {
@@ -124,7 +126,8 @@ async fn publish_in_a_transaction_returns_the_number_of_receivers() {
     exchange(&mut listener, b"", "*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$1\r\nx\r\n").await;
 }
 
-/// Other nodes report changed keys only after this node has announced that it has a client with broadcast tracking.
+/// Other nodes report changed keys only after this node has announced that it has a client with broadcast tracking. If the reply came
+/// before the announcement, the client could miss invalidations.
 #[tokio::test]
 async fn tracking_bcast_replies_only_after_it_is_announced_to_other_nodes() {
     let (server, mut connection) = connect(Limits::default()).await;

@@ -142,7 +142,7 @@ async fn wait_until_paused(store: &MemoryStore) {
 }
 
 /// Forces a script to roll back its write to `a`. If `b` is 1, the script runs `redis.call` with the arguments in `call`, and sets
-/// `b`. It is paused after `a` is stored and before `b` is. During the pause, `meanwhile` runs and `b` is set to 2. The script
+/// `b`. The script is paused between storing `a` and storing `b`. During the pause, `meanwhile` runs and `b` is set to 2. The script
 /// therefore runs again, and this time writes nothing. Returns the script's result.
 async fn force_rollback(
     (server, connection): &mut (TestServer, MultiplexedConnection),
@@ -250,8 +250,8 @@ async fn rename_completed_by_another_node_undoes_no_write_despite_clock_skew() {
     }
 }
 
-/// The rename starts with a clock that is 50 s ahead, and is paused while the clock is set back. Its node completes it more than a
-/// second later. By then its client may have timed out and written `b` itself.
+/// The rename starts with a clock that is 50 s ahead. It is then paused for more than a second, and the clock is set back. After
+/// such a delay, the client may have timed out and written `b` itself, so the rename must not overwrite `b`.
 #[tokio::test]
 async fn delayed_rename_undoes_no_write_despite_clock_skew() {
     let (server, mut connection) = start(DATA_LEVEL_4).await;
@@ -314,6 +314,7 @@ async fn move_to_an_unavailable_slot_completes_later() {
             server.store.read_only_slots.lock().unwrap().insert(slot(b"b"));
             let refused = run(&mut connection, command).await.unwrap_err().to_string();
             assert!(refused.contains("1 of 2 required replicas"), "{command}: {refused}");
+            // The value in transit is hidden, so clients see only the old `b` and what is left of `a`.
             let key_count = u64::from(!before[1].is_empty()) + u64::from(!after[0].is_empty());
             assert_eq!(connection.keys::<_, Vec<String>>("*").await.unwrap().len() as u64, key_count, "{command}");
             server.store.read_only_slots.lock().unwrap().clear();
@@ -365,8 +366,8 @@ async fn move_is_rolled_back_if_the_destination_rejects_it() {
     }
 }
 
-/// Returns the lists and sets that a backup would contain for the slot of `a`. A backup returns moved values to their source keys.
-/// `number` is the backup's number in the `BackupRegistry`. With `None`, only the values of unfinished transfers are returned.
+/// Returns the lists and sets that a backup would contain for the slot of `a`. A backup stores moved values under their source keys.
+/// `number` is the backup's number in the `BackupRegistry`. With `None`, the values of finished transfers are left out.
 fn backup_contents(store: &MemoryStore, number: Option<u64>) -> Vec<String> {
     let mut keys: Vec<Bytes> = store.keys().into_iter().filter(|key| slot(key) == slot(b"a")).collect();
     let (mut moved, mut items) = (MovedValues::new(number), ItemConverter::new(store.now_ms()));
@@ -429,7 +430,7 @@ async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     run_to_completion(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
     assert_eq!([first, second].map(|number| backup_contents(store, Some(number))), [["a: 1 2 3 4"], ["a: 2 3 4"]]);
     BackupRegistry::end(store, second).await.unwrap();
-    // A backup times out 30 minutes after its last renewal. `expire_and_get_lowest_number` returns a number below which all backups have ended.
+    // A backup times out 30 minutes after its last renewal. All backups with a number below `ended_below` have ended.
     for (minutes, is_renewed, ended_below) in [(20, true, first), (40, false, first), (60, false, second + 1)] {
         store.clock_offset_ms.store(minutes * 60_000, SeqCst);
         assert!(!is_renewed || BackupRegistry::renew(store, first).await.unwrap());
@@ -449,7 +450,7 @@ async fn moved_data_is_retained_until_running_backups_end_or_time_out() {
     assert!(!BackupRegistry::renew(store, third).await.unwrap());
 
     run_to_completion(store, &mut connection, &["LMOVE a b LEFT LEFT"]).await;
-    assert_eq!(intents(store).len(), 2, "no further move is retained");
+    assert_eq!(intents(store).len(), 2, "only the two moves made during backups are retained");
     CrossSlotExecutor::new(Arc::new(store.clone())).delete_retained(&intents(store)).await.unwrap();
     let is_leftover =
         |key: &Bytes| MovedValues::is_moved_value(key) && store.object(key).visible_ignoring_expiry().is_some();
@@ -468,6 +469,7 @@ async fn move_retained_for_a_backup_is_not_applied_twice() {
     store.read_only_slots.lock().unwrap().clear();
     store.delay_ms.store(20, SeqCst);
     let (executor, intent) = (CrossSlotExecutor::new(Arc::new(store.clone())), intents(store).remove(0));
+    // Poll `slow` only until it has read the intent record. Each operation on the store takes 20 ms.
     let mut slow = Box::pin(executor.complete_transfer(&intent));
     assert!(futures::poll!(&mut slow).is_pending());
     tokio::time::sleep(Duration::from_millis(30)).await;

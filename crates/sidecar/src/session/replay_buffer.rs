@@ -1,5 +1,5 @@
-//! Buffers a client's unanswered requests verbatim. If the node that the sidecar forwarded them to stops before it answers, the
-//! sidecar can replay them on another node.
+//! Buffers a client's unanswered requests verbatim. If a node stops before it has answered them, the sidecar can replay them on
+//! another node.
 //!
 //! The caller numbers the requests of a connection consecutively, and identifies each request by that `number`.
 
@@ -71,7 +71,7 @@ impl ReplayBuffer {
         self.lengths.front().map(|length| &self.bytes[..*length])
     }
 
-    /// Appends a part of request `number`. If the part does not fit, that request and all earlier requests are dropped.
+    /// Appends a part of request `number`. If the part does not fit, the buffer drops that request and all earlier requests.
     pub(super) fn add(&mut self, number: u64, part: &[u8]) {
         if !self.has(number) {
             return;
@@ -146,7 +146,7 @@ mod tests {
             "request 0 exceeds the remaining budget"
         );
         first.drop_first(0);
-        assert_eq!((first.bytes.capacity(), first.lengths.capacity()), (0, 0), "no request is in flight");
+        assert_eq!((first.bytes.capacity(), first.lengths.capacity()), (0, 0), "an empty buffer frees its memory");
         second.add(1, b"1234567890");
         assert!(second.has(1));
         drop(second);

@@ -8,8 +8,8 @@ use std::time::Duration;
 /// The minimum timeout, in seconds. Zero would mean no timeout.
 const SECONDS_MIN: f64 = 0.001;
 
-/// Returns the RESP-encoded request with its timeout reduced by `waited`. Returns `None` if the request does not block, or has no
-/// valid timeout other than zero.
+/// Returns the RESP-encoded request with its timeout reduced by `waited`. Returns `None` if the request does not block, or if its
+/// timeout is invalid or zero (no timeout).
 pub(super) fn with_remaining_timeout(request: &[u8], waited: Duration) -> Option<Vec<u8>> {
     let mut arguments = split_arguments(request)?;
     let command = Spec::find(arguments.first()?).filter(|command| command.is_blocking())?;

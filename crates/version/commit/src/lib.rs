@@ -1,4 +1,4 @@
-//! Finds the commit of the sources at compile time.
+//! Finds the Git commit of the source code at compile time.
 //!
 //! This is a macro rather than a build script. Whenever a build script reruns, Cargo recompiles the package's library and all its
 //! dependents, whereas a macro affects only the target that calls it.
@@ -45,7 +45,7 @@ impl Search {
     /// Resolves `HEAD`, as described in gitrepository-layout(5).
     fn head(&mut self, root: &Path) -> Option<String> {
         let mut git = root.join(".git");
-        // In a worktree or a submodule, `.git` is a file with the path of the directory.
+        // In a worktree or a submodule, `.git` is a file that contains the path of the Git directory.
         if let Some(link) = self.read(&git) {
             git = root.join(link.strip_prefix("gitdir: ")?);
         }

@@ -1,11 +1,12 @@
 //! The in-memory copies of the keys that a *batch* uses. A batch is a group of transactions that the leader of one hash slot, the
 //! *home slot*, executes and commits together. A *program* is the body of a transaction, such as a script.
 //!
-//! Keys are read in advance, from a quorum or locally. A large collection is stored as *pages*, each under its own key. Pages are
-//! read on demand, because there may be thousands: from local storage, or from a quorum if the page is missing locally.
+//! Keys are read in advance, from a quorum or locally. A large collection is stored as *pages*, each under its own key. There may be
+//! thousands of pages, so they are read on demand. A page is read from local storage, or from a quorum if it is missing locally.
 //!
 //! Pages in other slots are always read by the leaders of those slots. Each slot writes as its own *actor*, which has a counter in
-//! the page's version vector. A local copy could have the right content but an old counter, so a write would repeat a version.
+//! the page's version vector. This node's copy of such a page could have the right content but an old counter. A write that was
+//! based on that copy would reuse a version.
 
 use crate::coordinator::get::decode_object;
 use crate::fault_injection;
@@ -37,6 +38,7 @@ pub(super) struct WorkingCopies {
     page_bytes: AtomicUsize,
     /// Whether the running transaction is on a thread that may block on the disk.
     may_block: AtomicBool,
+    /// Whether the running transaction was denied a page because reading the page could block.
     has_skipped_pages: AtomicBool,
     /// The databases that `is_flushed` has been asked about, such as the source database of a cross-slot `RENAME`.
     other_databases: Mutex<BTreeSet<Database>>,
@@ -89,7 +91,7 @@ impl WorkingCopies {
         self.has_skipped_pages.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the program was denied a page because reading it could block. Its result must then be discarded.
+    /// Whether the program was denied a page because the read could block. If so, the program's result must be discarded.
     pub(super) fn has_skipped_pages(&self) -> bool {
         self.has_skipped_pages.load(Ordering::Relaxed)
     }
@@ -109,8 +111,8 @@ impl WorkingCopies {
 impl Objects for WorkingCopies {
     /// Returns `None` if the key has to be read first. The program then runs again.
     fn get(&self, key: &Bytes) -> Option<Object> {
-        // `fault_injection` enables deliberate bugs, which tests must detect. This one hides the marker that records that a value
-        // has already been moved to this slot.
+        // `fault_injection` enables deliberate bugs, which tests must detect. This bug hides a *transfer mark*: the record that a
+        // command such as `RENAME` has already moved a value to this slot.
         if fault_injection::is_enabled("transfer-applied-twice") && is_transfer_mark(key) {
             return Some(Object::default());
         }
@@ -127,8 +129,8 @@ impl Objects for WorkingCopies {
         }
         let (_, page) = self.read_local(key).ok()?;
         self.page_bytes.fetch_add(page.encoded_len(), Ordering::Relaxed);
-        // If the page is missing locally, return `None` so that it is read from a quorum. Other replicas may have the page, and would
-        // keep it forever if the leader assumed that there is nothing to delete.
+        // If the page is missing locally, return `None` so that it is read from a quorum. If the leader treated the page as
+        // nonexistent, it would never delete the page, and other replicas that have it would keep it forever.
         Some(page).filter(|page| !page.is_empty())
     }
 
@@ -181,8 +183,8 @@ mod tests {
         Arc::new(Replica::open(parts, &limits).unwrap())
     }
 
-    /// A *sweep* deletes the pages of a collection that no key refers to. Page 0 names the collection's key. If the leader treated a
-    /// locally missing page 0 as nonexistent, it would consider the collection unused and delete its pages on all replicas.
+    /// A *sweep* deletes a collection's pages if no key refers to the collection. The sweep finds the key to check in page 0. If the
+    /// leader treated a locally missing page 0 as nonexistent, the sweep would delete the pages of a live collection.
     #[tokio::test]
     async fn leader_requests_pages_that_are_missing_locally() {
         let replica = empty_replica();

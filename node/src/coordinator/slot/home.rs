@@ -62,11 +62,12 @@ pub(super) struct Locks<'a> {
 #[derive(Default)]
 pub(super) struct LockedReads {
     pub(super) objects: Vec<(Bytes, Object)>,
-    /// For each slot, the *actor* under which its keys must be written: the writer's ID in version vectors. It belongs to the
-    /// ballot of the slot's leader.
+    /// For each slot, the *actor* under which its keys must be written: the writer's ID in version vectors. Each ballot has its
+    /// own actor, and this is the actor of the slot's current ballot.
     pub(super) actors: Vec<(u16, Actor)>,
-    /// The latest time on any participant's clock before the reads. The batch's writes need later timestamps: several home slots
-    /// may write under the same actor, and an actor's timestamps must never decrease.
+    /// The latest time on any participant's clock before the reads. The batch's writes need later timestamps, because other home
+    /// slots may have written under the same actors. An actor's counter for a new key starts at the write's timestamp. With an older
+    /// timestamp, the actor could repeat a counter that it used before the key was deleted and garbage-collected.
     pub(super) clock: Hlc,
 }
 
@@ -118,13 +119,13 @@ impl<'a> Locks<'a> {
         }
         // This attempt may now wait for other locks, so younger batches that hold locks must not wait for the home slot's lock.
         self.coordinator.slot(self.age.home).lock.set_age(Some(self.age));
-        // An attempt over this many slots is slow. Keep the transactions that are queued behind it from timing out.
+        // An attempt that locks so many slots is slow. Extend the timeouts of the transactions that are queued behind it.
         if self.len() > OTHER_SLOTS_MAX {
             self.coordinator.extend_timeouts(self.age.home, self.deadline());
         }
         let (mut locked, mut bytes_left) =
             (LockedReads::default(), READ_SET_BYTES_MAX.saturating_sub(self.read_bytes));
-        // Each slot gets an equal share of the size limit, which bounds the memory for replies. If a slot's objects exceed the share,
+        // To bound the memory for replies, each slot gets an equal share of `bytes_left`. If a slot's objects exceed the share,
         // its leader withholds them and reports only their size. The slot is then queried again with a larger share.
         let mut slot_bytes_max = bytes_left / keys_by_slot.len().max(1);
         while !keys_by_slot.is_empty() {
@@ -194,13 +195,14 @@ impl<'a> Locks<'a> {
 
     /// Has each other slot prepare an intent with its part of the writes in `items`. A slot that was only read prepares an empty
     /// intent. `condition` names the only ballot of the home slot in which the attempt can commit. If the attempt does not commit,
-    /// the caller must abandon that ballot.
+    /// the caller must abandon that ballot. Otherwise a later commit in the same ballot would make these intents take effect.
     pub(super) async fn prepare(
         &mut self,
         items: Vec<Item>,
         condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), Blocked> {
+        // Both `fault_injection` branches are deliberate bugs. Tests enable them to check that their effects are detected.
         if fault_injection::is_enabled("locks-released-before-prepare") {
             let released = std::mem::take(&mut self.participants);
             released.into_iter().for_each(|member| self.send(member, Step::End(Outcome::Aborted.into())));
@@ -228,7 +230,7 @@ impl<'a> Locks<'a> {
         self.call_all(steps, self.deadline()).await.map(drop)
     }
 
-    /// Ends the attempt. After a commit, it waits briefly for the participants to apply their writes, so that `DBSIZE` counts
+    /// Ends the attempt. After a commit, waits briefly for the participants to apply their writes, so that `DBSIZE` counts
     /// the new keys. Reads of those keys are correct without this wait, because a read waits until the key's intent is resolved.
     pub(super) async fn finish(mut self) {
         if self.outcome == Outcome::Committed && !self.is_empty() {

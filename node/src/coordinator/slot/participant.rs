@@ -2,7 +2,7 @@
 //!
 //! An *attempt* is one try of the home node to commit a batch of transactions. For an attempt, this node locks and reads the slots
 //! that it leads, and then *prepares* them: a quorum accepts each slot's writes as an *intent*, which takes effect only if the attempt
-//! commits. A `CommitCondition` identifies that attempt.
+//! commits. Each intent names its attempt with a `CommitCondition`. The home node requests each *step*, such as `Lock` or `Prepare`.
 //!
 //! One task serves each attempt and owns its locks. The task exits when the outcome arrives, on the first failure, or when the
 //! home node is down. A timeout never decides an outcome: a leftover intent is resolved by asking the home slot (`outcome.rs`).
@@ -131,10 +131,11 @@ impl Coordinator {
         // Consuming `slots` releases the locks, and ends the ballots of slots with intents.
         let slots_with_intents: Vec<u16> = slots.into_keys().filter(|_| condition.is_some()).collect();
         drop((grace_period_guard, requests));
+        // Now that the locks are released, learn and cache the outcomes of the attempts whose intents blocked this attempt.
         for condition in in_doubt {
             let _ = Box::pin(self.learn_outcome(condition)).await;
         }
-        // This attempt's intents block reads of their keys, so resolve them now instead of leaving them to periodic recovery.
+        // This attempt's leftover intents block reads of their keys. Resolve the intents now, ahead of periodic recovery.
         if !slots_with_intents.is_empty() {
             Box::pin(self.recover_slots(slots_with_intents)).await;
         }
@@ -147,6 +148,7 @@ impl Coordinator {
         let home_node_down = async {
             loop {
                 sleep(CHECK_INTERVAL).await;
+                // `peers.is_leaving()` means that this node is shutting down.
                 let is_up = match peers.by_node_id(home_node) {
                     Some(peer) => peer.check_reachable().await && !peers.is_leaving(),
                     None => home_node == self.parts.ring.node_id(),
@@ -188,7 +190,7 @@ impl Participant<'_> {
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
         let to_lock: Vec<u16> =
             keys_by_slot.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
-        // A backup pauses intents while it takes its snapshots, so replicas would refuse them.
+        // While a backup takes its snapshots, replicas refuse new intents, so this attempt could not be prepared.
         if coordinator.parts.replica.pauses.is_any_active()
             && !fault_injection::is_enabled("snapshot-without-pausing-intents")
         {
@@ -251,7 +253,7 @@ impl Participant<'_> {
             prepares.push((slot, held.prepare(coordinator, items, condition, required_acks)));
         }
         let Err(blocked) = for_all_slots(prepares, &mut self.in_doubt).await else { return Ok(()) };
-        // The attempt cannot commit without this participant.
+        // Preparing has failed, and the attempt cannot commit without this participant. It is therefore safe to record an abort.
         coordinator.parts.slots.outcomes.record(condition, ABORTED);
         Err(match blocked {
             // Nothing was written, and the next attempt may reach enough replicas.

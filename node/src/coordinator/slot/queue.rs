@@ -39,10 +39,11 @@ pub(super) struct Slot {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<QueuedTransaction>,
-    /// Whether a task is waiting for `Slot::lock` to run the next batch. At most one task waits, so that batches of other slots
-    /// that need the lock do not starve.
+    /// Whether a task is waiting for `Slot::lock` to run the next batch. At most one such task waits. If there were many, they
+    /// could starve the batches of other slots that also need the lock.
     is_scheduled: bool,
-    /// No transaction on this slot times out before this time. It is set by a batch that locks more than `OTHER_SLOTS_MAX` slots.
+    /// The transactions of this slot do not time out before this instant. A batch sets it if the batch locks more than
+    /// `OTHER_SLOTS_MAX` other slots, which is slow.
     busy_until: Option<Instant>,
 }
 
@@ -82,6 +83,7 @@ impl Coordinator {
                 return reply;
             }
             let extended = self.slot(home).queue.lock().busy_until.filter(|busy_until| *busy_until > deadline);
+            // An `uncertain` error tells the client that the transaction may have committed.
             deadline = extended.ok_or_else(|| uncertain(RequestError::TimedOut(time_limit)))?;
         }
     }
@@ -100,7 +102,8 @@ impl Coordinator {
         keys.sort_unstable();
         keys.dedup();
         replica.prefetch(keys.iter().filter(|key| slot(key) == home)).await;
-        // A client that was blocked, as in `BLPOP`, and has been woken must not overtake clients that have waited longer.
+        // `queue_position` is set if the client has been woken from a blocking command such as `BLPOP`. That client must not
+        // overtake other woken clients that have waited longer.
         if let Some(queue_position) = transaction.queue_position {
             replica.wait_queues.wait_for_turn(&keys, queue_position, || replica.now_ms()).await;
         }
@@ -116,7 +119,8 @@ impl Coordinator {
             retries: 0,
             needs_own_batch: false,
             reply_tx,
-            // Delays the garbage collection of tombstones, which show after a lost ballot whether the transaction committed.
+            // Delays the garbage collection of tombstones. After a lost ballot, the leader needs them to find out whether the
+            // transaction committed.
             _operation: replica.grace_period_guard(),
         };
         self.update_queue(home, |queue| {
@@ -239,6 +243,7 @@ impl Coordinator {
                 _ = self.parts.ring.wait_for_epoch(epoch).await
             }
             BallotError::Failed(_) => sleep(RETRY_DELAY * 10).await,
+            // The leader's copies of the keys may be stale.
             BallotError::CopiesDiffer => batch.needs_quorum_read = true,
             BallotError::Preempted => {
                 batch.preemptions += 1;
@@ -254,6 +259,7 @@ impl Coordinator {
         self.parts.slots.statistics.retries.inc();
         let (slots, error) = match blocked {
             Blocked::Slots { slots, error } => (slots, error),
+            // `TooLarge` means that the values exceed what one batch may read. A single transaction fails; a larger batch is split.
             Blocked::TooLarge if requests.len() == 1 => (BTreeSet::new(), Some(read_set_too_large())),
             Blocked::TooLarge => {
                 requests.iter_mut().for_each(|request| request.needs_own_batch = !request.other_slots.is_empty());

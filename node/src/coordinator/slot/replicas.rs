@@ -73,6 +73,8 @@ impl Coordinator {
     ///
     /// If the leader computed a batch from its own copies of the keys, without a quorum read, it first sends `AcceptIfCopiesMatch`
     /// to the other replicas. Once one of them accepts, the proposer returns `AcceptLocally`, and then `Decided`.
+    ///
+    /// `DiskFull` is not returned if any replica may have accepted the batch without saying so (`is_uncertain`).
     pub(super) async fn run_proposer(
         &self,
         placement: &SlotPlacement,
@@ -116,8 +118,8 @@ impl Coordinator {
                     };
                     failures.push(format!("{} ({reason})", placement.installed.name(member)));
                 });
-                // A member of the pending list counts too. Even if no other replica has accepted the batch, the batch may be decided
-                // after the pending list becomes the serving list.
+                // Record an acceptance even if it comes from the pending list. Once that list becomes the serving list, this one
+                // acceptance may be enough for a later leader to find the batch and decide it.
                 is_accepted |= answer.is_ok();
                 match proposer.on_reply(round, member, answer.ok()) {
                     Step::Waiting => {}
@@ -191,7 +193,7 @@ impl Coordinator {
     async fn answer_locally(&self, placement: &SlotPlacement, message: Message) -> Result<Answer, reply::Result> {
         let coordinator = self.clone();
         let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
-        // The guard keeps garbage collection from removing a tombstone while the task may still store an older object.
+        // This guard keeps garbage collection from removing tombstones while the task below may still store an older value of a key.
         let operation = self.parts.replica.grace_period_guard();
         // Use a task, so that the local work completes even if other replicas form a quorum first.
         let answered = tokio::spawn(async move {
@@ -234,7 +236,7 @@ impl Coordinator {
         };
         let answer = self.parts.replica.handle_message(slot, message, placement_epoch).await?;
         // Revoke the read leases that this node has granted. Otherwise a lease holder could miss a decided batch and serve stale
-        // values. The leader is exempt, because it applies the batch before it replies to any client.
+        // values. The leader may keep its lease, because it applies the batch before it replies to any client.
         if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("batches-ignore-lease-holders")) {
             self.revoke_leases(slot, Some(leader.node())).await;
         }

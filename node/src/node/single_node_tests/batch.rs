@@ -26,14 +26,15 @@ impl ProgramRunner for Writer {
     }
 }
 
-/// A large collection is stored in pages, whose keys contain its ID. That ID is derived from the writing node and the timestamp.
-/// If timestamps in a batch overlapped, two new collections could get the same ID and overwrite each other's pages.
+/// A large collection is stored in pages, whose keys contain the collection's ID. That ID is derived from the writing node and the
+/// write's timestamp. If the timestamps of two transactions overlapped, two new collections could get the same ID and overwrite each
+/// other's pages.
 #[tokio::test]
 async fn transactions_in_a_batch_get_disjoint_timestamps() {
     let (node, response_permits) = with_gated_peers().await;
     // The mock peers need a permit for each response. Grant enough that they never wait.
     response_permits.add_permits(10_000);
-    // The hash tag `{a}` puts all keys in one slot.
+    // The hash tag `{a}` puts all keys in one slot. Each key is also passed as the program of its transaction.
     let keys = (0..100).map(|number| Bytes::from(format!("{{a}}{number}")));
     let transactions = keys.map(|key| node.dispatcher.transact(vec![key.clone()], key, Consistency::default()));
     let replies = tokio::time::timeout(TIMEOUT, futures::future::join_all(transactions)).await.unwrap();

@@ -5,7 +5,8 @@
 //! * A *transfer* moves a value between hash slots in several steps, below data level 5. A hidden record tracks its progress.
 //! * A *page* is a separately stored part of a large collection.
 //!
-//! `object(values)` builds the encoded state of a key after one transaction for each value. Each has its own version vector entry.
+//! `object(values)` builds the encoded state of a key to which successive transactions have written `values`. Each of these
+//! transactions has its own version vector entry.
 
 use super::in_flight::with_gated_peers;
 use super::{NodeParts, TIMEOUT, TestNode, object};
@@ -66,7 +67,8 @@ async fn refuses_to_prune(node: &TestNode, key: Bytes, entries: &Context) -> boo
     node.parts.collector.handle_request(&request).await.unwrap().refused.contains(&0)
 }
 
-/// Otherwise a counter that is incremented constantly would never be pruned, because it always has an undecided batch.
+/// A key that is incremented constantly always has an undecided batch. If every such batch blocked pruning, the key's version vector
+/// would never be pruned.
 #[tokio::test]
 async fn undecided_batch_that_covers_the_same_writes_does_not_block_pruning() {
     assert!(!is_pruning_blocked_by(&["1", "2", "3", "4"]).await);
@@ -109,7 +111,7 @@ async fn finds_transfer(node: &TestNode, is_wanted_leader: impl Fn(MemberIndex) 
     let view = node.parts.ring.load().unwrap().view.clone();
     let has_wanted_leader =
         |key: &Bytes| is_wanted_leader(view.placement(view.partition(view.token(key))).unwrap().preference[0]);
-    // The key of a transfer's record is a hash tag, an 8-byte ID, and the letter `n`.
+    // The key of a transfer's record is a hash tag, an 8-byte ID, and the letter `n`, which identifies the kind of hidden key.
     let records =
         ('a'..='z').map(|tag| Database::TRANSFERS.stored_key(&Bytes::from(format!("{{{tag}}}12345678n"))));
     let record = records.into_iter().find(has_wanted_leader).unwrap();
@@ -119,16 +121,18 @@ async fn finds_transfer(node: &TestNode, is_wanted_leader: impl Fn(MemberIndex) 
     let stored = node.parts.replica.merge(view.token(&record), &record, object(&["note"]), view.epoch());
     let stored = stored.now_or_never().unwrap().unwrap().unwrap();
     let collecting = tokio::spawn(collector.clone().run());
-    // Let a collector pass start while the replica's in-memory counters include the record, but the disk does not have it yet.
+    // Wait for the collector to start a pass. The replica's in-memory counters already include the record, but the disk does not.
     std::thread::sleep(2 * Limits::default().gc_interval);
     drop(commits_blocked);
     stored.await.unwrap();
+    // For each unfinished transfer that it finds, the collector queues a cleanup task, called a *sweep*.
     let found = tokio::time::timeout(TIMEOUT, collector.transfer_sweeps.next()).await.is_ok();
     collecting.abort();
     found
 }
 
-/// The slot's leader is a peer. If it runs an earlier release, it does not finish the transfers that other nodes have started.
+/// A replica must finish a transfer even if another node leads the slot. That leader may run an earlier release, which does not finish
+/// the transfers that other nodes have started.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_finishes_transfers_that_an_earlier_release_ignores() {
     let (node, response_permits) = with_gated_peers().await;
@@ -137,7 +141,7 @@ async fn replica_finishes_transfers_that_an_earlier_release_ignores() {
     assert!(finds_transfer(&node, |leader| leader != THIS_NODE).await);
 }
 
-/// A transfer must not wait for a rebalance, because clients cannot see its value until it is finished.
+/// A transfer must not wait for a rebalance, because clients cannot see the value until the transfer is finished.
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_is_finished_while_its_partition_moves() {
     let (node, response_permits) = with_gated_peers().await;
@@ -148,7 +152,7 @@ async fn transfer_is_finished_while_its_partition_moves() {
 }
 
 /// When a partition moves, a new replica may copy the pages of a collection that has already been overwritten. That replica never
-/// sees the overwrite, so the move itself must make it look for unused pages.
+/// sees the overwrite, so the move itself must trigger a search for unused pages.
 #[tokio::test]
 async fn unused_pages_are_found_after_their_partition_has_moved() {
     let node = TestNode::start(net::tcp_connector()).await;

@@ -1,6 +1,7 @@
-//! Tests that work which continues after the reply to a client, such as read repair, counts as in flight until the last peer has
-//! responded. Tombstone collection waits for such work, because the work could resurrect deleted keys. Also tests how a node
-//! *announces* to its peers that its clients listen for keyspace events or invalidations.
+//! Some work, such as read repair, continues after the reply to a client. These tests check that such work counts as in flight until
+//! the last peer has responded. Tombstone collection waits for work in flight, because that work could resurrect deleted keys.
+//!
+//! The last two tests check how a node *announces* to its peers that its clients listen for keyspace events or invalidations.
 //!
 //! `TestNode` is node 1 of a ring of three. Peers 2 and 3 are the mocks defined here. `object(&["value"])` is the encoded state of a
 //! key with that value.
@@ -85,7 +86,8 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
 }
 
 /// Returns the response of a peer that has no data and accepts every write and Paxos proposal. Peer 3 fails Paxos prepare requests.
-/// The prepare quorum must therefore include the node under test, so a new leader always finds the proposal that this node has accepted.
+/// The prepare quorum must therefore include the node under test, so a new leader always finds the proposal that this node has
+/// accepted.
 pub(super) fn default_response(request: &Request, peer: u128) -> reply::Result {
     let empty = found::Object { index: 0, object: Bytes::new() };
     match &request.operation {
@@ -104,7 +106,7 @@ pub(super) fn default_response(request: &Request, peer: u128) -> reply::Result {
     }
 }
 
-/// Returns a node that stores the key `"key"`, and a semaphore. The node's peers take a permit from it before each response.
+/// Returns a node that stores the key `"key"`, and a semaphore. Each response of a peer waits for one permit of the semaphore.
 pub(super) async fn with_gated_peers() -> (TestNode, Arc<Semaphore>) {
     let response_permits = Arc::new(Semaphore::new(0));
     let permits = response_permits.clone();
@@ -216,6 +218,7 @@ async fn reordered_announcements_lose_no_subscription() {
     let announced = std::mem::take(&mut *announced.lock());
     assert_eq!(announced.len(), 2);
     for listeners in announced.into_iter().rev() {
+        // `Stored` is the generic acknowledgement.
         assert!(is_stored(&receiver.request(Operation::Listeners(listeners)).await));
     }
     let events = ["first", "second"].map(|key| KeyEvent::new(Bytes::from(key), "del"));
@@ -239,6 +242,7 @@ async fn replicas_know_of_tracking_clients_after_the_announcement() {
     node.parts.broker.enable_broadcast_tracking(&[], &mailbox);
     timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
     assert_eq!(notified_peers.lock().len(), 2);
+    // `rotate` returns the nodes that have subscribed to this replica's changes, and the changed keys to report.
     let (subscribed_nodes, _) = node.parts.replica.change_tracker.rotate(super::NOW_MS);
     assert_eq!(subscribed_nodes, [Uuid::from_u128(1)], "this node also tracks the changes");
 }

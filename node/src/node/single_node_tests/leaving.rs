@@ -12,7 +12,8 @@ use dynamo::ring::{MemberState, to_json};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// If the node retired, the hint would be wiped, although its write has been acknowledged.
+/// The node starts to leave while a hint is waiting to be stored. If the node retired, that hint would be wiped, although it counts
+/// towards the quorum of a write.
 #[tokio::test]
 async fn node_does_not_retire_while_it_is_storing_a_hint() {
     let node = TestNode::start(net::tcp_connector()).await;
@@ -33,6 +34,7 @@ async fn node_does_not_retire_while_it_is_storing_a_hint() {
     for placement in &mut ring.partitions {
         (placement.preference, placement.epoch) = ([1, 2].map(MemberIndex).to_vec(), ring.epoch);
     }
+    // `install` calls this function to wait for writes that were admitted under the old ring. This test must not wait for the hint.
     let fence_writers = || {};
     parts.ring.install(SignedRing::unsigned(to_json(&ring)), fence_writers).await.unwrap();
     let handover = tokio::spawn(Handover::new(parts.puller.clone()).run());

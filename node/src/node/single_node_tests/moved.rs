@@ -1,6 +1,6 @@
 //! Tests a hash slot that moves away from its leader during a Paxos proposal. The real node under test is the leader, and the other
-//! two replicas are mocks, which fail the proposal whether or not they have accepted it. The leader must determine the outcome, so
-//! that no increment is applied twice and no client gets an uncertain result.
+//! two replicas are mocks. They answer the proposal with an error, whether or not they have accepted it. The leader must determine
+//! the outcome, so that no increment is applied twice and no client gets an uncertain result.
 //!
 //! A *batch* is the proposed value: the writes of a group of transactions.
 
@@ -22,11 +22,11 @@ const EPOCH_BEFORE_MOVE: u64 = 1;
 
 #[derive(Default)]
 struct MockPeers {
-    /// Whether the mocks accept the batch that is proposed before the slot moves.
+    /// Whether the mocks accept the first batch, which is proposed before the slot moves.
     accepts_first_batch: bool,
-    /// The last accepted batch.
+    /// The first batch, if the mocks have accepted it.
     accepted: Mutex<Option<Proposal>>,
-    /// Signals that a mock has received that proposal.
+    /// Signals that a mock has received the first batch.
     proposed: Notify,
     /// Signals that the slot has moved, so that the mocks may respond.
     moved: Notify,

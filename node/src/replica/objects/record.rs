@@ -1,5 +1,7 @@
-//! Computes and queues every write. Each write atomically commits one *record* and any number of objects that change with
-//! it. For a transaction, the record is the Paxos state of its hash slot. For a plain write, it is the object itself.
+//! The write path of `Objects`, which holds the *objects* (stored values) of one keyspace of the storage engine.
+//!
+//! Each write atomically commits one *record* and any number of objects that change with it. For a transaction, the record is the
+//! Paxos state of its hash slot. For a plain write, the record is the written object, and there are no other objects.
 //!
 //! Each keyspace has an *overlay*: an in-memory map of *pending* values, which are queued but not committed yet. The overlay is
 //! divided into *shards*, and a key's lock is the mutex of its shard. A `Hashed` is a value together with its precomputed hash.
@@ -71,8 +73,8 @@ impl Objects {
                 merged.push((old_object, Hashed::new(&key, value), key));
             }
         }
-        // `account` updates the counters and the anti-entropy checksums. It also appends an entry to `log`, from which they are
-        // restored after a crash.
+        // `account` updates the counters and the anti-entropy checksums. It also appends an entry to `log`, which is used to
+        // restore the counters and checksums after a crash.
         let (mut changes, mut log) = (Vec::with_capacity(merged.len() + 1), Vec::new());
         for (old_object, hashed, key) in merged {
             object_space.account(&key, old_object.as_ref(), Some(&hashed), &mut log);

@@ -1,7 +1,8 @@
 //! Conversions between gRPC messages and the store's types.
 //!
 //! As in Dynamo, concurrent values of a key are *siblings*, and a write replaces the siblings that its causal *context* covers.
-//! Stored values may start with a type marker: `escape_string` escapes a client's value that does, and `strip_marker` reverses that.
+//! A stored value may start with a marker that gives its type. If a client's string starts with the same bytes, `escape_string`
+//! prepends the marker for strings. `strip_marker` removes that marker again.
 
 use annulus_proto::v1::{DeleteRequest, GetResponse, PutRequest, Quorum, ScanItem, Sibling};
 use annulus_redis::store::{Causality, Consistency, Write};
@@ -67,7 +68,7 @@ fn siblings(object: &Object, now_ms: u64, include_values: bool) -> Vec<Sibling> 
     if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
         return Vec::new();
     }
-    // An object that is not plain also has CRDT state, such as the increments of a counter. Return its combined value.
+    // A *plain* object has only siblings. Other objects also have CRDT state, such as a counter's increments, and yield one value.
     if !object.is_plain() {
         let timestamp = object.max_timestamp().unwrap_or_default().0;
         let string = object.visible(now_ms).filter(|visible| visible.kind == Kind::String);

@@ -1,8 +1,8 @@
 //! Decides when to retry delivering the hints for a member.
 //!
-//! A *pass* is one attempt to deliver all hints for one member, their *target*. A target that is down may have many hints, so a pass
-//! is slow. After a pass that delivers nothing, the next pass is delayed with exponential backoff. It starts early if the
-//! `DeliveryConditions` change. Such a change is not the only trigger, because the conditions do not cover every cause of failure.
+//! A *pass* is one attempt to deliver all hints for one member, their *target*. A pass can be slow, because hints pile up while
+//! the target is down. Passes that deliver nothing therefore back off exponentially. A change in the `DeliveryConditions` ends the
+//! backoff early. Passes are also retried without such a change, because the conditions do not cover every cause of failure.
 
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
@@ -17,7 +17,7 @@ const BACKOFF_FACTOR_MAX: u32 = 32;
 /// The conditions that determine whether the hints for a target can be delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DeliveryConditions {
-    /// The partitions that the target is a replica of. Its hints for other partitions go to the current replicas of those partitions.
+    /// The partitions that the target is a replica of. A hint for any other partition goes to that partition's current replicas.
     partitions: Vec<u32>,
     /// The target, if it is reachable. If the target is no longer in the ring, all reachable members.
     reachable: Vec<MemberIndex>,

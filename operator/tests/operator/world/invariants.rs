@@ -2,7 +2,8 @@
 //!
 //! An *incarnation* is the ID of a node's data directory, and identifies its ring member. The *workload* is the `StatefulSet`.
 //! A volume is *stranded* if its host is permanently lost, and *released* if it was retained after its PVC was deleted.
-//! A member is *gone* if the ring records that its data is destroyed.
+//! A member is *gone* if the ring records that its data is destroyed, and *abandoned* if an administrator has declared its data lost.
+//! A node's `stored_parts` are the key ranges for which it has every acknowledged write.
 
 use super::{World, node};
 use annulus_planner::{Action, Scaling};
@@ -51,15 +52,15 @@ impl World {
             }
             Action::ApplyObjects { replicas, .. } => {
                 let current_replicas = self.workload.as_ref().map_or(0, |workload| workload.replicas);
-                assert!(*replicas >= current_replicas, "objects are written with fewer replicas");
+                assert!(*replicas >= current_replicas, "applying the objects scales the workload in");
             }
             Action::RestartPod { name, .. } => {
-                // A pod that serves no clients may be recreated at any time.
                 let ordinal = self.desired.ordinal(name).unwrap();
                 // `quarantine` returns the reason why a node cannot use its data, if there is one.
                 let has_usable_data = self.volumes[&ordinal].node.quarantine(self.desired.cluster).is_none();
                 let is_serving = has_usable_data && self.pods[&ordinal].unscheduled.is_none();
                 let is_rebalancing = self.ring().is_some_and(|ring| ring.target.is_some());
+                // A pod that serves no clients may be restarted at any time.
                 assert!(!(is_serving && is_rebalancing), "a restart while partitions move");
             }
             Action::ReplaceVolume { pod, .. } => {
@@ -68,14 +69,15 @@ impl World {
                 if node.corrupt || self.abandoned_incarnations.contains(&node.incarnation) {
                     return;
                 }
+                // `deleted` means that the PVC was deleted, so the volume disappears with its pod.
                 if self.volumes[&ordinal].deleted {
                     return self.check_other_replicas_exist(node.incarnation);
                 }
-                assert!(self.volumes[&ordinal].stranded, "a reachable volume is abandoned");
+                assert!(self.volumes[&ordinal].stranded, "a reachable volume is replaced");
                 let unscheduled_seconds = self.pods[&ordinal].unscheduled.unwrap();
                 assert!(
                     unscheduled_seconds >= self.desired.replace_after_seconds,
-                    "a volume is abandoned too early"
+                    "a volume is replaced too early"
                 );
             }
             Action::RetryPods
@@ -121,9 +123,8 @@ impl World {
         }
     }
 
-    /// Checks that publishing `ring` loses no data silently. If a partition has no replica left, the status must report the loss of
-    /// one of its members, or an administrator must have abandoned one. A member with a released volume may be replaced only if an
-    /// administrator has abandoned it.
+    /// Checks that publishing `ring` loses no data silently. If a partition has no replica left, at least one of its members must be
+    /// reported as lost in the status, or be abandoned. A member with a released volume may be replaced only if it is abandoned.
     fn check_losses_are_reported(&self, ring: &Ring) {
         let is_reported =
             |incarnation: &Uuid| self.loss.as_ref().is_some_and(|loss| loss.incarnations.contains(incarnation));

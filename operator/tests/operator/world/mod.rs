@@ -57,7 +57,7 @@ pub struct World {
     pub generated_objects_up_to_date: bool,
     /// Pods with this template revision run, but never become ready.
     pub unready_revision: Option<String>,
-    /// The pod template revision that the operator's next write of the `StatefulSet` sets.
+    /// The desired revision of the pod template. The operator sets it the next time that it writes the `StatefulSet`.
     pub revision: u32,
     pub pods: BTreeMap<u32, FakePod>,
     pub volumes: BTreeMap<u32, FakeVolume>,
@@ -116,6 +116,7 @@ impl World {
         let (replicas, seed) = (3, 1);
         let mut world = Self::new(replicas, seed);
         world.converge();
+        // `node.level` is the highest level that a node supports.
         world.volumes.values_mut().for_each(|volume| volume.node.level = level);
         world.desired.level = Some(level);
         world.converge();
@@ -244,8 +245,8 @@ impl World {
         );
     }
 
-    /// Simulates an administrator who deletes a stranded PVC that an earlier cluster has left, and that blocks a joining node. The
-    /// operator deletes a stranded PVC only if it belongs to a ring member.
+    /// Simulates an administrator who unblocks a joining node by deleting a stranded PVC of an earlier cluster. The operator does not
+    /// delete that PVC itself, because it replaces only the volumes of ring members.
     fn follow_status_advice(&mut self, waiting: &[Reason]) {
         for reason in waiting {
             let Reason::JoinerSilent { pod } = reason else { continue };

@@ -19,7 +19,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 const DAY_SECONDS: i64 = 86_400;
 
 async fn off_by_a_day(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    // Restart nodes 1 and 2 with a fake wall clock. `set_clock` sets its offset from the real time, in seconds.
+    // Restart nodes 1 and 2 with fake wall clocks. `set_clock` sets the offset of a node's clock from the real time, in seconds.
     for ordinal in [1, 2] {
         cluster.kill(ordinal)?;
         cluster.set_clock(ordinal, 0)?;

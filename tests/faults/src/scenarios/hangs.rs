@@ -16,11 +16,11 @@ const NODES: usize = 5;
 /// Number of nodes that hang, one after another.
 const VICTIMS: usize = 3;
 const CLIENTS: usize = 16;
-/// Longer than it takes to detect that a node hangs, and to retry its writes elsewhere.
+/// Long enough for the other nodes to detect the hang, and to retry the victim's pending writes elsewhere.
 const HANG_DURATION: Duration = Duration::from_millis(2500);
 /// Time for the resumed node to execute all requests that it was sent.
 const CATCH_UP_SECONDS: f64 = 1.0;
-/// Maximum time for a list to appear under its new name after a `RENAME` across hash slots that was not acknowledged.
+/// A `RENAME` across hash slots may complete after the client got an error. This is the time to wait for the renamed lists to appear.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -81,7 +81,7 @@ struct Client {
     nodes: Vec<MultiplexedConnection>,
     replies: u64,
     latency_max: Duration,
-    /// The value of each key after its last write, or `None` after a `DEL`. A key is absent if its last write was not acknowledged.
+    /// The value of each key after its last write, or `None` after a `DEL`. A key has no entry if its last write was not acknowledged.
     expected: BTreeMap<String, Option<u64>>,
     /// The items whose `RPUSH` was acknowledged. Each must end up in exactly one of `lists`.
     items: BTreeSet<String>,
@@ -94,7 +94,7 @@ impl Client {
         let mut nodes = Vec::new();
         for address in addresses {
             let mut node = connect(address).await?;
-            // Use strict quorums, because reads could miss writes that fallbacks store.
+            // Use strict quorums. With sloppy quorums, a read could miss a write that only fallbacks have stored.
             cmd("ANNULUS").arg("CONSISTENCY").arg(2).arg(2).arg("STRICT").exec_async(&mut node).await?;
             nodes.push(node);
         }
@@ -147,7 +147,7 @@ impl Client {
             _ => {
                 let new_name = format!("taken:{}:{step}", self.name);
                 self.lists.insert(new_name.clone());
-                // The list may not exist.
+                // Ignore errors, because `queue` may not exist.
                 let _ = self.query::<()>(step, cmd("RENAME").arg(&queue).arg(&new_name)).await;
             }
         }

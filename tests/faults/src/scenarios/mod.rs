@@ -1,4 +1,7 @@
 //! The scenarios. Each injects one kind of fault while clients write and read.
+//!
+//! In `dots`, a node loses its own writes, and must not reuse their version numbers. In `shards`, a node crashes while it splits its
+//! LSM tree into smaller trees, or compacts them. The constants `IPV6` and `UPGRADE` are the names of two scenarios.
 
 mod clocks;
 mod disks;

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 /// Maximum wait for an interrupted `RENAME` or `LMOVE` between hash slots to complete.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// In scenarios with one faulty node at a time, a client that waits longer than this is replaced by a new one. Otherwise all
-/// clients would soon be waiting for the faulty node.
+/// In scenarios with one faulty node at a time, a client that waits longer than this for a reply is replaced by a new client.
+/// Otherwise all clients would soon be waiting for the faulty node.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Each client has its own stream of random numbers. The stream's number is this offset plus the client's number.
 const RNG_STREAM_OFFSET: u64 = 2000;
@@ -36,7 +36,7 @@ pub struct Client {
     shared: Arc<Shared>,
     rng: StdRng,
     connections: Connections,
-    /// Connections to the database that is flushed.
+    /// Connections to database 1, on which clients run `FLUSHDB`.
     flushed_database: Connections,
 }
 
@@ -52,7 +52,7 @@ impl Client {
         }
     }
 
-    /// Sends requests until the chaos phase, in which faults are injected, ends.
+    /// Sends requests until the end of the chaos phase, in which faults are injected.
     pub async fn run(mut self) {
         let shared = self.shared.clone();
         let replacement_timeout =
@@ -126,6 +126,7 @@ impl Client {
     }
 
     async fn step(&mut self, node: usize) {
+        // The races run only in scenarios with one faulty node at a time, in which keys must be linearizable.
         match self.shared.scenario.one_fault_at_a_time.then(|| self.rng.random_range(0..100)) {
             Some(0..4) => return self.race_first_transaction(node).await,
             Some(4..8) => return self.race_msets(node).await,
@@ -135,7 +136,8 @@ impl Client {
             return self.step_in_flushed_database(node).await;
         }
         let index = self.rng.random_range(0..4);
-        // Both kinds of key hold numbers. Only `number-*` keys are incremented, so `value-*` keys never see a transaction.
+        // `value-*` and `number-*` keys both hold numbers. Only `number-*` keys are incremented, so `value-*` keys never see
+        // a transaction.
         let number_key = Bytes::from(format!("{}-{index}", pick(&mut self.rng, &["value", "number"])));
         let list_key = Bytes::from(format!("jobs-{}", index % 2));
         let (key, command) = match self.rng.random_range(0..100) {
@@ -258,7 +260,7 @@ impl Client {
         Some(items)
     }
 
-    /// Reads a key from all its replicas.
+    /// Reads a key from all its replicas. Returns `None` if the read fails.
     async fn read_from_all_replicas(&mut self, node: usize, key: &Bytes) -> Option<()> {
         let n = self.shared.desired.lock().quorums.n.to_string();
         let consistency: [&[u8]; 5] = [b"ANNULUS", b"CONSISTENCY", n.as_bytes(), n.as_bytes(), b"STRICT"];
@@ -273,7 +275,7 @@ impl Client {
 }
 
 /// Returns the name to which the request with this ID renames a list. The new name is in the same database. For even IDs, a hash tag
-/// also keeps it in the same hash slot.
+/// also keeps the list in the same hash slot.
 fn rename_target(key: &Bytes, request: usize) -> Bytes {
     let database = if key.starts_with(FLUSHED_PREFIX.as_bytes()) { FLUSHED_PREFIX } else { "" };
     let key = String::from_utf8_lossy(key);

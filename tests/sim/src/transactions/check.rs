@@ -1,7 +1,9 @@
 //! Checks a history for strict serializability, by the list-append method of Elle (Kingsbury and Alvaro, 2020).
 //!
 //! Each transaction has a number of `Step`s: it appends its own `Id` to lists, reads whole lists, transfers amounts between accounts
-//! that start at 0, or reads balances. The longest read of a list therefore gives its *version order*: the order of its writers.
+//! that start at 0, or reads balances. Lists only grow, so the longest read of a list gives the list's *version order*: the order in
+//! which transactions have appended to it.
+//!
 //! The version orders determine the write-write, write-read and read-write dependencies between transactions. The history is
 //! strictly serializable if these dependencies, together with the real-time order, have no cycle.
 
@@ -44,7 +46,7 @@ pub(super) fn check(transactions: &[&Transaction]) -> Result<(), Violation> {
 }
 
 impl Transaction {
-    /// Returns the index and the elements of each list read whose reply is known.
+    /// For each read step whose reply is known, returns the index of the list and the elements that were read.
     fn reads(&self) -> impl Iterator<Item = (usize, &[Id])> {
         self.steps.iter().filter_map(|step| match step {
             Step::Read { list, elements } => Some((*list, elements.as_deref()?)),
@@ -92,10 +94,10 @@ impl History<'_> {
                     ));
                 };
                 if order[..index].contains(id) {
-                    return Err(("at-most-once", format!("list {list} is {order:?} after {writer:?}")));
+                    return Err(("at-most-once", format!("list {list} {order:?} repeats the ID of {writer:?}")));
                 }
                 if writer.outcome == Outcome::Aborted {
-                    return Err(("no-aborted-write", format!("list {list} has the element of {writer:?}")));
+                    return Err(("no-aborted-write", format!("list {list} has the ID of aborted {writer:?}")));
                 }
             }
         }
@@ -129,7 +131,8 @@ impl History<'_> {
     }
 
     /// If `audit` has read all accounts, checks that they add up to 0. If it has also read all lists, checks each balance against
-    /// the transfers of the transactions in those lists. Every transaction that makes a transfer also appends to a list.
+    /// the transfers of the transactions in those lists. No transfer is missed, because every transaction that makes one also
+    /// appends to a list.
     fn check_balances(&self, audit: &Transaction) -> Result<(), Violation> {
         let balances = audit.steps.iter().filter_map(|step| match step {
             Step::Balance { account, balance } => Some((*account, (*balance)?)),
@@ -153,7 +156,7 @@ impl History<'_> {
             }
         }
         if balances != expected {
-            return Err(("bank-total", format!("the transfers in the lists give {expected:?} in {audit:?}")));
+            return Err(("bank-total", format!("expected the balances {expected:?} in {audit:?}")));
         }
         Ok(())
     }

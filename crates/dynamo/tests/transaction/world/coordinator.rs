@@ -46,11 +46,12 @@ impl World {
             return;
         }
         let mut lists = ReplicaLists::of(&self.ring, placement);
-        // While the slot moves, both its old and its new list of replicas must accept each batch.
+        // While the slot moves, both its old and its new list of replicas must accept each batch. The bug keeps only the first list.
         lists.accepting.truncate(if self.has(Bug::OneListCounted) { 1 } else { 2 });
         self.last_actor_id += 1;
         let reuses_ballots = self.has(Bug::BallotUsedTwice);
-        // An actor is the ID under which a ballot writes. A unique `birth` makes the actor, and so the ballot, unique.
+        // A ballot consists of a counter and an *actor*, the writer ID in version vectors. `birth` is the part of the actor that
+        // makes each ballot unique.
         let birth = if reuses_ballots { 0 } else { self.last_actor_id };
         let roll = self.random_fraction();
         let Node { record, data, coordinator, .. } = &mut self.nodes[at];
@@ -75,10 +76,11 @@ impl World {
             None => {
                 let highest =
                     if reuses_ballots { coordinator.highest } else { coordinator.highest.max(record.promised()) };
-                // Inverting the node's number gives lower-numbered nodes the higher ballot when counters are equal.
+                // `incarnation` identifies the node. Its bits are inverted, so the lower-numbered node wins if the counters are equal.
                 let ballot = BallotNumber::above(highest, Actor { incarnation: !u64::from(node), birth });
                 coordinator.highest = ballot;
-                // To *fence* is to decide a batch during the takeover, after which no batch of an earlier ballot can be decided.
+                // To *fence* is to decide a batch during the takeover, so that no batch of an earlier ballot can be decided later.
+                // Only then can a read show whether an in-doubt proposal has taken effect.
                 let must_fence = (is_in_doubt && self.bug != Some(Bug::OutcomeCheckedTooEarly))
                     || roll < self.probabilities.fencing;
                 (Proposer::take_over(lists, ballot, must_fence), Activity::TakingOver)
@@ -159,7 +161,7 @@ impl World {
                 self.start_next(node);
             }
             Step::Prepared(_) | Step::InDoubt(_) => {
-                return Err(String::from("an intent that nobody has proposed"));
+                return Err(String::from("the proposer reports a two-phase commit, but none was started"));
             }
             Step::Read(objects) => return self.run_on_quorum_read(node, &objects),
             Step::Decided(id, items) => return self.on_decided(node, id, items),
@@ -167,7 +169,8 @@ impl World {
         Ok(())
     }
 
-    /// Executes the next transaction on the objects that a quorum has returned, unless its earlier proposal turns out to be decided.
+    /// Executes the next transaction on the objects that a quorum has returned. If they show that an in-doubt proposal of this
+    /// transaction was decided, only replies to the client.
     fn run_on_quorum_read(&mut self, node: u16, objects: &[(Bytes, Object)]) -> Result<(), String> {
         let state = &mut self.nodes[usize::from(node)];
         let Some(transaction) = state.coordinator.queue.front().cloned() else { return Ok(()) };
@@ -241,7 +244,7 @@ impl World {
             return Ok(());
         };
         let (ballot, epoch) = (proposer.ballot(), *epoch);
-        let done = match std::mem::take(activity) {
+        let completed = match std::mem::take(activity) {
             Activity::Proposing(Proposed { reads, .. }) => {
                 queue.pop_front().map(|transaction| (transaction, reads))
             }
@@ -256,7 +259,7 @@ impl World {
         for MemberIndex(to) in proposer.replicas() {
             self.network.push((to, node, Packet::Ask { epoch, ballot, round: 0, message: Message::Decided(id) }));
         }
-        if let Some((transaction, reads)) = done {
+        if let Some((transaction, reads)) = completed {
             self.check.answered(&transaction, &reads)?;
         }
         self.start_next(node);
@@ -277,8 +280,8 @@ impl World {
 }
 
 impl Proposed {
-    /// Returns whether the objects from a quorum read include this proposal's writes. An actor's progress in an object increases
-    /// with each of its writes, and never decreases.
+    /// Returns whether the objects from a quorum read include this proposal's writes. `progress_of` increases with each write of
+    /// the actor to the object, and never decreases.
     fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
         self.written.iter().all(|Item { key, object }| {
             let progress = Object::decode(object.clone()).unwrap().progress_of(self.actor);

@@ -1,7 +1,8 @@
 //! Helpers for scripted histories, which cover scenarios that random search takes too long to find.
 //!
 //! `World` simulates the replicas of one hash slot and the network between them. Nodes and keys are small numbers. A *batch* is the
-//! value of one Paxos proposal: a set of writes. A *plain read* is a quorum read outside any transaction.
+//! value of one Paxos proposal: a set of writes. A *plain read* is a quorum read outside any transaction. An `Err` describes a
+//! violation that the checker has found.
 
 use super::{Packet, PlainRead, World};
 use crate::transaction::check::Transaction;
@@ -14,7 +15,7 @@ impl World {
         // Always read from a quorum, never only from the coordinator's own data.
         self.probabilities.local_copies = 0.0;
         self.last_id += 1;
-        // For the checker: the plain writes and the number of transactions that precede this transaction.
+        // Tell the checker what precedes this transaction: the acknowledged plain writes, and the number of decided transactions.
         let (earlier_plain_writes, earlier_decisions) = (self.check.acknowledged.clone(), self.check.order.len());
         let transaction = Transaction {
             id: self.last_id,
@@ -71,8 +72,10 @@ impl World {
         // Make node 0 the leader.
         self.transact(old_leader, other_key);
         self.deliver(None, with_decisions)?;
+        // Node 0 proposes a write. Delay its proposals to the other nodes.
         self.transact(old_leader, contested_key);
         let old_proposals = self.deliver_all_but(|to, _, packet| to != old_leader && is_proposal(packet))?;
+        // Node 2 takes over with the promise of node 1. Delay the proposals of node 2, and all messages to or from node 0.
         self.transact(new_leader, contested_key);
         let new_messages = self
             .deliver_all_but(|to, from, packet| to == old_leader || from == old_leader || is_proposal(packet))?;

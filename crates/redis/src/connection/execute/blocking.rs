@@ -1,8 +1,8 @@
 //! Blocking commands: BLPOP, BRPOP, BLMOVE, BZPOPMIN and the like.
 //!
-//! A blocked client joins a wait queue for each of its keys, which it shares with the clients of all nodes. It is woken when data
-//! arrives and it is first in a queue. It also polls occasionally, because a wakeup can be lost. Nodes of earlier releases have no
-//! wait queues; while the cluster has such nodes, the client only polls, with backoff.
+//! Each key has a wait queue, which the clients of all nodes share. A blocked client joins the queues of all its keys. When data
+//! arrives, clients are woken in queue order. A client also polls occasionally, because a wakeup can be lost. Nodes of earlier
+//! releases have no wait queues; while the cluster has such nodes, the client only polls, with backoff.
 //!
 //! An element that is popped for a disconnected client is lost, so the connection is checked right before each pop. While a
 //! command blocks, no other command of its connection is in flight. Commands that are pipelined behind it start when it finishes.
@@ -59,7 +59,7 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     // `BLMOVE` and `BRPOPLPUSH` wait only for their first key, the source. Data in the destination must not trigger a pop.
     let keys_max = if matches!(spec.id, Id::Blmove | Id::Brpoplpush) { 1 } else { usize::MAX };
     let keys: Vec<Bytes> = spec.keys_of(arguments).take(keys_max).cloned().collect();
-    // Only waits on streams have a condition. A stored key is the key with its database encoded.
+    // `stored_key` combines a key with its database number. The empty `condition` means that any element will do.
     let awaited =
         keys.iter().map(|key| AwaitedKey { key: scope.database.stored_key(key), condition: Bytes::new() });
     let awaited: Vec<AwaitedKey> = awaited.collect();
@@ -117,13 +117,13 @@ async fn first_existing_key<'k>(
     Ok(None)
 }
 
-/// Returns the arguments of a blocking pop, with its `count` keys replaced by the single `key`.
-fn with_only_key(spec: &Spec, arguments: &[Bytes], count: usize, key: &Bytes) -> Vec<Bytes> {
+/// Returns the arguments of a blocking pop, with its `key_count` keys replaced by the single `key`.
+fn with_only_key(spec: &Spec, arguments: &[Bytes], key_count: usize, key: &Bytes) -> Vec<Bytes> {
     match spec.id {
         Id::Blmpop | Id::Bzmpop => {
-            [&arguments[..2], &[Bytes::from_static(b"1"), key.clone()], &arguments[3 + count..]].concat()
+            [&arguments[..2], &[Bytes::from_static(b"1"), key.clone()], &arguments[3 + key_count..]].concat()
         }
-        _ => [&arguments[..1], std::slice::from_ref(key), &arguments[1 + count..]].concat(),
+        _ => [&arguments[..1], std::slice::from_ref(key), &arguments[1 + key_count..]].concat(),
     }
 }
 
@@ -195,6 +195,7 @@ async fn wait_for_entries(server: &Server, client: &Client, command: &mut Comman
                     Err(CommandError::WrongType) if schedule.has_waited() => None,
                     reply => reply_with_data(reply)?,
                 },
+                // There is no memory for a reply, so try again at the next poll.
                 None => None,
             },
         };
@@ -265,7 +266,7 @@ struct PollSchedule<'a> {
     membership: QueueMembership<'a>,
     /// Whether a wait queue has woken the client, which may then pop.
     is_woken: bool,
-    /// Receives the signal from `CLIENT UNBLOCK`.
+    /// Receives the signal from `CLIENT UNBLOCK`. `None` until the command first blocks.
     unblocked: Option<oneshot::Receiver<Unblock>>,
 }
 
@@ -305,8 +306,8 @@ impl<'a> PollSchedule<'a> {
     }
 
     /// Returns the result of a command that stops waiting without data: normally a null reply. At shutdown, two kinds of command
-    /// get no reply (`Unanswered`), so that they are retried on another node: a command without a timeout, and a command from a
-    /// sidecar whose timeout has not expired yet.
+    /// get no reply (`Unanswered`), so that they are retried on another node: a command without a timeout, and a command that
+    /// still has time left and came through a sidecar (`will_fail_over`).
     fn result_without_data(&self, client: &Client) -> Result<Reply, CommandError> {
         let has_time_left = self.started.elapsed() < self.timeout && client.will_fail_over();
         match has_time_left || (self.timeout.is_zero() && client.is_stopped()) {
@@ -315,7 +316,8 @@ impl<'a> PollSchedule<'a> {
         }
     }
 
-    /// Waits until the next poll is due. Returns `false` if the command has timed out or the client is gone.
+    /// Waits until the next poll is due. Returns `false` if the command has timed out, the client is gone, or `CLIENT UNBLOCK` has
+    /// ended the wait without an error.
     async fn wait_for_next_poll(&mut self, client: &Client) -> Result<bool, CommandError> {
         // Mark the client as blocked before checking `is_gone`, so that a disconnect cannot be missed.
         let unblocked = self.unblocked.get_or_insert_with(|| client.block());

@@ -1,8 +1,8 @@
 //! The registry of running backups. Each backup has a number, which is higher than those of all earlier backups.
 //!
-//! A [transfer](super::transfer) is a command such as `RENAME` that moves a value between hash slots. A backup reads the slots one
-//! at a time, so it could miss a value that moves from an unread slot to one already read. While a backup is running, the source
-//! slot therefore *retains* a copy of the value.
+//! A [transfer](super::transfer) is a command such as `RENAME` that moves a value between hash slots. Below data level 5, a backup
+//! reads the slots one at a time, so it could miss a value that moves from an unread slot to one already read. While a backup is
+//! running, the source slot therefore *retains* a copy of the value.
 //!
 //! Only the registry, not any clock, determines whether a backup is running. A removed number is never registered again. A backup
 //! that is still registered when it ends was therefore registered throughout, and all values that it needed were retained.
@@ -15,10 +15,10 @@ use dynamo::object::{Change, Condition, Expiry, Outcome};
 use prost::Message;
 use std::collections::BTreeMap;
 
-/// If a backup is not renewed for this long, any node that retains values for backups removes it from the registry.
+/// A backup expires if its registration is not renewed for this long. Only nodes that currently retain values enforce this timeout.
 const RETAINING_TIMEOUT_MS: u64 = 30 * 60_000;
-/// If a backup is not renewed for this long, the next backup to begin removes it. This matters only if no node retains values,
-/// because `RETAINING_TIMEOUT_MS` is shorter.
+/// The timeout that applies if no node retains values. [`BackupRegistry::begin`] removes the backups that have not been renewed for
+/// this long.
 const IDLE_TIMEOUT_MS: u64 = 12 * 3_600_000;
 
 /// The registry of running backups, as stored in the cluster.
@@ -114,6 +114,7 @@ impl BackupRegistry {
                 (Some(after.encode_to_vec().into()), stored.map_or(Condition::Absent, Condition::Equal));
             // The registry never expires, and its previous value need not be returned.
             let replace = Change::Replace { bytes, expiry: Expiry::At(None), only: condition, read: false };
+            // `done` is false if the condition failed, because the registry has changed since it was read.
             if let Outcome::Replaced { done: true, .. } =
                 store.change(registry_key(), replace, Consistency::default()).await?
             {

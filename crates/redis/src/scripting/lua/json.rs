@@ -25,8 +25,8 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
         Reader { lua, text: &text.as_bytes(), offset: 0 }.read()
     };
     library.set("decode", super::function(lua, decode)?)?;
-    // These configuration functions only return their arguments. The settings that scripts typically choose are already in effect, or
-    // do not affect the scripts.
+    // These configuration functions are stubs that return their arguments. That is enough for typical scripts, which choose settings
+    // that are either already in effect or make no difference to their results.
     for name in [
         "encode_sparse_array",
         "encode_max_depth",
@@ -379,7 +379,7 @@ mod tests {
         }
     }
 
-    /// Runs on a larger stack, because unoptimized builds need several times as much for nested input.
+    /// Runs on a larger stack, because unoptimized builds need several times as much stack space to decode nested input.
     #[test]
     fn decoding_matches_cjson() {
         let thread = std::thread::Builder::new().stack_size(16 << 20);

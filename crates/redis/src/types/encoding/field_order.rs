@@ -22,7 +22,8 @@ impl FieldOrder {
         Self((ranks.len() as u64 == field_count).then(|| ranks.collect()))
     }
 
-    /// Builds the order from the sort keys of the fields, given in insertion order. A repeated field keeps its first position.
+    /// Builds the order from `added`, which yields the key by which each field is sorted, oldest field first. A repeated field keeps
+    /// its first position.
     pub(crate) fn from_insertions<'k>(added: impl Iterator<Item = &'k Bytes>) -> Self {
         let (mut order, mut sorted) = (Self(Some(Vec::new())), Vec::new());
         for key in added {

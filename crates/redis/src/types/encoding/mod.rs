@@ -1,4 +1,6 @@
 //! The byte formats of the data types. These modules do not access the store.
+//!
+//! `field_order` encodes the order in which the fields of a small hash were added.
 
 pub(super) mod field_order;
 pub(super) mod hyperloglog;
