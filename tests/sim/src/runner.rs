@@ -80,7 +80,10 @@ pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> an
                     // `bug.seeds()` yields the seeds whose runs check the guarantee that this bug violates.
                     let found = bug.seeds().take(seeds_max).find_map(|seed| match run_one(seed, Some(bug)) {
                         Ok(run) => Some((seed, run.findings.first()?.0.clone())),
-                        Err(error) => Some((seed, format!("could not be run: {error:#}"))),
+                        Err(error) => {
+                            missed.lock().unwrap_or_else(PoisonError::into_inner).push(bug.name);
+                            Some((seed, format!("could not be run: {error:#}")))
+                        }
                     });
                     let (first_seed, checker) = match found {
                         Some((seed, checker)) => (seed.to_string(), checker),
