@@ -28,7 +28,7 @@ fn options() -> FjallOptions {
     FjallOptions { write_buffer_bytes: 2 << 20, journal_bytes_max: 64 << 20, ..FjallOptions::default() }
 }
 
-/// An `on_committed` callback for a `Committer` that does nothing.
+/// A no-op `on_committed` callback for a `Committer`, which commits queued writes in batches.
 fn ignore_commits(_: &[Change], _: &Result<(), StorageError>) {}
 
 fn key(writer: u64, number: u64) -> Bytes {
@@ -61,7 +61,7 @@ fn writer_process() {
     let first: Vec<u64> = first.split(',').map(|number| number.parse().unwrap()).collect();
     let directory = DataDirectory::open(Path::new(&directory)).unwrap();
     let engine: Arc<dyn Engine> = Arc::new(FjallEngine::open(&directory.data(), &options()).unwrap());
-    // With only three possible seeds, restarts often use the same seed. The actor IDs must differ even then.
+    // A node seeds its actor IDs with a random number. Use only three seeds, to check that the IDs differ even if a seed repeats.
     let seed = std::process::id() % 3;
     let actor_ids = ActorIds::open(engine.clone(), seed).unwrap();
     println!("actor-id {}", actor_ids.next());
@@ -167,7 +167,7 @@ fn verify(directory: &Path, acked: &[u64]) {
         for (key, number) in expected {
             for space in [Keyspace::Data, Keyspace::Hints] {
                 let stored = engine.get(space, &key).unwrap();
-                assert!(stored == value(number), "writer {writer}: {number} is lost, {acked} was acknowledged");
+                assert!(stored == value(number), "writer {writer} lost write {number} (last ack: {acked})");
             }
         }
     }
@@ -218,7 +218,8 @@ fn directory_opens_after_a_kill_during_the_first_start() {
 #[test]
 fn two_processes_cannot_open_the_same_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let (child, mut lines) = start_writer_process(directory.path(), &[1; 8]);
+    let first_numbers = [1; 8];
+    let (child, mut lines) = start_writer_process(directory.path(), &first_numbers);
     assert!(lines.any(|line| line.starts_with("ack")), "the writer exited");
     let refused = DataDirectory::open(directory.path()).unwrap_err();
     assert!(matches!(refused, DirectoryError::InUse(_)), "{refused}");
@@ -348,7 +349,7 @@ async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed(
     };
     println!("{stored} values of 10,000 bytes stored, then: {refused}");
     assert!(matches!(refused, StorageError::DiskFull { .. }), "{refused}");
-    // Flushes and compactions continue in the `disk_reserve_bytes` that client writes cannot use, so the engine does not fail.
+    // Client writes leave `disk_reserve_bytes` free. Flushes and compactions can use that space, so the engine does not fail.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!committer.is_broken());
     let has_all_values = |engine: &FjallEngine| {

@@ -106,7 +106,7 @@ pub fn rejection_message(error: &kube::Error) -> Option<String> {
     }
 }
 
-/// Formats each invalid field as its path in the spec, followed by its error. If the API server names no field, returns its whole
+/// Formats each invalid field as its path in the spec, followed by its error. If no field is named, returns the API server's whole
 /// message.
 fn format_causes(status: &Status) -> String {
     let details = status.details.iter();
@@ -144,7 +144,8 @@ const JOB_PATHS: [(&str, &str); 1] = [("spec.template.spec.", "spec.podTemplate.
 const NETWORK_POLICY_PATHS: [(&str, &str); 1] = [("spec.ingress[0].from", "spec.networkPolicyPeers")];
 const VOLUME_CLAIM_PATHS: [(&str, &str); 1] = [("spec", "spec.storage.size")];
 
-/// Lists of the `StatefulSet` in which the operator's own item comes first. Index `i` there is therefore index `i - 1` in the spec.
+/// Lists in the `StatefulSet` that start with one item of the operator's own: an environment variable, or the node's container. Index
+/// `i` in the `StatefulSet` is therefore index `i - 1` in the cluster's spec.
 const SHIFTED_LISTS: [(&str, &str); 2] = [
     ("spec.template.spec.containers[0].env[", "spec.podTemplate.env["),
     ("spec.template.spec.containers[", "spec.podTemplate.sidecars["),
@@ -162,7 +163,6 @@ fn spec_path(kind: &str, field: &str) -> String {
         PVC_KIND | "persistentvolumeclaims" => &VOLUME_CLAIM_PATHS,
         _ => &[],
     };
-    // The operator's environment variable and the node container come first in their lists.
     let shifted = SHIFTED_LISTS.iter().filter(|_| prefixes == STATEFUL_SET_PATHS).find_map(
         |(object_prefix, spec_prefix)| {
             let (index, rest) = field.strip_prefix(object_prefix)?.split_once(']')?;

@@ -1,7 +1,7 @@
 //! Checks that a binary's command line stays compatible with all releases. The interface is described as one line of text for each
-//! subcommand, flag, value and environment variable, and `list` compares those lines with the ones recorded in `interface/`.
+//! subcommand, flag, value and environment variable, and `list.rs` compares those lines with the ones recorded in `interface/`.
 //!
-//! Each binary includes this file in its own tests. Parsing `--help` instead would miss the hidden flags.
+//! Each binary includes this file in its own tests, to inspect its `clap` definition. Parsing `--help` would miss the hidden flags.
 
 #[path = "list.rs"]
 mod list;

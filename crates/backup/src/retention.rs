@@ -21,7 +21,7 @@ pub struct Retention {
 pub(crate) struct RetentionPlan<'a> {
     /// Backups that can be deleted.
     pub(crate) obsolete: Vec<&'a Manifest>,
-    /// Backups that the policy alone would delete. They are retained because they may contain data that newer backups lack.
+    /// Backups beyond `Retention::newest` and `Retention::days` that are retained anyway: they may have data that newer ones lack.
     pub(crate) spared: Vec<&'a Manifest>,
     /// The last backup from before the latest data loss. It is always retained.
     pub(crate) before_loss: Option<&'a Manifest>,
@@ -31,12 +31,12 @@ impl Retention {
     /// Determines which backups can be deleted now that the backup `completed` has finished. `all` is the content of the backup
     /// directory, newest first. Two kinds of backups are retained, and do not count against the policy:
     /// * Backups of other clusters. A cluster that is recreated under the same name does not have its predecessor's data.
-    /// * Backups with a later start time than `completed`, which may come from a clock that was ahead.
+    /// * Backups with a later start time than `completed`. Such a time may come from a clock that was ahead.
     ///
     /// Newer backups may lack data that was lost, so these backups are spared too:
     /// * The backup that [`latest`] chooses.
     /// * The newest backup with more than twice as many keys as `completed`, in case a loss has gone undetected.
-    /// * While a loss is unconfirmed, all backups that are not marked `after_loss`, because an earlier backup may have more data.
+    /// * While a loss is unconfirmed, all backups that are not marked `after_loss`. Even the newest of them may already lack data.
     /// * After the confirmation, the last backup from before the loss.
     pub(crate) fn plan<'a>(self, all: &'a [Manifest], completed: &'a Manifest) -> RetentionPlan<'a> {
         if self == Self::default() {
@@ -49,6 +49,7 @@ impl Retention {
         };
         let candidates: Vec<&Manifest> = std::iter::once(completed).chain(all.iter().filter(is_older)).collect();
         let larger = candidates.iter().copied().filter(|backup| backup.keys > completed.keys.saturating_mul(2));
+        // Find the last backup from before the latest loss. Search from the newest backup that has either mark towards older ones.
         let loss_index = candidates.iter().position(|backup| backup.after_loss || backup.before_loss);
         let before_loss = loss_index
             .and_then(|index| latest(candidates[index..].iter().copied()))
@@ -73,7 +74,8 @@ impl Retention {
 /// Returns the backup that a restore of `latest` uses: the newest one that was not taken during an unconfirmed data loss. If all
 /// were, returns the newest. `all` is sorted newest first.
 pub(crate) fn latest<'a>(all: impl Iterator<Item = &'a Manifest> + Clone) -> Option<&'a Manifest> {
-    // Earlier versions did not set `after_loss`. Their backups are recognized by the time of the loss, which a newer backup records.
+    // Earlier releases did not set `after_loss`. Treat a backup as marked if it finished after the time of the loss, `lost_at`, which
+    // a newer backup records.
     let is_unmarked_after_loss = |backup: &Manifest, newer: &Manifest| {
         let lost_at = newer.lost_at.as_ref().filter(|_| newer.cluster == backup.cluster);
         newer.started_at > backup.started_at && lost_at.is_some_and(|lost_at| backup.finished_at > *lost_at)
@@ -88,8 +90,8 @@ mod tests {
     use super::*;
     use uuid::Uuid;
 
-    /// Parses a list of backups, newest first, each as `DAY.HOUR=KEYS`. `!` marks a backup after a data loss that was detected at
-    /// noon on the 7th, and `*` a backup of another cluster.
+    /// Parses a list of backups, newest first, each as `DAY.HOUR=KEYS`. A trailing `!` sets `after_loss`, for a loss that was
+    /// detected at noon on the 7th. A trailing `*` marks a backup of another cluster.
     fn backups(text: &str) -> Vec<Manifest> {
         let backup = |text: &str| {
             let name = text.trim_matches(['!', '*']);

@@ -1,7 +1,7 @@
 //! `kubectl annulus`: shows a cluster's status, ring and rebalancing, and runs backups and restores.
 //!
-//! The binary is a kubectl plugin when it is on the PATH as `kubectl-annulus`. It reads the `KeyValueCluster` and the
-//! `ConfigMap` with its ring through the API server, with the caller's own permissions.
+//! The binary is a kubectl plugin when it is on the PATH as `kubectl-annulus`. It reads the `KeyValueCluster`, and the
+//! `ConfigMap` that holds the cluster's ring, from the API server. It uses the caller's own permissions.
 
 mod backups;
 mod cluster;

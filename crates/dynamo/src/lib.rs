@@ -3,9 +3,11 @@
 //! The design follows Dynamo (`DeCandia` et al., SOSP 2007). [`token`] maps keys to partitions, and [`claim`] assigns partitions to
 //! nodes with minimal data movement. [`preference`] derives each partition's replicas, and [`moves`] changes them step by step.
 //! [`quorum`] counts responses, [`object`] keeps concurrent values as siblings, and [`transaction`] implements `CASPaxos`.
+//! [`collect`] removes tombstones, [`detector`] detects failed nodes, and [`limiter`] throttles the copying of data between nodes.
+//! [`hlc`] is a hybrid logical clock, and [`timestamping`] uses it to order plain writes. [`wait_queue`] orders blocked clients.
 //!
-//! The crate performs no I/O and uses no clock, environment variable or entropy source. Time and randomness are arguments, and
-//! changes are return values.
+//! The crate performs no I/O and uses no clock, environment variable or entropy source. The caller passes in time and
+//! randomness, and carries out the actions that the functions return.
 #![forbid(unsafe_code)]
 
 pub mod anti_entropy;

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const FILE: &str = "synced";
 
-/// A record that a journal contains a synced commit with this sequence number or a higher one.
+/// States that `journal` contains a synced commit whose sequence number is at least `seqno`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SyncedCommit {
     /// Number of the journal.
@@ -84,8 +84,8 @@ impl LastSync {
         memtable_ids.get(&(oldest_journal, keyspace)).copied()
     }
 
-    /// Records that a commit is durable. `journal` is the result of [`journal`](Self::journal) before the commit, and `seqno` is
-    /// the next sequence number at that time. `memtables` has a pair of keyspace ID and memtable ID for each keyspace that the
+    /// Records that a commit is durable. The caller reads `journal` (from [`journal`](Self::journal)) and `seqno` (fjall's next
+    /// sequence number) just before it commits. `memtables` has a pair of keyspace ID and memtable ID for each keyspace that the
     /// commit wrote to.
     pub(super) fn record(&self, journal: u64, seqno: u64, memtables: impl IntoIterator<Item = (u64, u64)>) {
         // If the next journal exists, do not record the commit, because it may be in either journal. Otherwise the commit is in
@@ -116,7 +116,7 @@ mod tests {
         let last_sync = LastSync::open(temp_dir.path(), newest_journal);
         assert_eq!(recorded(), None);
         let (unused_keyspace, keyspace) = (1, 2);
-        // Each commit has a sequence number (70, 80, 90), and goes to another memtable (5, 6, 7).
+        // The three commits have the sequence numbers 70, 80 and 90, and go to the memtables 5, 6 and 7.
         last_sync.record(last_sync.journal(), 70, [(keyspace, 5)]);
         assert_eq!(recorded(), Some(SyncedCommit { journal: 3, seqno: 70 }));
         fs::write(temp_dir.path().join("4.jnl"), "").unwrap();

@@ -4,9 +4,10 @@
 //! sets the cutoff to the latest of these clocks, and unblocks transactions.
 //!
 //! The two phases keep transactions from carrying flushed data into new values. A transaction takes its timestamp and then reads
-//! from a majority, which includes a node that receives both messages. If the read reached that node before `AnnounceFlush`, the
-//! cutoff is later than the transaction's timestamp, so its writes are hidden. Otherwise the transaction waits for `Flush`, and
-//! restarts.
+//! from a majority, which includes a node that receives both messages. There are two cases:
+//! * The read reaches that node before `AnnounceFlush`, and advances the node's clock past the transaction's timestamp. The cutoff
+//!   is then later than that timestamp, so the transaction's writes are hidden.
+//! * The read reaches that node after `AnnounceFlush`. The transaction waits for `Flush`, and restarts.
 
 use super::attempt::forward_timeout;
 use super::{Coordinator, RequestError};
@@ -28,8 +29,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Margin between the latest reported clock and the cutoff, in milliseconds. It is needed because a transaction may issue many
-/// timestamps from one clock reading.
+/// Margin between the latest reported clock and the cutoff, in milliseconds. A transaction reads the clock once, and counts up
+/// from that reading to timestamp its writes. The margin keeps those timestamps below the cutoff too.
 const CUTOFF_MARGIN_MS: u64 = 1;
 /// The requests in this file concern no partition, so they carry an empty key and no version of a preference list.
 const NO_PLACEMENT_EPOCH: u64 = 0;
@@ -64,15 +65,15 @@ impl Coordinator {
         };
         let (id, limits) = (rand::random(), &self.parts.limits);
         let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
-        // Transactions are blocked during this phase, so in case a node hangs, wait only half as long as in the second phase.
+        // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
         let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
         if let Err(error) = self.check_majorities(&announced) {
-            // Cancel the flush: hide nothing, and unblock transactions.
+            // Cancel the flush: a `Flush` without cutoffs hides nothing, and unblocks transactions.
             self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
             return Err(error);
         }
         let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
-        // One cutoff per database. 0 hides nothing.
+        // `until` has one cutoff per database. A cutoff of 0 hides nothing.
         let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
         let flush = Flush { id, until: until.collect() };
         // The broadcast reaches only members of the ring. If this node is not a member, it applies the flush here.
@@ -96,9 +97,9 @@ impl Coordinator {
     /// Learns of any acknowledged flushes that this node has missed while it was paused or partitioned. Only requests without a
     /// quorum need this call, because reads and transactions learn of flushes from their quorums.
     ///
-    /// An acknowledged flush has reached a majority of every preference list, and every reply carries its sender's cutoffs. Replies
-    /// from half of any one list are therefore enough, and a peer that hangs causes no delay. If too few peers respond, the caller
-    /// continues with the flushes that this node knows of.
+    /// An acknowledged flush has reached a majority of every preference list, and every reply carries its sender's cutoffs. Half
+    /// of any one list overlaps that majority, so this function waits for only that many replies. If too few peers respond, the
+    /// caller continues with the flushes that this node knows of.
     pub(crate) async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
         let (peers, is_me) = (&self.parts.peers, |member: &&MemberIndex| installed.me == Some(**member));
         let is_up =
@@ -166,8 +167,8 @@ impl Coordinator {
                 let peer = self.parts.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
                 if !peer.is_up() {
-                    // Send `Flush` anyway. A peer that only hangs may receive `AnnounceFlush` when it resumes, and would then block
-                    // transactions.
+                    // Send `Flush` anyway. A peer that is merely paused may receive `AnnounceFlush` when it resumes. Without
+                    // `Flush`, it would then block transactions until the announcement expires.
                     if matches!(message, Operation::Flush(_)) {
                         let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, message, drop);
                     }

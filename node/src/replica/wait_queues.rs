@@ -3,9 +3,10 @@
 //!
 //! When a key has *items* (such as list elements), the clients at the front of its queue are woken. Each woken client then submits
 //! its command again, and is said to *arrive* when the command has been queued for execution. A key has one queue for each
-//! [`AwaitedKey::condition`], which distinguishes, for example, the entries that stream readers wait for.
+//! [`AwaitedKey::condition`]. For example, clients that wait for different entries of a stream are in different queues.
 //!
-//! The same queues implement advisory locks on hash slots, which cross-slot transactions take when they conflict.
+//! The same queues implement advisory locks on hash slots: the woken client holds the lock. Cross-slot transactions take these
+//! locks when they conflict.
 
 use annulus_redis::store::AwaitedKey;
 use bytes::Bytes;
@@ -31,14 +32,14 @@ pub type QueuePosition = (u64, ClientId);
 #[derive(Default)]
 pub struct WaitQueueTable {
     queues: Mutex<BTreeMap<AwaitedKey, WaitQueue<ClientId>>>,
-    /// Whether any queue exists. If not, `mark_changed` skips the mutexes. It runs on every write, and blocked clients are rare.
+    /// Whether any queue exists. This lets `mark_changed`, which runs on every write, skip the mutexes when no client is blocked.
     has_queues: AtomicBool,
     /// The queues whose key may now have an item for the first client.
     changed: Mutex<BTreeSet<AwaitedKey>>,
     /// Notified when `changed` is not empty.
     has_work: Notify,
-    /// When to next run `sweep`, which removes the clients that have timed out. This time only moves earlier, so a busy node still
-    /// sweeps. `None` if no sweep is scheduled.
+    /// When to next run `sweep`, which removes the clients that have timed out. `None` if no sweep is scheduled.
+    /// A scheduled sweep is never postponed. If it were, a busy node might never sweep.
     sweep_at: Mutex<Option<Instant>>,
     /// Notified when a woken client arrives or leaves its queues.
     arrived: Notify,
@@ -67,7 +68,7 @@ impl WaitQueueTable {
         self.has_queues.store(!queues.is_empty(), Ordering::SeqCst);
         drop(queues);
         self.sweep_within(ENTRY_TTL_MS);
-        // An item may have arrived before the client was queued.
+        // An item may have been added before the client was queued.
         self.mark_changed(awaited.iter().map(|awaited| &awaited.key));
     }
 
@@ -151,7 +152,7 @@ impl WaitQueueTable {
     }
 
     /// Returns the clients to wake now that a key has `items` items. `object_hash` is the hash of the key's value. If a woken
-    /// client finds nothing to take in a value, no other client is woken for that same value.
+    /// client finds nothing to take, no other client is woken until that hash changes.
     pub fn select_to_wake(
         &self,
         awaited: &AwaitedKey,

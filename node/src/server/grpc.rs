@@ -1,8 +1,8 @@
 //! The gRPC front end: `annulus.v1.KeyValue`, `grpc.health.v1.Health` and reflection.
 //!
-//! RESP returns the value of the last write, whereas gRPC returns all siblings and the causal context for the next put. Both
-//! protocols have the same users and permissions. The health and reflection services need no authentication, because they reveal
-//! only the node's readiness and the API definition.
+//! RESP returns the value of the last write, whereas gRPC returns all siblings (concurrent values) and the causal context for the
+//! next put. Both protocols have the same users and permissions. The health and reflection services need no authentication, because
+//! they reveal only the node's readiness and the API definition.
 
 mod access;
 mod connection;
@@ -46,8 +46,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 fn routes(store: Arc<dyn KeyValue>, acl: Arc<Acl>, metrics: &Metrics) -> Result<Routes, ReflectionError> {
     let limits = store.limits();
     let request_timeout = limits.request_timeout;
-    // A message may contain several values: a multi-key request, or the siblings of a key. Allow the size of a RESP connection's
-    // buffers, but at least one value of the maximum size.
+    // A message may contain several values, for several keys or for the siblings of one key. So use the size limits of a RESP
+    // connection's buffers, and raise them if one value of the maximum size would not fit.
     let request_bytes_max =
         limits.connection_request_bytes_max.max(limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES);
     let reply_bytes_max = limits.connection_reply_bytes_max.max(limits.value_bytes_max + MESSAGE_OVERHEAD_BYTES);

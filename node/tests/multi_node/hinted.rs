@@ -19,7 +19,7 @@ fn key(number: u32) -> Bytes {
 async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
     let (nodes, partitions) = (2, 16);
     let mut cluster = Cluster::new(nodes, partitions);
-    // Store hints for node 1 directly in the storage engine of node 0. A hint's key starts with its target's ID, the incarnation.
+    // Store hints for node 1 directly in the storage engine of node 0. A hint's key starts with the target's ID (`incarnation`).
     let writer_id = 1;
     let hint = |number: u32| Change::Put {
         space: Keyspace::Hints,
@@ -35,9 +35,9 @@ async fn hints_are_rarely_rescanned_and_are_delivered_when_the_node_returns() {
     let scanned = cluster.engines[0].scan_stats(Keyspace::Hints).items;
     assert!(
         scanned >= 2 * u64::from(HINT_COUNT),
-        "hints are scanned to count them and to find the oldest: {scanned}"
+        "expected one scan to count the hints and one to find the oldest, but only {scanned} hints were read"
     );
-    assert!(scanned <= 12 * u64::from(HINT_COUNT), "{scanned} hints were read while their target was down");
+    assert!(scanned <= 12 * u64::from(HINT_COUNT), "too many hints were read while node 1 was down: {scanned}");
 
     cluster.start(1, limits()).await;
     wait_until("all hints are delivered", TIMEOUT, async || {

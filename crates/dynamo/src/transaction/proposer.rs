@@ -1,9 +1,9 @@
 //! The `CASPaxos` proposer: the leader of a slot's transactions, for the duration of one ballot.
 //!
 //! The leader first *takes over* the slot (Paxos phase 1), and then proposes one *batch* at a time: the *objects* (versioned values)
-//! that some transactions have written. An *intent* is a batch that holds this slot's part of a cross-slot transaction. A quorum
-//! that accepts an intent does not decide it: the transaction's home slot does. A *list* is a preference list of replicas. A slot
-//! normally has one list, but has two while its partition moves to other nodes.
+//! that some transactions have written. An *intent* is a batch that holds this slot's part of a cross-slot transaction. It has a
+//! commit `condition`, and acceptance by a quorum does not decide it: the transaction's home slot does. A *list* is a preference
+//! list of replicas. A slot normally has one list, but has two while its partition (a range of slots) moves to other nodes.
 
 use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal};
 use crate::object::Object;
@@ -61,6 +61,7 @@ impl ReplicaLists {
         };
         let serving = &placement.preference;
         let (r, w) = ring.quorums.for_list(serving.len());
+        // `n + 1 - w` replicas are enough to intersect every write quorum, even if r is larger.
         let reading = (serving.clone(), quorum(serving, r.min((serving.len() + 1).saturating_sub(w))));
         let pending = placement.pending.iter().map(|pending| &pending.list);
         let accepting = std::iter::once(serving).chain(pending).map(accepting);
@@ -70,9 +71,9 @@ impl ReplicaLists {
     /// Returns whether the leader may skip the quorum read, and compute a batch from its local copies. A replica accepts such a
     /// batch only if its own copies match the leader's.
     ///
-    /// This requires a single list of three with quorums of two. Two replicas with matching copies are then a majority, and both
-    /// have every write that any two replicas have acknowledged. With five replicas, three could match each other although their
-    /// copies are not the correct state.
+    /// This requires a single list of three with quorums of two. The next leader may recover a batch that only one replica has
+    /// accepted, so a match between that replica and this leader must prove that the copies are current. Two of three replicas
+    /// prove it, because they intersect every write quorum. Two of five do not.
     #[must_use]
     pub fn allows_local_copies(&self) -> bool {
         let [AcceptQuorum { list, required: 2, preferred: 2 }] = self.accepting.as_slice() else { return false };
@@ -132,7 +133,7 @@ pub enum Step {
 ///
 /// It runs one round of requests at a time: the caller sends its [`messages`](Proposer::messages), passes in the
 /// [responses](Proposer::on_reply), and then starts a [read](Proposer::read) or a [proposal](Proposer::propose). The first round
-/// is the takeover. If the takeover finds a batch of the previous leader, it ends with the [decision](Step::Decided) of that batch.
+/// is the takeover. A takeover that finds a batch of the previous leader ends with the [decision](Step::Decided) of that batch.
 #[derive(Clone, Debug)]
 pub struct Proposer {
     lists: ReplicaLists,
@@ -181,10 +182,11 @@ struct LocalBatch {
 impl Proposer {
     /// Creates a leader that takes over with a new ballot.
     ///
-    /// Deciding a batch in the new ballot *fences* all earlier ballots: their undecided batches can no longer be decided, so the
-    /// keys' objects [show](Object::progress_of) whether such a batch took effect. With `must_fence`, the takeover always decides
-    /// a batch, even an empty one. Otherwise it proposes only to recover a batch that may be undecided, and earlier ballots may
-    /// stay unfenced until the first proposal.
+    /// Deciding a batch in the new ballot *fences* all earlier ballots: their undecided batches can no longer be decided. From then
+    /// on, reading the keys of such a batch [shows](Object::progress_of) for certain whether it took effect.
+    ///
+    /// With `must_fence`, the takeover always decides a batch, even an empty one. Without it, the takeover proposes only to recover
+    /// a batch that may be undecided, so earlier ballots may stay unfenced until this leader's first proposal.
     #[must_use]
     pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, must_fence: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
@@ -286,9 +288,10 @@ impl Proposer {
     /// Continues the takeover after [`Step::InDoubt`]. Returns `None` if the leader is not in doubt.
     ///
     /// `is_committed` is the intent's outcome, or `None` if the outcome is unknown. With `None`, the intent is re-proposed
-    /// unchanged, which fences earlier ballots. This slot can then report the outcomes of the transactions whose home slot it is.
-    /// Otherwise two slots that each wait for an outcome from the other would deadlock. After `None`, the leader may read, but must
-    /// then abandon its ballot.
+    /// unchanged, which fences earlier ballots. The leader may then read, but must abandon its ballot afterwards.
+    ///
+    /// Re-proposing prevents a deadlock between two slots that are each the home slot of the other's intent. A home slot must fence
+    /// earlier ballots before it reports an abort, so it must be able to fence while it is itself in doubt.
     pub fn resolve(&mut self, is_committed: Option<bool>) -> Option<Step> {
         let Phase::InDoubt { intent, accepted_by, must_fence } = std::mem::replace(&mut self.phase, Phase::Idle)
         else {
@@ -368,7 +371,7 @@ impl Proposer {
                 broadcast(quorum.missing(), &Message::Read { ballot: self.ballot, decided, keys })
             }
             Phase::Proposing { quorum, proposal, local, .. } => {
-                // The leader receives a batch from its local copies last: see `accept_locally`.
+                // If the batch was computed from local copies, another replica must accept it before the leader: see `accept_locally`.
                 let may_vote =
                     |member| local.as_ref().is_none_or(|local| local.is_sent_to_leader || local.leader != member);
                 let recipients = quorum.missing().into_iter().filter(|&member| may_vote(member));
@@ -381,7 +384,7 @@ impl Proposer {
     /// Builds the accept request for one replica.
     fn accept_request(&self, member: MemberIndex, proposal: &Proposal, local: Option<&LocalBatch>) -> Message {
         let mut proposal = proposal.clone();
-        // A replica that has accepted the previous batch needs only its keys.
+        // A replica that has accepted the previous batch already has that batch's objects, so send only the keys.
         if self.last_decided.as_ref().is_some_and(|(_, _, accepted_by)| accepted_by.contains(&member)) {
             proposal.previous_writes = proposal.previous_writes.iter().map(Item::without_object).collect();
         }

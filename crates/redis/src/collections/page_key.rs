@@ -55,8 +55,8 @@ impl PageKey {
         self.number >= FREE_LIST_BIT
     }
 
-    /// Whether the parent page records this page's content hash, so that a copy from any source can be verified. That is true
-    /// of all pages except page 0 and free lists.
+    /// Whether this page's parent records the hash of this page's content. All pages except page 0 and free lists have such a
+    /// hash, with which a copy of the page can be verified wherever it was read.
     #[must_use]
     pub fn is_content_addressed(self) -> bool {
         self.number > 0 && !self.is_free_list()

@@ -12,7 +12,7 @@ use crate::types::value::Entry;
 use bytes::Bytes;
 use std::time::Duration;
 
-/// The sequence number that is assumed for an ID given as `MS` instead of `MS-SEQUENCE`, except at the end of a range.
+/// The sequence number that is assumed for an ID given as `MS` instead of `MS-SEQUENCE`. At the end of a range, it is `u64::MAX`.
 const DEFAULT_SEQUENCE: u64 = 0;
 
 impl Entry {
@@ -402,8 +402,8 @@ pub(crate) fn streams_reply(found: Vec<(Reply, Reply)>) -> Reply {
     if found.is_empty() { Reply::NullArray } else { Reply::Streams(found) }
 }
 
-/// Prepares the arguments of an XREAD that may block. Replaces `$` with the last ID that the stream has issued, and `+` with the ID
-/// just before the last entry that still exists.
+/// Prepares the arguments of an XREAD that may block, so that every retry reads from the same position. Replaces `$` with the last ID
+/// that the stream has issued. Replaces `+` with the last entry's ID minus one, because XREAD returns only higher IDs.
 pub(crate) async fn resolve_relative_ids(
     store: &Store<'_>,
     mut arguments: Vec<Bytes>,

@@ -6,7 +6,7 @@ use redis::AsyncCommands;
 use redis::aio::MultiplexedConnection;
 use std::collections::{BTreeSet, HashMap};
 
-/// Starts a RESP server on an in-memory store, whose fixed ring has epoch 7, and connects to it.
+/// Starts a RESP server on an in-memory store, and connects to the server. The store reports a fixed ring, whose epoch (version) is 7.
 async fn connect(protocol: &str) -> (TestServer, MultiplexedConnection) {
     let server = serve(MemoryStore::new(Limits::default())).await;
     let client = redis::Client::open(format!("redis://{}/?protocol={protocol}", server.address)).unwrap();
@@ -72,12 +72,12 @@ async fn scan_returns_every_key_that_exists_throughout() {
             if next == "0" {
                 break;
             }
-            assert!(next.parse::<u64>().unwrap() < 1 << 53, "a 64-bit float represents the cursor exactly");
-            assert!(next.parse::<u64>().unwrap() > cursor.parse::<u64>().unwrap(), "the cursor increases");
+            assert!(next.parse::<u64>().unwrap() < 1 << 53, "the cursor must fit a 64-bit float exactly");
+            assert!(next.parse::<u64>().unwrap() > cursor.parse::<u64>().unwrap(), "the cursor must increase");
             cursor = next;
         }
         assert!(found.is_superset(&stable) && found.contains(""), "COUNT {count}");
-        // A generous bound: four times the calls that about 2,100 keys need at `count` keys per call, plus a constant.
+        // About 2,100 keys need `2100 / count` calls. The factor 4 and the 64 extra calls are a generous margin.
         assert!(calls <= 4 * 2100 / count + 64, "{calls} calls with COUNT {count}");
     }
     let mut matching: Vec<String> = Vec::new();

@@ -18,8 +18,8 @@ use std::sync::Arc;
 pub(super) struct Responses {
     /// Each responder, with those of its objects that differ from this node's copies. Identical objects are omitted.
     objects: Vec<(MemberIndex, Vec<found::Object>)>,
-    /// Whether the responses come from several replicas and from no fallback. If not, the read is not linearizable anyway, and
-    /// needs no write-back.
+    /// Whether the read quorum is at least two and includes no fallback. Any other read is not linearizable anyway, and needs no
+    /// write-back.
     is_strict: bool,
     /// Whether a node with a read lease on one of the keys has not responded. That node may lack a write that all the
     /// responders have.
@@ -66,8 +66,8 @@ impl QuorumRead {
             Err(error) => return Merged { object: Err(decode_error(error)), write_back: None },
         };
         let mut write_back = None;
-        // Only ring members repair. `installed.me` is `None` in other peers, such as backup jobs. Tombstone collection does not wait
-        // for those peers, so their writes could resurrect deleted keys.
+        // Only ring members repair. `installed.me` is `None` in a non-member, such as a backup job. Tombstone collection does not
+        // wait for non-members, so if they repaired, they could resurrect deleted keys.
         if (!stale.is_empty() || responses.is_lease_holder_missing) && self.installed.me.is_some() {
             let encoded = object.encode();
             if responses.is_strict && object.is_winner_plain_write() {

@@ -1,7 +1,7 @@
 //! A transaction at the leader of its home slot, from its arrival until its reply.
 //!
-//! The leader executes queued transactions in *batches*, and commits each batch in one Paxos round. A batch that needs keys outside
-//! the home slot must lock their slots, the *other slots*.
+//! The leader executes queued transactions in *batches*, and commits each batch in one Paxos round. The *home slot* is the hash
+//! slot of a transaction's first key. A batch that needs keys outside the home slot must lock their slots, the *other slots*.
 
 use super::Transaction;
 use crate::coordinator::attempt::AttemptError;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A batch takes no further transactions if it would need more than this many other slots.
+/// A transaction is not added to a non-empty batch if the batch would then need more than this many other slots.
 pub(super) const OTHER_SLOTS_MAX: usize = 256;
 /// Initial backoff after another slot could not be locked.
 const BACKOFF: Duration = Duration::from_millis(1);
@@ -33,20 +33,20 @@ pub(super) struct QueuedTransaction {
     pub(super) transaction: Transaction,
     /// The other slots that it needs: those of `keys`, and those of any further keys that it accessed while it ran.
     pub(super) other_slots: BTreeSet<u16>,
-    /// Slots from which a read has failed. From now on, a key in these slots is read only if the transaction certainly needs it.
+    /// Slots in which a read has failed. Their keys are no longer read speculatively, only when the transaction certainly needs them.
     pub(super) failed_slots: BTreeSet<u16>,
     /// When it arrived, in milliseconds since 1970.
     pub(super) since_ms: u64,
-    /// When it stops waiting for other slots, not counting the [extra time](super::extra_timeout) that it gets for each of them.
-    /// The deadline leaves enough time to tell the client that nothing was written.
+    /// The base deadline for its wait for other slots, to which each of those slots adds [extra time](super::extra_timeout). It is
+    /// shortly before the request times out, in time to tell the client that nothing was written.
     pub(super) deadline: Instant,
     /// Number of times that another slot has blocked it.
     pub(super) retries: u32,
     /// Whether it gets its own batch, because it was in a batch that read too many bytes.
     pub(super) needs_own_batch: bool,
     pub(super) reply_tx: oneshot::Sender<Reply>,
-    /// Delays the garbage collection of tombstones and version vector entries. If the leader is preempted, it needs them to find
-    /// out whether the transaction committed.
+    /// Delays the garbage collection of tombstones and version vector entries. If another leader preempts this one, this
+    /// leader needs them to find out whether the transaction committed.
     pub(super) _operation: OperationGuard,
 }
 
@@ -57,7 +57,8 @@ impl QueuedTransaction {
     }
 
     /// Handles a read of `keys` that has failed in `slots`. The transaction certainly needs only the first key; the remaining keys
-    /// are guesses at what it will access next. Returns `true` if a retry without `slots` may succeed, and then marks them as failed.
+    /// are guesses at what it will access next. If a retry without `slots` may succeed, adds them to `failed_slots` and returns
+    /// `true`.
     pub(super) fn try_avoid_slots(&mut self, slots: &BTreeSet<u16>, keys: &[Bytes]) -> bool {
         if self.failed_slots.is_superset(slots) || keys.first().is_some_and(|key| slots.contains(&slot(key))) {
             return false;

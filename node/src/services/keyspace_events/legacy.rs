@@ -5,7 +5,7 @@ use annulus_proto::v1::{Publish, request::Operation};
 use annulus_redis::broker::Message;
 
 /// Wraps the Pub/Sub messages of `expired` events in ordinary `Publish` requests, for peers of version 0.5.0 or earlier. Those peers
-/// do not support the `Expired` request, which lets newer peers drop an event that two nodes have both announced.
+/// do not support the `Expired` request. Newer peers get `Expired`, so that they can drop duplicates if two nodes report one expiry.
 pub(super) fn publish_requests(messages: impl Iterator<Item = Message>) -> impl Iterator<Item = Operation> {
     messages.map(|Message { channel, payload, sharded }| Operation::Publish(Publish { channel, payload, sharded }))
 }

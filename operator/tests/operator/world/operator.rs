@@ -3,7 +3,8 @@
 //!
 //! The *workload* is the `StatefulSet`. The *ring* says which nodes store which partitions; the operator stores it in a `ConfigMap`,
 //! and records its version, the *epoch*, in the resource's status. An *incarnation* is the ID of a node's data on one volume.
-//! A `silent` pod does not respond.
+//! A `silent` pod does not respond. An administrator *abandons* an incarnation to declare its data lost. An incarnation is
+//! *decommissioned* if its pod was removed after its node had reported that it stores no data.
 
 use super::{FakePod, World};
 use annulus_planner::{Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, Workload};
@@ -54,8 +55,8 @@ impl World {
             unlabelled: Vec::new(),
             predecessors: Vec::new(),
             orphaned_workload: None,
-            // A data loss is no longer reported once an administrator has abandoned all the lost incarnations.
             abandoned: self.abandoned_incarnations.clone(),
+            // A data loss is no longer reported once an administrator has abandoned all the lost incarnations.
             loss: self
                 .loss
                 .clone()
@@ -65,7 +66,8 @@ impl World {
         }
     }
 
-    /// The result includes a serving node's own copy of the ring only if that copy is newer than `trusted_epoch`.
+    /// Returns what the operator would observe of a pod. A serving node's copy of the ring is included only if its epoch is higher
+    /// than `trusted_epoch`.
     fn observe_pod(&self, ordinal: u32, pod: &FakePod, trusted_epoch: u64) -> Pod {
         let node = &self.volumes[&ordinal].node;
         let mut status = node.status(self.desired.cluster);

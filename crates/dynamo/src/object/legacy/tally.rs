@@ -4,8 +4,8 @@
 //! The usual CRDT counter (Shapiro et al., "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011) cannot
 //! be reset (Baquero et al., "The problem with embedded CRDT counters and a solution", 2016). Here, sums are never rolled back.
 //! Instead, an increment stops counting in one of two ways:
-//! * A write that replaces the counter records the current value of each sum in `cleared`. Increments up to that mark are replaced.
-//! * `replaced_at` is the timestamp of the newest write that replaced the whole key. It replaces every tally that is entirely older.
+//! * A write that resets the counter copies each known sum to the mark `cleared`. Increments up to that mark no longer count.
+//! * A write that replaces the whole key sets the timestamp `replaced_at`. A tally whose last increment is older no longer counts.
 
 use crate::hlc::Hlc;
 use crate::object::Actor;

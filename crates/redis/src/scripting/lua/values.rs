@@ -204,12 +204,13 @@ fn bytes(text: &LuaString) -> Bytes {
     Bytes::copy_from_slice(&text.as_bytes())
 }
 
-/// Formats the error that ended a script, with its line number. An error in a tail call has no line number, so the script's
-/// `last_line` is reported, which is nearly always right. `sha` is the script's SHA-1, or empty when a function library is loaded.
+/// Formats the error that ended a script, with its line number. An error in a tail call has no line number. In that case,
+/// the script's `last_line` is reported, because that is nearly always where the tail call is. `sha` is the script's SHA-1. It is
+/// empty if the error occurred while loading a function library.
 pub(super) fn error_text(error: &Value, sha: &str, last_line: usize) -> String {
     let error = match error {
         Value::Table(error) => error,
-        // Lua raises a plain value when it has no memory left to call the error handler.
+        // The sandbox's error handler turns errors into tables. Any other value means that Lua had no memory left to call the handler.
         other => return format!("ERR {}; script: {sha}", other.to_string().unwrap_or_default()),
     };
     let text = |name: &str| {

@@ -319,8 +319,8 @@ async fn service_account_login_expires() {
     assert_eq!(acl.authenticate(b"app", token, None).unwrap_err(), LoginError::Wrong);
 }
 
-/// Returns an ACL with two files: the ACL file defines the user `app`, and a second file contains `operator_users`. The Kubernetes
-/// operator writes such a file for its `KeyValueUser` resources. Also returns the path of the second file.
+/// Returns an ACL that reads two files, and the path of the second file. The first file defines the user `app`. The second contains
+/// `operator_users`, and stands for the file that the Kubernetes operator writes for `KeyValueUser` resources.
 fn with_operator_users(directory: &Path, operator_users: &str) -> (Acl, PathBuf) {
     let (acl_file, path) = (directory.join("own.acl"), directory.join("users.acl"));
     std::fs::write(&acl_file, "user app on >secret allkeys +@all\n").unwrap();
@@ -353,7 +353,7 @@ fn logins_do_not_wait_while_operator_users_are_loaded() {
     let (acl, path) = with_operator_users(directory.path(), "user a.old on >secret\n");
     let acl = Arc::new(acl);
     assert_eq!(login(&acl, "a.old", "secret"), Ok(()));
-    // Reading a named pipe blocks until this test writes to it.
+    // Replace the file with a named pipe, so that reloading it blocks until this test writes to the pipe.
     std::fs::remove_file(&path).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
     let (done, result) = std::sync::mpsc::channel();
