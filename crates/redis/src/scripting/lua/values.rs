@@ -72,7 +72,7 @@ pub(super) fn from_reply(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::R
             }
             table_with_field("set", Value::Table(members))?
         }
-        Reply::Map(pairs) if resp3 => {
+        Reply::Map(pairs) | Reply::Streams(pairs) if resp3 => {
             let fields = lua.create_table()?;
             for (key, value) in pairs {
                 fields.raw_set(from_reply(lua, key, protocol)?, from_reply(lua, value, protocol)?)?;
