@@ -207,8 +207,10 @@ fn read_ring(path: &Path) -> Option<SignedRing> {
 }
 
 /// Opens the data directory. If the data is corrupt or belongs to another cluster, the node waits in *quarantine mode*: it serves no
-/// clients, and only reports the reason to the operator and to probes. The operator can send a ring with which this cluster *adopts*
-/// another cluster's data. Returns `None` if the node is shut down in quarantine mode.
+/// clients, and only reports the reason to the operator and to probes. The operator can end the quarantine by sending a ring that
+/// *adopts* another cluster's data, which makes the data belong to this cluster.
+///
+/// Returns `None` if the node is shut down in quarantine mode.
 async fn open_usable_volume(
     arguments: &Arguments,
     options: &FjallOptions,

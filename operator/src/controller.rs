@@ -1,5 +1,6 @@
 //! The controller, which watches clusters and triggers their reconciliation. The module `reconcile` observes a cluster
-//! and applies changes, `report` publishes the outcome, and `cache` keeps state in memory between reconciliations.
+//! and applies changes, `report` publishes the outcome, and `cache` keeps state in memory between reconciliations. `jobs` handles
+//! backups and restores, and `users` reconciles `KeyValueUser`s.
 
 mod cache;
 mod jobs;
@@ -89,7 +90,7 @@ impl Operator {
         }
     }
 
-    /// Reconciles all `KeyValueCluster`s and `KeyValueUser`s until `stop` completes. Reconciliations in progress may finish.
+    /// Reconciles all `KeyValueCluster`s and `KeyValueUser`s until `stop` completes. Running reconciliations are allowed to finish.
     pub async fn run(self: Arc<Self>, stop: impl Future<Output = ()> + Send + Sync + 'static) {
         let stop = stop.shared();
         let clusters = self.scopes().into_iter().map(|scope| self.run_controller(scope, stop.clone()));
@@ -129,7 +130,7 @@ impl Operator {
             .owns(self.api::<Service>(namespace), cluster_objects.clone())
             .owns(self.api::<ConfigMap>(namespace), cluster_objects.clone())
             .owns(self.api::<PodDisruptionBudget>(namespace), cluster_objects.clone())
-            // Watch PVCs, so that the status reports the deletion of a PVC that is in use before anyone restarts its pod.
+            // Watch PVCs. If someone deletes a PVC that a pod still uses, the status should report it before the pod is restarted.
             .watches(self.api::<PersistentVolumeClaim>(namespace), cluster_objects.clone(), |claim| {
                 cluster_of(&claim, build::CLUSTER_LABEL)
             })
@@ -170,7 +171,7 @@ impl Operator {
 
     /// Publishes an Event without aggregating it with earlier ones, so that each occurrence keeps its own message.
     async fn publish_separate_event(&self, object: &impl NamespacedResource, event: &Event) {
-        // Use a new recorder, because the shared one would merge this into the last Event with the same reason.
+        // Use a new recorder, because the shared one would merge this Event into the last one with the same reason.
         self.publish_event(&Recorder::new(self.client.clone(), reporter()), object, event).await;
     }
 

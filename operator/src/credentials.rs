@@ -45,11 +45,12 @@ pub fn in_use(observed: &Observed) -> Option<String> {
     complete.then(|| first.clone())
 }
 
-/// Ensures that the cluster has its keys, and that its nodes have valid certificates. This also runs while the cluster is paused,
-/// because the cluster would stop serving when the certificates expire.
+/// Ensures that the cluster has its keys, and that its nodes have valid certificates. This runs even while the cluster is paused,
+/// because a paused cluster would otherwise stop serving when its certificates expire.
 ///
 /// `in_use` is the fingerprint of the credentials that all nodes use, if known. `cached` is this function's previous result. If
-/// all Secrets are deleted, the old CA from `cached` stays trusted, so that nodes remain connected during the rotation.
+/// both the authority Secret and the peers Secret are deleted, the old CA is taken from `cached` and stays trusted, so that nodes
+/// remain connected during the rotation.
 ///
 /// # Errors
 /// Fails with an [`ApplyError`]. The previous credentials then remain in effect.
@@ -100,7 +101,7 @@ pub async fn ensure(
     let keys = token_keys::current(client, cluster, found.as_ref()).await;
     let token_keys_differ = found.as_ref().and_then(token_keys::from_secret) != keys.as_ref();
     if found.is_none() || current.as_ref() != Some(&next) || token_keys_differ {
-        // Preserve the users file, which the `users` module maintains.
+        // Preserve the Secret's ACL file, which the `users` module maintains.
         let users = found.as_ref().and_then(|found| found.data.as_ref()?.get(build::USERS_KEY).cloned());
         let secret = build::peers_secret(cluster, &next.bundle, next.trusted_since, keys, users);
         objects.write(found.as_ref(), secret).await?;
@@ -155,7 +156,7 @@ fn guest_bundle(
     current: Option<&Bundle>,
     now: UnixTime,
 ) -> Result<Bundle, PkiError> {
-    let is_from_current_ca = |bundle: &Bundle| is_issued_by(cluster_uid, authority, bundle, now);
+    let is_from_newest_ca = |bundle: &Bundle| is_issued_by(cluster_uid, authority, bundle, now);
     let reused = current.map(|current| Bundle {
         certificate: current.certificate.clone(),
         key: current.key.clone(),
@@ -165,8 +166,8 @@ fn guest_bundle(
     let is_fresh = |bundle: &Bundle| {
         Identity::new(cluster_uid, bundle, now).is_ok_and(|identity| identity.check(renewal_horizon).is_ok())
     };
-    // While the nodes' certificate is from the old CA, guests may keep theirs too, because some nodes may not trust the new CA yet.
-    let is_trusted = |bundle: &Bundle| is_from_current_ca(bundle) || !is_from_current_ca(node_bundle);
+    // Guests keep a certificate from the old CA for as long as the nodes do, because some nodes may not trust the new CA yet.
+    let is_trusted = |bundle: &Bundle| is_from_newest_ca(bundle) || !is_from_newest_ca(node_bundle);
     if let Some(reused) = reused.filter(|reused| is_fresh(reused) && is_trusted(reused)) {
         return Ok(reused);
     }
@@ -201,14 +202,15 @@ fn next_credentials(
         Ok(NodeCredentials { bundle, trusted_since: now_timestamp })
     };
     let Some(current) = current else { return issue_new() };
+    // `Identity::new` validates a bundle: its certificate must be unexpired, and issued by one of the bundle's trusted CAs.
     let Ok(identity) = Identity::new(cluster_uid, &current.bundle, now) else { return issue_new() };
     let Bundle { authorities, ring_keys, .. } = &current.bundle;
-    let current_ring_key = signer.public_key();
-    if !authorities.contains(authority.certificate()) || !ring_keys.lines().any(|key| key == current_ring_key) {
+    let newest_ring_key = signer.public_key();
+    if !authorities.contains(authority.certificate()) || !ring_keys.lines().any(|key| key == newest_ring_key) {
         // Step 1: trust both CAs. Nodes reload the Secret at different times, and must still authenticate each other in between.
         let bundle = Bundle {
             authorities: format!("{}{authorities}", authority.certificate()),
-            ring_keys: format!("{current_ring_key}\n{ring_keys}"),
+            ring_keys: format!("{newest_ring_key}\n{ring_keys}"),
             ..current.bundle.clone()
         };
         return Ok(NodeCredentials { bundle, trusted_since: now_timestamp });
@@ -216,10 +218,10 @@ fn next_credentials(
     let is_valid_for = |time: Duration| {
         identity.check(UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + time)).is_ok()
     };
-    let with_current_ca_only =
-        Bundle { authorities: authority.certificate().to_owned(), ..current.bundle.clone() };
-    if Identity::new(cluster_uid, &with_current_ca_only, now).is_err() {
-        // Step 2: the certificate is from the old CA. Replace it once nodes and applications trust the new CA.
+    let with_newest_ca_only = Bundle { authorities: authority.certificate().to_owned(), ..current.bundle.clone() };
+    if Identity::new(cluster_uid, &with_newest_ca_only, now).is_err() {
+        // Step 2: the certificate is invalid without the old CA, so that CA issued it. Replace the certificate once nodes and
+        // applications trust the new CA.
         let trusted_seconds = now_timestamp.as_second() - current.trusted_since.as_second();
         let is_distributed = is_applied_everywhere
             && u64::try_from(trusted_seconds).unwrap_or(0) >= CA_DISTRIBUTION_DELAY.as_secs();
@@ -234,9 +236,9 @@ fn next_credentials(
         return issue_new();
     }
     // Step 3: drop the old CA. Old ring keys stay until the next renewal, because nodes still forward rings signed with them.
-    let drops_old_ca = is_applied_everywhere && with_current_ca_only != current.bundle;
+    let drops_old_ca = is_applied_everywhere && with_newest_ca_only != current.bundle;
     Ok(NodeCredentials {
-        bundle: if drops_old_ca { with_current_ca_only } else { current.bundle.clone() },
+        bundle: if drops_old_ca { with_newest_ca_only } else { current.bundle.clone() },
         ..current.clone()
     })
 }
@@ -317,7 +319,8 @@ impl ClusterObjects<'_> {
         self.api::<T>().get_opt(name).await.map_err(|source| ApplyError::Read { target: target(), source })
     }
 
-    /// Returns the leftover with this name, if there is one. Fails while the deleted cluster's pods could still read it.
+    /// Returns the leftover with this name, if there is one. Fails while the deleted cluster's `StatefulSet` or pods exist, because
+    /// those pods may still read the leftover.
     async fn leftover<T: NamespacedResource>(&self, name: &str) -> Result<Option<T>, ApplyError> {
         let leftover = self.read::<T>(name).await?;
         let Some(leftover) = leftover.filter(|leftover| ownership::is_leftover(self.cluster, leftover.meta()))

@@ -106,7 +106,7 @@ fn read_atomically(connection: &mut Connection, keys: &[String]) -> anyhow::Resu
 fn check_total(connection: &mut Connection, accounts: &[String]) -> anyhow::Result<Vec<Option<i64>>> {
     let balances = read_atomically(connection, accounts)?;
     let total: i64 = balances.iter().flatten().sum();
-    ensure!(total == BALANCE * i64::try_from(accounts.len())?, "the total is {total}: {balances:?}");
+    ensure!(total == BALANCE * i64::try_from(accounts.len())?, "the total changed to {total}: {balances:?}");
     Ok(balances)
 }
 
@@ -125,7 +125,7 @@ fn only_one_of_two_watching_clients_gets_the_last_item() -> anyhow::Result<()> {
                 pipe().atomic().rpush(&orders, "x").decr(&stock, 1).query(connection)?;
             Ok(reply)
         })?;
-        // Exactly one `EXEC` succeeds, and returns one order and no stock.
+        // Exactly one `EXEC` succeeds. Its replies are the number of orders, 1, and the remaining stock, 0.
         ensure!(committed.iter().flatten().eq(&[(1, 0)]), "round {round}: {committed:?}");
         ensure!((connection.get(&stock)?, connection.llen(&orders)?) == (0, 1), "round {round}");
     }
@@ -222,7 +222,7 @@ fn a_script_deletes_thousands_of_keys_at_once() -> anyhow::Result<()> {
     let sampled: Vec<String> = keys.iter().step_by(300).cloned().collect();
     let all_or_none = |_, connection: &mut Connection| {
         let values = read_atomically(connection, &sampled)?;
-        ensure!(values.iter().all(|value| *value == values[0]), "some keys are deleted: {values:?}");
+        ensure!(values.iter().all(|value| *value == values[0]), "only some keys are deleted: {values:?}");
         std::thread::sleep(Duration::from_millis(20));
         Ok(())
     };
@@ -259,13 +259,13 @@ fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()>
     let _: () = connection.rpush(&queues[0], numbered_names("job", JOBS))?;
     let (committed, is_paused) = (AtomicUsize::new(0), AtomicBool::new(false));
     let step = |client, connection: &mut Connection| {
-        let done = match client {
+        let outcome = match client {
             0 => cmd("LMOVE").arg(&pick_two(&queues)).arg(&["LEFT", "RIGHT"]).exec(connection),
             _ => transfer(client, connection, &accounts),
         };
-        committed.fetch_add(usize::from(done.is_ok()), Relaxed);
+        committed.fetch_add(usize::from(outcome.is_ok()), Relaxed);
         // A backup must cause no errors. Errors are tolerated only once a node has been paused.
-        Ok(done.or_else(|error| if is_paused.load(Relaxed) { Ok(()) } else { Err(error) })?)
+        Ok(outcome.or_else(|error| if is_paused.load(Relaxed) { Ok(()) } else { Err(error) })?)
     };
     // `run_tool` runs an `annulus-node` subcommand, and `report` parses its JSON report, whose `message` describes any problem.
     let back_up = |name: &str| {
@@ -294,7 +294,7 @@ fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()>
         let lengths = queues.iter().map(|queue| connection.llen(queue)).collect::<Result<Vec<usize>, _>>()?;
         ensure!(lengths.iter().sum::<usize>() == JOBS, "{name}: the queues have {lengths:?} jobs");
         let keys = accounts.len() + lengths.iter().filter(|length| **length > 0).count();
-        ensure!(report(&restored)?["keys"] == keys, "{name} has internal keys: {restored:?}");
+        ensure!(report(&restored)?["keys"] == keys, "{name}: expected only the {keys} client keys: {restored:?}");
     }
     Ok(())
 }

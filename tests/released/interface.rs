@@ -1,5 +1,5 @@
-//! Checks the interfaces that users' programs depend on: the resource's fields and objects, chart values, gRPC calls, and the
-//! responses of a running node. Command lines are checked by each binary's own tests.
+//! Checks the interfaces that users' programs depend on: the fields of a `KeyValueCluster`, its Kubernetes objects, chart values,
+//! gRPC calls, and the responses of a running node. Command lines are checked by each binary's own tests.
 //!
 //! Each test describes the current interface as a set of text lines. `list::check_compatibility(NAME, lines)` compares them with
 //! `interface/NAME.txt`, which lists what earlier releases offered. It fails if a released line is missing, or if an existing item
@@ -18,7 +18,8 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// Sample values for integer fields: the minimums and maximums in the schema, and values in between.
+/// Sample values for integer fields: the minimums and maximums in the schema, and values in between. Each sample that a field accepts
+/// becomes a line, so narrowing the field's range removes a line.
 const SAMPLE_INTEGERS: [i64; 14] =
     [0, 1, 3, 10, 15, 100, 500, 1_000, 3_600, 16_384, 65_535, 65_536, 1 << 31, 1 << 40];
 const GRPC_PROTO: &str = include_str!("../../crates/proto/proto/annulus/v1/keyvalue.proto");
@@ -90,9 +91,10 @@ fn cluster_objects_retain_their_released_names() -> anyhow::Result<()> {
         operator_namespace: "annulus-system".to_owned(),
         user: Some(65532),
     };
+    let claim_size_override = None;
     let DesiredObjects {
         nodes_service, client_service, pod_disruption_budget, network_policy, stateful_set, ..
-    } = build(&cluster, &defaults, None);
+    } = build(&cluster, &defaults, claim_size_override);
     let objects = [
         ("Service", serde_json::to_value(nodes_service)?),
         ("Service", serde_json::to_value(client_service)?),
@@ -104,6 +106,7 @@ fn cluster_objects_retain_their_released_names() -> anyhow::Result<()> {
     ];
     let mut lines = BTreeSet::from([format!("KeyValueCluster annotation {TRUST_RINGS_ANNOTATION}")]);
     for (kind, object) in &objects {
+        // Only the pod template has no name. Use the name of the first pod.
         let title = format!("{kind} {}", object["metadata"]["name"].as_str().unwrap_or("demo-0"));
         lines.insert(title.clone());
         let name_value_pairs = |list: &Value, key: &str| -> Vec<String> {

@@ -1,7 +1,9 @@
 //! Checks the data of a *standby cluster*, which continuously restores the backups of a primary cluster until it is promoted to
-//! replace the primary. A promoted standby must contain every write that was acknowledged before the time in its status, and no
-//! partial transaction. Writers on the primary record when each change was acknowledged, and the standby's data is checked against
-//! those records.
+//! replace the primary. A promoted standby must contain every write that was acknowledged before its *recovery point*, the time
+//! that its status reports. It must contain no partial transaction.
+//!
+//! Writers on the primary make *changes*: transactions that write or delete a *pair* of keys. They record when each change was
+//! acknowledged, and the standby's data is checked against those records.
 
 use anyhow::{anyhow, ensure};
 use redis::{Commands, Connection};
@@ -129,7 +131,7 @@ impl WriteHistory {
     /// Checks that a cluster contains every change acknowledged before `up_to_ms`, and no partial transaction.
     ///
     /// # Errors
-    /// Fails with examples of the keys that violate this.
+    /// Fails with examples of the pairs that violate this.
     pub fn check(&self, snapshot: &Snapshot, up_to_ms: u64) -> anyhow::Result<()> {
         let mut wrong = Vec::new();
         for (writer, (histories, found)) in self.histories.iter().zip(&snapshot.0).enumerate() {
@@ -139,7 +141,7 @@ impl WriteHistory {
                 }
             }
         }
-        ensure!(wrong.is_empty(), "{} keys are wrong, such as {:?}", wrong.len(), &wrong[..wrong.len().min(5)]);
+        ensure!(wrong.is_empty(), "{} pairs are wrong, such as {:?}", wrong.len(), &wrong[..wrong.len().min(5)]);
         Ok(())
     }
 }
@@ -165,6 +167,7 @@ fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Re
         for _ in 0..PIPELINE_DEPTH {
             // A linear congruential generator, whose high bits are the most random.
             random = random.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(1);
+            // Choose a random pair in `slot`. A pair's slot is its number modulo `SLOTS_PER_WRITER`.
             let pair =
                 usize::try_from(random >> 33)? % (PAIRS_PER_WRITER / SLOTS_PER_WRITER) * SLOTS_PER_WRITER + slot;
             // One change in four is a deletion.
@@ -182,7 +185,7 @@ fn write(mut client: Connection, writer: usize, stop: &AtomicBool) -> anyhow::Re
         }
         let acknowledged_ms = match pipe.exec(&mut client) {
             Ok(()) => Some(now_ms()?),
-            // The cluster replied with an error, so it is still up.
+            // The cluster replied with an error. The outcome is unknown, but the cluster is still up, so keep writing.
             Err(error) if !error.is_io_error() && !error.is_unrecoverable_error() => None,
             Err(_) => break,
         };

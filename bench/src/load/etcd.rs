@@ -26,7 +26,7 @@ pub(super) async fn start(
     let mut started = Vec::new();
     for client in 0..clients {
         let connection = connect(&endpoints[client % endpoints.len()]).await?;
-        // Only RESP clients group their keys by node.
+        // The generator takes a target only for systems that speak the Redis protocol, to group their keys by node.
         let resp_target = None;
         let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, resp_target);
         started.push(tokio::spawn(run_client(shared.clone(), generator, connection)));
@@ -46,7 +46,7 @@ async fn run_client(
     let mut stats = Stats::new()?;
     let mut batch = Vec::new();
     loop {
-        // A batch has the key numbers of one pipeline. etcd is measured without pipelining, so there is only one.
+        // A batch has the key numbers of one pipeline. etcd is measured without pipelining, so a batch has only one key.
         generator.next_batch(&mut batch);
         let (key, is_write) = (batch[0], generator.next_is_write());
         let sent_at = Instant::now();

@@ -10,7 +10,9 @@
 
 mod cluster;
 mod create;
+// Takes one snapshot on each node, such that together they contain no partial transaction.
 mod cut;
+// Reassembles large collections, which are stored as several keys.
 mod deferred;
 mod encryption;
 mod error;
@@ -19,18 +21,22 @@ mod file;
 mod loader;
 mod location;
 mod manifest;
+// The record, stored in a cluster, of the latest restore into it.
 mod marker;
 mod merge;
 mod progress;
 mod rate_limiter;
 mod reader;
+// Registers a running backup with the cluster, below data level 5.
 mod registration;
 mod replicas;
 mod restore;
 mod retention;
 mod snapshots;
+// Finds the backup or RDB file that a restore reads.
 mod source;
 mod standby;
+// Opens the object store for a URL.
 mod stores;
 
 pub use cluster::{Cluster, MemberStatus, Pages, SnapshotStep};

@@ -1,7 +1,8 @@
 //! Detects which keys change on the *source*, a Redis server whose data is being copied. It uses the server's replication stream or
 //! its keyspace notifications. The values are read separately, so duplicated or reordered changes are harmless.
 //!
-//! A `Link` is a connection to the source. The `control` link carries ordinary commands, and each feed opens another link.
+//! A `Link` is a connection to the source. The `control` link carries ordinary commands. A `ChangeFeed` opens a separate link, on
+//! which it receives the changes.
 
 use super::key_queue::KeyQueue;
 use super::link::{Address, Incoming, Link, Reply, SourceConfig, SourceError};
@@ -24,11 +25,11 @@ const PSYNC_TIMEOUT: Duration = Duration::from_millis(300);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Longer strings in a feed are read as empty. Only keys matter here, and Annulus cannot store longer keys.
+/// Maximum length of a string in a feed. A longer string is read as empty: only keys matter here, and Annulus cannot store such a key.
 const KEY_BYTES_MAX: u64 = 64 << 10;
 /// Maximum length of a chain of replicas.
 const REPLICA_CHAIN_MAX: usize = 4;
-/// Marks that the stream's current database is not known yet.
+/// The value of `StreamPosition::database` while the selected database is not known yet.
 const UNKNOWN_DATABASE: u64 = u64::MAX;
 
 /// The queue of keys that have changed on the source.
@@ -49,8 +50,8 @@ pub struct StreamPosition {
 pub enum ChangeFeed {
     /// The replication stream, which reports all changes in order.
     Stream { position: Arc<StreamPosition>, task: AbortOnDropHandle<io::Error> },
-    /// Keyspace notifications, which report most changes. `is_enabled` is set once the server's configuration or a received
-    /// notification shows that they are enabled.
+    /// Keyspace notifications, which report most changes. `is_enabled` is whether the server is known to send them: either its
+    /// configuration says so, or a notification has arrived.
     Notifications { task: AbortOnDropHandle<io::Error>, is_enabled: Arc<AtomicBool> },
     /// Changes are not reported.
     None,
@@ -123,8 +124,8 @@ pub async fn replication_info(control: &mut Link) -> Result<(String, u64), Sourc
 /// Requests the replication stream, without a full resynchronization. The first attempt resumes at this server's entry in
 /// `earlier_positions`, if any. Otherwise the stream starts at the current offset. Returns the feed, and whether it has resumed.
 ///
-/// A server that has had no replica recently has no replication backlog, and offers a full resynchronization instead. This
-/// function then disconnects, but its request has made the server create a backlog, so a later attempt succeeds.
+/// A server that has had no replica recently has no replication backlog, so it can offer only a full resynchronization. In that
+/// case this function disconnects and retries. The failed request has made the server create a backlog, so a later attempt succeeds.
 async fn start_replication(
     config: &SourceConfig,
     address: &Address,
@@ -189,8 +190,8 @@ async fn connect_to_primary(config: &SourceConfig, control: &mut Link) -> Result
 }
 
 /// Finds out to which database the stream's commands apply. A server sends `SELECT` only when the database changes, so this function
-/// forces a change: it runs `PUBLISH`, which is replicated but changes no data, in database 1 and then in database 0. `control`
-/// must be connected to the primary, because replicas only forward the primary's stream.
+/// forces a `SELECT`: it runs `PUBLISH`, which is replicated but changes no data, in database 1 and then in database 0.
+/// `control` must be connected to the primary, because replicas only forward the primary's stream.
 async fn discover_database(control: &mut Link, position: &StreamPosition) -> Result<(), SourceError> {
     let selected = control.request(&[b"SELECT", b"1"]).await;
     if let Err(SourceError::Transient(why)) = &selected
@@ -230,7 +231,8 @@ async fn read_stream(
         let database = position.database.load(Relaxed);
         match changed_keys(&command) {
             ChangedKeys::Database(number) => position.database.store(number, Relaxed),
-            // Ignore changes until the database is known. The caller then compares all keys, which finds these changes.
+            // Ignore changes until the database is known. They are not lost: the database is unknown only if the feed has not
+            // resumed, and in that case the caller compares all keys.
             ChangedKeys::Keys(_) if database == UNKNOWN_DATABASE => {}
             ChangedKeys::Keys(keys) => {
                 let (mut changes, now) = (changes.lock(), Instant::now());
@@ -288,7 +290,7 @@ async fn subscribe(
     Ok(ChangeFeed::Notifications { task: AbortOnDropHandle::new(task), is_enabled })
 }
 
-/// Treats any `ERR` reply as a permanent refusal, so that the caller falls back to another mechanism.
+/// Treats any `ERR` reply, which `Link` reports as transient, as a permanent refusal. The caller then falls back to another feed.
 fn as_refusal(error: SourceError) -> SourceError {
     match error {
         SourceError::Transient(why) if why.starts_with("ERR") => SourceError::Refused(why),

@@ -24,14 +24,15 @@ pub const COPY_BYTES_PER_SECOND: u64 = 64 << 20;
 /// The data level that every release can read. Documents at this level omit the level field.
 pub const DATA_LEVEL_1: u32 = 1;
 
-/// The data level from which hash fields can expire individually. Level 2 added collections that are stored under several keys.
+/// The data level from which hash fields can expire individually. (Level 2, which has no constant here, added collections that are
+/// stored under several keys.)
 pub const DATA_LEVEL_3: u32 = 3;
 
 /// The data level from which nodes prune [obsolete](crate::object::Object::prunable_entries) version vector entries. Nodes also store
 /// new kinds of internal keys that earlier releases would misread, such as the state of a `RENAME` across hash slots.
 pub const DATA_LEVEL_4: u32 = 4;
 
-/// The data level from which nodes split their stores into shards. It is not released yet, so other new formats may still join it.
+/// The data level from which nodes split their stores into shards. This level is unreleased, so new formats may still be added.
 pub const DATA_LEVEL_5: u32 = 5;
 
 /// The data level from which a plain write keeps [one timestamp](crate::timestamping) across all retries. Earlier releases would assign
@@ -59,8 +60,8 @@ pub struct Ring {
     pub epoch: u64,
     /// The data level, which restricts nodes to formats that every member can read: see [`DATA_LEVEL_MAX`]. It never decreases.
     pub level: u32,
-    /// The data level at which the ring was created, or `None` if that was below [`DATA_LEVEL_ATOMIC`]. It lets an upgraded cluster
-    /// keep its old default settings.
+    /// The data level at which the ring was created, or `None` if that was below [`DATA_LEVEL_ATOMIC`]. Transactions across hash
+    /// slots are atomic by default only if this is set, so that an upgraded cluster keeps its old default.
     pub created_at_level: Option<u32>,
     /// Replication factor and default quorums.
     pub quorums: Quorums,
@@ -120,9 +121,9 @@ pub struct Eviction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EvictionOrder {
-    /// Only keys with an expiry, those that expire soonest first.
+    /// Only keys with an expiry are evicted, starting with those that expire soonest.
     VolatileTtl,
-    /// Any key, the least recently modified first.
+    /// Any key may be evicted, starting with the least recently modified.
     AllkeysLrm,
 }
 
@@ -406,8 +407,9 @@ impl Placement {
     /// Returns whether this member must report the partition as synced before the filling list may serve reads.
     ///
     /// A member that is new to the partition must always sync, to copy the data. A member of both lists must sync only if the new list
-    /// is shorter: a write is on w members of the old list, and too few of those might remain. If the list does not shrink, each
-    /// departing member is replaced by a new one, which copies from enough old members to get every write.
+    /// is shorter. The reason is that a write may be stored on only w members of the old list, and too few of them might be in the
+    /// shorter list. If the list does not shrink, each departing member is replaced by a new member, which copies from enough old
+    /// members to get every write.
     #[must_use]
     pub fn must_sync(&self, index: MemberIndex) -> bool {
         let filling = self.pending.as_ref().filter(|pending| pending.phase == Phase::Filling);

@@ -3,13 +3,14 @@
 //! The node that receives a write from the client assigns it one timestamp, from a hybrid logical clock ([`Hlc`]). If the outcome is
 //! unknown, the write is retried with the same timestamp, so a replica with a later timestamp knows that the write is superseded.
 //!
-//! This is only correct if transactions are [backdated](crate::object::Object::backdated): the result of `INCR` is timestamped
-//! just after the value that it read, not at the time of its execution. A plain write that the transaction did not see then sorts
-//! after the result, instead of being overwritten by it. Such timestamps are the "carstamps" of Burke, Cheng and Lloyd, "Gryff:
-//! Unifying Consensus and Shared Registers" (NSDI 2020), packed into one integer.
+//! Keeping one timestamp is correct only if transactions are [backdated](crate::object::Object::backdated): the result of `INCR` is
+//! timestamped just after the value that it read, not at the time of its execution. A plain write that the transaction did not see
+//! therefore sorts after the result, instead of being overwritten by it. Such timestamps are the "carstamps" of Burke, Cheng and
+//! Lloyd, "Gryff: Unifying Consensus and Shared Registers" (NSDI 2020), packed into one integer.
 //!
 //! A write has a bounded *lifetime*. Once its timestamp is older than that, no replica accepts the write. Transactions therefore
-//! need not be backdated further than the lifetime, and the tombstones that would hide the write may be removed.
+//! need not be backdated by more than the lifetime. Likewise, a tombstone that is older than the lifetime need not be kept to hide
+//! late writes.
 
 use crate::hlc::{Clock, Hlc, Span};
 
@@ -19,7 +20,7 @@ pub enum TimestampMode {
     /// The replica takes a timestamp from its own clock, within the given range, which is unbounded by default.
     Within(Span),
     /// The write has this tentative timestamp. If a replica has a later value, it refuses the write, which then needs a new timestamp.
-    /// The later value may have been acknowledged before the write started, so it must not supersede the write.
+    /// The stored value must not simply supersede the write, because that value may have been acknowledged before the write started.
     Proposed(Hlc),
     /// The write has this timestamp, which is later than every write that was acknowledged before it started. If a replica has a
     /// later value, that value supersedes the write.
@@ -63,8 +64,8 @@ impl TimestampMode {
         }
     }
 
-    /// Decides how to handle a write, using the replica's clock. `wall_ms` is the wall-clock time. Pass zero to keep
-    /// `clock` from advancing to the wall-clock time, as a transaction does.
+    /// Decides how to handle a write, using the replica's clock. `wall_ms` is the wall-clock time. A transaction passes zero,
+    /// which keeps `clock` from advancing to the wall-clock time.
     pub fn decide(self, clock: &mut Clock, wall_ms: u64, stored: StoredTimestamps, lifetime_ms: u64) -> Verdict {
         let timestamp = match self {
             Self::Within(span) => {
@@ -121,7 +122,7 @@ mod tests {
     #[test]
     fn timestamps_of_expired_writes_and_wrong_clocks_are_refused() {
         for mode in [TimestampMode::Proposed, TimestampMode::Final] {
-            // At the end of `LIFETIME_MS`, and just beyond `Clock::DRIFT_MAX_MS`.
+            // The first timestamp is `LIFETIME_MS` old. The second is just over `Clock::DRIFT_MAX_MS` in the future.
             for timestamp in [at(-6000), at(60_001)] {
                 assert_eq!(decide(mode(timestamp), at(-10), at(-10)), Verdict::Refuse(at(0)));
             }

@@ -9,7 +9,7 @@ use dynamo::detector::{Detector, SilenceTimer};
 use proptest::prelude::*;
 use std::time::Duration;
 
-/// Values of the `prompt` parameter.
+/// Values of the detector's `is_prompt` parameter.
 const PROMPT: bool = true;
 const SLOW: bool = false;
 
@@ -33,7 +33,8 @@ proptest! {
         silence_ms in 0u64..3000,
     ) {
         let mut detector = Detector::new(ms(0));
-        // `stalled_since` is when prompt requests became outstanding or last got a response; `None` while `prompt_count` is 0.
+        // The counts are of outstanding requests. `stalled_since` is when `prompt_count` became non-zero, or when a prompt request
+        // last got a response, whichever is later. It is `None` while `prompt_count` is 0.
         let (mut now, mut prompt_count, mut stalled_since) = (0, 0u32, None);
         // `busy_since` is when requests of either kind became outstanding; `None` while both counts are 0.
         let (mut slow_count, mut busy_since) = (0u32, None);
@@ -88,8 +89,9 @@ fn silence_is_measured_from_when_a_request_is_sent() {
     let mut silence = SilenceTimer::new(busy_timeout, idle_timeout, lateness_max, ms(0));
     assert!(!silence.has_expired(IDLE, ms(15_999)));
     assert!(silence.has_expired(IDLE, ms(16_000)));
-    assert!(!silence.has_expired(Some(ms(9000)), ms(9999)));
-    assert!(silence.has_expired(Some(ms(9000)), ms(10_000)));
+    let outstanding_since = Some(ms(9000));
+    assert!(!silence.has_expired(outstanding_since, ms(9999)));
+    assert!(silence.has_expired(outstanding_since, ms(10_000)));
 }
 
 #[test]

@@ -24,10 +24,10 @@ pub(super) const THREADS: usize = 2;
 /// Extra free space that a compaction requires if another compaction is already running.
 const CONCURRENT_MARGIN_BYTES: u64 = 128 << 20;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of times that a full compaction checks, `POLL_INTERVAL` apart, whether older snapshots have closed.
+/// A full compaction first waits for the open snapshots to close. It checks this many times, `POLL_INTERVAL` apart.
 const SNAPSHOT_CHECKS: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay before the next full compaction, if one could not start because older snapshots stayed open or the flush was not possible.
+/// Delay before the next full compaction, if one could not start because a snapshot stayed open or the tree could not be flushed.
 const POSTPONE_DELAY: Duration = Duration::from_secs(5);
 
 /// Schedules the compactions of a store.
@@ -44,14 +44,16 @@ pub(super) struct Compactions {
 struct State {
     /// The running compactions, by tree ID.
     reservations: HashMap<u64, Reservation>,
-    /// For each tree ID, the tree's version (which identifies its set of tables) and level 0 threshold at the start of its last
-    /// leveled compaction. A tree is not considered for another leveled compaction until one of the two values changes.
+    /// For each tree ID, two values from the start of the tree's last leveled compaction: its *version*, which identifies its set of
+    /// tables, and the number of level 0 tables that triggers a compaction. A tree is not considered for another leveled compaction
+    /// until one of the two values changes.
     last_leveled: HashMap<u64, (u64, u8)>,
     /// The full compaction to run next.
     proposed: Option<FullCompaction>,
     /// Whether a full compaction is running.
     is_full_running: bool,
-    /// The earliest start of the next full compaction, as (if urgent, if not urgent). It is urgent if the disk is filling up.
+    /// The earliest start of the next full compaction, as (if urgent, if not urgent). A compaction is urgent if the disk is
+    /// filling up.
     not_before: Option<(Instant, Instant)>,
 }
 
@@ -71,7 +73,7 @@ enum Job<'a> {
 }
 
 impl Compactions {
-    /// Sets the full compaction to run next, replacing any earlier proposal.
+    /// Sets the full compaction to run next, replacing any earlier proposal. Ignores the proposal while a full compaction is running.
     pub(super) fn propose(&self, proposal: Option<FullCompaction>) {
         let mut state = self.state.lock();
         state.proposed = proposal.filter(|_| !state.is_full_running);
@@ -203,15 +205,16 @@ impl State {
 
 /// Raises the garbage collection watermark, the sequence number below which a compaction may drop tombstones, and flushes the tree.
 ///
-/// Returns `false` if the flush is not possible now, or if an older snapshot, such as a backup's, stays open. With that snapshot open,
-/// the compaction would retain the garbage, and its input tables could not be deleted.
+/// Returns `false` if the flush is not possible now, or if a snapshot from before this call, such as a backup's, stays open. With that
+/// snapshot open, the compaction would retain the garbage, and its input tables could not be deleted.
 fn prepare_full_compaction(store: &Store, tree: &Tree) -> Result<bool, fjall::Error> {
     let seqno = store.database.seqno();
     for _ in 0..SNAPSHOT_CHECKS {
         // This makes fjall raise the watermark.
         store.release_obsolete()?;
         if store.gc_watermark() >= seqno && !store.is_pinned_before(seqno) {
-            // A marker is a dummy entry, which raises the tree's highest sequence number so that fjall can delete old journals.
+            // fjall deletes a journal only once the tree's tables contain a high enough sequence number, and the compaction may drop
+            // the newest entries. So first write a *marker*: a dummy entry with a new sequence number.
             return Ok(store.commit_markers(&[tree])? && store.flush(tree)?);
         }
         if !store.lifecycle.is_running() {

@@ -33,8 +33,8 @@ impl PinnedRange {
         // The view is a short-lived snapshot as of the latest commit. It keeps the tree versions alive until they are pinned below.
         let view = store.view();
         let (seqno, unsplit) = (view.seqno(), SplitBoundary::START);
-        // The `Data` keyspace is split, in key order, from one tree into several (*shards*). The boundary is how far that split has
-        // advanced. Every other keyspace stays in one tree, for which `shard` is `None`.
+        // The `Data` keyspace starts as one tree, and is gradually split into several trees (*shards*), in key order. The boundary is
+        // how far that split has advanced. Other keyspaces are never split. Below, a `shard` of `None` means the original tree.
         let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };
         let pin_tree = |(shard, part): (Option<usize>, ScanRange)| {
             let tree = &store.tree_for_shard(space, shard).keyspace.tree;

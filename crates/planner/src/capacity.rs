@@ -38,7 +38,7 @@ fn check_member(
     let volume = observed.volumes.iter().find(|volume| desired.pod(volume.ordinal) == member.name);
     let volume_bytes = desired.volume_bytes.max(volume.map_or(0, |volume| volume.actual_bytes));
     let volume_bytes = u64::try_from(volume_bytes).unwrap_or(u64::MAX);
-    // A file system that several volumes share is larger than the volume. The node may use only the size of its volume.
+    // Cap the capacity at the volume's size, because the node reports the whole file system, which several volumes may share.
     let capacity = status.disk_bytes_total.min(volume_bytes);
     let (used_bytes, reserved_bytes) = (status.bytes, capacity / RESERVE_DIVISOR);
     let available_bytes =

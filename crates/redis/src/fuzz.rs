@@ -1,7 +1,7 @@
 //! Fuzz tests for the parsers of untrusted input: client requests, RDB files from other servers, and the ACL file.
 //!
 //! `fuzz` runs a closure repeatedly with new seeds. `mutate` and `mutate_text` corrupt their second argument at random, and may append
-//! a suffix of their third. `with_memory_limit` panics if its closure allocates more than the given number of bytes.
+//! a suffix of their third argument. `with_memory_limit` panics if its closure allocates more than the given number of bytes.
 
 use crate::commands::sets::CollectionScan;
 use crate::config::Limits;
@@ -35,7 +35,7 @@ fn parse(reads: &[&[u8]], authenticated: bool) -> (Vec<Request>, Option<Protocol
     for read in reads {
         input.extend_from_slice(read);
         loop {
-            // The parser may allocate the position of each argument, and a copy of the words of one inline command.
+            // The parser needs memory for the position of each argument, and for a copy of the words of one inline command.
             let memory_limit = 64 * input.len() + 4096;
             match with_memory_limit(memory_limit, || parser.next(&mut input)) {
                 Ok(Some(request)) => requests.push(request),
@@ -74,7 +74,7 @@ fn random_request(rng: &mut FuzzRng) -> Vec<u8> {
     bytes
 }
 
-/// Small requests that announce huge sizes.
+/// Small requests that announce huge, negative or zero sizes, and blank lines.
 const BOMBS: [&[u8]; 12] = [
     b"*1048576\r\n",
     b"*200\r\n$0\r\n\r\n$0\r\n",
@@ -215,7 +215,7 @@ fn rdb_parser_survives_any_input() {
                 bytes.extend_from_slice(&dumped[1..dumped.len() - 10]);
             }
         }
-        // The end-of-file marker, and a zero checksum, which means that there is none.
+        // The end-of-file marker, and a checksum of zero, which means "no checksum".
         bytes.extend([0xff, 0, 0, 0, 0, 0, 0, 0, 0]);
         let bytes = mutate(rng, &bytes, b"\x81\xff\xff\xff\xff\xff\xff\xff\xff\xc3\x02\xfa\x16\x13\x1b");
         // The registers of a `HyperLogLog` use more memory than their run-length encoding.

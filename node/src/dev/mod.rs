@@ -2,7 +2,8 @@
 //!
 //! This process is the *supervisor*, which takes the role of the operator and shares its decision logic. It monitors the nodes,
 //! sends them new versions of the ring, and starts and stops their processes. The requested size and the latest status are files in
-//! the ring's directory, so that `dev scale` and `dev status` can run as separate processes.
+//! the ring's directory, so that `dev scale` and `dev status` can run as separate processes. The module `report` implements these two
+//! commands, and `sample` implements `--sample-load`.
 
 mod certificate_authority;
 mod files;

@@ -1,8 +1,8 @@
-//! Grace periods: waits until all operations that were in flight at a given moment have finished.
+//! A *grace period* is a wait until all operations that were in flight at a given moment have finished.
 //!
-//! Tombstone garbage collection (`dynamo::collect`) needs this. An *operation* is any work that reads stored values and passes them
-//! on: to a peer, into a hint, or back into storage. If a tombstone were removed while an operation still held an older value, that
-//! value could resurrect the key.
+//! Tombstone garbage collection (`dynamo::collect`) needs this wait. An *operation* is any work that reads stored values and passes
+//! them on: to a peer, into a hint, or back into storage. If a tombstone were removed while an operation still held an older value,
+//! that value could resurrect the key.
 //!
 //! As in sleepable read-copy-update (SRCU), there are two alternating counters: new operations use one while the other drains.
 
@@ -21,7 +21,7 @@ pub struct GracePeriod {
     in_flight: [AtomicUsize; 2],
 }
 
-/// Keeps an operation registered as in flight until it is dropped.
+/// Keeps an operation registered as in flight until the guard is dropped.
 #[derive(Debug)]
 pub struct OperationGuard {
     grace_period: Arc<GracePeriod>,

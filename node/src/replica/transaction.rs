@@ -132,11 +132,13 @@ impl Replica {
             Message::Read { ballot, decided, keys } => {
                 // Wait for any `FLUSHDB` that is in progress on these keys.
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
+                // `decided` is the last batch that the leader knows to be decided. Apply it first, so that the reads see its writes.
                 if let Some(id) = decided.filter(|_| self.records.may_be_undecided(slot)) {
                     self.apply(slot, id, Vec::new()).await?;
                 }
                 // Read under the record's lock, so that the writes of a higher ballot are ordered after all of these reads.
                 let answer = self.records.inspect(slot, |record| -> Result<Answer, ReplicaError> {
+                    // Fails unless the leader's placement epoch matches this node's.
                     self.admit(slot_token(slot), placement_epoch)?;
                     if let Err(promised) = record.check_promise(ballot) {
                         return Ok(Answer::Refused(promised));
@@ -150,6 +152,7 @@ impl Replica {
                 });
                 Ok((answer??, None))
             }
+            // An unconditional accept has no keys to compare.
             Message::Accept(proposal) => self.accept(slot, proposal, &[], placement_epoch).await,
             Message::AcceptIfCopiesMatch(proposal, keys) => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
@@ -190,8 +193,8 @@ impl Replica {
         let purpose = self.purpose_of_proposal(&proposal)?;
         let accept = |record: &mut Record| {
             // A backup briefly pauses cross-slot transactions to take its snapshot. The pause blocks only new intents. An intent
-            // that is proposed again in a later ballot is allowed: it cannot make its transaction commit, and resolving other
-            // intents may depend on it.
+            // that is proposed again in a later ballot is allowed, because resolving other intents may depend on it. Accepting it is
+            // safe, because that cannot make its transaction commit. Only an intent has a `condition`.
             let is_new_intent = proposal.condition.is_some() && proposal.id.ballot == proposal.ballot;
             if is_new_intent
                 && self.pauses.is_any_active()
@@ -214,8 +217,8 @@ impl Replica {
         self.update_record(slot, Some(placement_epoch), (purpose, bytes), accept).await
     }
 
-    /// Returns the keys of the undecided batch that a proposal would displace, if the proposal lacks them. Their current objects
-    /// must be added to the proposal before it can be accepted: see [`Record::missing_keys`].
+    /// If a proposal would displace the slot's undecided batch, returns the keys of that batch that the proposal lacks. Their current
+    /// objects must be added to the proposal before it can be accepted: see [`Record::missing_keys`].
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -260,8 +263,8 @@ impl Replica {
         (purpose, bytes): (Purpose, usize),
         change: impl FnOnce(&mut Record) -> Result<(Vec<Item>, R), ReplicaError>,
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
-        // A change with `bytes == 0` is allowed even on a full disk. This covers promises, so that transactions can still read, and
-        // applying a batch that was already accepted.
+        // A change with `bytes == 0` is allowed even on a full disk. The node can therefore still make promises, which transactions
+        // need in order to read. It can also still apply a batch that it has already accepted.
         let reservation = match bytes == 0 && !self.committer().has_disk_space() {
             true => self.committer().reserve_maintenance().await,
             false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
@@ -321,8 +324,8 @@ impl Replica {
     /// Fails if the engine cannot be read.
     pub fn local_copy(&self, key: &Bytes) -> Result<LocalCopy, ReplicaError> {
         let hashed = self.objects.read(&storage_key(self.token_of(key), key))?.unwrap_or_default();
-        // Include the time of the database's last `FLUSHDB` in the hash, even for missing keys. A leader that has missed a flush
-        // then has other hashes than the replicas. Otherwise its writes could get timestamps before the flush.
+        // Include the time of the database's last `FLUSHDB` in the hash, even for missing keys, so that the hashes differ if the
+        // leader has missed a flush. If they matched, the leader could give its writes timestamps that the flush hides.
         let hash = hashed.hash.wrapping_add(self.flushed.time_of(key).0);
         Ok(LocalCopy { item: Item { key: key.clone(), object: hashed.value }, hash })
     }
@@ -349,8 +352,8 @@ impl Replica {
         self.records.inspect(slot, Record::promised)
     }
 
-    /// Returns whether this node has either never accepted a batch on the slot, or knows that the preference lists of
-    /// `placement_epoch` have decided its last one. The slot is then ready for the next change of its lists: see
+    /// Returns whether the slot is ready, on this node, for the next change of its preference lists. It is ready if its last batch was
+    /// accepted in `placement_epoch` and is decided, or if this node has never accepted a batch on it. See
     /// [`Record::is_decided_in_epoch`].
     ///
     /// # Errors
@@ -462,8 +465,8 @@ impl Replica {
     /// Waits until the local copy of a key may be served: if an undecided batch writes the key, until that batch is decided or
     /// replaced. Call this before every read for a client or another node.
     ///
-    /// Returns the number of failed commits so far. If `failed_commits` returns more after the read, the value that was read may
-    /// have been rolled back.
+    /// Returns the number of failed commits so far. Compare it with `failed_commits` after the read: if the number has grown, the
+    /// value that was read may have been rolled back.
     ///
     /// # Errors
     /// Fails with [`ReplicaError::Undecided`] after a timeout. Also fails if the engine fails. The caller must then query other

@@ -49,7 +49,7 @@ impl ClientLists {
     /// Lists this node's client connections for a peer.
     pub(crate) fn handle_list_clients(&self, request: &ListClients) -> reply::Result {
         let is_cluster_client = request.client.parse().is_ok_and(|client| self.broker.is_cluster_client(client));
-        // This node's index in the ring offsets the listed client IDs, so that they differ from those of other nodes.
+        // `list_clients` derives an offset for the client IDs from this node's member index, so that no two nodes list the same ID.
         let member_index = self.ring.with_current(|installed| installed.me).flatten().map_or(0, |me| me.0);
         reply::Result::Clients(ClientList {
             lines: self.broker.list_clients(&request.filter, member_index),

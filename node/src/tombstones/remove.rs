@@ -35,8 +35,8 @@ const WAVE_UNITS_MAX: i64 = 65_536;
 /// The wave size grows after a wave that is faster than this. Small waves cannot keep up with busy clients, because each stage of
 /// the removal protocol waits in a queue at every replica.
 const FAST_WAVE_DURATION: Duration = Duration::from_secs(10);
-/// The wave size shrinks after a wave that is slower than this. Every replica reads each object three times. With a slow disk or
-/// CPU, the largest wave would stall the replicas and time out, and all its work would be repeated.
+/// The wave size shrinks after a wave that is slower than this. Removal is expensive: every replica reads each object three times.
+/// If waves did not shrink, they could stall replicas with a slow disk or CPU, and time out. All their work would then be repeated.
 const SLOW_WAVE_DURATION: Duration = Duration::from_secs(22);
 
 pub(super) struct Remover<'a> {
@@ -199,9 +199,10 @@ impl<'a> Remover<'a> {
         blocked_checksum: Option<u64>,
     ) -> Result<(), PassError> {
         let Collector { replica, removals, announced_expiries, .. } = self.collector;
+        // `flushes` identifies the last flush of database 0. A later flush invalidates the count of expired keys.
         let (now_ms, flushes) = (replica.now_ms(), replica.last_flush_version(Database::default()));
         let deleted_after_ms = self.deletion_events.deletions_to_announce(slot, now_ms);
-        // Large collections are stored as several objects, called pages. `pages` finds the unused ones for another loop to delete.
+        // Large collections are stored as several objects, called pages. `pages` finds unused pages, which another loop deletes.
         let (mut reader, mut pages, mut expired) =
             (SlotReader::new(replica, slot, &mut self.budget), Pages::default(), 0);
         while let Some(batch) = reader.next_batch(&mut self.budget).await? {
@@ -217,6 +218,7 @@ impl<'a> Remover<'a> {
                     // The key was deleted rather than expired.
                     Some(0) => self.deletion_events.announce_deletion(item, deleted_after_ms, now_ms),
                     Some(at_ms) => {
+                        // The key has expired. Count it only if it is in database 0.
                         expired += u64::from(
                             !is_in_other_database(&item.key) && item.object.visible_ignoring_expiry().is_some(),
                         );
@@ -288,7 +290,7 @@ impl<'a> Remover<'a> {
         let mut collected = 0;
         for ((object, units), is_removed) in objects.iter().zip(units).zip(removed) {
             if is_removed {
-                // An entry with `context_to_prune` only trims the version vector of a live object, so it does not count.
+                // If `context_to_prune` is set, the object is live and only its version vector was trimmed, so do not count it.
                 collected += u64::from(object.context_to_prune.is_none());
             } else {
                 // Garbage that was not removed earns no scan budget.

@@ -73,7 +73,7 @@ async fn read_balance(ring: &VirtualRing, id: u64, key: &str) -> i64 {
         let keys = vec![key.to_owned().into()];
         let mut packed = export(ring, usize::from(member.0), id, token, keys).await.unwrap();
         if !packed.is_empty() {
-            // Skip the lengths of the key and the object (4 bytes each), and the key.
+            // Skip what precedes the object: two 4-byte lengths and the key.
             packed.advance(8 + key.len());
             merged = merged.merge(&Object::decode(packed).unwrap());
         }
@@ -116,7 +116,7 @@ async fn snapshots_taken_during_one_pause_contain_no_partial_transaction() {
             assert_eq!(balances[0], -balances[1], "{from} and {to} in snapshot {id}");
             transferred += balances[1];
         }
-        assert!(transferred > transferred_before, "transactions continue after a pause");
+        assert!(transferred > transferred_before, "no transaction committed since the last snapshot");
         transferred_before = transferred;
     }
     assert!(clients.try_join_next().is_none(), "a transaction has failed");
@@ -128,15 +128,16 @@ async fn snapshots_taken_during_one_pause_contain_no_partial_transaction() {
 async fn snapshot_of_an_expired_pause_is_never_readable() {
     let mut ring = VirtualRing::with_size(3, PARTITIONS);
     ring.start().await;
-    try_join_all((0..3).map(|node| run_step(&ring, node, 1, Step::Pause))).await.unwrap();
-    run_step(&ring, 0, 1, Step::Take).await.unwrap();
-    assert!(!is_retained(&ring, 1).await);
+    let snapshot_id = 1;
+    try_join_all((0..3).map(|node| run_step(&ring, node, snapshot_id, Step::Pause))).await.unwrap();
+    run_step(&ring, 0, snapshot_id, Step::Take).await.unwrap();
+    assert!(!is_retained(&ring, snapshot_id).await);
     let mut client = ring.client(0).await;
     // This cross-slot transaction completes only after the pause has expired.
     pipe().atomic().incr("a", 1).incr("b", 1).exec_async(&mut client).await.unwrap();
-    assert_eq!(run_step(&ring, 0, 1, Step::Confirm).await.unwrap_err().code(), Code::Aborted);
-    assert_eq!(run_step(&ring, 1, 1, Step::Take).await.unwrap_err().code(), Code::Aborted);
-    assert!(!is_retained(&ring, 1).await);
+    assert_eq!(run_step(&ring, 0, snapshot_id, Step::Confirm).await.unwrap_err().code(), Code::Aborted);
+    assert_eq!(run_step(&ring, 1, snapshot_id, Step::Take).await.unwrap_err().code(), Code::Aborted);
+    assert!(!is_retained(&ring, snapshot_id).await);
     ring.stop().await;
 }
 
@@ -155,6 +156,7 @@ async fn snapshots_are_dropped_when_they_are_too_many_or_unused_or_the_disk_fill
         assert!(is_retained(&ring, 4).await);
     }
     assert!(!is_retained(&ring, 3).await);
+    // A node whose disk is nearly full drops its snapshots, and refuses to start another.
     ring.engines[0].set_disk(DiskSpace { bytes_free: 1 << 26, bytes_total: 1 << 30 });
     sleep(Duration::from_secs(2)).await;
     assert!(!is_retained(&ring, 4).await);

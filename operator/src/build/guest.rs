@@ -37,8 +37,8 @@ const CLAIM_VOLUME: &str = "annulus-backup";
 
 /// Environment variable with the name of the pod's Job.
 const JOB_NAME_ENV: &str = "ANNULUS_JOB_NAME";
-/// Environment variable with the Job's UID. A retried pod uses the UID to tell whether an existing backup with its name was completed
-/// by the same Job.
+/// Environment variable with the Job's UID. If a retried pod finds a completed backup with the requested name, the UID tells it
+/// whether its own Job took that backup.
 const JOB_UID_ENV: &str = "ANNULUS_JOB_UID";
 /// Environment variable that allows a restore to delete the data of an unfinished earlier restore. It is not a command-line flag,
 /// because older images would reject an unknown flag.
@@ -48,7 +48,7 @@ const AFTER_LOSS_ENV: &str = "ANNULUS_AFTER_LOSS";
 /// Environment variable with the time of the data loss. Older releases do not mark the backups that they take after a loss, so
 /// those backups are recognized by this time.
 const LOST_AT_ENV: &str = "ANNULUS_LOST_AT";
-/// Environment variable with the name of the last backup from before the latest data loss, which retention must not delete.
+/// Environment variable with the name of the last backup from before the latest data loss. Retention must not delete that backup.
 const BEFORE_LOSS_ENV: &str = "ANNULUS_BEFORE_LOSS";
 
 /// The task of a guest.
@@ -143,7 +143,8 @@ pub(super) fn guest_pod(
     let env = container.env.get_or_insert_default();
     match task {
         Task::Restore { keys: None, only_missing: false, .. } => {
-            // Deleting data is safe only while clients are still blocked, waiting for the cluster's initial restore.
+            // Let a full restore delete the data of an unfinished earlier restore. That is safe only during the cluster's initial
+            // restore, while clients are still blocked.
             env.extend(is_awaiting_restore(cluster).then(|| set_to_true(RESTART_RESTORE_ENV)))
         }
         Task::Backup { .. } => {

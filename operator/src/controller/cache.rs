@@ -26,7 +26,7 @@ pub(super) struct ClusterCache {
     pub last_publish: Option<LastPublish>,
     /// When all of the cluster's Kubernetes objects were last applied.
     pub applied_at: Option<Instant>,
-    /// The template of the default user's Secret in the last reconciliation.
+    /// The spec's template for the default user's Secret, as of the last reconciliation.
     secret_template: Option<SecretTemplate>,
     /// The cached stable objects, and when they were read.
     pub stable: Option<(Instant, StableObjects)>,
@@ -44,7 +44,7 @@ pub(super) struct ClusterCache {
     pub guests_checked_at: Option<Instant>,
     /// The last generation of the `StatefulSet` that is known to have the desired pod template.
     pub checked_generation: Option<i64>,
-    /// Set if the installed CRD is too old to have `status.lostData`, so that data loss cannot be recorded.
+    /// Whether the installed CRD is too old to have `status.lostData`. Without that field, data loss cannot be recorded.
     pub crd_lacks_lost_data: bool,
 }
 
@@ -99,7 +99,8 @@ pub(super) fn record_observations(
     operator.with_cache(cluster, |cache| cache.credentials_in_use = credentials::in_use(&snapshot.observed));
     operator.record_loaded_users(cluster, LoadedUsers::from_observed(&snapshot.observed));
     if snapshot.volumes_checked {
-        // This also updates `snapshot`: a pod counts as unscheduled for no longer than its volume has been unreachable.
+        // The check for unreachable volumes has succeeded, so record its result. `record` also updates `snapshot`: a pod's time
+        // as unscheduled counts only from when its volume became unreachable.
         operator.with_cache(cluster, |cache| cache.stranded_since.record(&mut snapshot.observed, Instant::now()));
     }
 }
@@ -144,7 +145,7 @@ pub(super) fn requeue_delay(
 ) -> Duration {
     match is_busy {
         true => requeue_interval,
-        // A change to a cached object may have triggered this reconciliation. To see it, reconcile again once the cache has expired.
+        // The cache may have hidden the change that triggered this reconciliation, so reconcile again once the cache has expired.
         false if used_cache => (requeue_interval * STABLE_CACHE_INTERVALS).min(resync_interval),
         false => resync_interval,
     }
@@ -165,7 +166,8 @@ pub(super) fn mark_recent_publish_and_due_reapply(
 ) {
     let template = cluster.spec.auth.as_ref().and_then(|auth| auth.secret_template.clone());
     let (last_publish, applied_at) = operator.with_cache(cluster, |cache| {
-        // Force a reapply if the template has changed. Unlike other objects, the Secret has no hash annotation that would show this.
+        // Force a reapply if the template of the default user's Secret has changed. Other objects have a hash annotation that shows
+        // when they are out of date, but this Secret has none.
         if cache.secret_template != template {
             (cache.secret_template, cache.applied_at) = (template, None);
         }

@@ -19,17 +19,18 @@ pub async fn query_node(nodes: &NodeClient, ip: IpAddr) -> Observation {
 /// Queries every pod that has an IP address, and records the result in `pod.node`. Also fetches the ring from quarantined nodes, and
 /// from nodes that may have a newer ring than `stored`, the ring in the `ConfigMap`.
 ///
-/// `known_epoch` is the ring's version in the cluster's status. If `stored` is older than that, it is treated as missing.
+/// An *epoch* is a version number of the ring. `known_epoch` is the epoch in the status of the `KeyValueCluster`. If `stored` has a
+/// lower epoch, `stored` is treated as missing.
 pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &StoredRing, known_epoch: u64) {
     let trusted_epoch = match stored {
         StoredRing::Valid { ring, .. } if ring.epoch >= known_epoch => ring.epoch,
-        // Epochs start at 1, so every ring counts as newer.
+        // Epochs start at 1, so every node's ring counts as newer.
         StoredRing::Valid { .. } | StoredRing::Missing | StoredRing::Corrupt { .. } => 0,
     };
     join_all(pods.iter_mut().filter_map(|pod| Some((pod.ip?, pod))).map(|(ip, pod)| async move {
         let observation = query_node(nodes, ip).await;
         if matches!(observation, Observation::Unreachable(_)) && !pod.running {
-            // Keep the reason from the pod's status, which explains more than the connection error.
+            // `pod.node` already has a reason from the pod's status. Keep it, because it explains more than the connection error.
             return;
         }
         pod.node = observation;
@@ -45,7 +46,7 @@ pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &S
             Ok(signed) => signed,
             Err(error) => {
                 tracing::warn!(pod = pod.name, %error, "cannot read the ring of a node");
-                // A quarantined node is identified only by its ring, so without the ring it counts as unreachable.
+                // The ring shows where a quarantined node's data came from. Without it, treat the node as unreachable.
                 if pod.quarantine().is_some() {
                     pod.node = Observation::Unreachable(error.to_string());
                 }

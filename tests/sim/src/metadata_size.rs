@@ -64,8 +64,8 @@ pub async fn check_bounded(shared: &Arc<Shared>, settle: impl AsyncFn() -> bool)
     if let Some(message) = find_oversized(shared, |encoded, _| encoded.len() > OBJECT_BYTES_MAX) {
         return shared.report_violation("metadata-bounded", message);
     }
-    // Advance the clocks once more. The metadata from restarts must now be collected, except for one version vector entry per replica.
-    // The simulated nodes do not prune an object that has at most `VECTOR_ENTRIES_MAX` obsolete entries.
+    // Advance the clocks once more, so that the version vector entries from the restarts are garbage-collected. One obsolete entry per
+    // replica may remain. So may up to `VECTOR_ENTRIES_MAX` entries, because the simulated nodes prune only objects that have more.
     (0..NODES_MAX).for_each(|node| shared.set_skew_ms(node, (ROUNDS + 1) * ROUND_MS));
     let deadline = trace::now() + SHRINK_TIMEOUT;
     let has_excess_entries = |encoded: &Bytes, replicas: usize| {

@@ -1,9 +1,11 @@
 //! The binary format of an object's *structure*: all its state except the entries, which `codec.rs` encodes.
 //!
-//! An *entry* is the part of the version vector, with its siblings, that belongs to one *actor* (a writing node). A *dot* identifies
+//! An *actor* is a writing node. Its *entry* holds its version vector counter and the siblings that it wrote. A *dot* identifies
 //! one write, by its actor and that actor's counter. `replaced_at` is the time of the newest write that replaced the whole key.
-//! Old data levels store counters, sets and hashes as CRDTs. A *cell* is a set member or a hash field. A *tally* has two *marks* of
-//! the sum of one actor's increments: the `latest` sum, and the sum that was `cleared` when the counter was last overwritten.
+//!
+//! Old data levels store numbers (`INCR`), sets and hashes as CRDTs. A *cell* is a set member or a hash field. A *mark* is the sum of
+//! one actor's increments, with a timestamp. A *tally* is an actor's pair of marks: the `latest` sum, and the sum that was `cleared`
+//! when the number was last overwritten.
 //!
 //! ```text
 //! structure = replaced_at:u64 little endian  expiry  tallies  cells:varint  cell*   cells ascending by kind and name
@@ -110,7 +112,8 @@ impl Object {
             self.cells.0.push(cell);
         }
         let replaced_at = self.replaced_at;
-        // The last condition rejects a redundant structure: one that has nothing but the `replaced_at` that the siblings imply.
+        // The last condition rejects a redundant structure. An object is *plain* if its structure has no expiry, tallies or cells.
+        // Such an object needs a structure only if `replaced_at` differs from the timestamp of the newest sibling.
         let canonical = newest_sibling_at <= replaced_at
             && self.collection_expiry.is_none_or(|collection_expiry| collection_expiry.timestamp >= replaced_at)
             && (!self.is_plain() || newest_sibling_at != replaced_at);
@@ -163,7 +166,7 @@ fn read_mark<B: Buf>(reader: &mut Reader<B>) -> Result<Mark, CodecError> {
 
 fn tallies_len(tallies: &Tallies) -> usize {
     let mark_len = |mark: &Mark| 8 + varint_len(zigzag(mark.sum));
-    // The actor's size is variable only in `birth`, a varint for which `ACTOR_BYTES_MIN` counts one byte.
+    // The only variable-length field of an actor is the varint `birth`. `ACTOR_BYTES_MIN` counts one byte for it, hence the `- 1`.
     let tally_len = |tally: &Tally| {
         ACTOR_BYTES_MIN - 1 + varint_len(tally.actor.birth) + mark_len(&tally.latest) + mark_len(&tally.cleared)
     };

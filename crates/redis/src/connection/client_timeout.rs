@@ -70,8 +70,9 @@ impl ClientTimeout {
         self.start = None;
     }
 
-    /// Ready when the client has stalled for longer than the timeout. `stall` is the current stall, if any, and a running total of
-    /// transferred bytes. The timeout restarts when the stall changes, or when the total has grown by `progress_bytes_min`.
+    /// Ready when the client has stalled for longer than the timeout. `stall` pairs the current stall with a running total of
+    /// transferred bytes, and is `None` if the client is not stalling. The timeout restarts when the stall changes, or when the total
+    /// has grown by `progress_bytes_min`.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, stall: Option<(Stall, u64)>) -> Poll<Stall> {
         let Some((stall, transferred_bytes)) = stall else {
             self.start = None;
@@ -112,8 +113,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.client_timeout.poll(cx, stall).map(|stall| Err(io::Error::new(io::ErrorKind::TimedOut, stall)))
     }
 
-    /// Buffers further requests, although none can start, once the client has read no replies for `read_ahead_timeout`. Some
-    /// clients send their whole pipeline before they read any reply, and would otherwise deadlock.
+    /// Prevents a deadlock with clients that send their whole pipeline before they read any reply. If the client reads no replies
+    /// until `read_ahead_timeout` expires, this method reads further requests into a buffer, although they cannot be executed yet.
     fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let is_waiting_for_client = self.input.state == InputState::Open
             && self.session.user.is_some()
@@ -151,7 +152,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if is_reading && self.input.has_partial_request() {
             return Some((Stall::Request(request_number), self.input.received_bytes));
         }
-        // A smaller transaction holds so little memory that it may stay open, as an idle connection may.
+        // Only a large transaction can time out. A small one holds so little memory that it is treated like an idle connection.
         let is_large = transaction.queued().is_some() && transaction.bytes() > EXEMPT_BYTES_MAX;
         (is_reading && is_large).then_some((Stall::Transaction(request_number), 0))
     }

@@ -167,7 +167,7 @@ fn split_stream(key: &Bytes, stream: &Stream) -> Split {
         entries: first.to_vec(),
         last: first_part_last_id,
         max_deleted: stream.max_deleted,
-        // Each XADD increments the count of entries ever added, so the count ends at `stream.added`.
+        // `added` counts all entries that were ever added. Subtract the later XADDs, because each of them increments it.
         added: stream.added.saturating_sub(added_later),
         groups,
     };
@@ -177,8 +177,8 @@ fn split_stream(key: &Bytes, stream: &Stream) -> Split {
 /// Returns the consumer groups to restore with the first part, and the transactions to execute after all entries are written.
 ///
 /// If there are at most `PENDING_MAX` pending entries, they stay in their groups. Otherwise the transactions add them with XCLAIM.
-/// XCLAIM cannot claim entries that were deleted from the stream, so up to `PENDING_MAX` of those stay in their groups, and the
-/// rest are dropped.
+/// The exception is pending entries that were deleted from the stream, which XCLAIM cannot claim. Up to `PENDING_MAX` of them stay in
+/// their groups, and any beyond that limit are dropped.
 fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>>>) {
     let (mut groups, mut transactions, mut budget) = (stream.groups.clone(), Vec::new(), PENDING_MAX);
     if groups.iter().map(|group| group.pending.len()).sum::<usize>() <= budget {

@@ -1,6 +1,8 @@
 //! Executes *programs*. A program is the body of a transaction: usually a sequence of Redis commands, which runs against a snapshot
 //! of the keys that it needs. If the snapshot lacks a key, the program returns `NeedsKeys` and is run again with that key.
 //!
+//! The *sender* is the node that received the client's request and built the program.
+//!
 //! A program may run several times, so it has no side effects other than its result. The Pub/Sub messages of its scripts are part
 //! of that result, and are published only after the transaction commits.
 
@@ -59,7 +61,8 @@ impl ProgramRunner for Runner {
             let hash = if expected.is_content_hash { content_hash } else { state_hash };
             hash(current, snapshot.write_context.now_ms) == expected.state
         };
-        // The sources are the keys from which `program.writes` were computed. `FLUSHDB` or `FLUSHALL` may have removed them since.
+        // `program.writes` are values that the sender has already computed from the keys in `program.sources`. `FLUSHDB` or
+        // `FLUSHALL` may have removed those keys in the meantime.
         let is_flushed = |source: &KeyTimestamp| snapshot.objects.is_flushed(&source.key, Hlc(source.timestamp));
         if !program.watched.iter().zip(&watched).all(is_unchanged) || program.sources.iter().any(is_flushed) {
             return without_writes(&ProgramResult { watched_changed: true, ..ProgramResult::default() });
@@ -115,7 +118,8 @@ fn build_outcome(
     snapshot: &Snapshot,
 ) -> ProgramOutcome {
     match effects {
-        // The sender must retry with the keys of other slots, or with the results of the `KEYS` and `SCAN` calls (listings).
+        // The program needs keys of other hash slots, or *listings*: the results of its `KEYS` and `SCAN` calls. The sender must
+        // retry with them.
         ProgramEffects { other_slot_keys, missing_listings, .. }
             if !(other_slot_keys.is_empty() && missing_listings.is_empty()) =>
         {
@@ -124,10 +128,10 @@ fn build_outcome(
         ProgramEffects { missing, .. } if !missing.is_empty() => ProgramOutcome::NeedsKeys(missing),
         ProgramEffects { abort_reason: Some(reason), .. } => failure(reason),
         ProgramEffects { mut writes, published, events, .. } => {
-            // A transfer step writes only to its own slot. It may also have changed the objects that were passed in from the
-            // source slot. Drop those writes: the next step deletes the objects in the source slot.
+            // For a transfer step, keep only the writes to the step's own slot. Any other write is to an object that was passed in
+            // from the source slot, and the next step deletes those objects anyway.
             writes.retain(|(key, _)| program.transfer.as_ref().is_none_or(|transfer| transfer.writes_to(key)));
-            // Timestamp each write just after the value that it replaces, so that a concurrent plain write sorts after it.
+            // Timestamp each write just after the value that it replaces, so that a concurrent plain write gets the later timestamp.
             let writes = snapshot.backdated(writes);
             let mut result = ProgramResult { replies, published, events, ..ProgramResult::default() };
             if !program.writes.is_empty() && !program.watched.is_empty() {
@@ -139,7 +143,7 @@ fn build_outcome(
     }
 }
 
-/// Stores the value of `write.object` (the value that a read of that object would return) at `write.key`.
+/// Stores a value at `write.key`: the value that a read of `write.object` would return. An *object* is the replicated state of a key.
 fn apply_write(store: &SnapshotStore, write: &ObjectWrite) -> Result<(), CommandError> {
     let object =
         write.object().map_err(|error| CommandError::Other(format!("ERR an object cannot be read: {error}")))?;

@@ -89,7 +89,7 @@ const LISTED_BYTES_MAX: usize = 4 << 20;
 /// `CLIENT LIST` adds a multiple of this stride to the IDs of other nodes' connections, a different multiple for each node. The
 /// resulting IDs still fit in a JavaScript number.
 const NODE_ID_STRIDE: u64 = 100_000_000_000;
-/// The text for an invalid ID in a filter, for callers that discard the error.
+/// A placeholder for the error text that `ClientFilter::parse` returns for an invalid ID. Used where the error is discarded.
 const UNUSED_ERROR_TEXT: &str = "";
 
 /// Maximum length of a client or library name, in bytes.
@@ -146,7 +146,7 @@ impl ClientLister for ServerClientLister {
             return String::new();
         };
         let (now_ms, mut lines) = (server.store.now_ms(), String::new());
-        // The caller is connected to another node. No connection has ID 0.
+        // The caller is connected to another node, so use an ID that no connection has.
         let (caller_id, skip_me_default) = (0, false);
         for client in
             server.clients.all().iter().filter(|client| filter.matches(client, caller_id, skip_me_default, now_ms))

@@ -85,15 +85,15 @@ impl Session {
         }
     }
 
-    /// Sets the connection's user and address. With `None`, the connection is not authenticated.
+    /// Sets the connection's user and address. If `login` is `None`, the connection becomes unauthenticated.
     pub(crate) fn log_in(&mut self, login: Option<Login>, client: &Client) {
         self.address = client.endpoints.remote.map(|remote| remote.ip());
         self.user = login.as_ref().map(|login| login.user.clone());
         client.log_in(login);
     }
 
-    /// Whether the server may push messages to the connection. That is always possible with RESP3, because another client can
-    /// redirect its cache invalidations to this connection even if it has no subscription.
+    /// Whether the server may push messages to the connection. A RESP3 connection may get messages even without a subscription,
+    /// because another client can redirect cache invalidations to it.
     pub(crate) fn may_get_messages(&self) -> bool {
         self.protocol == Protocol::Resp3 || self.is_monitor || !self.subscriptions.is_empty()
     }

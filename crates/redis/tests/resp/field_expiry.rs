@@ -128,8 +128,10 @@ fn unordered(reply: Result<Value, String>) -> Result<Value, String> {
     })
 }
 
-/// Recreates a hash with the given `fields`, plus `filler_fields` more. Also resets the other keys that `COMMANDS` use: it deletes
-/// the destinations of `COPY` and `RENAME`, and makes `keys`, the list that `SORT` reads, contain only the hash's name.
+/// Recreates a hash with the given `fields`, plus `filler_fields` more. With 600 more, the hash is stored in several parts.
+///
+/// Also resets the other keys that `COMMANDS` use. It deletes the destinations of `COPY` and `RENAME`, and recreates the list named
+/// `keys`, which `SORT` reads, with the hash's name as its only element.
 async fn fill(client: &mut Client, key: &str, fields: &[&str], filler_fields: usize) {
     client.query(&format!("DEL {key} {{{key}}}copy {{{key}}}renamed keys")).await;
     let mut words = vec![String::from("HSET"), key.to_owned()];
@@ -147,13 +149,14 @@ async fn expired_field_is_invisible_to_every_command() {
     for filler_fields in [0, 600] {
         for command in COMMANDS {
             // Until it expires, a field behaves like one without an expiry. Afterwards, it is as if it had never existed.
+            // So run the command twice: on a hash whose field `a` has an expiry, and on a plain hash with the `remaining` fields.
             for (step, remaining) in [(0, &["a", "b"][..]), (1, &["b"])] {
                 client.set_clock(0);
                 fill(&mut client, "h", &["a", "b"], filler_fields).await;
                 let at = client.deadline_ms(0);
                 client.query(&format!("HPEXPIREAT h {at} FIELDS 1 a")).await;
                 client.set_clock(step);
-                // Until the field expires, a dump includes its expiry time, so the replies differ.
+                // Do not compare the replies of `DUMP` in step 0, because a dump includes the field's expiry time.
                 let found = if step == 0 && *command == "DUMP @" {
                     None
                 } else {
@@ -281,11 +284,12 @@ struct ModelCheck {
 }
 
 impl ModelCheck {
+    /// Applies an operation to the hash and to the model. `number` makes the written value unique.
     async fn apply(&mut self, number: usize, operation: Operation) {
         let names = |fields: &[u8]| fields.iter().map(|field| format!("f{field}")).collect::<Vec<_>>();
         let value = format!("{}{number}", self.padding);
         let now = self.now;
-        // Build the command's arguments, and then apply the same operation to the model.
+        // The last step in which a field exists if it expires after `steps` steps, or `None` if it expires immediately.
         let expiry_step = |steps: u64| (steps > 0).then(|| now + steps - 1);
         // For 0 steps, the expiry time is 1 ms after 1970, which is in the past.
         let at = |steps: u64| expiry_step(steps).map_or(1, |step| self.client.deadline_ms(step)).to_string();
@@ -327,6 +331,7 @@ impl ModelCheck {
         };
         match self.client.try_command(&command).await {
             Ok(_) => self.change_model(&operation, &value, expiry_step),
+            // Only `HINCRBY` may fail, on a padded value.
             Err(error) => assert!(error.contains("not an integer"), "{command:?}: {error}"),
         }
     }
@@ -442,6 +447,7 @@ async fn field_expiry_requires_data_level_3() {
     let value =
         |memory: &MemoryStore| memory.object(b"h").siblings().next().map(|(_, value)| value.payload.clone());
     assert_eq!(value(&raised.memory), value(&memory));
+    // Hashes that were written at data level 2 support field expiry at level 3. `HEXPIRE` replies 2 when it deletes a field.
     for key in ["h", "large"] {
         assert_eq!(raised.fields(key).await, client.fields(key).await);
         assert_eq!(raised.query(&format!("HEXPIRE {key} 0 FIELDS 1 a")).await, Value::Array(vec![Value::Int(2)]));

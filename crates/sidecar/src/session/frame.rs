@@ -1,5 +1,5 @@
 //! Finds the boundaries of the requests and replies that the sidecar forwards, without buffering them. One scanner handles both,
-//! because a request is a RESP array, and so is a RESP value like any reply.
+//! because both are RESP values: a request is an array.
 
 use annulus_redis::protocol::KILLED;
 

@@ -45,9 +45,9 @@ pub fn number_read(shared: &Shared, key: &Bytes, observed: u64, started: Duratio
 /// Checks that, while a single node is down, the other nodes acknowledge a plain write promptly.
 pub fn write_latency(shared: &Shared, node: usize, request: &Request) {
     let scenario = &shared.scenario;
-    // No transaction ever writes a key whose name starts with `value`. The `victim` is the only node that has faults, if there is
-    // one.
+    // Writes to keys that start with `value` are always plain, because no transaction writes those keys.
     let is_plain = request.key.starts_with(b"value") && matches!(request.command, Command::Set | Command::Delete);
+    // If the scenario has a `victim`, no other node has faults.
     if !is_plain || scenario.victim.is_none_or(|victim| victim == node) {
         return;
     }
@@ -91,6 +91,7 @@ pub(super) fn find_misplaced_item(history: &History) -> Option<String> {
     for (index, push) in pushes {
         let item = item_of(index);
         let found = lists_by_item.get(&item).map_or(&[][..], Vec::as_slice);
+        // The requests that may have taken effect after the push.
         let not_before_push = requests_for_key(&history.requests, &push.key);
         let not_before_push: Vec<_> = not_before_push
             .into_iter()
@@ -116,7 +117,7 @@ pub(super) fn find_misplaced_item(history: &History) -> Option<String> {
             let removals: Vec<_> =
                 removals.take(REQUESTS_LISTED_MAX).map(|(removal, request)| describe(removal, request)).collect();
             let (push, removals) = (describe(index, push), removals.join(", "));
-            return Some(format!("{push} is in {found:?}; then there were {removals}"));
+            return Some(format!("{push} is in lists {found:?}; requests that may have removed it: {removals}"));
         }
     }
     None
@@ -167,8 +168,8 @@ fn find_superseded(requests: &[(usize, &Request)], observed: u64, started: Durat
 /// Describes the violation if no write could have produced `observed`, or if it was overwritten before the read started. It was
 /// overwritten if every write that could have produced it was followed by another acknowledged write.
 fn find_overwritten(requests: &[(usize, &Request)], observed: u64, started: Duration) -> Option<String> {
-    // When each write that could have produced `observed` ended. `None` means that the write may take effect at any later time. The
-    // key's initial state counts as a write of 0 at time zero.
+    // A *source* is a write that could have produced `observed`. `source_ends` has the end time of each source, or `None` if the
+    // source may still take effect at any time. The key's initial state counts as a write of 0 at time zero.
     let mut source_ends: Vec<Option<Duration>> =
         if observed == 0 { vec![Some(Duration::ZERO)] } else { Vec::new() };
     let could_produce = |&&(index, request): &&(usize, &Request)| match (&request.command, &request.outcome) {
@@ -186,7 +187,7 @@ fn find_overwritten(requests: &[(usize, &Request)], observed: u64, started: Dura
     let acknowledged_write_after = |ended: Duration| {
         requests.iter().find(|(_, request)| request.started > ended && request.acknowledged_before(started))
     };
-    // Each `?` returns "no violation": that source may still be the latest write.
+    // Both `?` return "no violation": a source that has no end time, or no acknowledged write after it, may be the latest write.
     let mut replacement = None;
     for ended in source_ends {
         replacement = Some(acknowledged_write_after(ended?)?);
@@ -276,10 +277,10 @@ mod tests {
             find_overwritten(&sent, observed, now).is_none()
         };
         assert!(may_return(0, 1) && may_return(value_of(0), 2));
-        assert!(!may_return(0, 2) && !may_return(value_of(0), 3), "replaced");
+        assert!(!may_return(0, 2) && !may_return(value_of(0), 3), "a later SET replaced the value");
         assert!(may_return(second_value + 1, 4) && !may_return(second_value, 4), "the increment was acknowledged");
         assert!(may_return(value_of(3), 9), "an unacknowledged write may take effect at any time");
-        assert!(may_return(0, 9) && !may_return(second_value + 1, 9), "deleted");
+        assert!(may_return(0, 9) && !may_return(second_value + 1, 9), "the DEL was acknowledged");
         assert!(!may_return(77, 9), "no request wrote this value");
     }
 
@@ -295,7 +296,7 @@ mod tests {
                 .is_some()
         };
         let (set, increment) = ((Command::Set, acked("1")), (Command::Increment, Some((first + 1).to_string())));
-        assert!(is_stale(set.clone(), Some(1500), first), "it was read before the second write started");
+        assert!(is_stale(set.clone(), Some(1500), first), "the first value was read before the second SET");
         assert!(is_stale(set.clone(), Some(1500), first + 1), "an increment does not undo the second write");
         assert!(!is_stale(set.clone(), Some(2500), first) && !is_stale(set, None, first), "concurrent");
         assert!(!is_stale((Command::Set, None), Some(1500), first), "the second write may have failed");
@@ -369,9 +370,9 @@ mod tests {
                 && !is_allowed(0, false, 2)
                 && is_allowed(0, false, 4)
                 && !is_allowed(0, true, 4),
-            "moved"
+            "LMOVE removes the first item"
         );
         assert!(!is_allowed(1, false, 3) && !is_allowed(1, true, 5) && is_allowed(1, false, 5), "renamed");
-        assert!(!is_allowed(4, false, 6), "pushed since");
+        assert!(!is_allowed(4, false, 6), "an item that was pushed after the RENAME must be present");
     }
 }
