@@ -121,7 +121,9 @@ fn deletion_cpu_seconds(ring: &Ring, pids: &[u32]) -> anyhow::Result<f64> {
 /// Kills a node, waits until the ring's supervisor (`annulus-node dev`) has restarted it, and then adds a node.
 fn kill_and_add_node(ring: &Ring, nodes: usize) -> anyhow::Result<()> {
     let old_pid = ring.status()?.nodes.pop().and_then(|node| node.pid).context("the last node has no process")?;
-    let (killed_at, cpu_before) = (Instant::now(), cpu_time(&pids(ring)?)?);
+    // Exclude the process that is about to be killed, because the final sum will not include it.
+    let survivors: Vec<_> = pids(ring)?.into_iter().filter(|&pid| pid != old_pid).collect();
+    let (killed_at, cpu_before) = (Instant::now(), cpu_time(&survivors)?);
     kill(Pid::from_raw(i32::try_from(old_pid)?), Signal::SIGKILL)?;
     wait_until_ready("the killed node", || {
         let is_back = |node: &NodeStatus| node.answers && node.pid != Some(old_pid);
