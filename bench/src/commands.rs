@@ -13,8 +13,8 @@ use std::process::Command;
 /// Port of the first server of the first system. The ports of each further system start ten higher.
 const PORT: u16 = 17701;
 const VALUE_BYTES: usize = 200;
-/// Number of requests in the initial run of a workload, multiplied by the pipeline depth. That run only estimates the rate, so
-/// that later runs take `--seconds`.
+/// The *probe*, the first run of a workload, sends this many requests times the pipeline depth. The probe only estimates the rate,
+/// which determines how many requests the next run needs to last `--seconds`.
 const PROBE_REQUESTS: f64 = 3200.0;
 const RATE_LIMIT_SCRIPT: &str =
     "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 600) end return n";
@@ -166,7 +166,7 @@ impl Arguments {
             .map(drop)
     }
 
-    /// Measures a workload on each system in turn, `rounds` times. Returns the medians for each system, excluding the initial run.
+    /// Measures a workload on each system in turn, `rounds` times. Returns the medians for each system, excluding the probe.
     fn measure_alternately(&self, systems: &[System], workload: &Workload) -> anyhow::Result<Vec<Measurement>> {
         let probe =
             |system| Ok(vec![self.measure(system, workload, PROBE_REQUESTS * f64::from(workload.pipeline))?]);

@@ -1,7 +1,7 @@
 //! Measures how one misbehaving client affects the throughput and errors of well-behaved clients, and the nodes' memory. For
 //! comparison, a redis-server gets the same load in the same run.
 //!
-//! The misbehaving client first sends a *burst* of requests. It then repeats a `Step`, which may only keep its connections open.
+//! The misbehaving client first sends a *burst* of requests. It then repeats a `Step`. Most steps just keep the connections open.
 
 use crate::process::peak_resident_bytes;
 use crate::report::median;
@@ -189,7 +189,7 @@ impl Measurements {
         })
     }
 
-    /// Formats the medians and the errors as table cells.
+    /// Formats the medians, the number of errors and the slowest request as table cells.
     fn cells(self) -> String {
         let [baseline, during, after] = [self.baseline, self.during, self.after].map(median);
         format!("{baseline:.0} | {during:.2} | {after:.2} | {} | {}", self.errors, self.slowest.as_millis())
@@ -268,8 +268,8 @@ fn find_remote_key(connection: &mut Connection) -> anyhow::Result<String> {
     bail!("the first node has a replica of every key")
 }
 
-/// Runs one well-behaved client: a write, an increment, a read of 100 KB, and pipelines of 4 small reads. Returns its numbers of
-/// operations and errors, and its highest latency.
+/// Runs one well-behaved client, which repeats a cycle: a write, an increment, a read of 100 KB, and 5 pipelines of 4 small reads.
+/// Returns the client's numbers of operations and errors, and its highest latency.
 fn run_client(client: usize, mut connection: Connection, stop: &AtomicBool) -> (u64, u64, Duration) {
     let (mut operations, mut errors, mut slowest) = (0, 0, Duration::ZERO);
     for iteration in (0..).take_while(|_| !stop.load(Relaxed)) {

@@ -23,7 +23,7 @@ pub struct KeySpace {
 }
 
 impl KeySpace {
-    /// Creates `count` keys, numbered from `key:000000000000`, with values of `value_bytes` bytes.
+    /// Creates `count` keys with values of `value_bytes` bytes. The first key is `key:000000000000`.
     #[must_use]
     pub fn new(count: usize, value_bytes: usize) -> Arc<Self> {
         let mut random = SmallRng::seed_from_u64(1);

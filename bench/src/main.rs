@@ -2,6 +2,8 @@
 //!
 //! Annulus and the baseline run alternately on one machine, so that a noisy neighbour or a throttled disk affects both.
 //! Compare the ratios: the absolute numbers depend on the machine.
+//!
+//! Each variant of `Benchmark` is implemented by the module of the same name. The other modules are helpers.
 
 mod commands;
 mod compare;

@@ -76,7 +76,7 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
             let Target::Resp(target) = &system.target else {
                 bail!("{} does not use the Redis protocol", system.name)
             };
-            // Each stream gets its own key, which is identified by its number in `KeySpace`.
+            // These are key numbers in `KeySpace`. Each round uses two new keys, one for each stream.
             let (workers_key, group_key) = (2 * round, 2 * round + 1);
             let all_jobs = time_blocked_workers(target, workers_key, arguments)?;
             let one_job = time_large_group(target, group_key, arguments.consumers)?;

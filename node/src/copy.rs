@@ -7,8 +7,8 @@ use annulus_copy::{Options, SourceConfig, copy};
 use annulus_node::config::Limits;
 use std::time::Duration;
 
-/// If this environment variable is `true`, the command may delete the data that another, incomplete restore or migration has left.
-/// The operator sets it.
+/// If this environment variable is `true`, the command may delete data that is left over from an incomplete restore or migration.
+/// The operator sets the variable.
 const MAY_REPLACE_VARIABLE: &str = "ANNULUS_RESTORE_ANEW";
 
 /// Flags of `copy`.
@@ -48,7 +48,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Error> {
             let timeout = Duration::from_secs(guest.wait);
             wait_for_all_members(&*cluster, timeout, progress).await?;
             let may_replace = std::env::var(MAY_REPLACE_VARIABLE).is_ok_and(|value| value == "true");
-            // The run ID is the same for all pods of one Job.
+            // `run` is the UID of the Kubernetes Job, if any. It distinguishes a retry of the same Job from a new Job.
             copy(
                 &source,
                 cluster.store(),

@@ -24,8 +24,8 @@ pub const fn is_enabled(_bug: &str) -> bool {
     false
 }
 
-/// Called after this replica has merged another replica's copy of a key (`remote`) with its own (`local`). Returns the incorrect
-/// change that the enabled bug applies to the merged object, if there is one.
+/// Called after this replica has merged another replica's copy of a key (`remote`) with its own (`local`). If the enabled bug
+/// corrupts this merge, returns the operation, such as an increment, that the caller must apply to the merged object.
 #[cfg(feature = "planted")]
 #[must_use]
 pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {

@@ -215,7 +215,7 @@ const KEEPALIVE: TcpKeepalive =
 
 /// Maximum number of unsent bytes in the kernel for one connection. By default, the kernel buffers 4 MiB of replies for a client that
 /// does not read them. The node would do the work for all those replies, and the buffer would count against its container's memory.
-/// Bytes that are sent but not yet acknowledged do not count, so this does not limit throughput.
+/// The limit excludes bytes that are sent but not yet acknowledged, so it does not reduce throughput.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
@@ -276,7 +276,7 @@ pub async fn channel(connector: &Connector, address: &str, timeout: Duration) ->
     Ok(tokio::time::timeout(timeout, connecting).await??)
 }
 
-/// Creates a gRPC channel to a peer that connects on first use.
+/// Creates a gRPC channel to a peer. The channel connects on first use.
 ///
 /// # Errors
 /// Fails if the address is invalid.

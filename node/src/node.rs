@@ -163,8 +163,8 @@ pub async fn run(
     let background = CancellationToken::new();
     let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
     let parts = &dispatcher.parts;
-    // The previous process may have granted read leases that this one does not know about. Wait until they have expired.
-    // Epoch 0 means that the node has never had a ring. The injected fault exists only in tests.
+    // The previous process may have granted read leases that this process does not know about. Wait until they have expired. A node
+    // at epoch 0 has never had a ring, so it has granted no leases. Only tests can enable the fault that skips the wait.
     if parts.ring.epoch() > 0 && !fault_injection::is_enabled("restart-skips-lease-wait") {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
@@ -211,6 +211,7 @@ pub(crate) fn assemble(
     let replica_parts = replica::ReplicaParts { engine, committer, overlays, ring: ring.clone(), actor_ids, wall };
     let replica = Arc::new(Replica::open(replica_parts, &limits)?);
     let peers = Peers::new(ring.clone(), replica.clone(), connector, limits.clone(), background.child_token());
+    // `Puller` fetches data from other members. `PartitionCopier` uses it to copy the key ranges of which this node becomes a replica.
     let puller = Puller::new(ring.clone(), replica.clone(), peers.clone());
     let copier = PartitionCopier::open(puller.clone())?;
     let anti_entropy = AntiEntropy::new(puller.clone(), limits.anti_entropy_interval);
@@ -277,8 +278,8 @@ fn require_node_role(request: Request<()>) -> Result<Request<()>, Status> {
 }
 
 /// Adds TLS to the peer and client ports. The HTTP port stays unencrypted, because it exposes no secrets.
-/// The byte strings are the replies to plaintext clients if `mode` requires TLS.
 fn add_tls(listeners: Listeners, tls: &Arc<Tls>, mode: ClientTls) -> Listeners {
+    // If `mode` requires TLS, `accept_clients` sends its last argument to plaintext clients, and disconnects them.
     Listeners {
         resp: tls.accept_clients(listeners.resp, mode, b"-ERR this server speaks TLS only\r\n"),
         grpc: tls.accept_clients(listeners.grpc, mode, b""),
@@ -367,7 +368,8 @@ async fn serve(
 }
 
 /// Cancels `stop_clients` after `shutdown` is cancelled. A node that is no longer a replica of any key first keeps serving its
-/// clients for up to `LEAVING_DRAIN_TIMEOUT`. Their slot maps still include the node, and are refreshed only about every ten seconds.
+/// clients for up to `LEAVING_DRAIN_TIMEOUT`. Cluster-aware clients may still send it requests, because they refresh their slot maps
+/// only about every ten seconds.
 async fn drain_clients(
     parts: Arc<NodeParts>,
     client_metrics: Arc<FrontEndMetrics>,
@@ -394,13 +396,13 @@ async fn drain_clients(
 /// Makes the other nodes stop sending requests to this one, and waits for in-flight work. That includes work that continues after
 /// the reply, such as notifying a hash slot's replicas that a transaction is decided.
 async fn drain_peers(parts: &NodeParts, service: &PeerService) {
-    // Let this node's read leases expire first. While it holds a lease, writes on other nodes must reach it, which is impossible
-    // after it has announced its shutdown.
+    // Let this node's read leases expire first. Writes must reach a leaseholder, but other nodes send no requests to a node that has
+    // announced its shutdown.
     if parts.replica.read_leases.holds_any(Instant::now()) {
         tokio::time::sleep(READ_LEASE_TERM).await;
     }
     parts.peers.announce_shutdown();
-    // Nodes of version 0.3.0 and earlier do not close their streams, so this needs a timeout.
+    // Wait for the peers to close their request streams. The timeout is needed because nodes of version 0.3.0 and earlier never do.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, service.wait_until_closed()).await;
     // `grace_period` tracks this node's own in-flight operations.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.replica.grace_period().wait_for_in_flight()).await;

@@ -2,7 +2,8 @@
 //! up and answers the operator and Kubernetes probes, but serves neither clients nor peers. A [`Report`] says why the data is
 //! unusable.
 //!
-//! This cluster can *adopt* the data of another cluster, if the operator sends a ring that continues the ring stored with the data.
+//! The node can *adopt* data of another cluster: it assigns the data to its own cluster, and leaves quarantine mode. For this, the
+//! operator must send a ring (the document that lists the members) that descends from the ring stored with the data.
 
 use crate::control::{RING_BYTES_MAX, check_role};
 use crate::net::Incoming;
@@ -47,8 +48,8 @@ pub async fn run(
     tracing::error!(reason = report.reason.as_str_name(), "this node is not serving requests: {}", report.message);
     let stop = shutdown.child_token();
     let mut tasks = JoinSet::new();
-    // After quarantine mode, the node listens on the peer port again. The listener owns `port_guard`, so dropping the listener cancels
-    // `port_closed`, which signals that the port is free.
+    // The peer port must be free when this function returns, because the node then binds it again. `port_closed` signals that it is
+    // free: the listener owns `port_guard`, so dropping the listener cancels the token.
     let port_closed = CancellationToken::new();
     let port_guard = port_closed.clone().drop_guard();
     let peer_listener: Incoming = Box::pin(peer_listener.map(move |connection| {

@@ -3,7 +3,8 @@
 //! A volume can outlive its cluster. A new cluster can *adopt* the data by sending a ring that *continues* the ring on the volume:
 //! both rings have the same hash key, the random seed with which a cluster hashes its keys. See `docs/operator.md`.
 //!
-//! An *incarnation* is the UUID that identifies a data directory, and its node as a ring member. Discarding the data changes it.
+//! An *incarnation* is the UUID of a data directory. It also identifies the node as a ring member. A node that discards its data gets
+//! a new incarnation.
 
 use crate::ring_state::{self, is_retired};
 use crate::storage::{
@@ -107,8 +108,8 @@ impl Volume {
                 let (directory, engine) = (Some(directory), Some(engine));
                 return Ok(Self::Unusable(Box::new(Unusable { report, directory, engine })));
             }
-            // Either the directory was created for a cluster that never had a ring, or the process crashed in `adopt` after it
-            // had stored the new ring.
+            // Record that the directory now belongs to this cluster. Either it is empty and was created for a cluster that never had
+            // a ring, or the process crashed in `adopt` after storing the new ring.
             directory.bind_cluster(cluster)?;
         }
         if !is_retired(&engine)? {

@@ -38,8 +38,8 @@ fn open_hints() -> (Arc<MemoryEngine>, Hints) {
     let overlay = Overlay::new(Keyspace::Hints, NO_CACHE);
     let committer = {
         let overlay = overlay.clone();
-        Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, stored| {
-            overlay.committed(changes, stored.is_ok());
+        Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, result| {
+            overlay.committed(changes, result.is_ok());
         })
     };
     let objects = Objects::new(Reader::new(engine.clone(), NO_CACHE).unwrap(), committer, overlay);
@@ -65,7 +65,7 @@ async fn hints_whose_commit_failed_are_not_counted() {
     let (engine, hints) = open_hints();
     engine.fail_commits(1);
     assert!(!store_hint(&hints, object(1)).await);
-    assert_eq!(hints.usage(), (0, 0), "no hint is stored");
+    assert_eq!(hints.usage(), (0, 0), "the number of hints and their size are both zero");
     assert!(hints.targets().is_empty());
     assert!(store_hint(&hints, object(1)).await);
     let usage @ (count, _bytes) = hints.usage();
@@ -99,8 +99,8 @@ pub fn open_replica(engine: &Arc<MemoryEngine>) -> (Replica, Committer) {
     let limits = Limits::default();
     let overlays = overlays(&limits);
     let overlays_in_callback = overlays.clone();
-    let committer = Committer::inline(engine.clone(), &limits, COMMIT_TIME, move |changes, stored| {
-        overlays_in_callback.committed(changes, stored.is_ok());
+    let committer = Committer::inline(engine.clone(), &limits, COMMIT_TIME, move |changes, result| {
+        overlays_in_callback.committed(changes, result.is_ok());
     });
     let (cluster_id, node_id, tls, random) = (Uuid::nil(), Uuid::nil(), None, 1);
     let ring = RingState::open(cluster_id, node_id, engine.as_ref(), committer.clone(), tls).unwrap();

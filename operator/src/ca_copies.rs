@@ -1,7 +1,7 @@
 //! Copies the CA certificate into the namespaces of applications, because a pod can mount objects only from its own namespace.
 //!
-//! A namespace gets a copy if the cluster's ACL file lists one of its `ServiceAccount`s as a user. The copy is a `ConfigMap` named
-//! `NAME.NAMESPACE-ca`, after the name and namespace of the `KeyValueCluster`. It contains nothing secret.
+//! A namespace gets a copy if the cluster's ACL file lists a `ServiceAccount` of that namespace as a user. The copy is a `ConfigMap`
+//! named `NAME.NAMESPACE-ca`, after the name and namespace of the `KeyValueCluster`. It contains nothing secret.
 
 use crate::apply::create_or_replace;
 use crate::build;

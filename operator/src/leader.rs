@@ -1,6 +1,6 @@
 //! Leader election: only the operator that holds the Lease reconciles.
 //!
-//! Two operators may still act concurrently, for example after the leader was paused. This is safe because these writes are
+//! Two operators may still act concurrently, for example after the leader was paused. This is safe because the critical writes are
 //! conditional: the `ConfigMap` with the ring is updated by compare-and-swap, pods and volumes are deleted by UID, and scaling in
 //! requires the observed resource version of the `StatefulSet`.
 
@@ -17,9 +17,9 @@ const LEASE_SECONDS: u64 = 15;
 const RENEW_BEFORE_SECONDS: u64 = 10;
 /// Timeout for lease requests.
 pub const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// A candidate gives up after this long without a successful response from the API server. It polls the Lease at least every
-/// `LEASE_SECONDS`, so several requests have failed by then. The cause may be that the Lease was deleted, and only a restart of the
-/// operator recreates it.
+/// A candidate gives up after this long without a successful response from the API server. The Lease may have been deleted, and
+/// only a restart of the operator recreates it. This time spans several requests, because a candidate polls the Lease at least
+/// every `LEASE_SECONDS`.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// A leader election candidate, with the task that acquires and renews the lease.

@@ -151,8 +151,8 @@ impl Metrics {
         self.partitions_left.get_or_create(cluster).set(left);
         self.bytes_moved.get_or_create(cluster).set(moved);
         self.record_backups(cluster, status.backup.as_ref());
-        // A standby cluster continuously restores the backups of a primary. Export its recovery point until the restore has
-        // succeeded.
+        // A standby cluster continuously restores the backups of a primary. Export the standby's recovery point (`up_to`) only
+        // until the restore has succeeded.
         let restore = status.restore.as_ref().filter(|restore| restore.job.phase != JobPhase::Succeeded);
         match restore.and_then(|restore| restore.up_to.as_ref()) {
             Some(up_to) => _ = self.restore_up_to.get_or_create(cluster).set(up_to.0.as_second()),

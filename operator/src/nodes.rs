@@ -23,7 +23,8 @@ use tower::service_fn;
 pub struct Credentials {
     /// TLS configuration with the operator's certificate.
     pub client: Arc<ClientConfig>,
-    /// TLS configuration for status requests. It has the nodes' certificate during a CA rotation, and the operator's otherwise.
+    /// TLS configuration for status requests. During a CA rotation, the operator authenticates these requests with the certificate
+    /// that all nodes share. Otherwise, it uses its own certificate.
     pub status_tls: Arc<ClientConfig>,
     /// Whether the nodes' certificates are still from the previous CA.
     pub is_rotating_ca: bool,
@@ -38,8 +39,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Creates the credentials for connecting to nodes that use `node_bundle`. The CA `authority` issues the operator a certificate
-    /// that is valid for one day.
+    /// Creates the credentials for connecting to nodes that use `node_bundle`. The operator's certificate is issued by the CA
+    /// `authority`, and is valid for one day.
     ///
     /// # Errors
     /// Fails with [`PkiError`] if the keys are invalid.
@@ -59,8 +60,8 @@ impl Credentials {
         let tls_config =
             |bundle| Ok::<_, PkiError>(Arc::new(Identity::new(cluster, bundle, now)?.mtls_client_config()?));
         let is_rotating_ca = !is_issued_by(cluster, authority, node_bundle, now);
-        // During a rotation, a node may not trust the new CA yet, and would reject the operator's certificate. It still accepts the
-        // nodes' own certificate, so use that one for status requests.
+        // During a rotation, a node may not trust the new CA yet, and would reject the operator's certificate. Every node still
+        // accepts the certificate in `node_bundle`, so use that certificate for status requests.
         let status_tls = tls_config(if is_rotating_ca { node_bundle } else { &operator_bundle })?;
         let (client, ring_keys) = (tls_config(&operator_bundle)?, RingKeys::parse(&node_bundle.ring_keys)?);
         let node_bundle = node_bundle.clone();

@@ -60,7 +60,7 @@ pub fn controls(owner: &impl ResourceExt, object: &ObjectMeta) -> bool {
     uid.is_some() && controller(object).map(|owner| &owner.uid) == uid.as_ref()
 }
 
-/// Returns whether the cluster may use an existing PVC that has a name that the cluster needs. That is allowed in two cases:
+/// Returns whether the cluster may *adopt* (use as its own) an existing PVC whose name it needs. Adoption is allowed in two cases:
 ///
 /// * The PVC was created for this cluster, or for an earlier cluster with the same name.
 /// * Nothing identifies the PVC's creator, as after a manual restore.
@@ -72,7 +72,8 @@ pub fn may_adopt(cluster: &KeyValueCluster, claim: &ObjectMeta) -> bool {
     if uid.is_some() && label(claim, CLUSTER_UID_LABEL) == uid.as_ref() {
         return true;
     }
-    // A StatefulSet copies its selector labels to its PVCs. An unprefixed or `app.kubernetes.io/` label is taken to be such a label.
+    // A StatefulSet copies its selector labels to its PVCs, and these labels are usually unprefixed or start with
+    // `app.kubernetes.io/`. A label of either form therefore suggests that another application created the PVC.
     let identifies_other_app = |key: &String| !key.contains('/') || key.starts_with("app.kubernetes.io/");
     let has_other_owner = claim.owner_references.iter().flatten().any(|owner| Some(&owner.uid) != uid.as_ref());
     !has_other_owner
@@ -83,7 +84,7 @@ pub fn may_adopt(cluster: &KeyValueCluster, claim: &ObjectMeta) -> bool {
 }
 
 /// Returns a patch for a PVC's owner references, or `None` if they are correct. The cluster is an owner only if the PVC should be
-/// deleted with it.
+/// deleted with the cluster. `holds_cluster_data` means that the PVC was created for this cluster, or that its pod is in the ring.
 ///
 /// Earlier releases made the `StatefulSet` an owner. The patch removes that reference, so that the data survives if only the
 /// `StatefulSet` is deleted.
@@ -99,8 +100,8 @@ pub fn claim_owner_patch(
     let owners = || claim.owner_references.iter().flatten();
     let is_stateful_set = |found: &OwnerReference| found.kind == "StatefulSet" && found.name == cluster_ref.name;
     let cluster_is_owner = owners().any(|found| found.uid == cluster_ref.uid);
-    // An existing reference keeps a PVC with the cluster after scaling in. The leftover PVC of an earlier cluster has no such
-    // reference, and is not owned until it is adopted.
+    // A PVC that the cluster or its StatefulSet already owns stays owned, even after scaling in has removed its pod from the ring.
+    // A PVC left by an earlier cluster has neither owner, so it becomes owned only when its pod is in the ring.
     let stateful_set_is_owner =
         stateful_set.is_some_and(|set| owners().any(|found| Some(&found.uid) == set.metadata.uid.as_ref()));
     let should_own = deletes_volumes && (holds_cluster_data || cluster_is_owner || stateful_set_is_owner);
@@ -196,7 +197,7 @@ fn has_taken_field(theirs: &Value, ours: Option<&Value>, applied: &Value) -> boo
                 child(theirs, &name).is_some_and(|theirs| has_taken_field(&theirs, ours.as_ref(), value))
             })
         }
-        // Only list items that are also in `ours` count. Adding an item is not an edit.
+        // Ignore array items that are not in `ours`, because adding an item is not an edit.
         (Value::Array(items), Some(their_children)) if !their_children.is_empty() => {
             their_children.iter().any(|(key, theirs)| {
                 let ours = ours.and_then(|ours| child(ours, key));
@@ -214,7 +215,7 @@ pub fn describe_foreign<T: Resource<DynamicType = ()>>(
     kind: &str,
     object: &ObjectMeta,
 ) -> ForeignObject {
-    // Names are unique, so an owner with the same kind and name must be a deleted predecessor.
+    // The owner is not `claimant`, and names are unique. An owner with the kind and name of `claimant` has therefore been deleted.
     let is_predecessor = |owner: &OwnerReference| owner.kind == T::kind(&()) && owner.name == claimant.name_any();
     let is_being_deleted = object.deletion_timestamp.is_some() || controller(object).is_some_and(is_predecessor);
     let name = object.name.clone().unwrap_or_default();
@@ -276,7 +277,7 @@ mod tests {
         let cluster = cluster();
         let owned_by = |owner| meta(json!({"ownerReferences": [owner]}));
         assert!(controls(&cluster, &owned_by(owner("KeyValueCluster", "one", true))));
-        assert!(!controls(&cluster, &owned_by(owner("KeyValueCluster", "two", true))), "an earlier one");
+        assert!(!controls(&cluster, &owned_by(owner("KeyValueCluster", "two", true))), "the UID differs");
         assert!(!controls(&cluster, &owned_by(owner("KeyValueCluster", "one", false))));
         assert!(!controls(&cluster, &meta(json!({}))));
     }

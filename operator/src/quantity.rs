@@ -2,7 +2,7 @@
 
 /// Maximum number of characters before the suffix of a quantity.
 const NUMBER_LENGTH_MAX: usize = 24;
-/// An exponent of a larger magnitude, as in `1e99`, is clamped to this one.
+/// Maximum magnitude of an exponent. Larger exponents are clamped: `1e99` is parsed as `1e30`.
 const EXPONENT_MAX: u32 = 30;
 
 /// Parses a quantity as bytes, rounding up as Kubernetes does. Returns `None` if it is malformed, negative or too large.
@@ -25,8 +25,8 @@ pub fn thousandths(text: &str) -> Option<u128> {
     parse(text, 1000)
 }
 
-/// Parses a duration as seconds. It consists of whole hours, minutes and seconds, which may repeat and appear in any order, as in
-/// Go. Returns `None` for any other format, or on overflow.
+/// Parses a duration as seconds. The units are `h`, `m` and `s`, each after a whole number. As in Go, units may repeat and appear
+/// in any order. Returns `None` for any other format, or on overflow.
 #[must_use]
 pub fn seconds(text: &str) -> Option<u64> {
     let mut rest = text;

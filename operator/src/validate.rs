@@ -23,7 +23,7 @@ use kube::ResourceExt;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// Default of `spec.replaceAfter`: how long a volume must be permanently unreachable before it is replaced by an empty one.
+/// Default of `spec.replaceAfter`: how long the operator waits before it replaces a permanently unreachable volume by an empty one.
 pub const REPLACE_AFTER_SECONDS: u64 = 30 * 60;
 /// Minimum of `spec.replaceAfter`.
 pub const REPLACE_AFTER_SECONDS_MIN: u64 = 10;
@@ -167,8 +167,8 @@ pub enum SpecError {
     /// The operator was started without a default image, and the spec names none.
     #[error("spec.image is not set and the operator has no default; set spec.image")]
     NoImage,
-    /// The API server rejects an object that was built from the spec. The existing object is kept, and the rest is still
-    /// reconciled.
+    /// The API server rejects an object that was built from the spec. The existing version of that object is kept, and the
+    /// other objects are still reconciled.
     #[error("the API server rejects {0}")]
     Rejected(String),
 }
@@ -222,6 +222,7 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         quorums,
         copy_bytes_per_second: copy_bytes_per_second(cluster)?,
         policy: Policy {
+            // A cluster is closed to clients while it is a standby, and after its standby has taken over.
             read_only: build::is_closed_to_clients(cluster),
             eviction: eviction(cluster, volume_bytes)?,
         },
@@ -254,7 +255,8 @@ fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Evic
     let percent = requested.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT.into());
     let percent = check_range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
     let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT);
-    // Volumes that have grown automatically are larger than `spec.storage.size`, so use their actual size, even without `maxSize`.
+    // Use the volumes' actual size if it is larger than `spec.storage.size`. They may have grown automatically, even if
+    // `spec.storage.maxSize`, which enables that growth, has since been removed.
     let actual_bytes = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
     let volume_bytes = u64::try_from(volume_bytes.max(actual_bytes.unwrap_or(0))).ok();
     Ok(Some(Eviction { order, threshold_percent, volume_bytes }))
@@ -274,8 +276,8 @@ pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<
 fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, SpecError> {
     let level = cluster.spec.data_level;
     let cross_slot_mode = cluster.spec.redis.as_ref().and_then(|redis| redis.cross_slot_transactions);
-    // The data level never decreases, so the higher of the spec's and the status's level applies. If both are unset, the cluster is
-    // new and gets the newest level, which needs no check.
+    // The data level never decreases, so take the higher of the levels in the spec and in the status. If both are unset, the cluster
+    // is new and gets the newest level, which needs no check.
     let highest = level.max(cluster.status.as_ref().and_then(|status| status.data_level));
     if let Some(level) = highest.filter(|&level| i64::from(level) < DATA_LEVEL_ATOMIC.into())
         && cross_slot_mode == Some(CrossSlotTransactions::Atomic)

@@ -30,7 +30,7 @@ async fn recreated_cluster_adopts_its_volumes_and_data() -> anyhow::Result<()> {
     kvc.wait_until_settled(3, WAIT_TIMEOUT).await?;
 
     let new_ring = kvc.ring().await?;
-    // The ring has the UID of the new cluster, but keeps the old seed for hashing keys, on which the stored data depends.
+    // The ring has the UID of the new cluster, but keeps the old `hash_key`: the seed with which the stored keys were hashed.
     ensure!(new_ring.hash_key == old_ring.hash_key && new_ring.cluster != old_ring.cluster);
     // An incarnation is the ID of a node's data directory, so a known incarnation shows that the volume was adopted.
     for member in &new_ring.members {

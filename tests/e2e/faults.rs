@@ -1,8 +1,8 @@
 //! Pods, processes and Kubernetes objects are forcibly removed under load.
 //!
 //! `cluster(namespace, replicas, extra_spec)` creates a `KeyValueCluster` named `kv`. `load` fills it and starts a workload, and
-//! `verify` checks that no write was lost. `Failures` says whether requests may have failed. The last argument of `kubectl_ok` is
-//! the standard input.
+//! `verify` checks that no write was lost. `Failures::Some` allows failed requests, and `Failures::None` does not. The last argument
+//! of `kubectl_ok` is the standard input.
 
 use crate::harness::{Failures, WAIT_TIMEOUT, clean_up, cluster, load, node_process, verify};
 use annulus_tests::kvc::kubectl_ok;
@@ -43,7 +43,7 @@ async fn rebalance_completes_after_the_operator_is_killed() -> anyhow::Result<()
     let kvc = cluster("operator-kill", 3, "rebalance: {maxBytesPerSecond: 1048576}").await?;
     let (addresses, workload) = load(&kvc).await?;
     kvc.scale(5).await?;
-    // Wait until the rebalance is in progress. The ring has 256 partitions.
+    // Wait until the rebalance to 5 nodes has fewer than 250 of the ring's 256 partitions left to move.
     kvc.wait_until("moving", WAIT_TIMEOUT, |cluster| {
         let rebalance = cluster.status.as_ref().and_then(|status| status.rebalance.as_ref());
         rebalance.is_some_and(|rebalance| rebalance.to == 5 && rebalance.partitions_left < 250)

@@ -42,6 +42,7 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
     standby_cluster.apply(&manifest("second", spec)).await?;
     let following =
         standby_cluster.wait_until("following", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Following")).await?;
+    // A standby is not `Available`, because it blocks clients.
     ensure!(
         has_condition(&following, "Ready") && !has_condition(&following, "Available"),
         "{:?}",
@@ -63,7 +64,7 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
     let addresses = vec![standby_cluster.address_with_credentials(None).await?];
     let mut standby_client = connect(&addresses[0]).await?;
     ensure!(execute(&mut standby_client, "DBSIZE").await? == key_count, "the number of keys differs");
-    ensure!(read_typed_keys(&mut standby_client).await? == typed_values, "items of other types differ");
+    ensure!(read_typed_keys(&mut standby_client).await? == typed_values, "the values of `TYPED_KEYS` differ");
     ensure!(execute(&mut standby_client, "EXISTS cart:1").await? == "int(0)", "a deleted key still exists");
     let tally = workload::verify(&addresses, &ledger).await?;
     ensure!(tally.acknowledged > 0 && tally.lost == 0 && tally.wrong == 0, "{tally:?}");
@@ -76,7 +77,7 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
     ensure!(message.contains("records a failover to"), "{message}");
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while execute(&mut client, "PING").await.is_ok() {
-        ensure!(Instant::now() < deadline, "a client of the first cluster is still connected");
+        ensure!(Instant::now() < deadline, "a client of the old primary is still connected");
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     kubectl_ok(
@@ -93,7 +94,7 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn standby_keeps_writes_up_to_its_recovery_point_after_region_loss() -> anyhow::Result<()> {
     const NAMESPACE: &str = "regions";
-    // Run only on the local test cluster, whose pods are processes on this machine that the test can kill.
+    // The test kills the processes of pods, so they must run on this machine. `can_be_removed` is true only for such a local cluster.
     if !hosts::can_be_removed() {
         return Ok(());
     }
@@ -133,8 +134,8 @@ async fn lose_a_region(primary: &Kvc, standby_cluster: &Kvc) -> anyhow::Result<S
         failed = back_up_continuously(primary, &mut backup_requested_ms) => failed?,
     }
     let (killed_at_ms, killed) = (now_ms()?, processes(primary).await?);
-    ensure!(killed.len() >= 3, "only {} processes of the first cluster were found", killed.len());
-    // Ignore errors, because a backup process may have exited since.
+    ensure!(killed.len() >= 3, "only {} processes of the primary were found", killed.len());
+    // Ignore errors, because a backup process may have exited since it was listed.
     killed.iter().for_each(|(pid, _)| drop(signal(*pid, Signal::SIGKILL)));
     let write_history = writers.stop()?;
     remove(primary).await?;
@@ -166,9 +167,11 @@ async fn lose_a_region(primary: &Kvc, standby_cluster: &Kvc) -> anyhow::Result<S
         recovery_point_ms / 1000 >= backup_requested_ms / 1000,
         "a backup requested at {backup_requested_ms} completed, but the recovery point is {recovery_point_ms}"
     );
+    // The standby must have every write that was acknowledged before the recovery point, and no partial transaction.
     write_history.check(&snapshot, recovery_point_ms)?;
     Ok(format!(
-        "{:.0} changes per second, {} processes killed, {} s lost, clients admitted after {promotion_seconds} s",
+        "{:.0} changes per second, {} processes killed, {} s of writes lost, \
+         clients admitted after {promotion_seconds} s",
         write_history.rate,
         killed.len(),
         killed_at_ms.saturating_sub(recovery_point_ms) / 1000

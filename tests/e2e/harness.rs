@@ -94,7 +94,7 @@ pub async fn load_with_shape(kvc: &Kvc, shape: Shape) -> anyhow::Result<(Vec<Str
 
 /// Whether requests may fail during a test.
 pub enum Failures {
-    /// Every request must succeed, after retries such as a standard client makes.
+    /// Every request must succeed. The workload may retry it, as standard clients do.
     None,
     /// Requests may fail, because a node is forcibly removed.
     Some,
@@ -109,6 +109,7 @@ pub async fn verify(addresses: &[String], workload: Workload, failures: Failures
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let ledger: Ledger = workload.stop().await?;
+    // The numbers of acknowledged, lost and wrong keys.
     let tally = workload::verify(addresses, &ledger).await?;
     let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
     let last_error = counters.last_error.lock().ok().and_then(|last| last.clone());

@@ -24,7 +24,7 @@ async fn scaling_and_faults_under_load_lose_no_data() -> anyhow::Result<()> {
         })
     });
     if rebalance_seen.await?.status.is_some_and(|status| status.rebalance.is_none()) {
-        println!("the operator is killed after the rebalance, not during it");
+        println!("the rebalance has already finished, so killing the operator will not interrupt it");
     }
     kill_operator().await?;
     kvc.wait_until_settled(5, WAIT_TIMEOUT).await?;

@@ -26,7 +26,7 @@ async fn delete(kvc: &Kvc, arguments: &[&str]) -> anyhow::Result<()> {
 async fn loss_of_all_volumes_is_reported_until_confirmed() -> anyhow::Result<()> {
     let kvc = cluster("lost-volumes", 3, NO_EXTRA_SPEC).await?;
     delete(&kvc, &["pvc,pod", "-l", "annulus.dev/cluster=kv"]).await?;
-    // Wait for the phase `Degraded`. Before that, it is `Rebalancing`, while partitions are being assigned to the new nodes.
+    // The phase is `Rebalancing` while partitions are being assigned to the new nodes. Wait until it becomes `Degraded`.
     let is_serving = |status: &annulus_operator::crd::KeyValueClusterStatus| {
         let only_loss_remains = status.waiting.len() == 1 && status.phase.as_deref() == Some("Degraded");
         status.ready_replicas == 3 && status.lost_data.is_some() && only_loss_remains
@@ -75,8 +75,8 @@ async fn verify_all(kvc: &Kvc, ledger: &Ledger) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The first deletion releases the volumes with the data, and the pods get empty volumes. The second deletion releases those too.
-/// The suggested command must rebind the volumes with the data.
+/// The first deletion releases the original volumes, and the pods get empty ones. The second deletion releases the empty volumes too.
+/// The command that the status suggests must rebind the original volumes, which hold the data.
 #[tokio::test]
 #[ignore = "needs a Kubernetes: make e2e"]
 async fn suggested_command_rebinds_volumes_after_claims_are_deleted_twice() -> anyhow::Result<()> {
@@ -128,9 +128,9 @@ async fn suggested_command_recovers_the_data_of_a_deleted_namespace() -> anyhow:
         ", and apply the manifest again",
     )
     .await?;
-    // Request a larger size than the old volumes have, so that Kubernetes would not choose them by itself.
+    // Request more space than the old volumes have, so that Kubernetes does not bind them merely because their size fits.
     kvc.apply(&manifest("kv", &RETAINED_VOLUMES_SPEC.replace("1Gi", "2Gi"))).await?;
-    // A new, empty ring would have epoch (version) 1.
+    // A new, empty ring would have epoch (version) 1, so a higher epoch shows that the old ring is back.
     let has_old_ring = |resource: &KeyValueCluster| {
         let status = resource.status.as_ref();
         status.is_some_and(|status| {
@@ -152,7 +152,7 @@ async fn deleting_claims_of_running_pods_loses_no_data() -> anyhow::Result<()> {
     let ledger = workload.stop().await?;
     let old_ring = kvc.ring().await?;
     delete(&kvc, &["pvc", "--all"]).await?;
-    // Restarting a node would now lose its data. So the warning must appear quickly, without waiting for a periodic reconcile.
+    // Restarting a node would now lose its data. The status must warn of that quickly, without waiting for a periodic reconcile.
     let is_reported = |waiting: &[String]| waiting.iter().any(|reason| reason.contains("do not restart"));
     kvc.wait_until("reporting the problem", Duration::from_secs(15), |resource| {
         resource.status.as_ref().is_some_and(|status| is_reported(&status.waiting))

@@ -2,7 +2,8 @@
 //! behind a restrictive `NetworkPolicy`. A *standby* continuously restores the backups of a primary, until it is promoted.
 //!
 //! `Kvc` is a handle to a `KeyValueCluster`. `cluster(namespace, nodes, extra_spec)` creates one named `kv`, and waits until it is
-//! ready.
+//! ready. The last argument of `kubectl` and `kubectl_ok` is the standard input. `address_with_credentials(None)` uses the address of
+//! the cluster's Service.
 
 use crate::backups::{execute, run_plugin};
 use crate::following::{CLAIM, has_condition, has_phase};
@@ -94,14 +95,14 @@ async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Resul
     println!("{table}");
     ensure!(table.contains("DISK") && table.contains('%'), "no disk use is shown");
 
-    // At first, the storage class does not allow volume expansion. The phase and all conditions must agree on that.
+    // At first, the storage class does not allow volume expansion, so the cluster must be degraded and not ready, but still available.
     let degraded = kvc.wait_until("degraded", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Degraded")).await?;
     println!("{:#?}", degraded.status.as_ref().map(|status| &status.conditions));
     ensure!(
         has_condition(&degraded, "Degraded")
             && has_condition(&degraded, "Available")
             && !has_condition(&degraded, "Ready"),
-        "see above"
+        "expected the conditions Degraded and Available, but not Ready"
     );
     // Once expansion is allowed, the PVCs request more space. The test environment does not actually resize the volumes.
     allow_expansion(true).await?;
@@ -132,7 +133,10 @@ async fn secrets_follow_templates_and_a_user_has_its_own_password_and_databases(
     let kvc = cluster("charts", 3, "auth: {secretTemplate: {data: {connection: $(REDIS_URL)}}}").await?;
     let secrets: Api<Secret> = Api::namespaced(kvc.client(), "charts");
     let data = secrets.get("kv-user").await?.data.unwrap_or_default();
-    ensure!(data.contains_key("connection") && data.get("connection") == data.get("REDIS_URL"), "no connection");
+    ensure!(
+        data.contains_key("connection") && data.get("connection") == data.get("REDIS_URL"),
+        "the key `connection` is missing or differs from REDIS_URL"
+    );
 
     // A user that is created while the cluster is paused becomes ready only after the cluster resumes.
     kvc.patch(r#"{"spec": {"paused": true}}"#).await?;
@@ -196,7 +200,7 @@ async fn nodes_of_a_standby_and_of_a_replaced_cluster_refuse_writes() -> anyhow:
     standby.wait_until("available", WAIT_TIMEOUT, |cluster| has_condition(cluster, "Available")).await?;
     execute(&mut connect(&standby.address_with_credentials(None).await?).await?, "SET other value").await?;
     run_plugin(&primary, &["backup", "kv"]).await?;
-    primary.wait_until("closed", WAIT_TIMEOUT, |cluster| !has_condition(cluster, "Available")).await?;
+    primary.wait_until("unavailable", WAIT_TIMEOUT, |cluster| !has_condition(cluster, "Available")).await?;
     eventually(async || refuses_writes(&primary).await).await?;
     kubectl(&["-n", "standby", "delete", "kvc", "second", "--timeout=120s"], "").await?;
     clean_up(&primary).await

@@ -166,7 +166,7 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
     fill(&mut from)?;
     let before = dump_all(&mut from)?;
     // 500 strings, of which one is deleted, 20 keys of each of 6 other kinds, and one key in database 3.
-    ensure!(before.len() == 500 - 1 + 6 * 20 + 1, "{}", before.len());
+    ensure!(before.len() == 500 - 1 + 6 * 20 + 1, "unexpected number of keys: {}", before.len());
 
     let output = run_tool(&ring, &["backup", "--to", &url, "--name", "first"])?;
     ensure!(output.status.success() && report(&output)?["keys"] == before.len(), "{output:?}");
@@ -201,7 +201,8 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
     // Retention deletes the older backup once the newer one exists. The restart in between must not make the ring count as a different
     // cluster.
     ring.stop()?;
-    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[], &[])?;
+    let (no_variables, no_flags) = (&[], &[]);
+    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, no_variables, no_flags)?;
     ensure!(run_tool(&ring, &["backup", "--to", &url, "--name", "second", "--keep", "1"])?.status.success());
     ensure!(!directory.path().join("first").exists() && directory.path().join("second/manifest.json").exists());
     // If a backup is corrupt, the error of the restore names the file.
@@ -306,7 +307,7 @@ fn failed_restore_starts_over_from_another_backup() -> anyhow::Result<()> {
     target.stop()
 }
 
-/// Models recovery from the loss of all copies: clients keep using the cluster, and write during the restore.
+/// Models recovery after all replicas of some keys were lost: clients keep using the cluster, and write during the restore.
 #[test]
 fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
     const KEYS: u64 = 1500;
@@ -332,13 +333,13 @@ fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
     let write = |first: u64, end: u64| -> anyhow::Result<()> {
         let mut client = connect(&ring, u16::try_from(first % 3)?)?;
         for number in (first..end).step_by(usize::try_from(CLIENTS)?) {
-            // `GET` makes this a transaction, which is serialized with the restore. A plain `SET` could be overwritten if the
+            // The `GET` option makes this a transaction, serialized with the restore. A plain `SET` could be overwritten if the
             // restore wrote the key at the same time.
             cmd("SET").arg(format!("noise:{number}")).arg(&["newer", "GET"]).exec(&mut client)?;
         }
         Ok(())
     };
-    // The last keys are written only after the restore, so that some noise keys are still missing even if the restore starts late.
+    // Hold back the last few noise keys until the restore is done, so that it finds some of them missing even if it starts late.
     let first_held_back = KEYS - CLIENTS;
     let restored = std::thread::scope(|scope| {
         let clients: Vec<_> =
@@ -403,7 +404,7 @@ fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
     let output = output.map_err(|_| anyhow::anyhow!("the backup panicked"))??;
     ensure!(output.status.success() && report(&output)?["keys"] == LISTS, "{output:?}");
     println!("{} MiB at most", peak >> 20);
-    ensure!(peak > 0 && peak < LISTS * ELEMENTS * ELEMENT_BYTES, "{} MiB", peak >> 20);
+    ensure!(peak > 0 && peak < LISTS * ELEMENTS * ELEMENT_BYTES, "unexpected peak memory: {} MiB", peak >> 20);
 
     cmd("FLUSHALL").exec(&mut client)?;
     ensure!(run_tool(&ring, &["restore", "--from", &url])?.status.success());
@@ -426,7 +427,8 @@ fn peak_memory(pid_file: &Path) -> Option<usize> {
     Some(peak.trim().trim_end_matches(" kB").parse::<usize>().ok()? << 10)
 }
 
-/// Uses a small file system in a private mount namespace.
+/// The backup writes to a small file system in a private mount namespace. The shell then lists any leftover files at the end of the
+/// log, after the JSON report.
 #[test]
 fn backup_to_a_full_disk_fails_immediately_with_a_clear_error() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3"])?;
@@ -456,7 +458,8 @@ fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
     ring.stop()?;
     // A reserve that exceeds the size of any disk makes the nodes consider their disks full.
     let full_disks = [("ANNULUS_DISK_RESERVE_BYTES", "1000000000000000")];
-    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &full_disks, &[])?;
+    let no_flags = &[];
+    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &full_disks, no_flags)?;
     let output = run_tool(&ring, &["backup", "--to", &format!("file://{}", directory.path().display())])?;
     let summary = report(&output)?;
     ensure!(output.status.success() && summary["keys"] == 100, "{summary}");
@@ -485,6 +488,7 @@ fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Res
     let after_loss = [("ANNULUS_AFTER_LOSS", "true")];
     backup("rest-1", &after_loss)?;
     let summary = backup("rest-2", &after_loss)?;
+    // Messages refer to a backup as "NAME from TIME".
     ensure!(summary["afterLoss"] == true && summary["message"].to_string().contains("whole from "), "{summary}");
     ensure!(directory.path().join("whole").exists() && !directory.path().join("rest-1").exists());
 

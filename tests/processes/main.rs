@@ -6,16 +6,16 @@ mod atomic; // Transactions and scripts across hash slots.
 mod backup;
 mod dev; // The `annulus-node dev` command, which runs a local ring.
 mod follow; // A standby cluster, which continuously restores another cluster's backups.
-mod from_redis;
+mod from_redis; // Migration from a Redis server.
 mod full_disk;
 mod functions;
 mod import_cycles;
-mod late; // Requests that a paused node executes late.
+mod late; // Requests that a node receives while paused, and executes when it resumes.
 mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
 mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]
-mod released;
+mod released; // Compatibility with earlier releases.
 mod restart;
 mod sidecar;
 mod version;

@@ -80,10 +80,10 @@ async fn node_stays_within_its_memory_limit() -> anyhow::Result<()> {
     }
     for pid in &nodes.pids {
         let peak = memory_of(*pid, "VmHWM:")?;
-        println!("{} MiB at most", peak / MEBIBYTE);
+        println!("peak resident memory: {} MiB", peak / MEBIBYTE);
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         ensure!(!status.contains("THP_enabled:\t1"), "a small node uses transparent huge pages");
-        ensure!(peak < SMALL_NODE_BYTES - KERNEL_BYTES, "{} MiB", peak / MEBIBYTE);
+        ensure!(peak < SMALL_NODE_BYTES - KERNEL_BYTES, "the peak of {} MiB is too high", peak / MEBIBYTE);
     }
     Ok(())
 }
@@ -100,8 +100,9 @@ async fn requests_of_transactions_are_not_retained() -> anyhow::Result<()> {
         redis::cmd("EVAL").arg(script).arg(1).arg(key).arg(&argument).exec(&mut connection)?;
     }
     let grown = nodes.resident()?.saturating_sub(before) / MEBIBYTE;
-    println!("{grown} MiB more after {REQUESTS} requests of 1 MiB");
-    ensure!(grown < REQUESTS / 4, "grew by {grown} MiB; this node leads a third of the slots");
+    println!("memory grew by {grown} MiB after {REQUESTS} requests of 1 MiB");
+    // The node leads a third of the slots. If it retained their requests, it would grow by about `REQUESTS / 3` MiB.
+    ensure!(grown < REQUESTS / 4, "memory grew by {grown} MiB, so requests are probably retained");
     Ok(())
 }
 
@@ -154,8 +155,8 @@ async fn memory_is_bounded_with_a_slow_reader_of_large_remote_values() -> anyhow
         expect_reply(&mut prompt_client, get.as_bytes(), value.as_bytes()).await?;
     }
     let grown = memory_of(pid, "VmHWM:")?.saturating_sub(before) / MEBIBYTE;
-    println!("{grown} MiB more with the slow client");
-    ensure!(grown < 140, "{grown} MiB, more than a node of 1 GiB has for all clients");
+    println!("memory grew by {grown} MiB with the slow client");
+    ensure!(grown < 140, "memory grew by {grown} MiB, more than a 1 GiB node allows for all clients");
     Ok(())
 }
 
@@ -195,7 +196,7 @@ async fn memory_is_bounded_with_many_connections_and_clients_that_never_read() -
     }
     let with_idle = peak_resident(&nodes, Duration::from_secs(2)).await?;
     println!("{} MiB at first, {} MiB with 9,000 connections", before / MEBIBYTE, with_idle / MEBIBYTE);
-    ensure!(with_idle < before + 256 * MEBIBYTE, "{} MiB", with_idle / MEBIBYTE);
+    ensure!(with_idle < before + 256 * MEBIBYTE, "{} MiB with idle connections is too much", with_idle / MEBIBYTE);
     let mut connection = TcpStream::connect(&address).await?;
     expect_reply(&mut connection, b"PING\r\n", b"+PONG\r\n").await?;
 
@@ -216,11 +217,11 @@ async fn memory_is_bounded_with_many_connections_and_clients_that_never_read() -
     for _ in 0..20 {
         expect_reply(&mut connection, b"GET large\r\n", &reply).await?;
     }
-    println!("20 reads of a mebibyte meanwhile in {:?}", started.elapsed());
+    println!("another client read 1 MiB 20 times in {:?}", started.elapsed());
     drop(stalled_readers);
 
-    // While the other nodes are paused, hundreds of thousands of reads fail. They must not prevent the node from reconnecting to
-    // its peers afterwards.
+    // While the other nodes are paused, hundreds of thousands of reads fail. These failures must not prevent the first node from
+    // reconnecting to its peers afterwards.
     nodes.signal_others(Signal::SIGSTOP)?;
     let failing_readers = connect_stalled_readers(&address).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;

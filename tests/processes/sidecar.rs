@@ -196,8 +196,8 @@ fn application_can_use_all_commands_without_credentials() -> anyhow::Result<()> 
     Ok(())
 }
 
-/// When a blocked client disconnects, the node closes its connection to the sidecar without a reply. The sidecar must not treat
-/// that as a node failure and retry the request on another node.
+/// When a blocked client disconnects, the node closes the corresponding sidecar connection without a reply. The sidecar must not
+/// mistake the missing reply for a node failure, which would make it retry the request on another node.
 #[test]
 fn disconnect_of_a_blocked_client_closes_its_node_connection() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
@@ -319,8 +319,8 @@ fn node_connections_are_reused_without_leaking_client_state() -> anyhow::Result<
     Ok(())
 }
 
-/// Nodes present a custom certificate to ordinary clients. The sidecar does not trust its issuer, so nodes must present the sidecar
-/// with the certificate from the ring's own CA. This ring has no ACL file, which also tests a sidecar without authentication.
+/// In this test, nodes present a custom certificate to ordinary clients. The sidecar trusts only the ring's own CA, so it must get a
+/// certificate from that CA instead. The ring has no ACL file, so the test also covers a sidecar that need not authenticate.
 #[test]
 fn sidecar_verifies_nodes_that_have_a_custom_client_certificate() -> anyhow::Result<()> {
     let (directory, now) = (tempfile::tempdir()?, UnixTime::now());
@@ -356,7 +356,8 @@ fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     ensure!(redis::cmd("ACL").arg("WHOAMI").query::<String>(&mut connection)? == account);
     let refused = redis::cmd("SET").arg("other:a").arg("x").exec(&mut connection);
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("key")), "{refused:?}");
-    // An obsolete password must not be tried and rejected again for each connection.
+    // Give the sidecar the password of `app`, a user that no longer exists. The sidecar must not try that password again for each
+    // connection, so the nodes' error counts must stay the same.
     std::fs::write(sidecar.directory.path().join("password"), FIRST_PASSWORD)?;
     let errors_of_node = |_| -> redis::RedisResult<(String, String)> {
         let mut connection = sidecar.connect()?;
@@ -366,7 +367,7 @@ fn service_account_authenticates_with_its_token() -> anyhow::Result<()> {
     let errors = || (0..6).map(errors_of_node).collect::<redis::RedisResult<BTreeMap<_, _>>>();
     let (before, after) = (errors()?, errors()?);
     let is_unchanged = |(node, errors)| before.get(node).is_none_or(|before| before == errors);
-    ensure!(after.iter().all(is_unchanged), "{before:?} {after:?}");
+    ensure!(after.iter().all(is_unchanged), "the error counts changed from {before:?} to {after:?}");
     std::fs::write(&file, "user somebody on nopass\n")?;
     // Retry on other errors too: a node closes the connection if it reloads the ACL file while the sidecar is authenticating.
     eventually("the account still has permissions", || {

@@ -43,6 +43,7 @@ pub fn write(ring: &Ring, phase: Phase) -> anyhow::Result<Vec<String>> {
 pub fn read(client: &mut Client) -> anyhow::Result<String> {
     let mut text = String::new();
     for database in 0..DATABASES {
+        // Skip a database that the node's release does not support.
         if matches!(client.execute_inline(&format!("SELECT {database}"))?, Value::ServerError(_)) {
             continue;
         }
@@ -65,7 +66,8 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
         }
     }
     client.execute_inline("SELECT 0")?;
-    // State that the reads above do not show: pending stream entries, scripts, functions, and the expiry of hash fields.
+    // These commands show data from `written.txt` that the reads above miss: pending stream entries, a HyperLogLog's estimate, a
+    // script, a function, and the expiry of hash fields.
     let extra_commands = [
         "XPENDING stream:log workers",
         "PFCOUNT text:distinct",

@@ -1,7 +1,7 @@
 //! Checks that the current version can open data directories written by earlier releases.
 //!
-//! Each release has a directory of fixtures, which the ignored test `record` creates. Its *archive* holds the data directories of a
-//! three-node ring. The other tests start the current version on these archives.
+//! Each release has a directory of fixtures, which the ignored test `record` creates. One fixture, the *archive*, holds the data
+//! directories of a three-node ring. The other tests start the current version on these archives.
 
 use super::contents::{self, Phase};
 use super::ring::{self, Client, NODES, Ring, USERS};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const USERS_TEXT: &str = "user default on >swordfish allkeys allchannels +@all\n\
                           user reader on >letmein ~text:* +@read\n";
 const ARCHIVE: &str = "data.tar.gz";
-/// File with a text dump of the archived keys, followed by the transactions that were in flight when the nodes were killed.
+/// File with a text dump of the archived keys, followed by the transactions that were in flight when `record` killed the nodes.
 const CONTENTS: &str = "contents.txt";
 /// File with the Redis commands that the release accepted.
 const COMMANDS: &str = "commands.txt";
@@ -41,7 +41,7 @@ fn release_directory(release: &str) -> PathBuf {
 }
 
 /// Creates the fixtures of a release by running its node binary. In the archive, node 2 has shut down gracefully. Nodes 0 and 1 were
-/// killed while they had undelivered hints for node 2, and transactions in flight.
+/// killed with transactions in flight, and before they could deliver their hints to node 2.
 #[test]
 #[ignore = "writes an archive: see README.md"]
 fn record() -> anyhow::Result<()> {
@@ -63,7 +63,7 @@ fn record() -> anyhow::Result<()> {
 
     let dir = temp_dir.path().join("ring");
     let ring = start_ring_in(&dir)?;
-    // Each phase runs one section of the commands in `written.txt`.
+    // Each phase runs one section of the commands in `written.txt`, and returns the commands that the nodes refused.
     let refused = contents::write(&ring, Phase::AllUp)?;
     println!("{release} refused:\n{}", refused.join("\n"));
     force_flush(&ring)?;

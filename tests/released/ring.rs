@@ -1,5 +1,5 @@
-//! Runs a ring of any release on loopback, and provides a client for the ring. The release's `annulus-node dev` command acts as
-//! the *supervisor*: it starts the node processes, and restarts those that exit.
+//! Runs a ring (a cluster) of any Annulus release on loopback, and provides a client for it. The release's `annulus-node dev` command
+//! acts as the *supervisor*: it starts the node processes, and restarts those that exit.
 
 use annulus_tests::ring::free_ports;
 use anyhow::{Context, ensure};
@@ -54,7 +54,7 @@ impl Ring {
         let (sender, lines) = mpsc::channel();
         // Keep draining the output, so that the pipe never fills up.
         std::thread::spawn(move || BufReader::new(output).lines().for_each(|line| _ = sender.send(line.ok())));
-        // A timeout is needed, because nodes that cannot open their data are restarted forever.
+        // The line may never come: if a node cannot open its data, the supervisor keeps restarting the node and does not exit.
         let first_line = lines.recv_timeout(WAIT_TIMEOUT).ok().flatten();
         ensure!(
             first_line.as_deref() == Some("ready"),

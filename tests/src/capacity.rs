@@ -1,5 +1,5 @@
 //! Helpers for tests of full disks: a client that fills the disks of a ring, and readers for a node's metrics and disk usage.
-//! A *journal* is a write-ahead log file of the storage engine.
+//! An *item* is a numbered key that the client writes. A *journal* is a write-ahead log file of the storage engine.
 
 use anyhow::{Context, bail, ensure};
 use rand::rngs::SmallRng;
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 pub const VALUE_BYTES: usize = 16_000;
 /// Commands in one pipeline.
 const PIPELINE_DEPTH: usize = 32;
-/// One item in this many is a hash, so that most partitions run transactions (`HSET` is one), and some values use the
-/// storage format of large collections.
+/// One item in this many is a hash. `HSET` is a transaction, so the hashes make most partitions of the ring run transactions. They
+/// also exercise the storage format of large collections.
 const HASH_EVERY: u64 = 16;
 /// The disks count as full once every write has been refused for this long. A shorter refusal may be temporary: a node frees
 /// space when it deletes a journal.

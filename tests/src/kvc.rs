@@ -113,7 +113,7 @@ impl Kvc {
     /// Polls the resource until `done` returns true for it.
     ///
     /// # Errors
-    /// Fails after `timeout`. The error contains `description`, which names the awaited state, and the last status.
+    /// Fails after `timeout`. The error contains the last status and `description`, which names the awaited state.
     pub async fn wait_until(
         &self,
         description: &str,

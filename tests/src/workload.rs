@@ -3,8 +3,8 @@
 //! It uses a standard client: the `redis` crate's connection manager, which reconnects automatically. Failed requests are
 //! retried, as redis-py and others do by default. Both retries and failures are counted.
 //!
-//! Each write of a key has the next version number, which its value contains. Each writer has a `Ledger`, which records the versions
-//! that were sent and acknowledged, and checks reads against them.
+//! The writes of each key are numbered, and each value contains its write's number, the *version*. Each writer has a `Ledger`, which
+//! records the versions that were sent and acknowledged, and checks reads against them.
 
 use crate::latencies::{Latencies, RecentLatencies};
 use crate::ledger::{Ledger, Tally, Verdict, value};
@@ -122,7 +122,7 @@ pub async fn load(addresses: &[String], shape: Shape) -> anyhow::Result<Vec<Ledg
 }
 
 impl Workload {
-    /// Starts an even mix of reads and writes on the loaded keys.
+    /// Starts an even mix of reads and writes on the keys that [`load`] has written. `ledgers` is the result of that call.
     ///
     /// # Errors
     /// Fails if nothing responds at an address.
@@ -154,7 +154,7 @@ impl Workload {
         Ok(Self { stop, workers, counters })
     }
 
-    /// Stops the workload after all requests in flight have completed.
+    /// Stops the workload after all requests in flight have completed. Returns the merged ledger of all writers.
     ///
     /// # Errors
     /// Fails if a worker panicked.
@@ -272,6 +272,7 @@ mod tests {
             let (requests, mut replies) = listener.accept().await.unwrap().0.into_split();
             let mut lines = BufReader::new(requests).lines();
             while let Ok(Some(line)) = lines.next_line().await {
+                // Each request starts with an array header.
                 if line.starts_with('*') {
                     replies.write_all(b"-ERR disk full\r\n").await.unwrap();
                 }

@@ -39,9 +39,9 @@ impl Cgroup {
         );
         let own_cgroups = fs::read_to_string("/proc/self/cgroup")?;
         let (parent, limit_file) = match own_cgroups.lines().find_map(|line| line.split_once(":memory:")) {
-            // With cgroup v1, use this process's own memory cgroup.
+            // With cgroup v1, the parent is this process's own memory cgroup.
             Some((_, own)) => (format!("/sys/fs/cgroup/memory{own}"), "memory.limit_in_bytes"),
-            // With cgroup v2, only the root cgroup can both contain processes and limit its children, so use the root.
+            // With cgroup v2, the parent is the root. No other cgroup can limit its children while it contains a process itself.
             None => (String::from("/sys/fs/cgroup"), "memory.max"),
         };
         let path = Path::new(&parent).join(format!("annulus-bench-{}", std::process::id()));

@@ -13,7 +13,7 @@ pub const VALUE_BYTES: usize = 500;
 /// Number of threads that write the initial keys.
 const FILL_THREADS: u32 = 8;
 const KEYS_PER_MSET: usize = 128;
-/// An `MSET` may time out on a busy machine. It is retried, because [`fill`] takes too long to start over.
+/// Maximum attempts for each `MSET`, which may time out on a busy machine. Repeating the whole [`fill`] would take too long.
 const MSET_ATTEMPTS: u32 = 5;
 /// The precision of the latency histograms.
 const SIGNIFICANT_DIGITS: u8 = 3;

@@ -80,7 +80,7 @@ fn run_client(
 }
 
 /// Builds a write command. `SET` and `SET NX` use `unique_key`, so that `NX` succeeds. The other commands use `shared_key` or a key
-/// derived from it, which other clients write too. `number` is the sequence number of the operation.
+/// derived from it, so several clients write the same keys. `number` is the sequence number of the operation.
 fn build_command(command: WriteCommand, shared_key: &str, unique_key: &str, number: u64) -> Pipeline {
     let mut pipe = redis::pipe();
     // Keep the hashes, sets and sorted sets small.

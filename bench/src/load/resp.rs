@@ -1,7 +1,7 @@
 //! Benchmark clients that send `GET` and `SET` over the Redis protocol. Each client runs on its own thread.
 //!
 //! Keys are identified by number, and `KeySpace::key` returns a key's name. The target's `WaitMode` says whether writes are followed
-//! by a `WAIT` for replication, and whether the `WAIT` is pipelined with the write or sent after its reply.
+//! by a `WAIT` for replication, and whether the `WAIT` is pipelined with the write or sent after the write's reply.
 
 use super::{MEASURING, RequestGenerator, STOPPED, Shared, Stats};
 use crate::keys::KeySpace;
@@ -74,7 +74,7 @@ fn run_client(
         for &key in &batch {
             if is_write { request.append_set(key, generator.value()) } else { request.append_get(key) }
         }
-        // With several writes in one pipeline, the `WAIT` is always pipelined too.
+        // A batch of several writes always pipelines its `WAIT`, even if the target's mode is `AfterReply`.
         let wait =
             if batch.len() > 1 && target.wait == WaitMode::AfterReply { WaitMode::Pipelined } else { target.wait };
         if is_write && wait == WaitMode::Pipelined {

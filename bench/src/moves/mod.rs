@@ -76,7 +76,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let (mut old_nodes, mut old_n) = initial_size;
     for &(nodes, n) in later_sizes {
         let (rebalance, impact) = ClientImpact::measure(&clients, arguments.seconds, || ring.scale((nodes, n)))?;
-        // In a scale-out, only the new nodes receive data. Otherwise all remaining nodes do.
+        // The rate limit applies to each receiver. In a scale-out, only the new nodes receive data. Otherwise, all remaining nodes do.
         let receivers = if nodes > old_nodes { nodes - old_nodes } else { nodes };
         println!(
             "{:<12} {:>10.1} {:>10.3} {:>8.1} {:>7.1} {:>7.0} %  {impact}",

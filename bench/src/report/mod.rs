@@ -98,7 +98,7 @@ pub fn print_scaling_efficiency(rows: &[Row], pairs: [(&str, &str); 2]) {
             if let Some(baseline) =
                 rows.iter().find(|baseline| baseline.load == row.load && baseline.system == default_ring)
             {
-                // `server_cpu_micros_per_op` is the servers' CPU time per operation, the inverse of the throughput per CPU.
+                // The baseline is the numerator, because CPU time per operation is the inverse of throughput per CPU.
                 let ratio = baseline.outcome.server_cpu_micros_per_op() / row.outcome.server_cpu_micros_per_op();
                 println!(
                     "\n{}: {larger_ring} has {ratio:.2} times the throughput per CPU of {default_ring}",

@@ -118,7 +118,8 @@ impl System {
         Self { name, target, servers: self.servers.clone(), _processes: Vec::new() }
     }
 
-    /// Pauses the first server, and waits until the others serve all keys. Returns a view of the remaining servers.
+    /// Pauses the first server, and waits until the others serve all keys. Returns a view of the remaining servers, and a
+    /// guard that resumes the paused server when dropped.
     ///
     /// # Errors
     /// Fails if the failover times out.

@@ -20,7 +20,7 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Exports a member's data for some hash slots of one partition, at a single point in time. The export contains every write
     /// that the member has acknowledged, and each transaction completely or not at all. The export fails if the preference lists
-    /// in the member's ring differ from those in `view`. If `snapshot` is an ID, that snapshot is read instead of the current data.
+    /// in the member's ring differ from those in `view`. If `snapshot` is set, the export reads that snapshot, not the current data.
     async fn export(
         &self,
         view: &RingView,
@@ -38,8 +38,9 @@ pub trait Cluster: Send + Sync + 'static {
         step: SnapshotStep,
     ) -> Result<(), String>;
 
-    /// Registers a new backup in the cluster's [`BackupRegistry`](annulus_redis::BackupRegistry), and returns its number. While it
-    /// is registered, nodes retain the values that commands such as `RENAME` move between hash slots.
+    /// Registers a new backup in the cluster's [`BackupRegistry`](annulus_redis::BackupRegistry), and returns its number. While the
+    /// backup is registered, commands such as `RENAME` retain a copy of each value that they move to another hash slot. The backup
+    /// could otherwise miss a value that moves to a slot that it has already read.
     async fn begin_backup(&self) -> Result<u64, String>;
 
     /// Renews a backup's registration, which otherwise expires. Returns whether the backup is still registered.

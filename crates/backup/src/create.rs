@@ -1,8 +1,8 @@
 //! Takes a backup: reads the hash slots in order, in ranges called *spans*, and writes their keys to files. Checkpoints in
 //! `unfinished.json` let an interrupted backup resume. When the backup is complete, obsolete backups are deleted.
 //!
-//! Each start or resumption is an *attempt*. Clients keep writing during a backup, so it needs one of two safeguards:
-//! * From data level 5 on, it reads from a *cut*: one snapshot per node, which together contain no partial transaction.
+//! Each start or resumption is an *attempt*. Clients keep writing during a backup, so the backup needs one of two safeguards:
+//! * From data level 5 on, it reads from a *cut*: a set of snapshots, one per node, that contains no partial transaction.
 //! * Below that level, it reads live data under a *registration*. While a backup is registered, the nodes retain the data that
 //!   commands such as `RENAME` move between hash slots, so that the backup cannot miss that data.
 
@@ -40,7 +40,7 @@ const ATTEMPTS_MAX: u32 = 20;
 const NEW_CUT_ATTEMPT_MAX: u32 = 5;
 /// A backup counts as abandoned if its directory has not been written to for this long. (A running backup completes a file every
 /// few minutes.) An abandoned backup is deleted instead of resumed. The limit is below a day, so that the next nightly backup can
-/// reclaim the space.
+/// delete an abandoned one and reuse its space.
 const IDLE_MS_MAX: u64 = 12 * 3_600_000;
 
 /// Options for taking a backup.
@@ -90,9 +90,9 @@ impl Default for Options {
 /// Takes a backup in its own subdirectory of `destination`, or resumes an interrupted one. The backup is valid only when it
 /// is complete.
 ///
-/// It contains every write that was acknowledged before it started. Each hash slot is read at a single point in time, so a
-/// transaction on one slot is included completely or not at all. From data level 5 on, that also holds for transactions across
-/// slots: see [`Cut`](crate::Cut).
+/// The backup contains every write that was acknowledged before the backup started. Each hash slot is read at a single point in
+/// time, so a transaction on one slot is included completely or not at all. From data level 5 on, that also holds for transactions
+/// across slots: see [`Cut`](crate::Cut).
 ///
 /// # Errors
 /// Fails with [`Error`], and leaves existing backups unchanged.
@@ -207,7 +207,7 @@ async fn prepare_cut(reader: &Reader, manifest: Manifest) -> Result<Manifest, Er
     })
 }
 
-/// Returns an ID of the cluster's data. Unlike the cluster's UID, it stays the same when a new cluster adopts the volumes. It is
+/// Returns an ID of the cluster's data. Unlike the cluster's UID, it stays the same when a new cluster reuses the volumes. It is
 /// derived from the ring's hash key, a random value that is chosen when the ring is created.
 fn data_id(ring: &Ring) -> Uuid {
     let mut id = [0; 16];
@@ -259,6 +259,7 @@ async fn write_all(
     cluster_bytes: u64,
     progress: &Progress,
 ) -> Result<Manifest, Error> {
+    // Record the longest span of any attempt. It tells a restore how far the keys in the files can be out of slot order.
     let span_slots = manifest.span_slots.max(span_slots(cluster_bytes));
     let manifest = prepare_cut(reader, Manifest { span_slots, ..manifest }).await?;
     manifest.write_unfinished(directory).await?;
@@ -313,8 +314,8 @@ fn check_name(name: &str) -> Result<(), Error> {
 }
 
 /// Cleans up after the backup `newest` is complete. Deletes only the files that its earlier attempts left behind, and the old
-/// backups that `options.keep` does not retain. Returns a warning if old backups were spared or unreadable. An error lists what
-/// could not be deleted; the new backup is valid either way.
+/// backups that `options.keep` does not retain. Returns a warning if old backups are unreadable, or are *spared*: kept because newer
+/// backups may lack data. An error lists what could not be deleted; the new backup is valid either way.
 async fn remove_obsolete(
     destination: &Location,
     newest: &Manifest,
@@ -372,8 +373,9 @@ async fn mark_before_loss(destination: &Location, backup: &Manifest) -> Result<M
     Ok(marked)
 }
 
-/// Reads the remaining hash slots, several spans ahead of the writer. Only the first attempt reads ahead, because read-ahead
-/// may be what made it fail: if the object store is slow, the streams of later spans sit idle, and nodes abort idle streams.
+/// Reads and writes the remaining hash slots. The first attempt reads several spans ahead of the writer. Further attempts do not,
+/// because read-ahead may have caused the failure: if the object store is slow, the streams of the waiting spans sit idle, and nodes
+/// abort idle streams.
 async fn write_slots(
     reader: &Arc<Reader>,
     writer: &mut Writer,
@@ -406,6 +408,7 @@ struct Writer {
     directory: Location,
     /// Lists the complete files.
     manifest: Manifest,
+    /// The file that is being written.
     open: Option<DataFileWriter>,
     /// Number of files recorded in `unfinished.json`. Another attempt would resume after these files.
     checkpointed_files: usize,
@@ -445,9 +448,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Records that all hash slots before `next` have been written. A backup can resume only at a slot boundary, so the open file
-    /// is closed here if it is half full. It is also closed if the previous file filled up in the middle of a slot, because that
-    /// file can be checkpointed only together with the rest of the slot.
+    /// Records that all hash slots before `next` have been written. A backup can resume only where a file ends at a slot boundary,
+    /// so the open file is closed here if it is at least half full. It is also closed if the previous file filled up in the middle of
+    /// a slot, because the previous file can be checkpointed only together with the rest of that slot.
     async fn finish_slots(&mut self, next: u16) -> Result<(), Error> {
         let has_files_to_checkpoint = self.checkpointed_files < self.manifest.files.len();
         let is_half_full = self.open.as_ref().is_some_and(|open| open.bytes() >= self.file_bytes / 2);

@@ -1,5 +1,6 @@
-//! The keys that already exist in a cluster that is being synchronized with a backup. The cluster and the backup are both read in
-//! hash slot order, so that only differences are written, and keys that the backup lacks are deleted.
+//! The keys that already exist in a cluster that is being synchronized with a backup. Synchronization writes only the keys that
+//! differ, and deletes the keys that the backup lacks. The cluster and the backup are both read in hash slot order, so they can be
+//! compared one *span* (a range of hash slots) at a time.
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -16,8 +17,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum number of retries for a *span*, a range of hash slots that is read at once. A read fails, for example, if a replica
-/// fails during it.
+/// Maximum number of retries for reading a span. A read fails, for example, if a replica fails during the read.
 const RETRIES_MAX: u32 = 20;
 
 /// A digest of a key's value and expiry.
@@ -85,7 +85,7 @@ pub(crate) enum Comparison {
 }
 
 impl ExistingKeys {
-    /// Waits until the cluster can be read. No keys are read yet.
+    /// Waits up to `wait_max` until the cluster can be read. No keys are read yet.
     pub(crate) async fn open(
         cluster: Arc<dyn Cluster>,
         wait_max: Duration,
@@ -144,7 +144,7 @@ impl ExistingKeys {
     async fn read_span(&self) -> Result<Digests, Error> {
         let last = self.next_slot.saturating_add(self.span_length).min(SLOTS) - 1;
         let (sender, mut batches) = mpsc::channel::<Digests>(1);
-        // This read is not for a backup, so it has no backup number.
+        // Only a backup that is being taken has a number, which it gets by registering with the nodes.
         let backup_number = None;
         let reading = AbortOnDropHandle::new(tokio::spawn(self.reader.clone().read(
             self.next_slot..=last,

@@ -63,7 +63,7 @@ pub(crate) struct SyncState {
     existing: ExistingKeys,
     /// A backup is sorted by hash slot, but only roughly: its keys can be out of order by up to this many slots.
     span_slots: u16,
-    /// In all hash slots below this one, the keys that the backup lacks have been deleted from the cluster.
+    /// In all hash slots below this number, the keys that the backup lacks have been deleted from the cluster.
     deleted_below_slot: u16,
     /// Source code of the function libraries in the files that have been read so far.
     libraries: Vec<Bytes>,
@@ -106,8 +106,9 @@ impl Loader {
                 _ if self.only_missing => WriteMode::IfAbsent,
                 None => WriteMode::Replace,
                 Some(sync) => {
-                    // The rest of the backup has no keys in the slots below this one.
+                    // All of the backup's keys in the slots below `read_below_slot` have been read.
                     let read_below_slot = (key_of(&item).slot() + 1).saturating_sub(sync.span_slots);
+                    // Delete in steps of at least `span_slots` slots.
                     if read_below_slot >= sync.deleted_below_slot + sync.span_slots {
                         // Wait for in-flight writes. A large collection is first written under a temporary key, and
                         // `delete_missing` would delete that key because the backup lacks it.
@@ -232,7 +233,7 @@ fn read_items(
         if !wanted(&item) {
             continue;
         }
-        // Fields or members of this key have their own expiry times, which the cluster cannot store.
+        // `lost_expiries` counts this key's fields or members whose own expiry times the cluster cannot store.
         if file.lost_expiries() > 0 {
             keys_with_lost_expiries += 1;
             if keys_with_lost_expiries <= LOGGED_KEYS_MAX {
@@ -285,12 +286,13 @@ async fn put(
     _permit: OwnedSemaphorePermit,
 ) -> Result<(), Error> {
     let was_tried = AtomicBool::new(false);
+    // Returns `false` if `IfAbsent` has kept an existing value.
     let put = || async {
         match mode {
             WriteMode::Replace => dataset::put(&*store, &item).await?,
             WriteMode::IfAbsent => {
                 let is_retry = was_tried.swap(true, Relaxed);
-                // An earlier attempt whose reply was lost may have written the value that exists now.
+                // On a retry, an equal value counts as written: an earlier attempt whose reply was lost may have stored it.
                 return Ok(dataset::put_if_absent(&*store, &item).await?
                     || is_retry && has_same_value(&*store, &item).await);
             }
@@ -336,7 +338,7 @@ fn is_same(item: &Item, (current, expires_at_ms): &(Value, Option<u64>)) -> bool
     item.expires_at_ms == *expires_at_ms && item.value.as_ref().is_ok_and(|value| value.is_same(current))
 }
 
-/// Returns whether the key has the same value in the cluster as in the backup.
+/// Returns whether the key has the same value in the cluster as in the backup. Unlike `is_same`, it ignores the expiry.
 async fn has_same_value(store: &dyn KeyValue, item: &Item) -> bool {
     let current = read_current(store, item).await;
     current.is_some_and(|(current, _)| item.value.as_ref().is_ok_and(|value| value.is_same(&current)))
@@ -384,7 +386,7 @@ mod tests {
             waiting.push(item);
         }
         let mut received = waiting.len();
-        assert!((1..=32).contains(&received), "{received} MiB wait to be written");
+        assert!((1..=32).contains(&received), "{received} items of 1 MiB were read ahead, expected 1 to 32");
         drop(waiting);
         while items.recv().await.is_some() {
             received += 1;

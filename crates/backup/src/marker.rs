@@ -37,10 +37,11 @@ pub struct RestoreMarker {
     /// ID of the run that wrote the marker, such as the UID of a Kubernetes Job. A retry with the same ID may resume the restore.
     #[serde(default)]
     pub run: String,
-    /// UID of the cluster that wrote the marker. It differs from the current UID if a new cluster has adopted the volumes.
+    /// UID of the cluster that wrote the marker. It differs from the current UID if the cluster was deleted, and a new cluster has
+    /// *adopted* (reused) its volumes.
     #[serde(default)]
     pub(crate) cluster: String,
-    /// Whether the cluster is being synchronized with a backup. Meanwhile, the cluster may contain parts of other backups.
+    /// Whether the cluster is being synchronized with a backup. If so, the cluster may still contain data from other backups.
     #[serde(default, rename = "equalizes")]
     pub(crate) is_synchronizing: bool,
     /// For a standby, the last backup that it was synchronized with.
@@ -101,7 +102,7 @@ impl RestoreMarker {
 }
 
 /// Reads the cluster's restore marker. The marker of an incomplete restore is ignored if it came with the volumes of another cluster.
-/// That restore must not be resumed, because clients may have written data since.
+/// That restore must not be resumed, because clients may have written data after it was interrupted.
 ///
 /// # Errors
 /// Fails with [`Error::Cluster`] if the read keeps failing for minutes.

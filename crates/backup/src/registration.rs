@@ -10,8 +10,8 @@ use crate::reader::POLL_INTERVAL;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a request to register or renew is retried. If it still fails while the cluster serves reads, the cluster accepts no
-/// writes, for example because its disks are full.
+/// How long a request to register or renew is retried. A cluster may serve reads but reject these requests indefinitely, because
+/// it accepts no writes, for example when its disks are full.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -24,7 +24,8 @@ pub(crate) async fn register(cluster: &dyn Cluster) -> Option<u64> {
     registered.inspect_err(|error| tracing::warn!(%error, "{UNREGISTERED_WARNING}")).ok()
 }
 
-/// Renews a backup's registration. Returns whether it is still registered, which means that all moved data has been retained so far.
+/// Renews a backup's registration. Returns whether the backup is still registered. If so, the nodes have retained all
+/// values that have moved so far.
 pub(crate) async fn renew(cluster: &dyn Cluster, number: Option<u64>) -> Result<bool, Error> {
     let Some(number) = number else { return Ok(false) };
     retry(|| cluster.renew_backup(number)).await

@@ -2,8 +2,9 @@
 //! backup started.
 //!
 //! A write is acknowledged when w copies are stored. If a replica is unreachable, its copy may be a hint on another member, and the
-//! replica is the hint's *target*. A replica is therefore not read while any member has undelivered hints for it. A member that has
-//! not responded may hold a hint that the backup does not know about, so one more replica is read for each such member.
+//! replica is the hint's *target*. A target lacks the write until the hint is delivered, so the backup does not read it until then.
+//! A member that has not responded may hold a hint that the backup does not know about, so one more replica is read for each such
+//! member.
 //!
 //! Members are identified by a UUID, their *incarnation*. A member is *gone* if its data is known to be destroyed.
 
@@ -32,13 +33,13 @@ impl PendingHints {
     /// Records a status that a member reported after the backup started.
     pub(crate) fn record(&mut self, member: Uuid, status: &MemberStatus) {
         match self.0.get_mut(&member) {
-            // Only remove targets. A target that the member's first status did not list has no hints from before the backup.
+            // Never add targets. If a target was not in the member's first status, its hints were written after the backup started.
             Some(targets) => targets.retain(|target| status.hint_targets.contains(target)),
             None => drop(self.0.insert(member, status.hint_targets.clone())),
         }
     }
 
-    /// Returns whether a member has responded, and has no hints from before the backup.
+    /// Returns whether a member has responded, and stores no hints from before the backup.
     pub(crate) fn is_settled(&self, member: Uuid) -> bool {
         self.0.get(&member).is_some_and(BTreeSet::is_empty)
     }
@@ -159,6 +160,7 @@ mod tests {
                     // Pairs of a replica and the node that stores the copy for it.
                     let copies: Vec<(u16, u16)> =
                         copies.map(|(replica, location)| (replica, [replica, 3, 4][location])).collect();
+                    // The two copies of an acknowledged write are always on different nodes.
                     if copies[0].1 == copies[1].1 {
                         continue;
                     }
@@ -178,7 +180,7 @@ mod tests {
                     // The write must be found whichever of the readable replicas are read.
                     let lacking =
                         readable.iter().filter(|replica| !copies.contains(&(replica.0, replica.0))).count();
-                    assert!(lacking < choice.needed, "{copies:?} are lost without {down}: {choice:?}");
+                    assert!(lacking < choice.needed, "may miss {copies:?} while node {down} is down: {choice:?}");
                 }
             }
         }

@@ -4,9 +4,10 @@
 //!   can be resumed. A *selective* restore loads only some keys, and has no marker.
 //! * A *standby* is a cluster without clients that *follows* another cluster: it restores each new backup of that cluster. It is
 //!   *promoted* when it stops following and may serve clients.
+//! * To *synchronize* a non-empty cluster with a backup is to write and delete keys until the cluster equals the backup.
 //!
-//! `store` reads and writes the keys of the cluster, and `cluster` queries its members. `from` is the source's URL and parsed
-//! location.
+//! The functions share some parameters. `store` reads and writes the keys of the cluster, and `cluster` queries its members. `from`
+//! is the source's URL and parsed location.
 
 use crate::cluster::Cluster;
 use crate::encryption::Identity;
@@ -44,7 +45,7 @@ pub struct RestoreOptions {
     /// deleted.
     pub may_replace: bool,
     /// An ID that all retries of this restore share. Without `may_replace`, an incomplete restore is resumed only if its ID is the
-    /// same. Otherwise clients may have written to the cluster in the meantime.
+    /// same. If the ID differs, clients may have written to the cluster between the two restores.
     pub run: String,
     /// Run as a standby: restore each newer backup of the same cluster until interrupted. A restore without this option promotes
     /// the standby.
@@ -93,8 +94,8 @@ pub async fn restore(
         // Write a file next to the backups, from which the original cluster learns that this standby has replaced it.
         Promotion::record(location, standby, &*store, progress).await;
     }
-    // A standby may follow a directory, but be promoted with the URL of one backup. Record the current URL, so that a repetition of
-    // this restore finds that it is done.
+    // A standby may follow a directory, but be promoted with the URL of one backup. Record the URL of this restore. If this
+    // restore is repeated, the URL then matches the marker, and nothing is restored twice.
     url.clone_into(&mut marker.from);
     marker.is_done = true;
     write_marker(&*store, &marker).await
@@ -114,6 +115,7 @@ async fn follow(
             "--follow deletes all keys that are not in the backups; block client access, and add --anew",
         )));
     }
+    // Whether the cluster has become a standby. Until it has, every permanent error ends the process.
     let mut has_started =
         read_marker(&**store).await?.is_some_and(|marker| !marker.is_done && marker.standby.is_some());
     loop {
@@ -121,8 +123,8 @@ async fn follow(
             Ok(Some(_)) => has_started = true,
             Ok(None) => return Err(Error::Invalid(progress.report().message)),
             Err(error) if error.is_permanent() && !has_started => return Err(error),
-            // The credentials may have been rotated, and only a new pod reads their Secret again. Exit with `Error::Cluster`, which
-            // counts as retryable.
+            // The credentials may have been rotated, and only a new pod reads their Secret again. So exit, but with
+            // `Error::Cluster`, which counts as retryable.
             Err(error @ (Error::Store(_) | Error::Credentials(_))) if error.is_permanent() => {
                 return Err(Error::Cluster(error.to_string()));
             }
@@ -191,6 +193,7 @@ async fn catch_up(
     }
     if !is_full {
         let report = progress.report();
+        // A matching key was written (`keys`), existed already (`kept`), or could not be written (`skipped`).
         return match report.keys + report.kept + report.skipped {
             0 => Err(Error::Invalid(no_match_message(&source, options))),
             _ => Ok(None),
@@ -279,8 +282,8 @@ async fn prepare(
     }))
 }
 
-/// Deletes all keys before a Redis RDB file is restored. A backup is sorted by hash slot, so it can instead be compared with the
-/// cluster to find the extra keys. An RDB file is unsorted. `from` is the URL of the restore whose keys are deleted.
+/// Deletes all keys before a Redis RDB file is restored. The cluster cannot be synchronized with an RDB file, because that requires
+/// keys that are sorted by hash slot, as in a backup. `from` is the URL of the incomplete restore whose keys are deleted.
 async fn clear_cluster(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
     tracing::warn!(from, "removing an earlier incomplete restore");
     progress.update(|report| report.message = format!("removing the incomplete restore of {from}"));
@@ -355,7 +358,7 @@ async fn synchronize(
     }
     marker.is_synchronizing = true;
     write_marker(&*loader.store, marker).await?;
-    // `span_slots` is the most hash slots by which keys in the files can be out of order.
+    // The files are only roughly sorted by hash slot: a key can be out of order by up to `span_slots` slots.
     let mut sync = SyncState::new(existing, manifest.span_slots);
     for file in &manifest.files {
         let location = directory.child(&file.name);

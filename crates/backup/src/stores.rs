@@ -1,6 +1,6 @@
-//! Opens the object store for a URL, with credentials and settings from environment variables only. If they contain no
-//! credentials, the *cloud identity* (an instance metadata service or a pod's token) is used, but only if
-//! `ANNULUS_CLOUD_IDENTITY` is `true`.
+//! Opens the object store for a URL, with credentials and settings from environment variables only. If the variables contain no
+//! credentials, `ANNULUS_CLOUD_IDENTITY` must be `true`. The client then uses the *cloud identity* of the machine or pod, which comes
+//! from an instance metadata service or from the pod's token.
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};

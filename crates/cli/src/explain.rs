@@ -85,7 +85,7 @@ fn describe_phase(phase: &str) -> &'static str {
     }
 }
 
-/// Appends the number of nodes and the replication factor, both as desired and as they are.
+/// Appends the desired number of nodes and replication factor, followed by the actual values.
 fn append_desired_state(text: &mut String, spec: &Value, status: &Value, ring: Option<&Ring>) {
     let nodes = spec["replicas"].as_i64().unwrap_or(DEFAULT_NODES);
     let n = spec["replicationFactor"].as_i64();
@@ -144,8 +144,8 @@ fn append_members(text: &mut String, ring: &Ring) {
     let mut moving: BTreeMap<_, (usize, usize)> = BTreeMap::new();
     for placement in &ring.partitions {
         let Some(pending) = &placement.pending else { continue };
-        // A moving partition has a second, pending list of replicas. It is the new list while that copies the data (`Filling`), and
-        // the old list after reads have switched (`Retiring`).
+        // A moving partition has two lists of replicas: `preference`, which serves reads, and `pending`. While the new replicas copy
+        // the data (`Filling`), `pending` is the new list. After reads have switched to them (`Retiring`), it is the old list.
         let (new, old) = match pending.phase {
             Phase::Filling => (&pending.list, &placement.preference),
             Phase::Retiring => (&placement.preference, &pending.list),

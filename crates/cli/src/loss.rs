@@ -1,4 +1,4 @@
-//! The `confirm-loss` command. A cluster reports data loss until an administrator confirms it.
+//! The `confirm-loss` command. A cluster reports data loss until an administrator confirms the loss.
 
 use crate::cluster::Kubernetes;
 use anyhow::Context;

@@ -38,6 +38,7 @@ pub fn status(resource: &DynamicObject) -> String {
             progress_bar(number("bytesMoved"), number("bytesTotal"))
         );
     }
+    // A cluster that does not require authentication is shown as "open".
     let conditions = status["conditions"].as_array().into_iter().flatten();
     for condition in
         conditions.filter(|condition| condition["type"] == "AuthRequired" && condition["status"] == "False")
@@ -50,7 +51,7 @@ pub fn status(resource: &DynamicObject) -> String {
     text
 }
 
-/// Formats the ring's members, with the number of partitions that each one owns, and the number of which it holds a replica.
+/// Formats the ring's members. `owns` counts the partitions that a member owns, and `holds` counts those that list it as a replica.
 pub fn ring(ring: &Ring) -> String {
     let quorums = &ring.quorums;
     let mut text = format!(

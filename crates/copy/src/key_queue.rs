@@ -35,7 +35,7 @@ impl KeyQueue {
         }
     }
 
-    /// Drops all keys and marks the queue as overflowed, which tells the consumer that any key may have been queued.
+    /// Drops all keys and marks the queue as overflowed. The consumer cannot tell which keys were dropped, so it must check every key.
     pub fn overflow(&mut self) {
         *self = Self { overflowed: true, ..Self::new(self.bytes_max) };
     }

@@ -33,7 +33,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Options {
     /// Finish as soon as all keys are copied and verified, without waiting for cutover.
     pub once: bool,
-    /// Copy into a cluster that has already completed a migration, or that contains other keys. Set by `--anew`.
+    /// Copy even if the cluster has already completed a migration, or contains other keys. Set by `--anew`.
     pub overwrite: bool,
     /// Allow deleting the data of another migration or restore that is incomplete. Set it only if the cluster has not served any
     /// client yet.
@@ -78,8 +78,8 @@ struct PreparedMigration {
     is_empty: bool,
     /// Whether this resumes an earlier attempt.
     is_resumed: bool,
-    /// Whether to continue even if the source has fewer than half as many keys as the cluster. Otherwise the copier assumes that the
-    /// source has lost its data, deletes nothing, and reports an error.
+    /// Whether to continue even if the source has fewer than half as many keys as the cluster. If this is false, the copier deletes
+    /// nothing in that case and reports an error, because the source has probably lost its data.
     may_shrink: bool,
 }
 
@@ -111,8 +111,8 @@ async fn prepare(
     }
     let marker = RestoreMarker::new(from, run, store.now_ms());
     write_marker(store, &marker).await?;
-    // A new run ID means that an administrator has deleted the Job, which is how they accept a source that has shrunk. An empty
-    // cluster never gets `may_shrink` this way: all its keys will come from this source, so a much smaller source has lost data.
+    // An administrator accepts a source that has shrunk by deleting the Job, so a new run ID sets `may_shrink`. An empty cluster is
+    // the exception. All its keys will come from the source, so if the source later has far fewer keys, the source has lost data.
     let may_shrink =
         overwrite || has_keys && marker_of_same_source.as_ref().is_none_or(|earlier| earlier.run != marker.run);
     Ok(Some(PreparedMigration {
@@ -148,8 +148,8 @@ async fn run(
             // A refusal is fatal only before the first successful connection. Later, the source is probably being reconfigured.
             SourceError::Refused(why) if !has_connected => {
                 let why = format!("the source refused a request: {why}");
-                // A resumed migration has connected before, so the password may have changed. Return `Cluster`, which is a transient
-                // error, because a restarted process reads the new password. `Invalid` is permanent.
+                // `Cluster` is a transient error, and `Invalid` is permanent. If the migration is resumed, the password may have
+                // changed since the earlier attempt. That is transient, because a restarted process reads the new password.
                 return Err(if is_resumed { Error::Cluster(why) } else { Error::Invalid(why) });
             }
             error => {

@@ -47,10 +47,10 @@ pub async fn write(
     let incoming =
         incoming.into_iter().map(|(key, incoming)| (key, downgrade(incoming, store.level()))).collect::<Vec<_>>();
     let started = Instant::now();
-    // Read before deleting, so that no tombstone is written for a key that does not exist. Read large collections too, so that
-    // only the differences are written.
+    // Read a large collection before writing it, so that only the differences are written.
     let needs_read = |incoming: &SourceValue| match incoming {
         SourceValue::Value { value, .. } => compare || value.element_count() >= LARGE_ELEMENTS_MIN,
+        // The source's value is missing or unsupported, so the key will be deleted. Reading avoids a tombstone for an absent key.
         _ => true,
     };
     let (to_read, unread): (Vec<_>, Vec<_>) = incoming.into_iter().partition(|(_, incoming)| needs_read(incoming));
@@ -99,7 +99,8 @@ fn downgrade(incoming: SourceValue, level: u32) -> SourceValue {
     }
 }
 
-/// Replaces a key's value in the cluster with `incoming`. If `current` is known, only the difference is written.
+/// Replaces a key's value in the cluster with `incoming`. If `current` is known, only the difference is written. The duration in
+/// the outcome is measured from `started`.
 async fn replace(
     store: &dyn KeyValue,
     key: &Key,

@@ -27,12 +27,12 @@ n = 3, Q = 1024 partitions. Members leave in the reverse order of joining. For e
   owners    first replicas that change node, divided by the least that an even distribution allows
   replicas  copies that a node has to receive, divided by the least that an even distribution allows
   max/mean  replicas of the fullest node after the change, divided by the mean
-  spacing   partitions whose list is not simply the next n owners (the claim only)
-The claim is exact; the others are measured on 65536 keys. Schemes:
+  spacing   partitions whose replicas are not simply the owners of n consecutive partitions (the claim only)
+The claim's figures are exact; the other schemes are measured on 65536 keys. Schemes:
   claim     Annulus without zones
   zones     Annulus with its members in three zones: replicas in distinct zones, balanced within each zone, so
             max/mean shows how uneven the zones are (5 members in 3 zones: 2 + 2 + 1)
-  modulo    hash mod S, and the next n - 1 nodes by number
+  modulo    hash modulo the number of nodes, and the next n - 1 nodes by number
   tokens    consistent hashing with 256 random tokens for each node (Karger 1997, Dynamo's strategy 1)
   jump      jump hash (Lamping and Veach 2014), and the next n - 1 nodes by number
 ";

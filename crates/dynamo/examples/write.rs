@@ -1,6 +1,6 @@
 //! Walks through one write with the `CASPaxos` protocol of `dynamo::transaction`: a leader and three in-memory replicas.
 //!
-//! The leader becomes the leader in a prepare round, reads the key, and proposes a *batch*: the writes that one Paxos round decides.
+//! The leader takes over with a prepare round, reads the key, and proposes a *batch*: the writes that one Paxos round decides.
 //! A key's `Object` is its value with a version vector. In a real node, `node/src/coordinator/slot/` sends the messages and
 //! `node/src/replica/transaction.rs` responds to them.
 //!
@@ -72,6 +72,7 @@ pub fn main() {
     let mut replicas = [Replica::default(), Replica::default(), Replica::default()];
     let members: Vec<MemberIndex> = (0..3).map(MemberIndex).collect();
     // Reads and proposals both need two of the three replicas. `placement_epoch` is the version of this replica list.
+    // A proposal waits for `preferred` replicas if that many are reachable, and never succeeds with fewer than `required`.
     let accepting = vec![AcceptQuorum { list: members.clone(), required: 2, preferred: 2 }];
     let lists = ReplicaLists { placement_epoch: 1, reading: (members, 2), accepting };
 
@@ -82,7 +83,7 @@ pub fn main() {
     let mut leader = Proposer::take_over(lists, ballot, force_accept_round);
     assert_eq!(run_round("prepare", &mut leader, &mut replicas), Step::TookOver);
 
-    // The leader's own copy of the key is empty. The replicas in this example ignore its hash.
+    // The leader's own copy of the key is empty. A real replica returns its copy only if `hash` differs, but these always return it.
     leader.read(vec![LocalCopy { item: Item { key: key.clone(), object: Bytes::new() }, hash: 0 }]);
     let Step::Read(found) = run_round("read", &mut leader, &mut replicas) else {
         unreachable!("two of three answer")

@@ -21,7 +21,7 @@ const LEAF_BITS: u32 = 16;
 /// Returns the index of a token's leaf, which is below [`LEAVES`].
 #[must_use]
 pub fn leaf(token: Token) -> usize {
-    // The shift leaves `LEAF_BITS` bits, so the cast cannot truncate.
+    // Only `LEAF_BITS` bits remain after the shift, so the cast cannot truncate.
     (token.0 >> (u64::BITS - LEAF_BITS)) as usize
 }
 
@@ -40,7 +40,7 @@ pub fn item_hash(storage_key: &[u8], object: &[u8]) -> u64 {
 }
 
 /// Returns the root hash of a sequence of leaves, such as the leaves of one partition, or of all partitions that two members
-/// share. The leaves may be empty.
+/// share. The sequence may be empty.
 #[must_use]
 pub fn root(leaf_sums: impl IntoIterator<Item = u64>) -> u64 {
     // Hash the sums in order instead of adding them. Otherwise differences in two leaves could cancel out.
@@ -50,8 +50,8 @@ pub fn root(leaf_sums: impl IntoIterator<Item = u64>) -> u64 {
 
 /// Returns the replicas that take part in anti-entropy for a partition: those that are expected to have its data.
 ///
-/// While the partition moves to other nodes, that includes the old replicas until they are retired. It excludes a new replica that
-/// is still copying the partition, because the move itself transfers that data and accounts for the cost.
+/// While the partition moves to other nodes, its old replicas take part until the move ends. A new replica does not take part while
+/// it is still copying the partition: anti-entropy would only transfer the same data again.
 #[must_use]
 pub fn participants(placement: &Placement) -> Vec<MemberIndex> {
     let mut replicas = placement.replicas();

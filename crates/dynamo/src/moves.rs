@@ -35,7 +35,7 @@ pub struct DesiredRing {
     pub quorums: Quorums,
     /// The members that should hold data. All others in the document are leaving.
     pub members: Vec<DesiredMember>,
-    /// Maximum rate at which each node sends, and receives, copied data, in bytes per second.
+    /// Each node's rate limit for copying, in bytes per second. It applies separately to sending and receiving.
     pub copy_bytes_per_second: u64,
     /// Whether client writes are refused, and how keys are evicted. Ignored below data level 5.
     pub policy: Policy,
@@ -129,7 +129,7 @@ pub enum Step {
 pub struct Change {
     /// Number of members that started to leave.
     pub leaving: usize,
-    /// Whether the target was recomputed: the assignment of partitions to owners that the moves work towards.
+    /// Whether the *target* was recomputed. The target assigns each partition an owner, from which its desired list is derived.
     pub retargeted: bool,
     /// Whether every partition was split.
     pub split: bool,

@@ -1,8 +1,10 @@
 //! The wait queue of the clients that are blocked on one key, for example in `BLPOP`, ordered by when they started to wait.
 //!
 //! One replica of the key maintains the queue. It wakes as many clients as the key has items, longest-waiting first. A woken client
-//! then has a short time to *arrive*: to submit its request to take an item. It must wait for the woken clients ahead of it to arrive
-//! first. If it finds nothing because another client was faster, it re-enters the queue at the same position.
+//! then has a short time to *arrive*: to submit its request to take an item. Woken clients must arrive in queue order. A client that
+//! finds nothing, because another client was faster, re-enters the queue at the same position.
+//!
+//! A key's *object* is its stored state.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +16,10 @@ pub const WAKEUP_TIMEOUT_MS: u64 = 100;
 /// A wait queue of blocked clients. `T` identifies a client.
 #[derive(Debug)]
 pub struct WaitQueue<T> {
-    /// The key is the position in the queue: `since_ms`, the Unix time at which the client started to wait, and the client.
+    /// The clients, by their position `(since_ms, client)`. `since_ms` is the Unix time at which the client started to wait.
     waiting: BTreeMap<(u64, T), Waiter>,
-    /// The hash of the key's stored state (its *object*) for which a client was woken but found nothing to take. No client is woken
-    /// while the key has this hash.
+    /// If a woken client found nothing to take, this is the hash that the key's object had at the wakeup. No client is woken while
+    /// the object has this hash.
     unusable_hash: Option<u64>,
     /// Set when a client is woken. It stays set after that client has left, until `expire_and_check_empty` recomputes it.
     has_woken: bool,
@@ -158,10 +160,10 @@ mod tests {
         queue.enter(30, "c", 30);
         assert!(queue.wake(0, 0, 30).is_empty() && !queue.has_woken());
         assert_eq!(queue.wake(1, 1, 31), ["a"]);
-        assert!(queue.wake(1, 1, 32).is_empty(), "the only item is reserved for a");
+        assert!(queue.wake(1, 1, 32).is_empty(), "the only item is reserved for client a");
         assert_eq!(queue.wake(2, 2, 33), ["b"]);
         queue.leave(10, "a");
-        assert!(queue.wake(1, 3, 34).is_empty(), "a took one item, and the other is reserved for b");
+        assert!(queue.wake(1, 3, 34).is_empty(), "client a took one item, and the other is reserved for client b");
         // Another client takes the item before b does. Client b re-enters at its old position.
         queue.enter(20, "b", 40);
         assert_eq!(queue.wake(1, 4, 41), ["b"]);
@@ -191,7 +193,7 @@ mod tests {
         assert!(!queue.must_wait(20, "b", 40), "a client that was not woken never waits");
         assert_eq!(queue.wake(2, 1, 50), ["a", "b"]);
         assert!(!queue.must_wait(10, "a", 51) && queue.must_wait(20, "b", 51) && !queue.must_wait(30, "c", 51));
-        assert!(!queue.must_wait(20, "b", 50 + WAKEUP_TIMEOUT_MS), "the wakeup of a has expired");
+        assert!(!queue.must_wait(20, "b", 50 + WAKEUP_TIMEOUT_MS), "client a's wakeup has expired");
         queue.mark_arrived(10, "a");
         assert!(!queue.must_wait(20, "b", 52));
         // Client a found nothing, and is woken again.

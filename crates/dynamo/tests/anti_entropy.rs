@@ -54,8 +54,9 @@ fn leaves_cover_all_tokens_once() {
     assert_eq!(next, None);
 }
 
-/// Member 3 replaces member 0. While the new list is *filling* (copying data), member 3 takes no part. In the *retiring* phase, the
-/// pending list is the old one, and the members of both lists take part.
+/// While a range of tokens moves to other nodes, it has a second, *pending* list of replicas. Here, member 3 is only in that list.
+/// A *filling* list has the new replicas, which are still copying the data, so member 3 takes no part in anti-entropy. A *retiring*
+/// list has the old replicas, which still have the data, so the members of both lists take part.
 #[test]
 fn filling_replica_is_excluded_from_anti_entropy() {
     let list = |members: [u16; 3]| members.map(MemberIndex).to_vec();

@@ -114,7 +114,8 @@ fn check_decoders(bytes: &Bytes, other: &Object) {
     }
 }
 
-/// Checks that applying a change of up to `VALUE_BYTES_MAX` allocates memory only in proportion to its inputs and result.
+/// Checks that applying a change allocates memory only in proportion to the inputs and the result. Skips changes that are larger
+/// than `VALUE_BYTES_MAX`.
 fn check_apply(change: &Change, object: &Object) {
     if change.bytes() > VALUE_BYTES_MAX {
         return;
@@ -209,7 +210,7 @@ fn random_ring(rng: &mut FuzzRng) -> Ring {
 
 /// Checks that any ring that parses also round-trips, and can be used for lookups.
 fn check_ring(text: &str) {
-    // serde buffers the fields of an object whose order it does not know, so the budget is larger.
+    // The budget is larger because serde buffers the fields of a JSON object when it cannot rely on their order.
     let Ok(ring) = with_memory_limit(4 * budget(text.as_bytes()), || from_json(text.as_bytes())) else { return };
     assert_eq!(from_json(to_json(&ring).as_bytes()).unwrap(), ring);
     let Some(view) = RingView::new(ring) else { panic!("a parsed ring has no view: {text}") };

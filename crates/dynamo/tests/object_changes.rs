@@ -6,6 +6,9 @@
 //!
 //! An `Actor` identifies a writer in the version vector. It consists of a node (`incarnation`) and a `birth` number, which the node
 //! changes whenever it may have lost its state for the key.
+//!
+//! `Object::change` applies a read-modify-write operation. It returns the new object (`None` if nothing was written) and an `Outcome`
+//! for the client. `Object::visible` returns the value that a client sees.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -122,8 +125,8 @@ impl Run {
     fn execute(&mut self, replica: usize, operation: &Operation, skew: u64) {
         let local = &self.replicas[replica];
         let actor = Actor { incarnation: replica as u64, birth: self.births[replica] };
-        // The timestamp follows the replica's skewed clock, but is later than every timestamp in the replica's object. Its last three
-        // digits are the unskewed clock, which makes it unique.
+        // The timestamp follows the replica's skewed clock, but is later than every timestamp in the replica's object. To make the
+        // timestamp unique, its last three digits are the unskewed clock.
         self.clock += 1;
         let earliest = local.object.max_timestamp().map_or(0, |newest| newest.0 / 1000 + 1);
         let timestamp = Hlc(earliest.max(self.clock.saturating_sub(skew)) * 1000 + self.clock);
@@ -239,7 +242,8 @@ impl Run {
         let mut total = None;
         for increments in by_actor.values() {
             let Some(last) = increments.last() else { continue };
-            // A `Set` or `Delete` that is newer than the actor's last increment discards all of them, even if it is concurrent.
+            // A `Set` or `Delete` that is newer than the actor's last increment discards all of the actor's increments, even those
+            // that are concurrent with it.
             if self.events[*last].timestamp < replaced_at {
                 continue;
             }
@@ -247,8 +251,8 @@ impl Run {
                 let is_replaced = known
                     .iter()
                     .any(|&event| replaces(&self.events[event]) && self.events[event].past.contains(&increment));
-                // An actor resets its sum if, when it increments, it knows of a `Set` or `Delete` that is newer than its previous
-                // increment. A reset discards all of the actor's earlier increments.
+                // Before each increment, an actor checks whether it knows of a `Set` or `Delete` that is newer than the actor's
+                // previous increment. If so, the actor resets its sum, which discards all of its increments so far.
                 let is_reset = increments[at + 1..].iter().any(|&later| {
                     let previous = increments.iter().take_while(|&&other| other != later).last();
                     previous.is_some_and(|&previous| {
@@ -510,7 +514,7 @@ fn expire_does_not_undo_concurrent_increment_or_set() {
     assert_eq!(visible_string(&expiring.merge(&added), 1000), None);
     let set = old.overwrite(actor_of(2), string("new", 20, None));
     let both = expiring.merge(&set);
-    assert_eq!(visible_string(&both, 1001).unwrap(), "new", "as if the expiry had been set just before");
+    assert_eq!(visible_string(&both, 1001).unwrap(), "new", "the concurrent SET must clear the expiry");
 }
 
 #[test]
@@ -567,9 +571,10 @@ fn conditional_replace_checks_value_and_keeps_expiry() {
         read: true,
     };
     let object = Object::default().overwrite(actor_of(1), string("a", 10, Some(500)));
-    let (none, outcome) =
+    let (written, outcome) =
         object.change(&replace("b", dynamo::object::Condition::Absent), write_context(1, 20, 20));
-    assert!(none.is_none());
+    assert!(written.is_none());
+    // `done` is whether the replacement was applied, and `before` is the old value, which `read: true` requests.
     assert_eq!(outcome, Outcome::Replaced { done: false, existed: true, before: Some("a".into()) });
     let after =
         changed(&object, &replace("b", dynamo::object::Condition::Equal("a".into())), write_context(1, 20, 20));

@@ -4,9 +4,12 @@
 //! version vector. The vector has an *entry* for each writer (*actor*), with a counter of the actor's writes (*events*). An actor
 //! is identified by a node's `incarnation`, and by a `birth` number that the node never reuses.
 //!
-//! A plain object is encoded as: version 1, the number of entries, and the entries. An entry is: incarnation (8 bytes), birth,
-//! counter, the number of values, and the values. A value is: flags (1 = tombstone, 2 = expires), timestamp (8 bytes), the expiry
-//! if any, and, unless it is a tombstone, length and bytes. Numbers other than incarnations and timestamps are LEB128 varints.
+//! A *plain* object has only the vector and siblings. Numbers other than incarnations and timestamps are LEB128 varints:
+//!
+//! * Plain object: version 1, the number of entries, and the entries.
+//! * Entry: incarnation (8 bytes), birth, counter, the number of values, and the values.
+//! * Value: flags (1 = tombstone, 2 = expires), timestamp (8 bytes), the expiry if any, length, and bytes. A tombstone has no length
+//!   or bytes.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -39,7 +42,7 @@ fn sample() -> Object {
 }
 
 /// A structured object (version 2), which also has state other than siblings. It merges three concurrent writes: a hash with an
-/// incremented field and an expiry, a set, and a counter.
+/// incremented field and an expiry, a set, and an integer as written by `INCR`.
 fn structured() -> Object {
     let writer = |birth, timestamp| WriteContext {
         actor: Actor { incarnation: 0x1122_3344_5566_7788, birth },
@@ -73,8 +76,8 @@ fn structured_object_format_is_stable() {
         &[2],
         &stamp(7),
         &[0x80, 0x01],
-        // The counter has one *tally*: an actor, the timestamp and sum of its increments (zigzag-encoded, so 2 means +1), and the
-        // timestamp and sum of those that were cleared.
+        // The integer has one *tally*: an actor, the timestamp and sum of that actor's increments (zigzag-encoded, so 2 means +1),
+        // and the timestamp and sum of the increments that were cleared.
         &[1],
         &incarnation,
         &[0xae, 0x02],
@@ -111,7 +114,7 @@ fn plain_object_and_context_formats_are_stable() {
     let incarnation = [0x88, 0x77, 0x66, 0x55, 0x44, 0x33, 0x22, 0x11];
     let expected: Vec<u8> = [
         &[1, 2][..],
-        // The actor with birth 300: three events, and the values of the third and the second.
+        // The actor with birth 300: three events, and two values. The value of event 3 precedes that of event 2.
         &incarnation,
         &[0xac, 0x02, 3, 2],
         &[2],
@@ -140,7 +143,7 @@ fn plain_object_and_context_formats_are_stable() {
 
 #[test]
 fn single_value_overhead_is_under_forty_bytes() {
-    // The birth of a node that has been writing for years, a 1 kB value, and an expiry.
+    // The birth is as large as on a node that has been writing for years. The value has 1 kB and an expiry.
     let actor = Actor { incarnation: u64::MAX, birth: 1 << 50 };
     let value = Value { expires_at_ms: Some(1 << 41), ..bytes_value(&[7; 1000]) };
     let object = Object::default().put(actor, &Context::default(), value);
@@ -170,7 +173,7 @@ fn corrupt_input_yields_specific_errors() {
     assert_eq!(decode(&[&encoded[..], &[0]].concat()), Err(CodecError::Trailing(1)));
     // An entry count in two bytes where one is enough.
     assert_eq!(decode(&[1, 0x80, 0x00]), Err(CodecError::NotCanonical));
-    // Births whose varint ends in the byte `top`. Only 1 is valid: 2 needs 65 bits, and 0x81 announces an eleventh byte.
+    // `top` is the tenth byte of the birth's varint. 1 is valid, but 2 needs 65 bits, and 0x81 announces an eleventh byte.
     let birth = |top: u8| [&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0][..], &[0xff; 9], &[top, 1, 0]].concat();
     let (incarnation, trust_all) = (0, |_: Actor| true);
     assert_eq!(decode(&birth(1)).unwrap().own_actor(incarnation, trust_all).unwrap().birth, u64::MAX);
@@ -198,7 +201,7 @@ fn corrupt_input_yields_specific_errors() {
     assert_eq!(decode(&object(&[entry(1, &unknown_flag)])), Err(CodecError::NotCanonical));
 }
 
-/// Counts and lengths that exceed the input must be rejected before allocation. These would require exabytes.
+/// Counts and lengths that exceed the input must be rejected before allocation. The ones in this test would require exabytes.
 #[test]
 fn large_counts_allocate_nothing() {
     let varint_max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];

@@ -4,8 +4,8 @@
 //! An object identifies a write by a *dot*: an actor and a counter. An *actor* is a node's ID (`incarnation`) plus a `birth` number,
 //! which the node renews after it loses state. A *context* is the version vector that a client reads and passes to its next write.
 //!
-//! The oracle uses none of these. For every write, it records the set of writes that the client had seen. For every replica, it
-//! records the set of known writes, whose maximal elements are the siblings.
+//! The oracle uses no dots, actors or contexts. For every write, it records the set of writes that the client had seen. For every
+//! replica, it records the set of known writes, whose maximal elements are the siblings.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -20,7 +20,7 @@ const FALLBACK_INCARNATION: u64 = 99;
 /// Maximum number of version vector entries that one step prunes.
 const PRUNED_ENTRIES_MAX: usize = 5;
 
-/// Writes are numbered in the order in which they happen. The number is also the written value.
+/// A write, identified by its sequence number. `value_of` derives the written value and its timestamp from this number.
 type Event = u64;
 type History = BTreeSet<Event>;
 
@@ -49,7 +49,7 @@ enum Step {
     Restart { replica: usize },
     /// A replica makes its current state durable.
     Save { replica: usize },
-    /// A replica drops the partition. Its earlier writes may come back from other replicas.
+    /// A replica deletes its copy, as when the key moves to other nodes. Its earlier writes may come back from other replicas.
     Wipe { replica: usize },
     /// The replica `leader` prunes its obsolete version vector entries. The pruning reaches only the replicas whose bits are set
     /// in `reached`.
@@ -140,7 +140,8 @@ impl World {
         own.unwrap_or_else(|| Actor { incarnation, birth: self.next_birth() })
     }
 
-    /// Models how `dynamo::collect` prunes version vector entries: only once every replica has replaced the writes of those entries.
+    /// Models how `dynamo::collect` prunes version vector entries. It prunes an entry only after every replica has replaced the
+    /// entry's writes, and has saved that state.
     fn prune(&mut self, leader: usize, reached: u8) {
         let is_replica = |incarnation| incarnation < REPLICAS as u64;
         let prunable = self.replicas[leader].current.object.prunable_entries(is_replica, PRUNED_ENTRIES_MAX);
@@ -275,7 +276,8 @@ proptest! {
         }
     }
 
-    /// The winner is the sibling with the highest timestamp, even if it is a tombstone or has expired.
+    /// The winner is the sibling with the highest timestamp, even if it is a tombstone or has expired. In those two cases, the key
+    /// has no `visible` value.
     #[test]
     fn the_last_writer_is_the_newest_sibling(steps in prop::collection::vec(step(), 1..60), now_ms in 0u64..60) {
         let mut world = World::default();

@@ -4,8 +4,9 @@
 //! that its causal `Context` covers, and `overwrite` replaces all values in the object. gRPC clients read all siblings, whereas
 //! Redis clients see only the value with the latest timestamp (`Hlc`).
 //!
-//! An `Actor` has one counter in the version vector. It consists of an `incarnation`, which identifies a node's data directory,
-//! and a `birth`. A node takes a new birth whenever it may have lost its state for the key, so that no counter restarts.
+//! An `Actor` is a writer with its own counter in the version vector. An actor consists of an `incarnation`, which identifies a node's
+//! data directory, and a number called its `birth`. Whenever a node may have lost its state for the key, it takes a new birth, and so
+//! becomes a new actor. This ensures that no actor's counter ever restarts.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -180,7 +181,7 @@ fn hash_expires_with_its_last_field() {
 #[test]
 fn obsolete_version_vector_entries_can_be_pruned() {
     let write_context = |birth, level| {
-        // Real incarnations have the top bit set.
+        // Real incarnations start with the bits `10`. `for_transactions` inverts all bits, and `01` marks a transaction's actor.
         let incarnation = 1 << 63;
         let actor = Actor::for_transactions(incarnation, birth);
         WriteContext { actor, timestamp: Hlc::from_wall(birth), now_ms: birth, level }
@@ -208,8 +209,8 @@ fn obsolete_version_vector_entries_can_be_pruned() {
     assert_eq!(Object::decode(pruned.encode()), Ok(pruned));
 }
 
-/// Births start at a random number after each restart, so old births may be higher. A node does not trust actors from before the
-/// restart, and must reuse its new actor even if that has the lower birth.
+/// Births start at a random number after each restart, so a node's old actor (birth 7) may have a higher birth than its new actor
+/// (birth 3). The node must still reuse the new actor, because it does not trust actors from before the restart.
 #[test]
 fn node_reuses_its_trusted_actor_despite_higher_old_births() {
     let old = Object::default().put(Actor { birth: 7, ..A }, &Context::default(), value("old", 1));

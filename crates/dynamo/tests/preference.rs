@@ -55,7 +55,8 @@ fn naive_list(
 
 #[test]
 fn lists_match_the_example_in_the_dynamo_paper() {
-    // Nodes A…E clockwise. Key K lies between A and B, L between B and C: with n = 3, K is at B, C, D and L at C, D, E.
+    // Members 0 to 4 are the nodes A to E, clockwise. Key K lies between A and B, so its three replicas are B, C and D. A key
+    // between B and C is stored on C, D and E.
     let owners = members(&[0, 1, 2, 3, 4]);
     let [between_a_and_b, between_b_and_c] = [1, 2];
     assert_eq!(preference_list(&owners, between_a_and_b, 3, &no_zones), members(&[1, 2, 3]));

@@ -123,7 +123,7 @@ fn the_low_bits_of_a_token_are_siphash_1_3() {
     for (length, output) in SIPHASH_1_3.into_iter().enumerate() {
         let message: Vec<u8> = (0..length).map(|byte| byte as u8).collect();
         let token = Token::of(&reference_key(), &message);
-        assert_eq!(token.0 & low_bits, output & low_bits, "of {length} bytes");
+        assert_eq!(token.0 & low_bits, output & low_bits, "wrong hash for the message of {length} bytes");
         assert_eq!(token.slot(), slot(&message));
     }
 }

@@ -21,12 +21,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// Disk space that a compaction should leave free for memtable flushes, journals and small metadata records.
+/// Disk space that a compaction should leave free for memtable flushes, journals and small metadata records. A running compaction
+/// is aborted if less than half of this space is free.
 pub(super) const HEADROOM_BYTES: u64 = 16 << 20;
-/// Maximum number of tables below level 0 that a leveled compaction is expected to merge. fjall's actual limit is 50. In a
-/// simulation of its choices, with 1,200 tables and uniformly distributed keys, 6% of the compactions merged more than 12 tables,
-/// and the largest merged 31. Reserving space for such rare compactions would make unsharded stores read-only. The limit does
-/// not matter for shards, because a sharded store reserves space for compacting a whole shard.
+/// Maximum number of tables outside level 0 that a leveled compaction is expected to merge. fjall may merge up to 50, but large
+/// merges are rare. In a simulation with 1,200 tables and uniformly distributed keys, 6% of the compactions merged more than 12
+/// tables, and the largest merged 31. If space were reserved for these rare cases, an unsharded store would become read-only with
+/// much of its disk still free. This estimate does not apply to shards: a sharded store reserves space to compact a whole shard.
 const MERGED_TABLES_MAX: u64 = 12;
 /// A compaction checks the disk each time it has processed this many bytes.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;

@@ -23,8 +23,8 @@ const VERSION_FILE: &str = "version";
 /// The file that lists the keyspace IDs of the *shards*. At data level 5, a node's data is split from one keyspace into several
 /// shards.
 const SHARDS_FILE: &str = "shards";
-/// Number of keyspaces in a store that version 0.1.0 created. Such a store has every [`Keyspace`] except `Slots`, plus fjall's
-/// internal keyspace, so the total equals the number of variants.
+/// Number of keyspaces in a store that version 0.1.0 created. Such a store lacks [`Keyspace::Slots`], but the count includes fjall's
+/// internal keyspace. It therefore equals the number of [`Keyspace`] variants.
 const KEYSPACES_MIN: usize = Keyspace::ALL.len();
 /// fjall starts a new journal once the current one exceeds this size, so every journal but the newest has at least this size.
 pub(super) const SEALED_JOURNAL_BYTES_MIN: u64 = 64_000_000;
@@ -54,7 +54,7 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<TornCommit>, OpenError>
     fs::metadata(&version).map_err(read_error(&version))?;
     let last_synced = SyncedCommit::read(directory);
     let shards = read_shard_keyspaces(directory);
-    // Every version that records its last synced commit also creates `Keyspace::Slots`.
+    // Every Annulus release that records its last synced commit also creates `Keyspace::Slots`.
     let requires_slots = last_synced.is_some();
     let tables = inspect_keyspaces(&directory.join("keyspaces"), requires_slots, &shards)?;
     let torn = inspect_journals(directory, last_synced)?;
@@ -100,7 +100,8 @@ fn inspect_journals(directory: &Path, last_synced: Option<SyncedCommit>) -> Resu
     if let Some(last_synced) = last_synced.filter(|last_synced| last_synced.journal > newest) {
         return Err(missing(last_synced.journal));
     }
-    // The oldest journal may be missing too. That is an error if some of its entries have not been flushed to tables.
+    // A lost oldest journal leaves no gap. `NeededJournal` detects the loss: it names a journal that had entries which were not yet
+    // flushed to tables.
     if let Some(needed) = NeededJournal::read(directory)
         && !numbers.contains(&needed.journal)
         && needed.is_needed(directory)?
@@ -114,7 +115,7 @@ fn inspect_journals(directory: &Path, last_synced: Option<SyncedCommit>) -> Resu
             open_on_disk(&path).and_then(|file| read_journal(file, last_seqno)).map_err(read_error(&path))?;
         let corrupt =
             |problem: String| Err(OpenError::Corrupt(format!("the journal {} {problem}", path.display())));
-        // `parsed.tail` describes the rest of the journal, from this offset on.
+        // `parsed.tail` describes what follows the valid commits: zeros, a torn commit, or damage followed by a complete commit.
         let offset = parsed.valid_bytes;
         last_seqno = parsed.last_seqno;
         if let Tail::Commit(next) = parsed.tail {
@@ -134,7 +135,7 @@ fn inspect_journals(directory: &Path, last_synced: Option<SyncedCommit>) -> Resu
 }
 
 /// Reads the manifest of each keyspace, and checks that its tables exist. The keyspaces in `shards` must exist.
-/// `Keyspace::Slots`, which the oldest stores lack, must exist only if `requires_slots` is set.
+/// `Keyspace::Slots`, which the oldest stores lack, is required only if `requires_slots` is set.
 fn inspect_keyspaces(
     directory: &Path,
     requires_slots: bool,

@@ -68,7 +68,7 @@ impl SplitBoundary {
             (Some(shard), intersect(&first_key(shard), [next_shard_start.as_ref(), boundary]))
         });
         let in_unsharded_tree = boundary.map(|boundary| (None, intersect(boundary, [None, None])));
-        // An empty part has no bounds.
+        // Omit empty parts, for which `bounds` returns `None`.
         in_shards.chain(in_unsharded_tree).filter(|(_, part)| part.bounds().is_some())
     }
 
@@ -96,7 +96,7 @@ pub(super) fn token_range(shard: usize) -> RangeInclusive<u64> {
     first..=first | u64::MAX >> SHARD_BITS
 }
 
-/// Returns a key outside a shard's range. It can be written to the shard as a marker, because reads never look for it there.
+/// Returns a key outside a shard's range. The shard can store a dummy entry under this key, because reads never look for it there.
 pub(super) fn out_of_range_key(shard: usize) -> &'static [u8] {
     if shard == 0 { &[u8::MAX] } else { &[0] }
 }

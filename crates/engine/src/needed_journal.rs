@@ -39,8 +39,9 @@ impl NeededJournal {
         Some(Self { journal, versions: versions.to_vec() })
     }
 
-    /// Writes the record without syncing it. That is safe: an outdated record cannot cause a false alarm, because it has no effect
-    /// once its trees have newer versions. A lost record only means that the loss of a journal may go undetected.
+    /// Writes the record without syncing it, so a crash may leave an outdated record or none. An outdated record cannot cause a false
+    /// alarm: if fjall has deleted the journal, all listed trees have newer versions, so the record has no effect. Without a record,
+    /// the loss of a journal may go undetected.
     pub(super) fn write(&self, directory: &Path) {
         let _ =
             fs::write(directory.join(FILE_NAME), encode_numbers(&[&[self.journal], &self.versions[..]].concat()));

@@ -18,8 +18,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 /// Number of fjall's background threads. They rotate journals, maintain [`Keyspace::Meta`], finish recovery, and flush any memtable
-/// that outgrows fjall's limit. One thread is too few: the threads queue work for each other through a bounded channel, so it could
-/// deadlock. With two threads, fjall runs compactions on only one of them.
+/// that outgrows fjall's limit. The threads queue work for each other through a bounded channel, so a single thread could deadlock
+/// when that channel is full. With two threads, fjall runs compactions on only one of them.
 const WORKER_THREADS: usize = 2;
 /// Maximum number of cached file descriptors.
 const FILES_MAX: usize = 900;
@@ -40,7 +40,8 @@ pub(super) fn create(directory: &Path) -> Result<(), fjall::Error> {
     Ok(File::open(directory.parent().unwrap_or(Path::new("/")))?.sync_all()?)
 }
 
-/// Opens an existing store. If `is_read_only` is set, fjall starts no background work.
+/// Opens an existing store. `is_read_only` means that the disk has no space for a compaction. fjall then starts no background work,
+/// but still accepts commits, such as those that a node makes at startup.
 pub(super) fn open(
     directory: &Path,
     cache_bytes: u64,
@@ -96,10 +97,10 @@ fn open_trees(database: Database) -> Result<Option<OpenedTrees>, fjall::Error> {
     Ok(Some(OpenedTrees { spaces, shards: trees.into(), boundary, database }))
 }
 
-/// Flushes each tree that has more than two sealed memtables after recovery. fjall blocks commits to a tree with four, and a
-/// read-only store has no background threads to flush them, so a commit would block forever.
+/// Flushes each tree that has more than two sealed memtables after recovery. fjall blocks commits while a tree has four sealed
+/// memtables. A read-only store has no background threads that flush, so without this function a commit could block forever.
 fn flush_recovered(opened: &OpenedTrees) -> Result<(), fjall::Error> {
-    // A flush may drop overwritten versions below this sequence number.
+    // A flush may drop the overwritten versions below a given sequence number. With zero, it drops none.
     let keep_all_versions = 0;
     let trees = opened.spaces.iter().chain(opened.shards.get().into_iter().flatten());
     for keyspace in trees.map(|tree| &tree.keyspace).filter(|keyspace| keyspace.sealed_memtable_count() > 2) {

@@ -3,6 +3,8 @@
 //! The trees are in one database of fjall, an LSM library that calls a tree a keyspace and its write-ahead log a journal. Each
 //! [`Keyspace`] has one tree. The tree of [`Keyspace::Data`] is the *unsharded tree*. At data level 5, a background task, the
 //! *split*, moves its entries in key order to 16 other trees, the *shards*. Keys below the [`SplitBoundary`] have been moved.
+//!
+//! A *commit* atomically applies a list of [`Change`]s, each of which puts or removes one key.
 
 use crate::corruption::{self, is_corruption};
 use crate::engine::{Change, EngineError, Keyspace, ScanRange};
@@ -22,8 +24,8 @@ use std::time::Duration;
 const FLUSH_ABOVE_BUFFERS: u64 = 3;
 /// When the active and the flushing memtables together exceed this multiple of `write_buffer_bytes`, commits stall.
 const STALL_ABOVE_BUFFERS: u64 = 5;
-/// Commits also stall while any memtable exceeds this size. The limit leaves space for the largest commit below 64 MiB, at
-/// which fjall would flush the memtable itself.
+/// Commits also stall while any memtable exceeds this size. At 64 MiB, fjall would flush the memtable itself. With this
+/// limit, even the largest commit leaves the memtable below 64 MiB.
 const STALL_ABOVE_BYTES: u64 = 46 << 20;
 /// A tree with this many runs in level 0 is not flushed. At 30 runs, fjall would block a commit that holds the writer lock.
 const LEVEL_0_RUNS_MAX: usize = 27;
@@ -51,7 +53,7 @@ pub(super) struct Store {
     pins: Mutex<Vec<Weak<SeqNo>>>,
     /// The tree of each [`Keyspace`].
     spaces: [Tree; 4],
-    /// Set before the split moves its first key.
+    /// Initialized before the split moves its first key.
     pub(super) shards: OnceLock<Vec<Tree>>,
     pub(super) database: Database,
 }
@@ -231,7 +233,7 @@ impl Store {
         let mut written: Vec<&Tree> = Vec::new();
         for change in changes {
             let tree = self.tree_for_key(change.space(), change.key(), &boundary);
-            // Copied, so that a small value does not retain the large buffer that it was received in.
+            // Pass slices, which the batch copies. Otherwise a small value would retain the large buffer that it was received in.
             match change {
                 Change::Put { key, value, .. } => batch.insert(&tree.keyspace, key.as_ref(), value.as_ref()),
                 Change::Remove { key, .. } => batch.remove(&tree.keyspace, key.as_ref()),
@@ -310,10 +312,10 @@ impl Store {
     /// Returns the tree to flush now, if any. All trees share one memory budget, and flushing the largest memtable creates the
     /// fewest tables.
     pub(super) fn next_flush(&self) -> Option<&Tree> {
-        // The largest memtable may have to wait for a compaction of its tree. Flushing memtables of at most `bytes_min` in the
-        // meantime would free too little memory.
+        // The flush of the largest memtable may have to wait for a compaction of its tree. Smaller memtables can be flushed in the
+        // meantime, but those of at most `bytes_min` would free too little memory.
         let (is_over_budget, bytes_min) = (self.is_over_budget(), self.largest_memtable_bytes() / 16);
-        // During a full compaction, level 0 can take only a few more tables.
+        // During a full compaction, level 0 can take only a few more tables. Such a tree is flushed only if it `is_oversized`.
         let is_worth_flushing =
             |tree: &Tree| tree.memtable_bytes.load(Relaxed) > bytes_min && !tree.is_compacting_fully.load(Relaxed);
         let candidates =
@@ -359,6 +361,7 @@ impl Store {
 
     /// Converts a read error. If it indicates corruption, marks the engine as broken and makes the next start verify all tables.
     pub(super) fn handle_read_error(&self, error: &fjall::Error) -> EngineError {
+        // `set_broken` returns `false` if the store was already broken.
         if is_corruption(error) && self.lifecycle.set_broken() {
             tracing::error!(%error, "stored data cannot be read; all data will be verified at the next start");
             corruption::write_marker(&self.directory, &format!("stored data could not be read: {error}"));

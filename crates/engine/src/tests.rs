@@ -1,8 +1,9 @@
 //! Tests of space reclamation and of the *split*, which moves all data from one LSM tree, the *unsharded tree*, to 16 trees, the
 //! *shards*. The tests measure the actual files on disk.
 //!
-//! The engine is built on fjall, an LSM library that calls a tree a keyspace and its write-ahead log a journal. The engine acts on
-//! the reports of `report_live_data`: it estimates garbage from the size of the live data, and starts the split if a report allows it.
+//! The engine is built on fjall, an LSM library that calls a tree a keyspace and its write-ahead log a journal. The tests call
+//! `report_live_data` to tell the engine how much data is live, as a node does. The engine estimates its garbage from such a report,
+//! and starts the split if the report has `may_split` set.
 
 use crate::inspection::list_journals;
 use crate::layout::{SHARDS, SplitBoundary};
@@ -168,7 +169,7 @@ fn compression_does_not_hide_garbage() {
     model.write(0..4000, |number| Some(random_bytes(number, 4000).repeat(4).into()));
     let bytes_before = model.table_bytes();
     model.write((0..4000).filter(|number| number % 3 > 0), |_| None);
-    assert!(bytes_before < model.live_data(0..=u64::MAX).bytes, "the tables are smaller than the remaining data");
+    assert!(bytes_before < model.live_data(0..=u64::MAX).bytes, "compression must outweigh the deleted data");
     model.wait_until("the deleted values are freed", |model| model.table_bytes() < bytes_before / 2);
     model.verify(0..4000);
 }
@@ -346,7 +347,7 @@ fn scans_never_see_part_of_a_commit_while_shards_are_flushed() {
 }
 
 /// fjall deletes a journal only when each tree's tables contain an entry at least as new as that tree's entries in the journal.
-/// Compaction can drop all such entries if the last writes to a tree were deletions.
+/// If the last writes to a tree were deletions, compaction can drop all such entries, and fjall would then keep the journal.
 #[test]
 fn journals_are_deleted_even_if_the_last_writes_to_a_tree_were_deletions() {
     for may_split in [false, true] {
@@ -360,6 +361,7 @@ fn journals_are_deleted_even_if_the_last_writes_to_a_tree_were_deletions() {
         drop(model.engine);
         let options = FjallOptions { journal_bytes_max: 0, ..FjallOptions::default() };
         model.engine = FjallEngine::open(&model.directory, &options).unwrap();
+        // Write enough to make fjall start a new journal, so that journal 0 can be deleted.
         let value = Bytes::from(vec![1; 8 << 20]);
         (0..20).for_each(|_| model.write([1], |_| Some(value.clone())));
         model.wait_until(

@@ -11,7 +11,7 @@ use rustls::pki_types::UnixTime;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Validity period of the CA certificate. The CA's key never leaves the operator's Secret.
+/// Validity period of the CA certificate. It can be long, because the CA's private key is stored only in the operator's Secret.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Certificates are backdated by this much, to tolerate clock skew.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);

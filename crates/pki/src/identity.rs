@@ -74,7 +74,7 @@ impl Identity {
     /// Returns the client configuration for connections from a member to a node.
     ///
     /// # Errors
-    /// Fails with [`PkiError::Certificate`] if the crypto provider does not support TLS 1.3, which the built-in provider does.
+    /// Fails with [`PkiError::Certificate`] if the crypto provider does not support TLS 1.3. The built-in provider supports it.
     pub fn mtls_client_config(&self) -> Result<ClientConfig, PkiError> {
         let builder =
             ClientConfig::builder_with_provider(self.provider.clone()).with_protocol_versions(&[&TLS13])?;

@@ -1,10 +1,11 @@
 //! A cluster's public key infrastructure: its certificate authority (CA), its members' certificates, and ring signatures.
 //!
-//! Each cluster has its own [`Authority`], whose private key only the operator has. It issues certificates to the cluster's *members*,
-//! which here are the nodes and the operator. A certificate names the cluster and the member's [`Role`]. [`Identity`] turns it into
-//! rustls configurations that accept only peers of the same cluster. A member receives its credentials as one [`Bundle`] of files,
-//! which [`ReloadableCredentials`] reloads at run time. To applications, a node can instead present a [`ServerCertificate`] from a CA
-//! that those applications already trust.
+//! Each cluster has its own [`Authority`], whose private key only the operator has. The authority issues certificates to the
+//! cluster's *members*, which here are the nodes and the operator. A certificate names the cluster and the member's [`Role`].
+//! [`Identity`] turns the certificate into rustls configurations that accept only peers of the same cluster. A member receives its
+//! credentials as one [`Bundle`] of files, which [`ReloadableCredentials`] reloads at run time.
+//!
+//! Instead of its member certificate, a node can present to applications a [`ServerCertificate`] from a CA that they already trust.
 //!
 //! The operator signs each version of the hash ring with its [`RingSigner`], and members verify the signature with [`RingKeys`].
 //!

@@ -1,7 +1,8 @@
 //! Tests of validating and renewing credentials.
 //!
 //! An `Authority` is a cluster's CA. A `Bundle` holds a node's credential files: its certificate and key, the trusted CAs, and the
-//! public keys that are trusted to sign rings. An `Identity` is a bundle that has been validated.
+//! public keys that are trusted to sign rings. An `Identity` is a bundle that has been validated. A `ServerCertificate` is
+//! the certificate that a node presents to clients.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 use annulus_pki::{
@@ -37,7 +38,7 @@ fn certificate_is_valid_only_in_its_cluster_and_until_it_expires() {
     assert!(identity.check(day(29)).is_ok());
     assert!(identity.check(day(31)).is_err());
 
-    // Panics if the bundle is accepted.
+    // Returns the validation error, and panics if the bundle is accepted.
     let expect_error =
         |bundle: &Bundle, cluster| Identity::new(cluster, bundle, day(0)).err().unwrap().to_string();
     assert!(expect_error(&bundle, "another").contains("names no role in cluster another"));
@@ -85,6 +86,7 @@ fn invalid_files_leave_current_credentials_in_use() {
     // `reload` returns whether it has replaced the credentials.
     assert!(!credentials.reload(day(1)).unwrap());
 
+    // The key does not match the certificate.
     Bundle { key: second.key.clone(), ..first }.write(directory.path()).unwrap();
     assert!(credentials.reload(day(1)).is_err());
     assert!(std::sync::Arc::ptr_eq(&before, &credentials.current()));
@@ -102,7 +104,7 @@ fn server_certificate_is_replaced_only_by_a_valid_one() {
         certificate.reload(day(0)).is_err() && certificate.configuration().is_none(),
         "no certificate was written yet"
     );
-    // These certificates come from an unknown CA, and have no role in the cluster.
+    // A server certificate may come from any CA, so these certificates are issued by CAs of another cluster.
     let issue_on_day = |days| {
         let authority = Authority::create("elsewhere", day(days)).unwrap();
         Bundle::issue(&authority, &RingSigner::create().unwrap(), &subject(), day(days), DAY * 30).unwrap()

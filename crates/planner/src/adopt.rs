@@ -4,7 +4,7 @@
 //! Each volume contains a node's data, its *incarnation* (the UUID of its data directory) and a copy of the ring. A node that
 //! cannot use its volume, for example because the data has another cluster's UID, is in *quarantine*: it serves no requests, and
 //! reports what the volume contains. The operator takes the reported ring with the highest epoch (version), and republishes it
-//! under this cluster's UID. Nodes that run elsewhere on copies of the volumes have another UID, so they cannot join this cluster.
+//! under this cluster's UID. Nodes that run elsewhere on copies of the volumes lack this UID, so they cannot join this cluster.
 
 use super::action::Recovery;
 use super::desired_ring::quarantine_reason;
@@ -19,14 +19,15 @@ use uuid::Uuid;
 const ORDINALS_MAX: u32 = 500;
 
 /// Decides how to adopt the ring on retained volumes. Returns `None` if there is no ring to adopt. If the adoption must wait, adds
-/// the reasons to `waiting`, and returns `Recovery::Wait` with the newest ring, or with no ring if some volume is foreign to it.
+/// the reasons to `waiting`, and returns `Recovery::Wait` with the newest ring. If some volume does not belong to that ring,
+/// `Recovery::Wait` contains no ring.
 pub(super) fn adopt<'a>(
     desired: &Desired,
     observed: &'a Observed,
     waiting: &mut Vec<Reason>,
 ) -> Option<Recovery<'a>> {
     if observed.pods.iter().filter_map(Pod::serving).any(|node| node.status.epoch > 0) {
-        // A node serves with a ring (epoch 0 means none), so this cluster has its own, even if the ring's signature is unverifiable.
+        // A serving node has a ring (epoch 0 means none). That is this cluster's own ring, even if its signature cannot be verified.
         return None;
     }
     let quarantined = || observed.pods.iter().filter_map(|pod| Some((pod, pod.quarantine()?)));
@@ -67,6 +68,8 @@ pub(super) fn adopt<'a>(
 
 /// Deletes the `StatefulSet` of an earlier cluster and its pods, but first ensures that no volume claim is deleted with them.
 pub(super) fn delete_orphaned_workload(orphaned: &OrphanedWorkload, waiting: &mut Vec<Reason>) -> Option<Action> {
+    // `deletes_claims` is the `StatefulSet`'s retention policy, which `KeepClaims` changes. `owned_claims` are the claims that would
+    // still disappear with the `StatefulSet`.
     let OrphanedWorkload { uid, deletes_claims, owned_claims } = orphaned;
     if *deletes_claims {
         return Some(Action::KeepClaims { uid: uid.clone() });
@@ -134,6 +137,7 @@ fn adopted_ring(desired: &Desired, observed: &Observed, ring: &Ring) -> Ring {
         .collect();
     let mut next = ring.clone();
     next.cluster = desired.cluster;
+    // `known_epoch` is the epoch in the `KeyValueCluster`'s status.
     next.epoch = ring.epoch.max(observed.known_epoch) + 1;
     for member in &mut next.members {
         let mut name = pod_of(member).map_or(member.name.clone(), |pod| pod.name.clone());

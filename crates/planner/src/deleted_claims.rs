@@ -12,8 +12,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Returns the pods, within the desired replica count, that will lose their volumes when they stop. Volumes that are already
-/// unusable are handled by [`super::replace`].
+/// Returns the pods that will lose their volumes when they stop. Omits pods that scaling in will remove, and pods whose volumes are
+/// already unusable. [`super::replace`] handles unusable volumes.
 fn affected_pods<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator<Item = (&'a Volume, &'a Pod)> {
     let replicas = desired.replicas;
     let deleted = observed.volumes.iter().filter(move |volume| volume.terminating && volume.ordinal < replicas);
@@ -60,6 +60,7 @@ pub(super) fn replace_next(
             continue;
         };
         let member_of_pod = ring.members.iter().find(|member| member.name == pod.name && !member.gone);
+        // If the node does not respond, the message tells how to declare the data of its incarnation lost.
         let unresponsive = member_of_pod.filter(|_| pod.serving().is_none()).map(|member| member.incarnation);
         let (volume, pod) = (volume.name.clone(), pod.name.clone());
         waiting.push(Reason::ClaimDeleted { volume, pod, precondition, incarnation: unresponsive });

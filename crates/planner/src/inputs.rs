@@ -52,7 +52,7 @@ pub struct Desired {
     pub paused: bool,
 }
 
-/// The observed state. Every part is read live for each plan, not from a cache.
+/// The observed state. It is read anew for each plan, except that `objects` and the pods' zones may come from a short-lived cache.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
     /// Whether all objects except the ring's `ConfigMap` exist and match the current spec.
@@ -81,7 +81,7 @@ pub struct Observed {
     pub loss: Option<Loss>,
     /// The latest backup. After data loss, it is the latest backup from before the loss.
     pub last_backup: Option<LastBackup>,
-    /// Released `PersistentVolumes` of deleted claims, by the ordinal of the pod that used them.
+    /// Names of the `PersistentVolumes` that were retained when their claims were deleted, by the ordinal of the pod that used each.
     pub released: BTreeMap<u32, String>,
 }
 
@@ -106,8 +106,8 @@ pub struct Workload {
     pub replicas_written: Option<u32>,
     /// Revision that new pods get.
     pub revision: String,
-    /// Incarnations whose pods were removed after their nodes had reported that they store no data: see [`Proof`](crate::Proof).
-    /// The operator records them in the same write that removes the pods.
+    /// Incarnations of the nodes that were removed after they had reported storing no data: see [`Proof`](crate::Proof). The operator
+    /// records these incarnations in the same write that removes the pods.
     pub decommissioned: BTreeSet<Uuid>,
     /// For compare-and-swap.
     pub resource_version: String,
@@ -154,7 +154,8 @@ pub struct Pod {
     pub starting: bool,
     /// The name of its host, if that host has stopped reporting to Kubernetes.
     pub unreachable_host: Option<String>,
-    /// How long it has been unschedulable. `None` if it has a host.
+    /// How long it has been unschedulable. `None` if it has a host. If its volume is [stranded](Volume::stranded), the time before
+    /// the volume became stranded does not count.
     pub unscheduled_seconds: Option<u64>,
     /// The `StatefulSet` revision from which it was created.
     pub revision: String,
@@ -304,7 +305,8 @@ impl Quarantine {
     }
 
     /// Whether the node's data belongs to the cluster of `ring`, even if the `KeyValueCluster` was recreated with a new UID. That is
-    /// the case if the node is a member of `ring`, or if the node's own ring has the same `hash_key`, which never changes.
+    /// the case if the node is a member of `ring`, or if the node's own ring has the same `hash_key`. That key is unique to a cluster
+    /// and never changes.
     #[must_use]
     pub fn belongs_to(&self, ring: &Ring) -> bool {
         self.incarnation.is_some_and(|incarnation| ring.member_by_incarnation(incarnation).is_some())
@@ -345,7 +347,7 @@ impl Observed {
     pub fn disk_use(&self, pod: &Pod) -> Option<DiskUse> {
         let status = &pod.serving()?.status;
         let volume_bytes = self.volume(pod.ordinal).and_then(|volume| u64::try_from(volume.actual_bytes).ok());
-        // The node reports the size of its file system, which exceeds the volume's size if several volumes share it.
+        // The node reports the size of its file system. That exceeds the volume's size if several volumes share the file system.
         let capacity_bytes =
             volume_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX).min(status.disk_bytes_total);
         // Nodes of earlier releases report no `disk_bytes_used`, so fall back to the size of their keys and values.

@@ -6,6 +6,9 @@
 //! The *ring* is the document that assigns partitions to members, and its *epoch* is its version. An *incarnation* is the identity
 //! of a node's data directory, and a member is *gone* once that directory no longer exists. The *workload* is the `StatefulSet`, and
 //! a *claim* is a PVC. A member is removed only with a [`Proof`] that it holds no data.
+//!
+//! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable volumes, and `loss`
+//! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -105,11 +108,13 @@ fn decide(
         waiting.push(Reason::Predecessor { pods: observed.predecessors.clone() });
         return None;
     }
-    // Reapplying the objects also restores a replica count that was lowered outside the operator. Raising the count is always safe.
+    // Reapplying the cluster's Kubernetes objects also restores a replica count that was lowered outside the operator. Raising the
+    // count is always safe.
     let reapply = |workload: &Workload| Action::ApplyObjects {
         replicas: workload.replicas_written.map_or(workload.replicas, |written| written.max(workload.replicas)),
         decommissioned: workload.decommissioned.clone(),
     };
+    // The `StatefulSet` and the Services ignore a pod that has lost the cluster's labels.
     if let Some((name, uid)) = observed.unlabelled.first().cloned() {
         return Some(Action::LabelPod { name, uid });
     }
@@ -125,6 +130,7 @@ fn decide(
     let action = match recover::current_ring(desired, observed, new_hash_key, waiting) {
         Recovery::Known(ring) => decide_with_ring(desired, observed, workload, ring, waiting),
         Recovery::Act(action) => Some(action),
+        // The current ring is not certain yet, so only add pods, and repair broken volumes and pods.
         Recovery::Wait(newest_ring) => workload::scale_out(desired, workload, newest_ring, &no_gone_members)
             .or_else(|| replace::replace_abandoned(observed))
             .or_else(|| rollout::restart_broken(observed, workload)),
@@ -208,7 +214,8 @@ fn next_ring_step(
     moves::advance(ring, &desired_ring::without_shrinking(wanted_ring, desired, ring), &reports)
 }
 
-/// Returns the pods whose nodes report an older epoch than the published one, or need the ring to adopt an earlier cluster's data.
+/// Returns the pods whose nodes report an older epoch than the published one. Also returns those whose nodes have an earlier
+/// cluster's data, which they can adopt only after they receive the ring.
 fn lagging_pods(desired: &Desired, observed: &Observed) -> Vec<String> {
     let Some(ring) = observed.ring() else {
         return Vec::new();

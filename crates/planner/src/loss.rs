@@ -3,8 +3,8 @@
 //!
 //! A member is identified by its *incarnation*, the ID of its data directory, and is *gone* once its pod no longer has that
 //! directory. The `gone` parameters list the members that are observed to be gone; `member.gone` is set once the ring records it.
-//! Gone members are soon dropped from the ring, so a loss is recorded in the `KeyValueCluster` status before the ring changes. It
-//! is reported until an administrator confirms it. An *abandoned* member is one whose data an administrator has given up.
+//! Gone members are soon dropped from the ring, so a loss is recorded in the `KeyValueCluster` status before the ring changes. The
+//! loss is reported until an administrator confirms it. An *abandoned* member is one whose data an administrator has given up.
 
 use super::{Desired, Observed, Plan, Reason, desired_ring};
 use dynamo::preference::MemberIndex;
@@ -42,8 +42,8 @@ impl Loss {
         Reason::DataLost { cluster, namespace, loss: self, backup: backup.cloned().map(Box::new) }
     }
 
-    /// Merges two losses, and adds their partition counts. If the losses share a member, they may concern the same partitions, so
-    /// the larger count is used instead.
+    /// Merges two losses. If they share a member, they may concern the same partitions, so the result has the larger of the two
+    /// partition counts. Otherwise it has their sum.
     fn merge(&self, other: &Self, partitions_max: usize) -> Self {
         let is_known = |incarnation: &Uuid| self.incarnations.contains(incarnation);
         let mut merged = self.clone();
@@ -62,7 +62,8 @@ impl Loss {
 }
 
 impl Plan {
-    /// Returns the unconfirmed loss to write to the status. If this plan found a loss, that loss already includes the recorded one.
+    /// Returns the unconfirmed loss to write to the status. A loss that this plan found takes precedence, because it
+    /// includes the loss that the status already records.
     #[must_use]
     pub fn loss<'a>(&'a self, observed: &'a Observed) -> Option<&'a Loss> {
         let found = self.waiting.iter().find_map(|reason| match reason {
@@ -100,8 +101,8 @@ pub(super) fn unrecorded(
         let stored_on = placement.replicas().into_iter().filter_map(|index| ring.member(index));
         let (lost, remaining): (Vec<&Member>, Vec<&Member>) =
             stored_on.partition(|member| member.gone || gone.contains(&member.incarnation));
-        // A new replica has the whole partition once it reports that it has finished copying. `placement.epoch` identifies the
-        // current step of the move, so that a report about an earlier move does not count.
+        // A new replica has the whole partition once it reports the partition as `synced`. The report must name `placement.epoch`,
+        // which identifies the current step of the move, so that a copy from an earlier move does not count.
         let has_finished_copying = |member: &Member| {
             let report = reports.get(&member.incarnation);
             report.is_some_and(|report| report.synced.contains(&(partition, placement.epoch)))
@@ -128,8 +129,8 @@ pub(super) fn unrecorded(
 
 /// Returns the gone members that must not be replaced yet, and adds the reason to `waiting`.
 ///
-/// Such a member has a released volume, and so few other replicas respond that some writes may exist only on released volumes.
-/// Once the member is replaced, the ring would reject its volume.
+/// A member must not be replaced if its volume is released and may hold the only copy of some writes, because too few other replicas
+/// respond. If the member were replaced, its volume could no longer rejoin the ring.
 pub(super) fn members_to_await(
     desired: &Desired,
     observed: &Observed,

@@ -10,7 +10,7 @@ use dynamo::token::PartitionCount;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// The desired and the actual size of every directory, so that no volume is ever too small.
+/// Used as both the desired and the actual size of every directory, so that the planner never finds a volume too small.
 const VOLUME_BYTES: u128 = u128::MAX;
 
 /// The state that a ring without Kubernetes retains between reconciles.
@@ -38,8 +38,8 @@ pub struct Process {
 }
 
 impl Desired {
-    /// Returns the desired state for a ring of `replicas` nodes, named `NAME-ORDINAL`, without zones. The directories of removed
-    /// nodes are retained.
+    /// Returns the desired state for a ring of `replicas` nodes without zones. Each node is named `NAME-ORDINAL`. The directories of
+    /// removed nodes are retained.
     #[must_use]
     pub fn for_processes(
         cluster: Uuid,
@@ -59,6 +59,7 @@ impl Desired {
             level: None,
             quorums,
             copy_bytes_per_second,
+            // Client writes are allowed, and no keys are evicted.
             policy: Policy::default(),
             zones: false,
             zone_weights: BTreeMap::new(),
@@ -67,6 +68,7 @@ impl Desired {
             volume_bytes: VOLUME_BYTES,
             // Zero disables automatic volume growth.
             volume_bytes_max: 0,
+            // Data loss is not recorded for an administrator to confirm.
             records_losses: false,
             paused: false,
         }
@@ -99,6 +101,7 @@ impl Processes {
             objects: ObjectsState::Current,
             workload: Some(Workload {
                 replicas: self.count,
+                // The count that the operator last wrote. It equals `replicas`, because nothing else changes the count.
                 replicas_written: Some(self.count),
                 decommissioned: self.decommissioned.clone(),
                 ..Workload::default()

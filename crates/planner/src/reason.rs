@@ -3,7 +3,7 @@
 //! The *ring* is the signed document that lists a cluster's members and assigns partitions to them. The operator keeps it in a
 //! `ConfigMap` and publishes it to the nodes. Its *epoch* is its version number. An *incarnation* is the UUID of a node's data
 //! directory, and identifies a member: a pod that gets a new volume becomes a new member. The *planner* is this crate, which
-//! chooses the operator's next action.
+//! chooses the operator's next action. A *standby* is a cluster that continuously restores (*follows*) the backups of a primary.
 
 mod text;
 
@@ -109,7 +109,7 @@ pub enum Reason {
         /// The latest backup from before the loss.
         backup: Option<Box<LastBackup>>,
     },
-    /// A restore from a backup has failed. Like `NotFollowing`, this reason is added by the operator, not by the planner.
+    /// A restore from a backup has failed. Like `NotFollowing`, this reason is added outside the planner.
     RestoreFailed {
         /// The source of the restore.
         from: String,
@@ -119,11 +119,10 @@ pub enum Reason {
         job: String,
         /// Whether clients are blocked until the restore completes.
         clients_wait: bool,
-        /// Whether the cluster has been a standby (see `NotFollowing`), and may therefore contain parts of two backups.
+        /// Whether the cluster has been a standby, and may therefore contain parts of two backups.
         has_followed: bool,
     },
-    /// A *standby*, which is a cluster that continuously restores the backups of a primary cluster, has stopped restoring them or
-    /// is waiting for nodes.
+    /// A standby has stopped restoring backups, or is waiting for nodes.
     NotFollowing {
         /// The location of the backups.
         from: String,
@@ -165,17 +164,18 @@ pub enum Reason {
         pod: String,
         /// Text that completes "the node moves to a new volume once …".
         precondition: String,
-        /// The member that the data belongs to, if its node does not respond.
+        /// The member that the data belongs to. Set only if the node does not respond, so that the message can explain how to
+        /// accept the loss.
         incarnation: Option<Uuid>,
     },
     /// A joining node is still deleting data from an earlier membership.
     JoinerDeletingOldData {
         /// The pod.
         pod: String,
-        /// Number of partitions that it still stores.
+        /// Number of partitions that it still stores. Zero if it has not installed the current ring yet.
         partitions: u32,
     },
-    /// A pod reports the incarnation of another member's volume.
+    /// A pod runs on another member's volume or, if `pod` equals `member`, on its own earlier volume that was abandoned.
     VolumesSwapped {
         /// Namespace of the cluster.
         namespace: String,

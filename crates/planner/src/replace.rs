@@ -1,11 +1,12 @@
 //! Replaces a node whose volume is unusable: corrupt, or *stranded* (permanently unreachable from every host).
 //!
 //! A node is never replaced merely because it does not respond. A stranded volume is replaced after `spec.replaceAfter`, if each of
-//! its partitions has another replica that responds. A corrupt volume may turn out to be intact, so it is replaced only when the
-//! other nodes are certain to have all its data. Any other unusable volume is kept until an administrator *abandons* its data.
+//! its partitions has another replica that responds. A volume that is reported as corrupt may turn out to be intact, so it is
+//! replaced only when the other nodes are certain to have all its data. Any other unusable volume is kept until an administrator
+//! *abandons* its data, that is, accepts its loss.
 //!
-//! An *incarnation* is the ID of a node's data directory, and identifies a ring member. The pod is recreated with an empty volume,
-//! so it joins as a new incarnation and is rebuilt from the other replicas. A member is *gone* if its data is known to be destroyed.
+//! An *incarnation* is the ID of a node's data directory, and identifies a ring member. A member is *gone* if its data is known to
+//! be destroyed. A replaced node starts with an empty volume, so it joins as a new incarnation and is rebuilt from the other replicas.
 
 use super::{Action, Desired, Observed, Pod, Quarantine, Reason, Volume};
 use annulus_proto::v1::quarantine;
@@ -33,8 +34,8 @@ pub(super) fn replace_next(
         // A node that runs but cannot use its data reports a `Quarantine` status with the reason.
         let corrupt = pod.quarantine().filter(|quarantine| quarantine.reason == quarantine::Reason::Corrupt);
         let (why, blocker) = match (&volume.stranded, corrupt) {
-            // An administrator has abandoned the data. Still keep a pod that Kubernetes reports as ready: its node may have missed
-            // just one status request.
+            // An administrator has abandoned the data. The pod must also be unready, because the node in a ready pod may merely
+            // have missed one status request.
             _ if !pod.ready && members.iter().any(|member| observed.abandoned.contains(&member.incarnation)) => {
                 ("an administrator accepted the loss of its data".to_owned(), None)
             }
@@ -111,8 +112,7 @@ fn stranded_volume_blocker(
         partitions: last_copy_partitions(observed, ring, member),
         incarnation: member.incarnation,
     });
-    // Report that the volume has the last copy of some partitions once `spec.replaceAfter` has passed, or immediately if no node is
-    // serving.
+    // `LastCopy` is normally reported only after `spec.replaceAfter` has passed. If no node is serving, it is reported immediately.
     let should_report_last_copy = unscheduled_seconds >= desired.replace_after_seconds
         || !observed.pods.iter().any(|pod| pod.serving().is_some());
     match last_copy {
@@ -137,7 +137,8 @@ fn last_copy_partitions(observed: &Observed, ring: &Ring, member: &Member) -> us
         .count()
 }
 
-/// Returns the reason why a corrupt volume cannot be replaced yet, if there is any sign that it has the only copy of a write.
+/// Returns the reason why a corrupt volume cannot be replaced yet, if any. The volume is kept while it may have the only copy of
+/// a write.
 fn corrupt_volume_blocker(
     observed: &Observed,
     ring: &Ring,

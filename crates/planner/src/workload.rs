@@ -2,8 +2,8 @@
 //! A ring member's pod is removed only with a [`Proof`]: the node's own report that it holds no data and no undelivered hints.
 //!
 //! Members are identified by their *incarnation*, the ID of their data directory. `Workload::decommissioned` lists the members whose
-//! pods were removed with a proof. `gone` lists the members whose removal is complete or whose data directory is lost.
-//! `waiting` collects the reasons why the operator cannot proceed, which are shown in the cluster's status.
+//! pods were removed with a proof. The parameter `gone` lists the members whose removal is complete or whose data directory is lost.
+//! The parameter `waiting` collects the reasons why the operator cannot proceed, which are shown in the cluster's status.
 
 use super::{Action, Desired, Observed, Pod, Proof, Reason, Scaling, Workload, prove_removable};
 use dynamo::moves::RemovalBlocker;
@@ -37,7 +37,7 @@ pub(super) fn scale_out(
     let ordinal_of = |incarnation: &Uuid| {
         ring.and_then(|ring| ring.member_by_incarnation(*incarnation)).and_then(|m| desired.ordinal(&m.name))
     };
-    // A member that gets a pod again needs a new proof before that pod can be removed.
+    // Remove the members that get a pod again from `decommissioned`. Their new pods can be removed only with a new proof.
     let decommissioned = workload.decommissioned.iter().copied();
     let decommissioned =
         decommissioned.filter(|incarnation| ordinal_of(incarnation).is_some_and(|o| o >= required)).collect();
@@ -91,6 +91,7 @@ pub(super) fn scale_in(
     if replicas == workload.replicas {
         return None;
     }
+    // A member with an outdated ring might still send hints to the leaving members, so their pods must stay until it catches up.
     if !proofs.is_empty() {
         let lagging = lagging_members(observed, workload, ring, gone);
         if !lagging.is_empty() {

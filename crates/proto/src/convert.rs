@@ -43,7 +43,7 @@ impl v1::SignedRing {
 }
 
 /// Extracts the part of a node's status that rebalancing depends on. `epoch` is the version of the node's ring. `synced` lists the
-/// partitions that the node has copied, each with the ring version in which its replicas last changed.
+/// partitions that the node has copied, each with the ring version in which the partition's replicas last changed.
 #[must_use]
 pub fn report(status: &v1::NodeStatus) -> Report {
     Report {
@@ -54,7 +54,8 @@ pub fn report(status: &v1::NodeStatus) -> Report {
     }
 }
 
-/// Extracts the part of a node's status that shows whether the node can be removed without losing data.
+/// Extracts the part of a node's status that shows whether the node can be removed without losing data. `listed_partitions`
+/// counts the partitions that have the node as a replica. `leftover_partitions` counts the others whose data it must still hand off.
 ///
 /// # Errors
 /// Fails with [`FieldError`] if the status lacks a valid cluster ID or *incarnation* (the ID of the node's data directory). Such a

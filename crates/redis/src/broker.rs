@@ -5,7 +5,8 @@
 //! mailbox. If the mailbox overflows, the connection is closed, as in Redis.
 //!
 //! The broker also delivers invalidations for client-side caching, and remembers *cluster clients*: clients that have requested the
-//! cluster topology. Such a client queries every node and adds up the results, so a node must report only its own part to it.
+//! cluster topology. Such a client sends `PUBSUB` and `CLIENT LIST` to every node and combines the results, so each node must
+//! report only its own subscribers and connections to that client.
 
 pub mod events;
 
@@ -189,7 +190,7 @@ pub struct Broker {
     channels: RwLock<Listeners>,
     patterns: RwLock<Listeners>,
     shard_channels: RwLock<Listeners>,
-    /// This node's subscriptions to keyspace events that are caused by commands, unlike `expired` events.
+    /// This node's subscriptions to keyspace events that are caused by commands. No command causes the `expired` event.
     local_subscriptions: Mutex<LocalSubscriptions>,
     /// The keyspace event subscriptions of all nodes.
     pub events: EventRegistry,

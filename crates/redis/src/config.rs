@@ -10,7 +10,7 @@ pub struct Limits {
     pub key_bytes_max: usize,
     /// Maximum value length, in bytes.
     pub value_bytes_max: usize,
-    /// Maximum size of a collection that is stored as a single object, as at data level 1, in bytes.
+    /// Maximum size of a collection that is stored as a single object (the format of data level 1), in bytes.
     pub collection_bytes_max: usize,
     /// Maximum number of concurrent values (siblings) of one key.
     pub siblings_max: usize,
@@ -27,8 +27,8 @@ pub struct Limits {
     pub client_bytes_max: usize,
     /// How long a client may stall before it can be disconnected to free memory for other clients.
     pub client_eviction_delay: Duration,
-    /// How long a client may take to log in, to send a request, to read its replies, or to complete a transaction of more than 16 KiB.
-    /// Each 16 KiB that the client sends or reads restarts the timer.
+    /// How long a client may take to log in, to finish sending a request, to read its replies, or to continue a `MULTI` that has
+    /// queued more than 16 KiB. While a client sends a request or reads replies, each 16 KiB of progress restarts the timer.
     pub stalled_client_timeout: Duration,
     /// Maximum number of arguments of one RESP command.
     pub command_arguments_max: usize,
@@ -50,8 +50,8 @@ pub struct Limits {
     pub anti_entropy_interval: Duration,
     /// Minimum interval between rounds of garbage collection of deleted and expired keys. It is longer after a slow round.
     pub gc_interval: Duration,
-    /// When an object has more obsolete version-vector entries than this, the unneeded ones are pruned. Up to n − 1 obsolete
-    /// entries, at most 15, are still needed and always remain.
+    /// An object's version vector is pruned when it has more obsolete entries than this. An entry is *obsolete* once all its values
+    /// have been replaced. Pruning keeps each replica's newest entry, so up to n − 1 obsolete entries remain (at most 15).
     pub obsolete_entries_max: usize,
     /// How long a client request may take before it fails with an error.
     pub request_timeout: Duration,

@@ -9,7 +9,8 @@ use dynamo::token::hash_tag;
 
 /// The prefix of stored keys in databases other than 0. It also escapes keys of database 0 that happen to start with it.
 const PREFIX: [u8; 4] = [0xff, 0xdb, 0x00, 0xdb];
-/// A flag in the database number, the byte after the prefix. It means that braces were added around the key to preserve its slot.
+/// A flag in the byte after the prefix, whose other bits are the database number. The flag means that braces were added around the
+/// key to preserve its hash slot.
 const IN_BRACES: u8 = 0x80;
 
 /// A database number.
@@ -118,7 +119,7 @@ mod tests {
                 assert_eq!(Database::decode_key(&stored), (database, key.clone()));
                 assert!(stored_forms.insert(stored.clone()), "{key:?} is the same in two databases");
                 let changes_slot = key.is_empty() || (hash_tag(&key).is_none() && key.contains(&b'}'));
-                assert!(changes_slot || slot(&stored) == slot(&key), "{key:?} in {number}");
+                assert!(changes_slot || slot(&stored) == slot(&key), "{key:?} changes slot in database {number}");
             }
         }
         assert_eq!(Database::default().stored_key(&Bytes::from_static(b"foo")), "foo");

@@ -1,4 +1,5 @@
-//! A connection's view of the store. It applies the selected database and consistency settings, and Redis's data types.
+//! A connection's view of the store. It applies the connection's database and consistency settings, and interprets stored objects
+//! as Redis data types.
 //!
 //! A *stored key* is a client's key with its database encoded in it. An [`Object`] is the replicated state of one key: its values,
 //! including concurrent ones and tombstones, with their timestamps.
@@ -80,7 +81,8 @@ impl<'a> Store<'a> {
         self.scope.database.stored_key(key)
     }
 
-    /// Publishes a keyspace notification explicitly, for an event that only the command's handler can detect.
+    /// Publishes a keyspace notification for an event that only the command's handler can detect. Most events need no such call,
+    /// because `catalogue::events` derives them from the command.
     pub(crate) fn notify(&self, key: &Bytes, event: &str) {
         self.inner.publish_keyspace_events(&[KeyEvent::new(self.stored_key(key), event)]);
     }
@@ -137,7 +139,8 @@ impl<'a> Store<'a> {
         Ok(self.write_value(key, packed(kind, data), expires_at_ms).await.map(drop)?)
     }
 
-    /// Writes a value that is already in its stored form, superseding all values that the coordinating replica has.
+    /// Writes an already encoded value, such as an escaped string or a packed collection. It supersedes all values that the
+    /// coordinating replica has.
     pub(crate) async fn write_value(
         &self,
         key: &Bytes,

@@ -33,12 +33,17 @@ mod users;
 pub use accept::serve;
 pub use catalogue::changed_keys::{ChangedKeys, changed_keys};
 pub use catalogue::table::{Access, Id, Plan, Spec};
+// How many blocked clients can be served from a key.
 pub use commands::available_items;
+// The classes of keyspace events that are enabled cluster-wide.
 pub use commands::pubsub::stored_classes;
+// `legacy` executes commands across hash slots below data level 5, without atomicity.
 pub use execution::legacy::across_slots::CrossSlotExecutor;
 pub use execution::legacy::backups::BackupRegistry;
 pub use execution::legacy::transfer::{is_transfer_mark, retained_for_backup, transfer_due_at_ms};
+// `runner` executes *programs*, which are encoded transactions.
 pub use execution::runner::Runner;
+// `sweep` deletes expired hash fields, and the unused pages of large collections.
 pub use execution::sweep::{expire_program, expiry_events, has_more_expired_fields, sweep_program};
 pub use state::subscriptions::changes_subscriptions;
 pub use users::acl::{Acl, Login};

@@ -24,7 +24,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The store as a front end sees it. Any node serves any key. A node's `Dispatcher` implements this trait on the cluster.
+/// The operations that front ends use. Any node serves any key. A node's `Dispatcher` implements this trait on the cluster.
 /// `SnapshotStore` implements it for the commands inside a program, on the objects that were read for that program.
 #[async_trait]
 pub trait KeyValue: Send + Sync + 'static {
@@ -45,8 +45,8 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Writes a value, or deletes the key if the payload is [`Payload::Tombstone`].
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError>;
 
-    /// Writes distinct keys, and returns a result for each, in order. If concurrent calls write the same keys, one call wins
-    /// for all those keys that share a hash slot.
+    /// Writes distinct keys, and returns a result for each, in order. If concurrent calls write the same keys, then within
+    /// each hash slot, the same call wins for all of those keys.
     async fn put_all(
         &self,
         writes: Vec<(Bytes, Write)>,
@@ -56,7 +56,7 @@ pub trait KeyValue: Send + Sync + 'static {
         stream::iter(puts).buffered(OPERATIONS_MAX).collect().await
     }
 
-    /// Makes all nodes hide the current contents of one database, or of all databases if it is `None`. Returns `false` if keys
+    /// Makes all nodes hide the current contents of one database, or of all databases for `None`. Returns `false` if keys
     /// may remain. The caller then has to delete them one by one.
     async fn flush(&self, _database: Option<Database>) -> Result<bool, RequestError> {
         Ok(false)
@@ -143,7 +143,8 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Returns a page of one partition's keys and objects in token order, as stored on a single replica.
     ///
-    /// `after` is the `next` of the previous page. Tombstones and expired values are included, and the caller filters them.
+    /// To continue a scan, pass the previous page's [`ScanPage::next`] as `after`. Tombstones and expired values are included, and the
+    /// caller filters them.
     async fn scan(&self, partition: u32, after: Option<Bytes>, items_max: usize)
     -> Result<ScanPage, RequestError>;
 
@@ -204,7 +205,8 @@ pub struct AwaitedKey {
     pub condition: Bytes,
 }
 
-/// The value of `AwaitedKey::condition` for a slot lock. The values for stream entries start with other bytes.
+/// The value of `AwaitedKey::condition` for a slot lock. The conditions of clients that wait for stream entries start with a
+/// different byte.
 const SLOT_LOCK: &[u8] = &[3];
 
 impl AwaitedKey {
@@ -236,13 +238,13 @@ pub struct WaitPosition {
 pub struct Consistency {
     /// Number of replicas that a read queries, capped at the length of the preference list. `None` uses the cluster's r.
     pub read: Option<u8>,
-    /// Number of replicas on which a write must be durable, capped at the length of each preference list. `None` uses the
-    /// cluster's w.
+    /// Number of replicas on which a write must be durable, capped at the length of the preference list. `None` uses the
+    /// cluster's w. While a partition moves, the number applies to both its old and its new list.
     pub write: Option<u8>,
     /// Forbids fallbacks for unreachable replicas (a strict quorum). `false` uses the cluster's setting.
     pub strict: bool,
-    /// Set if this transaction retries the command of a blocked client that was [woken](KeyValue::join_wait_queues). Among woken
-    /// clients, the one with the earliest position pops first.
+    /// The queue position of a blocked client that was [woken](KeyValue::join_wait_queues), if this transaction retries that client's
+    /// command. Among woken clients, the one with the earliest position pops first.
     pub wait_position: Option<WaitPosition>,
 }
 
@@ -293,7 +295,7 @@ pub struct Written {
     /// The causal context after the write, at the coordinating replica. If the write ran as a transaction, the context is empty
     /// and the timestamp is zero. The caller then has to read the object to get both.
     pub context: Context,
-    /// Whether the coordinating replica had a live value before.
+    /// Whether the coordinating replica had a live value before the write.
     pub existed: bool,
 }
 
@@ -432,8 +434,8 @@ pub trait Objects: Send + Sync {
 
     /// Returns the earliest timestamp to which a transaction's write to this key may be *backdated*. `None` disables backdating.
     ///
-    /// A [backdated](Object::backdated) write gets a timestamp just after the value that the transaction read, so that a plain
-    /// write that the transaction did not see still wins.
+    /// A [backdated](Object::backdated) write gets a timestamp just after that of the value that the transaction read. If the
+    /// transaction missed a concurrent plain write, that plain write then has the later timestamp and wins.
     fn earliest_timestamp(&self, _key: &Bytes) -> Option<Hlc> {
         None
     }

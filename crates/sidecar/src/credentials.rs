@@ -20,8 +20,8 @@ pub struct Credentials {
     /// The contents of `ca.crt`, and the TLS configuration that was built from them. Reusing the configuration lets connections
     /// resume TLS sessions.
     tls_cache: Mutex<Option<(String, Arc<ClientConfig>)>>,
-    /// The last settings that worked, with only the accepted login, if any. They are needed because the files may be missing
-    /// briefly, or may get a new password before or after the nodes do.
+    /// The last settings that worked. They are used when the files are briefly missing, or contain a new password that the nodes
+    /// have not loaded yet. `logins` holds only the login that was accepted, if any.
     last_good: Mutex<Option<ConnectSettings>>,
 }
 

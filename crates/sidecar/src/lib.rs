@@ -118,6 +118,7 @@ impl Sidecar {
             let accepted = tokio::select! {
                 () = stop.cancelled() => break,
                 Some(outcome) = connections.join_next(), if !connections.is_empty() => {
+                    // `relay::serve` returns whether a node was available for every request.
                     let was_fully_served = outcome.unwrap_or(false);
                     self.metrics.failed.inc_by(u64::from(!was_fully_served));
                     continue;

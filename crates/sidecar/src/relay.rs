@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpStream, tcp};
 
-/// How long a request waits for a usable node. Also limits replaying the setup requests, and writing error replies.
+/// How long a request waits for a usable node. Also the timeout for replaying the setup requests, and for writing error replies.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request waits for a usable node if the previous request found none in time.
 const REPEATED_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of request bytes that are read and rejected in one batch.
 const REJECTED_BYTES_MAX: usize = 1 << 20;
-/// Delay before failing over, because a node that is shutting down may still be listening.
+/// Delay before failing over. Without it, the sidecar might reconnect to a node that is shutting down but still listening.
 const FAILOVER_DELAY: Duration = Duration::from_millis(50);
 /// How long the application may take to close its end after the sidecar has closed the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -178,8 +178,8 @@ async fn relay(
         stop_reason = forward_replies(from_node, replies, session) => stop_reason,
         stop_reason = forward => stop_reason,
     };
-    // When its client half-closes, a node may close the connection without a reply, for example during a blocking pop. That is
-    // not a node failure.
+    // After the application has half-closed its connection, the node may disconnect without a reply, for example during a blocking
+    // pop. That is not a node failure.
     if is_input_closed.load(Relaxed) { StopReason::ApplicationClosed } else { stop_reason }
 }
 
@@ -212,7 +212,7 @@ async fn forward_requests(
         let (mut session, now) = (session.lock(), Instant::now());
         let may_switch_node = expires_at <= now && session.is_idle();
         session.record_requests(&buffer, now);
-        // Switch nodes only if the session could fail over now. It cannot inside a transaction, for example.
+        // Switch nodes only if the session could fail over after a disconnect now. An open transaction, for example, prevents that.
         if may_switch_node && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay {
             return Ok(Some(StopReason::Expired));
         }

@@ -1,5 +1,5 @@
 //! Request retries, and the errors that cause them. Each *attempt* executes a request against the current ring. The request is
-//! retried if the preference lists of its keys change before it takes effect.
+//! retried if the preference lists of its keys change before the request takes effect.
 //!
 //! The leader of a hash slot executes transactions in *batches*, and proposes the writes of each batch in its Paxos ballot. A batch
 //! that also writes to other slots first *prepares* them: each stores its writes as an *intent*, which applies only on commit.
@@ -22,7 +22,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(5);
 pub(super) enum AttemptError {
     /// Retry the request with the ring that is current by then. Any work that was already done is safe to repeat.
     Retry,
-    /// The preference lists of the keys differ in the ring with this epoch. Retry once that ring is installed.
+    /// The ring with this epoch has changed the preference lists of the keys. Retry once that ring is installed.
     RingChanged(u64),
     /// The write's timestamp was rejected as too early. Retry with a timestamp later than the one in this variant.
     TimestampRejected(Hlc),
@@ -40,7 +40,8 @@ pub(super) enum BallotError {
     /// Too many disks are full. `reason` is the error from one of the replicas. `is_accepted` is true if some replica has accepted
     /// the batch, which may then still be decided.
     DiskFull { reason: String, is_accepted: bool },
-    /// The slot has an intent, and the leader must first learn whether it has committed. The condition identifies its transaction.
+    /// The slot has an intent, and the leader must first learn whether the intent's transaction has committed. The condition
+    /// identifies that transaction.
     InDoubt(CommitCondition),
     /// Other slots that the batch needs are unavailable. Nothing was written.
     Blocked(Blocked),

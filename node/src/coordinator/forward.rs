@@ -20,8 +20,8 @@ impl Coordinator {
     /// expected to reconnect shortly. Returns `None` if no member has responded.
     ///
     /// A member that fails after it was sent the request may have executed it, or may do so later. After such a failure, the next
-    /// member is tried only for a repeatable request: a plain write, whose timestamp keeps it from taking effect twice. For such a
-    /// request, `repeatable` tracks the timestamp across attempts, and `forward_timeout` replaces `timeout`.
+    /// member is tried only for a repeatable request: a plain write, whose timestamp keeps it from taking effect twice.
+    /// `repeatable` is set for these writes, and tracks the timestamp across attempts. `timeout` applies only to other requests.
     ///
     /// The member's reply, `Coordinated`, is boxed to keep the caller's future small even for requests that are not forwarded.
     pub(super) async fn forward(
@@ -51,7 +51,7 @@ impl Coordinator {
             let is_uncertain = is_outcome_unknown(&response);
             may_have_executed |= is_uncertain;
             match repeatable {
-                // The attempt has ended, so it cannot be applied later.
+                // The outcome is known, so this attempt cannot take effect at some later time.
                 Some(timestamps) if !is_uncertain => timestamps.record_not_applied(),
                 None if is_uncertain => {
                     let reason = match response {
@@ -64,7 +64,8 @@ impl Coordinator {
             }
             match response {
                 Ok(reply::Result::Coordinated(coordinated)) => {
-                    // If this node's clock is behind, a retried write may have lost to an earlier write. `check_skew` then fails.
+                    // Fail if the write was retried and this node's clock lags the member's. The write's timestamp may be so low
+                    // that the write has lost to an older value.
                     repeatable.map_or(Ok(()), |timestamps| {
                         timestamps.check_skew(&self.parts.replica, Hlc(coordinated.now))
                     })?;
@@ -155,7 +156,8 @@ pub(super) fn failure_code(error: &RequestError) -> failure::Code {
 mod tests {
     use super::*;
 
-    /// These errors promise the client that nothing was written. `Storage`, the default, does not.
+    /// These errors promise the client that nothing was written. They must not turn into the catch-all `Storage`, which makes no
+    /// such promise.
     #[test]
     fn rejections_keep_their_kind_when_a_write_is_forwarded() {
         for error in [RequestError::TooManySiblings, RequestError::DiskFull, RequestError::Invalid] {

@@ -1,6 +1,6 @@
 //! Quorum reads. The coordinator reads its local copy, if it has one, and queries other replicas until it has r responses. Each
 //! query contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads).
-//! Keys that are requested together and have the same replicas share these messages.
+//! Keys that are requested together and have the same replicas share these messages. An *object* is the stored state of one key.
 //!
 //! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few
 //! replicas are up. `large` fetches large objects a few at a time. `fault_injection` enables deliberate bugs, in tests only.
@@ -231,8 +231,8 @@ impl Coordinator {
         let list = &placement.preference;
         let needed = read_quorum_size(installed, list, options).clamp(1, list.len());
         let read_permit = read_permit.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
-        // Use no lease if the client specifies r, or asks for strict reads, which must not rely on clocks. Nor does a lease cover
-        // an *unreplicated* write: one that this node has stored as its coordinator, but that may not have reached a quorum yet.
+        // Use no lease if the client specifies r, or asks for strict reads, which must not rely on clocks. Also use none if the key
+        // may have an *unreplicated* write: a write that this node has coordinated and stored, but that no quorum has stored yet.
         let may_use_lease = read_permit.is_some()
             && options.read.is_none()
             && !options.strict
@@ -258,6 +258,7 @@ impl Coordinator {
         }
         let object = self.parts.replica.read(key_read.token, &key_read.key, key_read.placement_epoch).ok()?;
         let object = decode_object(object.unwrap_or_default()).ok()?;
+        // Check after the read, because an unreplicated write or a failed commit may have changed the local copy meanwhile.
         let is_replicated = key_read.needed == 1 || !self.parts.replica.may_be_unreplicated(key_read.token);
         let is_valid = is_replicated && self.parts.replica.failed_commits() == failed_commits;
         // `without_flushed` hides the values that `FLUSHDB` or `FLUSHALL` has deleted.
@@ -272,7 +273,7 @@ impl QuorumRead {
         keys: Vec<KeyRead>,
         options: Consistency,
     ) -> Arc<Self> {
-        // Take the guard before reading anything, so that tombstone removal waits for every value that this read sees.
+        // Take the guard before reading anything. The read may see a deleted value, whose tombstone must outlive read repair.
         let operation = coordinator.parts.replica.grace_period_guard();
         let KeyRead { token, needed, read_permit, .. } = keys[0];
         let list = &installed.placement(token).preference;
@@ -339,14 +340,14 @@ impl QuorumRead {
         quorum_read
     }
 
-    /// Waits until enough replicas have responded. If a replica stalls, it also queries another one.
+    /// Waits until enough replicas have responded. If a replica stalls, queries an additional replica.
     async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), AttemptError> {
         let limits = &self.coordinator.parts.limits;
         let deadline = self.started + limits.request_timeout;
         let mut next_check = self.started;
         while next_check < deadline {
             next_check = deadline.min(next_check + STALL_CHECK_INTERVAL);
-            // `None` if the read is still in progress at the time of the check.
+            // `failure` is `None` if the read is still in progress at `next_check`.
             let failure = match timeout_at(next_check, self.outcome()).await {
                 Ok(Err(AttemptError::Request(failure))) => Some(failure),
                 Ok(outcome) => return outcome,
@@ -360,7 +361,7 @@ impl QuorumRead {
                 }
             }
             // Probe whether the replicas that have not responded are down. If so, fallbacks may respond in their place.
-            // Boxed to keep the future small for reads that need no fallbacks.
+            // `query_fallbacks` returns whether the quorum was reached. Both futures are boxed to keep this function's future small.
             let outage = Box::pin(self.check_outage()).await;
             if outage == Some(Outage::Confirmed) && Box::pin(self.query_fallbacks()).await {
                 return Ok(());
@@ -393,7 +394,7 @@ impl QuorumRead {
         .await
     }
 
-    /// Queries the next reachable member. If none is reachable, it queries the next member anyway, because that member may be
+    /// Queries the next reachable member. If none is reachable, queries the next member anyway, because that member may be
     /// about to reconnect.
     fn query_next(self: &Arc<Self>, state: &mut State) {
         let Some(&first) = state.unqueried.first() else { return };
@@ -410,7 +411,7 @@ impl QuorumRead {
             return self.record_failure(state, member, &PeerError::Down);
         };
         if self.keys[0].is_lease_eligible {
-            // A lease from this peer would have saved the query. Recording the miss may request such a lease.
+            // With a lease from this peer, the query would be unnecessary. After repeated misses, the coordinator requests a lease.
             self.coordinator.record_lease_miss(&peer);
         }
         let (quorum_read, queried) = (self.clone(), peer.clone());

@@ -5,7 +5,9 @@
 //! they last changed. Requests carry the placement epoch, so that a replica can reject a sender that assumes other replicas.
 //!
 //! `reply::Result` is the protobuf body of a reply. A handler's `Err` is a reply too: it lets the handler return early with `?`.
+//! `installed` is this node's current ring, and `installed.me` is this node's index in it, or `None` if it is not a member.
 
+// Handles requests from nodes of version 0.2.0.
 mod legacy;
 
 use super::attempt::AttemptError;
@@ -40,7 +42,8 @@ const REPLY_BYTES_MAX: usize = 1 << 20;
 
 impl Coordinator {
     /// Merges a write from a coordinator into the local copy. The reply lists the nodes that hold a read lease from this node, so
-    /// that the coordinator can wait for them. If an older coordinator does not support that, the leases are revoked instead.
+    /// that the coordinator can wait for them. An older coordinator does not wait (`supports_lease_holders` is false), so this node
+    /// revokes the leases instead.
     pub(crate) async fn handle_store(
         &self,
         token: Token,
@@ -52,7 +55,8 @@ impl Coordinator {
         let replica = &self.parts.replica;
         let durable =
             replica.merge(token, key, object, placement_epoch).await.map_err(|error| self.error_reply(error))?;
-        // If the key has a value from a clock that was ahead, report its timestamp, so that the coordinator can retry after it.
+        // The key may have a value from a clock that was ahead. Report that value's timestamp, so that the coordinator can retry
+        // with a later timestamp. An `Hlc` is a timestamp of the hybrid logical clock.
         let Hlc(future_timestamp) = replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();
         let lease_holders = self.lease_holders_after_write(token.slot(), supports_lease_holders).await;
         Ok(reply_when_durable(durable, Stored { lease_holders, future_timestamp }))
@@ -81,8 +85,8 @@ impl Coordinator {
         key: &Bytes,
         hint: Hint,
     ) -> Result<Handled, reply::Result> {
-        // Refuse unless this node owns a partition. A node without any may be leaving the ring, and its hints could be lost when it
-        // is removed. A sender with an old ring may not know that.
+        // Refuse unless this node is the first replica of some partition. Otherwise it may be leaving the ring, and its hints could
+        // be lost when it is removed. Only a sender with an outdated ring chooses such a node as a fallback.
         if !installed.me.is_some_and(|me| installed.view.owns(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node does not accept hints"));
         }
@@ -176,8 +180,8 @@ impl Coordinator {
                 // The write may have been passed to a transaction that timed out but can still commit. The reply must then not
                 // claim that nothing was written.
                 _ if timestamps.may_be_applied() => outcome_unknown().into(),
-                // Below data level 5, a write has a range (`span`) of allowed timestamps. If the start of that range has moved
-                // on this node, make the sender retry with a timestamp after the new start.
+                // Below data level 5, a write has a range (`span`) of allowed timestamps. `remaining` is the part that is still
+                // allowed. If the range has shrunk on this node, make the sender retry with a timestamp later than its new start.
                 (AttemptError::Retry | AttemptError::RingChanged(_), remaining @ TimestampMode::Within(span))
                     if remaining != timestamp_mode =>
                 {
@@ -253,7 +257,7 @@ impl Coordinator {
         self.participate(attempt).await.map(reply::Result::Attempt).map_err(released)
     }
 
-    /// Reports whether the cross-slot transaction that `condition` identifies has committed. This node leads its home slot.
+    /// Reports whether the cross-slot transaction that `condition` identifies has committed. This node leads the home slot.
     pub(crate) async fn handle_outcome(&self, condition: Bytes) -> Result<reply::Result, reply::Result> {
         let outcome = self
             .with_timeout(self.determine_outcome(CommitCondition::decode(condition).map_err(invalid_request)?))
@@ -261,8 +265,8 @@ impl Coordinator {
         outcome.map(reply::Result::IsCommitted).map_err(|error| self.attempt_error_reply(&error))
     }
 
-    /// [Recovers](Self::recover_slot) the slots of a partition: settles their undecided transactions on the replicas of
-    /// `placement_epoch`. This lets the transactions survive a change of the partition's replicas.
+    /// [Recovers](Self::recover_slot) the slots of a partition: settles their undecided transactions, using the replicas that the
+    /// partition has in `placement_epoch`. This lets the transactions survive a change of the partition's replicas.
     pub(crate) async fn handle_recover_partition(
         &self,
         installed: &InstalledRing,
@@ -282,7 +286,7 @@ impl Coordinator {
             .map_err(|error| self.attempt_error_reply(&error))
     }
 
-    /// Executes a transaction that another node has forwarded to this one as the slot's leader.
+    /// Executes a transaction that another node has forwarded to this node, the slot's leader.
     pub(crate) async fn handle_transact(
         &self,
         installed: &Arc<InstalledRing>,

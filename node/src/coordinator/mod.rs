@@ -6,6 +6,9 @@
 //!   reachable replica (`forward`).
 //! * A read queries replicas until r have responded (`get`). With a read lease, it reads only the local copy (`read_leases`).
 //! * An atomic read-modify-write command, such as `INCR`, goes to the leader of the key's hash slot (`slot`).
+//!
+//! Among the other submodules, `attempt` retries requests, `flush` implements `FLUSHDB` and `FLUSHALL`, `handlers` serves the requests
+//! of other nodes, `occupied` finds the hash slots that contain keys, and `put_all` writes several keys, as for `MSET`.
 
 mod attempt;
 mod flush;

@@ -4,8 +4,11 @@
 //! (`replicate.rs`). Any other node forwards the write to a replica, and tries the next replica if there is no response.
 //! `Timestamps` chooses the timestamp of each attempt, so that a retried write does not take effect twice.
 //!
-//! A key that a transaction has written is overwritten in a transaction. Transactions are committed in *batches*; a batch is
-//! *undecided* while this node does not know the outcome of its Paxos proposal.
+//! A write's `Causality` says which values it replaces. `Overwrite` replaces all values that the coordinating replica has. `Context`
+//! replaces only those that its causal context covers, and the others remain as siblings.
+//!
+//! Once a transaction has written a key, an `Overwrite` of that key also runs as a transaction. Transactions are committed in
+//! *batches*. A batch is *undecided* while this node does not know the outcome of the batch's Paxos proposal.
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::forward::unreachable_error;
@@ -29,7 +32,7 @@ use tokio::time::timeout;
 struct LocalWrite {
     written: Written,
     /// Set if another replica has a value with a later timestamp, from a clock that is ahead. That value may have been acknowledged
-    /// before this write started, so this write must be repeated with a timestamp after this one.
+    /// before this write started, so this write must be repeated with a timestamp after `future_timestamp`.
     future_timestamp: Option<Hlc>,
 }
 
@@ -103,7 +106,7 @@ impl Coordinator {
                     return Ok(Written { timestamp, context, existed: coordinated.existed });
                 }
                 // No replica has responded. A process outside the ring, such as a backup job, must not use fallbacks: tombstone
-                // collection waits only for members, so its hints could resurrect deleted keys.
+                // collection waits only for members, so the hints from such a process could resurrect deleted keys.
                 None if installed.me.is_none() => return Err(unreachable_error(&installed, &replicas).into()),
                 // This node is a replica that tried to forward the write. It coordinates the write itself, below.
                 None if installed.me.is_some_and(|me| placement.contains(me)) => {}
@@ -146,8 +149,8 @@ impl Coordinator {
     ) -> Result<Option<Written>, AttemptError> {
         let attempt = || self.coordinate_once(installed, key, write, options, timestamp_mode, ignore_transactions);
         let Some(LocalWrite { written, future_timestamp }) = attempt().await? else { return Ok(None) };
-        // With `Proposed` and `Final`, the node that received the command has chosen the timestamp, so that node handles the retry.
-        // With `Within`, this replica takes the timestamp from its own clock.
+        // A future timestamp requires a retry, by whichever node chose the write's timestamp. With `Proposed` and `Final`, that is the
+        // node that received the command. With `Within`, it is this replica, which takes the timestamp from its own clock.
         match (future_timestamp, timestamp_mode) {
             (None, _) => Ok(Some(written)),
             (Some(future), TimestampMode::Proposed(_) | TimestampMode::Final(_)) => {
@@ -196,7 +199,7 @@ impl Coordinator {
         let (grace_guard, failed_commits) = (replica.grace_period_guard(), replica.failed_commits());
         // Until `unreplicated.end()`, this node does not serve the key under its read lease, because a quorum may lack the write.
         let unreplicated = replica.begin_unreplicated(token);
-        // This waits only if the commit queue is full.
+        // Store the write locally. This waits only if the commit queue is full; the future `durable` completes after the disk sync.
         let coordinated = self.with_timeout(async {
             match replica
                 .coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode)
@@ -255,7 +258,8 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
-        // `Change::Replace` takes the value without the type prefix of the stored format.
+        // `Change::Replace` takes the value without the type prefix of the stored format. With `read: false`, it does not return
+        // the old value.
         let bytes = match &write.payload {
             Payload::Bytes(value) => Some(strip_marker(value)),
             Payload::Tombstone => None,
@@ -265,7 +269,7 @@ impl Coordinator {
         let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
         let limits = &self.parts.limits;
         let is_sloppy = installed.view.ring().quorums.sloppy && !options.strict;
-        // Fall back before a node that has forwarded the write times out and retries it on another replica.
+        // If another node has forwarded this write, it retries on another replica after `forward_timeout`. Fall back before then.
         let time_limit = if is_sloppy { forward_timeout(limits) * 3 / 4 } else { limits.request_timeout };
         let transaction = self.retry_on_new_ring(|| async {
             match self.try_transaction(&keys, &transaction, Some(timestamps)).await {
@@ -293,7 +297,8 @@ impl Coordinator {
                     .await;
                 written.map_err(AttemptError::after_unknown_outcome)?.ok_or(AttemptError::Retry)
             }
-            // Report `Unavailable` instead of `Uncertain`, because the client can safely retry an overwrite.
+            // Report `Unavailable` instead of `Uncertain`, because the client can safely retry an overwrite. `missing` is the free
+            // text in the error message.
             Err(RequestError::Uncertain(missing)) => {
                 Err(RequestError::Unavailable { got: 0, need: 1, missing }.into())
             }

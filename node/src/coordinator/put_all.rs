@@ -1,8 +1,9 @@
 //! Plain writes of several keys by one command, such as `MSET`.
 //!
-//! Keys in the same hash slot share a timestamp, so that when two commands race, one of them wins on all of those keys. If a
-//! replica rejects the timestamp of a single write as too old, the write is retried with a new one. A shared timestamp cannot
-//! change, because other keys may already have been written with it. It is therefore chosen once, after reading the keys.
+//! Keys in the same hash slot share a timestamp, so that when two commands race, one of them wins on all of those keys.
+//!
+//! Normally, a write whose timestamp is too old is retried with a new timestamp. A shared timestamp cannot change, because other keys
+//! may already have been written with it. The keys are therefore read first, to choose a timestamp that is later than their values.
 
 use super::timestamps::SharedTimestamp;
 use super::{Consistency, Coordinator, RequestError, Write, Written};
@@ -23,8 +24,8 @@ impl Coordinator {
         let slots: Vec<u16> = writes.iter().map(|(key, _)| slot(key)).collect();
         let mut sorted_slots = slots.clone();
         sorted_slots.sort_unstable();
-        // A write uses the shared timestamp if another write is in the same slot. That requires `uses_single_timestamp`: a data
-        // level at which a write keeps its timestamp across retries.
+        // A write uses the shared timestamp if its slot occurs at least twice. Sharing also requires a data level at which a write
+        // keeps its timestamp across retries (`uses_single_timestamp`).
         let shares_timestamp = |index: &usize| {
             let first = sorted_slots.partition_point(|slot| *slot < slots[*index]);
             sorted_slots.get(first + 1) == Some(&slots[*index]) && self.parts.replica.uses_single_timestamp()

@@ -2,7 +2,7 @@
 //!
 //! Each hash slot has a leader, the first reachable replica in its preference list. Other nodes forward their transactions to the
 //! leader. Transactions wait in a [queue] and execute as a [batch]: sequentially in memory, with all their writes decided together.
-//! The [leader] proposes the writes to the other [replicas], which recover any batch that it leaves [undecided].
+//! The [leader] proposes the writes to the other [replicas], which recover any batch that the leader leaves [undecided].
 //!
 //! A batch that needs keys in other slots [locks](lock) those slots, and uses two-phase commit: its own slot is the [home] slot,
 //! and the leader of each other slot is a [participant]. A participant prepares its writes as an *intent*, which takes effect only
@@ -56,7 +56,7 @@ use tokio::time::timeout;
 const KEYS_MAX: usize = 100_000;
 /// Time added to a transaction's request timeout for each other slot that it needs.
 const TIME_PER_SLOT: Duration = Duration::from_millis(2);
-/// Base for the maximum backoff of a leader that another leader has preempted. The maximum doubles with each preemption.
+/// A leader that another leader has preempted waits for a random time of up to `BACKOFF * 2^preemptions`.
 const BACKOFF: Duration = Duration::from_millis(8);
 /// Number of preemptions after which the maximum backoff stops doubling.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
@@ -100,7 +100,7 @@ pub(crate) struct Slots {
 pub(crate) struct Statistics {
     /// Batches that this node has committed as the leader of their home slot.
     pub(crate) commits: Counter,
-    /// Attempts to execute a batch that were blocked by another slot.
+    /// Number of times that another slot has blocked the execution of a batch.
     pub(crate) retries: Counter,
     /// Intents that this node has resolved while taking over a slot.
     pub(crate) resolved_intents: Counter,
@@ -138,7 +138,7 @@ impl Coordinator {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
-        // The node is identified by its incarnation, the UUID of its data directory.
+        // A `QueuePosition` adds this node's ID to the `WaitPosition`. That ID is the *incarnation*, the UUID of the data directory.
         let to_queue_position =
             |WaitPosition { since_ms, number: client }| (since_ms, (self.parts.ring.incarnation(), client));
         let transaction = Transaction {
@@ -187,7 +187,7 @@ impl Coordinator {
     }
 
     /// Makes one attempt on the slot's leader. `repeatable` is set if the transaction executes a plain write, which is safe to
-    /// resend. It then tracks which timestamp each attempt of the write may use.
+    /// resend. The `Timestamps` in it track which timestamp each attempt of the write may use.
     pub(super) async fn try_transaction(
         &self,
         keys: &[Bytes],
@@ -203,7 +203,7 @@ impl Coordinator {
             }
             let outcome = self.transact_as_leader(&installed, keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
-                // The outcome is known, so this attempt cannot take effect later.
+                // This attempt has definitely succeeded or failed, so record that it cannot take effect later.
                 repeatable.inspect(|timestamps| timestamps.record_not_applied());
             }
             return outcome;
@@ -256,7 +256,7 @@ impl Coordinator {
     }
 
     /// While the local disk is full, returns the replica that leads a slot in place of this node: the next reachable one in the
-    /// preference list. That replica has the batches that this node cannot accept. Returns `None` if the disk has space, or if
+    /// preference list. This node cannot lead, because it cannot store new batches. Returns `None` if the disk has space, or if
     /// there is no such replica.
     pub(crate) fn leader_while_disk_full(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
         if self.parts.replica.committer().has_disk_space() {
@@ -297,7 +297,7 @@ impl Transaction {
     }
 
     /// Returns the maximum time that any node waits for the result. For a program that may span slots, this includes extra time for
-    /// every slot. The leader adds time only for the slots that the program needs, so it usually times out sooner.
+    /// all 16,384 slots. The leader adds time only for the slots that the program needs, so the leader usually times out sooner.
     pub(super) fn timeout_max(&self, parts: &CoordinatorParts) -> Duration {
         let can_span_slots =
             parts.ring.with_current(|installed| installed.view.ring().level >= DATA_LEVEL_ATOMIC) == Some(true);
@@ -349,7 +349,7 @@ fn uncertain(reason: impl Display) -> RequestError {
     RequestError::Uncertain(format!("{reason}; the transaction may have been committed"))
 }
 
-/// Returns the error for a transaction that has not committed.
+/// Returns the error for a transaction that has not committed. The field `missing` is the free text in the error message.
 fn unavailable(reason: &str) -> RequestError {
     RequestError::Unavailable { got: 0, need: 1, missing: reason.to_owned() }
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
-/// proposals, because a superseded deletion cannot report whether the key existed.
+/// proposals, because with a final timestamp it may be superseded, and then cannot report whether the key existed.
 const DELETION_PROPOSALS_MAX: u8 = 8;
 /// The value of `proposals_left` for a timestamp that was chosen elsewhere: by the forwarding node, or for the whole command.
 const NO_PROPOSALS: u8 = 0;
@@ -48,14 +48,16 @@ enum State {
 /// A write that has a single timestamp.
 #[derive(Debug)]
 struct Single {
-    /// `Within` until this node chooses the timestamp, at the latest when it forwards the write or runs it as a transaction.
+    /// The mode is `Within` until this node chooses the timestamp. The node does so at the latest when it forwards the write or
+    /// runs the write as a transaction.
     mode: TimestampMode,
-    /// No later than the time at which the timestamp was chosen, so that the age of the timestamp is never underestimated.
+    /// A lower bound on the time at which the timestamp was chosen, so that the timestamp's age is never underestimated.
     chosen_at: Instant,
     /// Number of proposals that may still be rejected before the timestamp becomes final.
     proposals_left: u8,
+    /// Whether the latest attempt has started, and is not known to have ended.
     is_in_flight: bool,
-    /// Whether the outcome of an earlier attempt is unknown.
+    /// Whether the outcome of an attempt before the latest one is unknown.
     may_be_applied: bool,
 }
 
@@ -132,8 +134,8 @@ impl Timestamps {
     ///
     /// # Errors
     /// Fails if a proposed timestamp was retried as final, and this node's clock is more than `SKEW_TOLERANCE_MS` behind
-    /// `peer_clock`. No replica is known to have checked that timestamp, so it may be too early. The write may then have been
-    /// superseded by a write that was acknowledged before it started.
+    /// `peer_clock`. No replica is known to have checked that timestamp, so it may be too early. This write may then have been
+    /// wrongly superseded by an older write: one that was already acknowledged when this write started.
     pub(super) fn check_skew(&self, replica: &Replica, peer_clock: Hlc) -> Result<(), RequestError> {
         let is_unchecked = matches!(
             &*self.0.lock(),
@@ -158,7 +160,7 @@ impl Timestamps {
             State::Single(single) => {
                 let timestamp = replica.write_timestamp_near(latest);
                 // Replicas also reject a proposal that is older than `PROPOSAL_AGE_MAX_MS`. The cause, a delay or a slow clock,
-                // would affect the next proposal too, so the new timestamp is final.
+                // would affect the next proposal too, so after such a rejection the new timestamp is final.
                 let was_too_old =
                     single.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
                 (single.proposals_left, single.chosen_at) =

@@ -1,4 +1,4 @@
-//! Issues certificates and signs the ring for a *dev ring*: the local cluster that `annulus-node dev` runs without Kubernetes.
+//! Certificates and signatures for a *dev ring*: the local cluster that `annulus-node dev` runs without Kubernetes.
 //!
 //! That command's process, the *supervisor*, starts the nodes and takes the role of the operator. `Directory` is the directory that
 //! has all files of the dev ring.
@@ -16,7 +16,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Certificates are never renewed, so their lifetime is longer than any dev ring is expected to run.
+/// The lifetime of certificates. It is long, because they are not renewed while the dev ring runs.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The certificate authority of a dev ring, and the key that signs its ring document (the members and their partitions).
@@ -44,7 +44,7 @@ fn load_or_create_signer(directory: &Directory) -> anyhow::Result<RingSigner> {
 }
 
 impl Authority {
-    /// Creates a certificate authority, and writes the TLS credentials that all nodes share. With `settings.insecure`, creates nothing.
+    /// Creates a certificate authority, and writes the TLS credentials that all nodes share. Does neither if TLS is disabled.
     pub fn create(directory: &Directory, settings: &Settings) -> anyhow::Result<Self> {
         let connector = net::tcp_connector();
         if settings.insecure {

@@ -12,7 +12,7 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of polls without progress after which the reasons for waiting are printed.
 const STALLED_POLLS: u32 = 10;
-/// Maximum number of polls until the status shows the requested size.
+/// Maximum number of polls to wait for the `annulus-node dev` process to acknowledge the request in its status.
 const UNACKNOWLEDGED_POLLS_MAX: u32 = 100;
 
 /// Writes the desired size and, unless `no_wait` is set, waits until the ring has reached it. `n` is the new replication

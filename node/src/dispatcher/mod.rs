@@ -2,7 +2,8 @@
 //! Other requests go to a *service*, such as Pub/Sub or client tracking. This file handles requests from clients, and `peer_requests`
 //! handles requests from other nodes.
 //!
-//! A `program` is an encoded list of commands, which may include scripts, that executes as one transaction.
+//! A `program` is an encoded list of commands, which may include scripts, that executes as one transaction. A [`Change`] is a
+//! read-modify-write operation on one key, such as an increment. The [`Policy`] has the cluster's read-only and eviction settings.
 
 mod peer_requests;
 
@@ -76,6 +77,7 @@ impl KeyValue for Dispatcher {
         self.coordinator.read_all(keys, options).await
     }
 
+    /// Implements `FLUSHDB`, or `FLUSHALL` if `database` is `None`. Returns `false` if keys may remain, which the caller must delete.
     async fn flush(&self, database: Option<Database>) -> Result<bool, RequestError> {
         self.coordinator.flush_cluster(database).await
     }
@@ -115,7 +117,7 @@ impl KeyValue for Dispatcher {
     ) -> Result<Bytes, RequestError> {
         match self.coordinator.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
             Some(reply) => Ok(reply),
-            // The keys changed during the read, or the program writes or reads too much.
+            // The program needs locks, for example because it writes, or because its keys changed while it read them.
             None => self.transact(keys, program, options).await,
         }
     }

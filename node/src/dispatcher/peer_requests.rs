@@ -28,7 +28,7 @@ impl RequestHandler for Dispatcher {
 }
 
 impl Dispatcher {
-    /// Executes a request. `reply::Result` is the Protobuf body of a reply, so `Err` holds the error reply for the peer.
+    /// Executes a request. `Err` holds the error reply for the peer: `reply::Result` is the Protobuf body of a reply, not a `Result`.
     async fn execute(&self, request: Request) -> Result<Handled, reply::Result> {
         // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;

@@ -78,8 +78,8 @@ pub struct Peer {
     /// One permit for each byte of large replies in flight.
     large_reply_permits: Arc<Semaphore>,
     pub(super) pending: PendingRequests,
-    /// The gRPC connection for bulk transfers, such as anti-entropy. It is separate from the stream, so that they do not delay
-    /// requests.
+    /// The gRPC connection for bulk transfers, such as anti-entropy. It is separate from the stream, so that bulk transfers do
+    /// not delay requests.
     bulk: OnceCell<Channel>,
     /// Whether a stream is open and its handshake is complete.
     has_stream: AtomicBool,
@@ -88,7 +88,7 @@ pub struct Peer {
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
     leaving: AtomicBool,
     pub(super) health: PeerHealth,
-    /// The time until which requests wait for a stream, if there is none.
+    /// While no stream is open, requests wait for one until this time.
     connect_deadline: parking_lot::Mutex<Instant>,
     /// State shared with the probes that confirm an outage of the peer. A probe can request an immediate reconnect.
     pub(super) probe: Probe,
@@ -221,13 +221,13 @@ impl Peer {
     /// Fails with a [`PeerError`], whose variant says whether the request may have been executed.
     pub async fn request(self: &Arc<Self>, key: Bytes, placement_epoch: u64, operation: Operation) -> PeerResult {
         let (reply_tx, reply) = oneshot::channel();
-        // The caller may have stopped waiting.
+        // The result of `reply_tx.send` is ignored, because the caller may have stopped waiting.
         self.send(key, placement_epoch, operation, move |response| drop(reply_tx.send(response)))?;
         reply.await.unwrap_or(Err(PeerError::Lost))
     }
 
-    /// Sends a request without waiting. `on_reply` is called with the reply, or with an error if the stream closes first, so no
-    /// task has to wait. The callback must be fast.
+    /// Sends a request without waiting. `on_reply` is called with the reply, or with an error if the stream closes first. The
+    /// callback must be fast.
     ///
     /// # Errors
     /// Fails with a [`PeerError`] if the request was not sent. `on_reply` is then never called.
@@ -256,7 +256,8 @@ impl Peer {
             return Ok(());
         }
         self.health.record_abandoned(is_prompt);
-        // If the request is no longer pending, the stream has closed and `on_reply` was already called.
+        // The request was not queued. If it was registered but is no longer pending, the stream has closed and `on_reply` has
+        // received that error, so no second error is returned.
         match id {
             Some(id) if self.pending.take(id).is_none() => Ok(()),
             _ => Err(PeerError::Overloaded),
@@ -402,7 +403,7 @@ async fn run_stream(
     }
 }
 
-/// Opens a stream. If it is not open by `connect_deadline`, fails the queued requests and continues to connect.
+/// Opens a stream. If the stream is not open by `connect_deadline`, fails the queued requests and keeps trying to connect.
 async fn open_or_fail_queued(
     peer: &Peer,
     peers: &Peers,
@@ -472,11 +473,11 @@ async fn send_frames<W: AsyncWrite + Unpin>(
                     let Ok(request) = queue_rx.try_recv() else { break };
                     batch.push(request);
                 }
-                // A request that was queued while the previous stream was closing may already have been failed.
+                // Drop requests that have already failed. That can happen if they were queued while the previous stream was closing.
                 peer.pending.retain_waiting(&mut batch);
                 frame.requests = std::mem::take(&mut batch);
             }
-            // Announce a new epoch immediately, so that a peer with an older ring requests the new one.
+            // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.
             Ok(()) = epochs.changed() => {}
             // An empty frame is a heartbeat. While a reply is outstanding, heartbeats are sent every `HEARTBEAT_INTERVAL`.
             () = heartbeats.next(|| peer.health.outstanding_since().is_some()) => {}

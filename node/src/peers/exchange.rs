@@ -203,8 +203,8 @@ impl Session {
                 // Close the stream if the sender has been silent for too long. If only the inbound direction were broken, the
                 // sender would otherwise keep receiving heartbeats, and wait for replies that never come.
                 //
-                // The closure returns the time since which a reply has been outstanding. The earlier `stream_started` gives the
-                // same result, because silence is never counted from before the last message.
+                // `expired` asks since when a reply has been outstanding, and counts silence from that time or from the last
+                // message, whichever is later. Every request arrives in a message, so `stream_started` can stand in for that time.
                 () = idle_timeout.expired(|| has_outstanding().then_some(stream_started)) => return,
                 () = session.closed.cancelled() => return,
             };
@@ -222,8 +222,8 @@ impl Session {
             // Reset the timeout only now, so that the wait for the permit does not count as silence of the sender.
             idle_timeout.record_message();
             let grace_period_guard = session.peers.replica.grace_period_guard();
-            // Tombstone collection waits for grace period guards, so take the guard before this check. The collection then either
-            // waits for this frame, or the frame is never executed.
+            // The guard delays the garbage collection of tombstones, because the frame may carry older values of deleted keys.
+            // Check `closed` only after taking the guard. Then either the collector waits for this frame, or the frame is dropped.
             if session.closed.is_cancelled() {
                 return;
             }
@@ -391,8 +391,8 @@ impl Session {
         let mut frame = self.empty_frame();
         if replies.iter().any(stale) {
             let newest = ring_frame(&self.peers.ring);
-            // The sender's ring is stale. Attach the current ring, because the sender cannot request it on this stream. Send each
-            // ring only once: a frame is lost only if the stream closes.
+            // The sender's ring is stale. Attach the current ring, because the sender cannot request it on this stream. Sending
+            // each ring once per stream is enough, because a frame is lost only if the stream closes.
             if self.sent_ring_epoch.fetch_max(newest.epoch, Relaxed) < newest.epoch {
                 frame = newest;
             }
@@ -410,8 +410,8 @@ fn split_by_epoch(requests: Vec<Request>, epoch: u64) -> (Vec<Request>, Vec<Requ
 }
 
 /// Whether a request contains data that this node must store. Only such requests count against `FRAMES_IN_FLIGHT_MAX` while they
-/// run. Any other request may be waiting for a later message on the same stream, so it must not stop this node from reading the
-/// stream. Only the sender limits the number of those other requests.
+/// run. Any other request may be waiting for a later message on the same stream, so counting it could block the stream and
+/// cause a deadlock. Only the sender limits the number of those other requests.
 fn is_write(request: &Request) -> bool {
     matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Paxos(_)))
 }

@@ -24,8 +24,8 @@ pub const FRAME_BYTES_MAX: usize = 64 << 20;
 const LENGTH_BYTES: usize = 4;
 /// Buffer space for one read, in bytes.
 const READ_BYTES: usize = 64 << 10;
-/// Maximum number of bytes that are allocated ahead. The buffer for a longer frame grows as its data arrives, so that a length
-/// prefix alone cannot cause a large allocation.
+/// Maximum buffer space that is reserved for data that has not arrived yet. The buffer for a longer frame grows as its data arrives,
+/// so that a length prefix alone cannot cause a large allocation.
 const RESERVE_BYTES_MAX: usize = 1 << 20;
 /// Frames are combined into one write up to this many bytes.
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -35,7 +35,7 @@ const RETAINED_BYTES_MAX: usize = 4 << 20;
 /// until TCP detects the failure, which takes many minutes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The reason why a frame could not be read or written. The stream is unusable afterwards.
+/// The reason why a frame could not be read or written. The stream is unusable afterwards, unless `FrameWriter::add` failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
     /// A socket error.
@@ -155,7 +155,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Appends a frame to the write buffer.
     ///
     /// # Errors
-    /// Fails if the frame is too long. The stream is unusable afterwards.
+    /// Fails if the frame is too long, and then appends nothing.
     pub(super) fn add(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let bytes = frame.encoded_len();
         let length = u32::try_from(bytes).ok().filter(|_| bytes <= FRAME_BYTES_MAX);
@@ -197,7 +197,8 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     }
 
     /// Writes reply frames until the channel closes, and combines queued frames into one write. `database_flush_times` is called
-    /// for each frame. It returns the times of the last `FLUSHDB` or `FLUSHALL` of each database, or nothing if the peer has them.
+    /// for each frame. It returns the time of each database's last `FLUSHDB` or `FLUSHALL`, or an empty list if these times have
+    /// already been sent to the peer.
     ///
     /// # Errors
     /// Fails with a [`FrameError`] if a frame cannot be written.
@@ -236,7 +237,8 @@ mod tests {
         let sizes = [0, 1, 100, READ_BYTES, 3 * READ_BYTES + 1, 5, RESERVE_BYTES_MAX * 2, 0];
         let (near, far) = tokio::io::duplex(1000);
         let (sender, frames) = mpsc::channel(2);
-        let writing = tokio::spawn(FrameWriter::new(near).write_all(frames, Vec::new));
+        let no_flush_times = Vec::new;
+        let writing = tokio::spawn(FrameWriter::new(near).write_all(frames, no_flush_times));
         let sending = tokio::spawn(async move {
             for (id, bytes) in (0..).zip(sizes) {
                 sender.send(frame(id, bytes)).await.unwrap();
@@ -261,7 +263,8 @@ mod tests {
             sender.send(frame).await.unwrap();
         }
         drop(sender);
-        tokio::spawn(FrameWriter::new(near).write_all(frames, Vec::new));
+        let no_flush_times = Vec::new;
+        tokio::spawn(FrameWriter::new(near).write_all(frames, no_flush_times));
         let (mut reader, mut replies) = (FrameReader::new(far), Vec::new());
         while let Some(frame) = reader.next().await.unwrap() {
             replies.extend(frame.replies);
@@ -288,7 +291,8 @@ mod tests {
         let (near, _far) = tokio::io::duplex(100);
         let (frames, outgoing) = mpsc::channel(1);
         frames.send(frame(1, 1000)).await.unwrap();
-        let written = FrameWriter::new(near).write_all(outgoing, Vec::new).await;
+        let no_flush_times = Vec::new;
+        let written = FrameWriter::new(near).write_all(outgoing, no_flush_times).await;
         assert!(matches!(written, Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::TimedOut));
     }
 }

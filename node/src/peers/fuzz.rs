@@ -14,7 +14,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// A stream that returns `bytes` in chunks. Each read pops its maximum size from `lengths`, and is unlimited once that is empty.
+/// A stream that returns `bytes` in chunks. Each read pops its maximum size from `lengths`. Once `lengths` is empty, reads have no
+/// size limit.
 struct ChunkedReader<'a> {
     bytes: &'a [u8],
     lengths: Vec<usize>,

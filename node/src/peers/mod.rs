@@ -3,6 +3,9 @@
 //!
 //! A member is identified by its *incarnation*, a UUID that changes if the node loses its volume. An *epoch* is a version of the
 //! ring.
+//!
+//! `client` is the side of a stream that sends requests, and `exchange` is the side that answers them. `outage` and `probe` confirm
+//! that a silent peer is really down.
 
 mod client;
 mod exchange;
@@ -46,7 +49,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-/// How long a node with an old ring waits for one peer to send the new ring, before it asks another.
+/// How long a node with an outdated ring waits for one peer to send the new ring, before it asks another peer.
 const RING_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The peers of this node, by incarnation.
@@ -229,11 +232,11 @@ impl Peers {
         if flush_times.is_empty() {
             return;
         }
-        // Store the timestamps in the background, so that the peer's replies do not wait for the disk. This is safe because any
-        // write that those replies cause is committed after the timestamps.
-        let stored = self.replica.begin_flush(flush_times).await;
+        // `begin_flush` hides the values and queues the timestamps for commit. Await the commit in the background, so that the peer's
+        // replies are not delayed. This is safe because any write that those replies cause is queued behind the timestamps.
+        let commit = self.replica.begin_flush(flush_times).await;
         tokio::spawn(async move {
-            if let Err(error) = stored.await {
+            if let Err(error) = commit.await {
                 tracing::warn!(%error, "cannot store the flush timestamps of databases");
             }
         });

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 /// A peer's reply, or the reason why there is none.
 pub type PeerResult = Result<reply::Result, PeerError>;
 
-/// Whether a healthy peer replies quickly to this operation. For the operations listed here, the peer itself has to wait for other
-/// nodes.
+/// Whether a healthy peer replies quickly to this operation. The operations listed below are the exceptions: for them, the peer
+/// itself has to wait for other nodes.
 pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
     !matches!(
         operation,
@@ -29,13 +29,13 @@ pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
 pub(super) struct Pending {
     /// Whether a healthy peer replies quickly: see [`has_prompt_reply`].
     pub(super) is_prompt: bool,
-    /// Called once: with the reply, or with an error if the gRPC stream to the peer closes first.
+    /// Called once: with the reply, or with an error if the connection to the peer closes first.
     pub(super) on_reply: Box<dyn FnOnce(PeerResult) + Send>,
     pub(super) _reservation: Reservation,
 }
 
-/// Tracks the size of the pending requests to one peer. The sender keeps each request in memory until its reply arrives, and
-/// the peer may too.
+/// Tracks the size of the pending requests to one peer. Until its reply arrives, each request takes memory on this node, and
+/// possibly on the peer too.
 pub(super) struct OutstandingBytes {
     /// The bytes for this peer.
     peer: AtomicUsize,

@@ -25,8 +25,8 @@ pub(super) struct Probe {
     pub(super) is_confirmed: AtomicBool,
     /// When the last probe ended, and its result. Locked during a probe.
     pub(super) last: tokio::sync::Mutex<Option<(Instant, Outage)>>,
-    /// Requests a new connection attempt. The failure of an attempt in progress would prove nothing, because that attempt may have
-    /// started while this node itself was cut off from the network.
+    /// Notified when a probe needs a new connection attempt. A probe cannot rely on an attempt that is already in progress: that
+    /// attempt may fail only because this node itself was cut off from the network when the attempt started.
     pub(super) reconnect: Notify,
     /// The start time of the last failed connection attempt.
     pub(super) failed_attempt: parking_lot::Mutex<Option<Instant>>,

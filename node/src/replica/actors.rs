@@ -2,9 +2,10 @@
 //! identifies the write. No dot may ever be issued twice (Riak's bug kv679).
 //!
 //! An actor consists of the node's *incarnation*, which identifies its data directory, and a unique number, the *birth*. A node starts
-//! a new actor for any key whose local state it cannot trust: the key is missing, was last written before the process started, or
-//! may have been dropped since. Otherwise a node that crashed after sending a write but before syncing it would reuse that write's
-//! dot for a different write. The `fault_injection` branches plant such bugs, to check that tests detect them.
+//! a new actor for a key whenever the local copy may lack the latest counter of the node's previous actor. That is the case if the key
+//! is missing, if the actor is from before a restart, or if the key may have been dropped and received again. For example, a node may
+//! crash after it has sent a write to peers, but before it has synced the write. If it kept its actor, its next write would get the
+//! same dot. The `fault_injection` branches plant such bugs, to check that tests detect them.
 
 use crate::fault_injection;
 use crate::storage::{ActorIds, Committer, EngineError};
@@ -30,28 +31,28 @@ pub(super) struct Actors {
 
 impl Actors {
     pub(super) fn new(incarnation: u64, actor_ids: ActorIds, committer: Committer) -> Self {
-        let floor = actor_ids.next();
+        let initial_slot_floor = actor_ids.next();
         Self {
             incarnation,
             actor_ids,
-            slot_floors: (0..SLOTS).map(|_| AtomicU64::new(floor)).collect(),
+            slot_floors: (0..SLOTS).map(|_| AtomicU64::new(initial_slot_floor)).collect(),
             floor: AtomicU64::new(0),
             failed_commits: AtomicU64::new(0),
             committer,
         }
     }
 
-    /// Switches to births that increase across restarts. All members of the ring must support such births. Returns `false` if
-    /// this node had already switched.
+    /// Switches to births that increase across restarts, and stops reusing the existing actors. Call it only if all members of the
+    /// ring support such births. Returns `false` if this process had already switched.
     ///
     /// # Errors
     /// Fails if the engine fails.
     pub(super) fn enable_monotonic(&self, now_ms: u64) -> Result<bool, EngineError> {
-        let is_new = self.actor_ids.enable_monotonic(now_ms)?;
-        if is_new {
+        let has_just_switched = self.actor_ids.enable_monotonic(now_ms)?;
+        if has_just_switched {
             self.floor.fetch_max(self.actor_ids.next(), Ordering::AcqRel);
         }
-        Ok(is_new)
+        Ok(has_just_switched)
     }
 
     /// Returns the actor for a write: this node's existing actor for the key if the local state can be trusted, and otherwise a
@@ -96,6 +97,7 @@ impl Actors {
         let local_actor = local.and_then(|local| self.trusted_actor(token, local));
         let is_behind = local_actor == Some(incoming_actor)
             && local.map(|local| local.counter_of(incoming_actor)) < Some(incoming.counter_of(incoming_actor));
+        // The actor has returned from another copy if the local copy has no trusted actor, an older one, or a lower counter.
         let has_returned = (local_actor < Some(incoming_actor) || is_behind)
             && !fault_injection::is_enabled("dot-reuse-after-collection");
         if let Some(floor) = self.slot_floors.get(usize::from(token.slot())).filter(|_| has_returned) {

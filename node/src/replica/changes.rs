@@ -33,7 +33,7 @@ pub struct ChangeTracker {
 struct Subscriber {
     /// When the subscription expires, in Unix milliseconds.
     until_ms: u64,
-    /// Whether a report to this node may have been lost, and no later report has said that any key may have changed.
+    /// Whether a report to this subscriber may have been lost. If so, its next report invalidates all keys, which clears the flag.
     has_gap: bool,
 }
 
@@ -44,7 +44,7 @@ pub struct ChangedKeys {
     pub keys: HashSet<Bytes>,
     /// The memory that `keys` uses.
     bytes: usize,
-    /// Set if any key may have changed, for example because there were too many to list.
+    /// Whether all keys must be treated as changed, for example because there were too many to list.
     pub any: bool,
 }
 
@@ -94,8 +94,8 @@ impl ChangeTracker {
 
     /// Starts a new interval. Returns the subscribers, and the changed keys that are due to be reported.
     ///
-    /// Keys are reported one interval late. A read that preceded a change is then answered before the invalidation is sent.
-    /// Otherwise the client could cache the old value after it had processed the invalidation.
+    /// Keys are reported one interval late, so that in-flight replies with the old value reach the client first. If the invalidation
+    /// overtook such a reply, the client would cache the old value and keep it.
     pub fn rotate(&self, now_ms: u64) -> (Vec<Uuid>, ChangedKeys) {
         let mut subscribers = self.subscribers.lock();
         subscribers.retain(|_, subscriber| subscriber.until_ms > now_ms);

@@ -1,10 +1,11 @@
 //! Restores the counters (of keys and bytes) and the anti-entropy checksums at startup, without scanning the objects.
-//! A *checkpoint* contains their values as of one record of the summary log. For each later commit, the [`ledger`] logs a record
-//! of how the values change, and startup replays those records. A background task periodically *folds* the log: it applies the
+//! For each commit, the [`ledger`] appends a record of how these values change to the *summary log*. A *checkpoint* contains the
+//! values as of one record, and startup replays the later records. A background task periodically *folds* the log: it applies the
 //! records to the checkpoint and then deletes the records. A clean shutdown also writes a checkpoint and deletes the records.
 //!
-//! The checkpoint is valid only together with its *header*, under the key `sums`. Version 0.5.0 and earlier do not log their writes.
-//! They store their own counters under `sums`, and delete that key at every start, so a rollback invalidates the checkpoint.
+//! The checkpoint is valid only together with its *header*, under the key `sums`. This makes a downgrade safe. Version 0.5.0
+//! and earlier do not log their writes, so the checkpoint would become stale. But those versions keep their own counters under `sums`,
+//! and delete that key at every start, which invalidates the checkpoint.
 //!
 //! ```text
 //! header = version:u8 (4)  first_record:u64  cleared_until:u64*  crc32:u32      little endian
@@ -77,19 +78,20 @@ fn first_checkpoint(
     let (has_legacy_counters, folded) = (legacy_counters.is_some(), record_keys_from(engine, 0)?);
     let (counters, leaves) =
         legacy_counters.map_or_else(|| recount::count_all(engine, flushed.time_of_db0()), Ok)?;
-    // Version 0.5.0 and earlier save their counters only if all flushed keys have been removed.
+    // Version 0.5.0 and earlier save their counters only if all keys that `FLUSHDB` deleted have been removed from the disk.
     let cleared_until = if has_legacy_counters { flushed.times() } else { Vec::new() };
     let first_record = folded.last().and_then(|key| SummaryLog::number(key)).unwrap_or(0) + 1;
     let checkpoint = Checkpoint { counters, leaves, first_record, cleared_until, folded };
     match has_legacy_counters {
         true => checkpoint.schedule_hidden_key_scans(flushed, now),
-        // It is unknown which flushed keys have been removed, so the list of `cleared_until` times is empty.
+        // Pass no `cleared_until` times, because keys that any earlier `FLUSHDB` deleted may still be on disk.
         false => flushed.mark_slots_with_hidden_keys(&checkpoint.counters, &[]),
     }
     if engine.disk().is_ok_and(|disk| disk.bytes_free >= FREE_BYTES_MIN) {
         engine.commit(&checkpoint.changes())?;
         log.start(first_record);
     } else if header.is_some() {
+        // The log stays disabled, so the stored counters become stale. Invalidate them.
         engine.commit(&[remove(Bytes::from_static(HEADER_KEY))])?;
     }
     Ok(checkpoint)
@@ -102,7 +104,7 @@ impl Replica {
         let log = self.committer().summary_log();
         let header = self.reader().run(Work::Scan, |engine| Header::load(engine).ok().flatten()).await;
         let (Some(mut last_fold), mut bytes_at_last_fold) = (header, 0) else { return };
-        // Fold the log even on a full disk: deletions keep growing it, and folding frees more space than it uses.
+        // Fold even if the disk is too full for new data: deletions keep growing the log, and folding frees more space than it uses.
         let has_space = || {
             let is_enough = |disk: DiskSpace| disk.bytes_free >= reserve_bytes / 4 + FREE_BYTES_MIN;
             self.committer().has_disk_space() || self.engine().disk_for_deletions().is_ok_and(is_enough)
@@ -151,8 +153,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Saves the in-memory counters as a checkpoint, which spares the garbage collector most scans after the next start. Call this
-    /// only at shutdown, when nothing writes any more. Returns whether the counters were saved; if not, the log remains valid.
+    /// Saves the in-memory counters as a checkpoint, so that the garbage collector can skip most scans after the next start. Call
+    /// this only at shutdown, when nothing writes any more. Returns whether the counters were saved; if not, the log remains valid.
     ///
     /// # Errors
     /// Fails if the engine fails. Nothing is saved in that case.
@@ -211,8 +213,8 @@ impl Checkpoint {
         Some(self)
     }
 
-    /// Schedules a scan of the hash slots that may still contain *hidden* keys: keys that were flushed, but are still on disk. If
-    /// there is no such slot, records that all counted keys of database 0 were written after its last `FLUSHDB`.
+    /// Schedules a scan of the hash slots that may still contain *hidden* keys: keys that `FLUSHDB` deleted, but that are still on
+    /// disk. If there is no such slot, records that all counted keys of database 0 were written after its last `FLUSHDB`.
     fn schedule_hidden_key_scans(&self, flushed: &FlushTimes, now: Hlc) {
         flushed.mark_slots_with_hidden_keys(&self.counters, &self.cleared_until);
         if !flushed.has_marked_slots() {

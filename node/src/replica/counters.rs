@@ -25,7 +25,7 @@ const DATABASES: usize = Database::COUNT as usize;
 /// Interval between attempts to prune an oversized version vector, in milliseconds.
 pub const PRUNE_INTERVAL_MS: u64 = 10_000;
 
-/// A due time that has always passed.
+/// A due time in the past, for work that is due immediately.
 const DUE_NOW_MS: u64 = 0;
 
 /// The counters of one hash slot.
@@ -53,9 +53,9 @@ struct SlotCounters {
 #[derive(Debug, Default)]
 struct SinceFlush {
     /// The flush's sequence number in the high bits, and the number of keys in the low `KEY_COUNT_BITS`. The whole word is zero if
-    /// the number of keys is unknown. A concurrent flush changes the sequence number, which makes an update of this word retry.
+    /// the number of keys is unknown. Each flush changes the sequence number, so a compare-and-swap that races with a flush retries.
     packed: AtomicU64,
-    /// The latest timestamp written since the node started.
+    /// The highest timestamp of any write since the node started.
     newest: AtomicU64,
 }
 
@@ -69,7 +69,7 @@ impl SinceFlush {
         (packed > 0).then_some(packed & ((1 << KEY_COUNT_BITS) - 1))
     }
 
-    /// Restarts the count for the flush with this sequence number. The count stays unknown if a key newer than the flush has
+    /// Restarts the count for the flush with this sequence number. The count becomes unknown if a key newer than the flush has
     /// already been written.
     fn restart(&self, flush_number: u64, flushed_at: Hlc) {
         // The order matters: either the load below sees a concurrent write, or that write sees the new sequence number.
@@ -105,7 +105,8 @@ pub struct Counters {
     slots: Vec<SlotCounters>,
     /// Number of live keys in each database. The entry for database 0 is unused, because its count is derived from the total.
     databases: [AtomicI64; DATABASES],
-    /// Objects with more [obsolete version vector entries](Object::obsolete_entries) than this are scheduled for pruning.
+    /// Objects with more [obsolete version vector entries](Object::obsolete_entries) than this are scheduled for pruning. An entry is
+    /// obsolete once all its values have been replaced.
     obsolete_entries_max: AtomicUsize,
     /// The keys written to each database since its last flush. The entry for database 0 is unused: see `SlotCounters::since_flush`.
     databases_since_flush: [SinceFlush; DATABASES],
@@ -146,8 +147,8 @@ pub struct ObjectStats {
     obsolete_entries: usize,
     /// The timestamp of the object's last write.
     written: Hlc,
-    /// The XOR of the IDs of the large collections that the object refers to, or zero if there are none. A large collection keeps
-    /// its elements in *pages*, which are stored under separate keys.
+    /// The XOR of the IDs of the large collections that the object refers to, or zero if there are none. It shows whether a write
+    /// has changed these references. A large collection keeps its elements in *pages*, which are stored under separate keys.
     collections: u64,
 }
 
@@ -279,12 +280,12 @@ impl Counters {
         }
     }
 
-    /// Records that a database was flushed at `flushed_at`, and starts counting the keys written after that. A count stays unknown
+    /// Records that a database was flushed at `flushed_at`, and starts counting the keys written after that. A count becomes unknown
     /// if a key that is newer than the flush has already been written.
     pub(super) fn record_flush(&self, database: usize, flushed_at: Hlc) {
         let Some(flush_time) = self.flush_times.get(database) else { return };
         flush_time.fetch_max(flushed_at.0, SeqCst);
-        // The number must fit in 16 bits, and must not be zero.
+        // The number must fit in the high 16 bits of `packed`. It must not be zero, or a count of zero would read as unknown.
         let flush_number = self.flushes.fetch_add(1, SeqCst) % u64::from(u16::MAX) + 1;
         match database {
             0 => self.slots.iter().for_each(|counters| counters.since_flush.restart(flush_number, flushed_at)),

@@ -1,6 +1,6 @@
 //! Encodes a node's [`Counters`] (the number and size of the objects in each hash slot) and [`Leaves`] (the anti-entropy checksum of
 //! each token range). A [checkpoint](super::checkpoint) stores this encoding, so that a node can start without scanning its data.
-//! Version 0.5.0 saves the same encoding at a clean shutdown.
+//! Version 0.5.0 has no checkpoints, but saves the same encoding at a clean shutdown.
 
 use super::{Counters, Leaves};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -79,12 +79,13 @@ mod tests {
         let value =
             Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
         let object = Object::default().overwrite(WRITER, value);
-        let stored = Database::from_number(9).unwrap().stored_key(&Bytes::from_static(b"key"));
-        counters.replace(Token(7), ObjectStats::default(), ObjectStats::of(&stored, &object, OBJECT_BYTES));
+        // Add a key to database 9. The previous format has no per-database counters, so decoding it must now fail.
+        let db9_key = Database::from_number(9).unwrap().stored_key(&Bytes::from_static(b"key"));
+        counters.replace(Token(7), ObjectStats::default(), ObjectStats::of(&db9_key, &object, OBJECT_BYTES));
         assert_eq!(
             (counters.by_database(&counters.total())[9], via_previous_format(&counters)),
             (1, None),
-            "the objects must be recounted"
+            "with a key in database 9, the previous format must be rejected"
         );
     }
 

@@ -1,6 +1,6 @@
-//! Manages disk space. Reports the amount of live data to the storage engine, so that it can reclaim the rest.
+//! Manages disk space. Reports the amount of live data to the storage engine, so that the engine can reclaim the rest.
 //!
-//! Also classifies writes by [`Purpose`]. A full disk rejects `Data`, but keeps a reserve for `Rebalancing` and `Deletion`.
+//! Also classifies writes by [`Purpose`]. A full disk rejects `NewData`, but keeps a reserve for `Rebalancing` and `Deletion`.
 //! The purpose matters only while the disk is full, so writes are not inspected until then.
 
 use super::{Replica, ReplicaError};
@@ -23,6 +23,7 @@ impl Replica {
         let live_data_in = |tokens: RangeInclusive<u64>| {
             let [first, last] = [tokens.start(), tokens.end()].map(|&token| usize::from(Token(token).slot()));
             let sum = self.counters.of_slots(first..last + 1);
+            // The engine prefixes each key with its token, the position on the ring, so count those bytes too.
             LiveData { items: sum.items, bytes: sum.bytes + sum.items * size_of::<Token>() as u64 }
         };
         loop {
@@ -39,8 +40,9 @@ impl Replica {
         }
     }
 
-    /// Classifies the write of an object. Writing a deleted, expired or flushed object counts as a deletion, because the garbage
-    /// collector removes a key only when all replicas have the same object. Any other object gets `default_purpose`.
+    /// Classifies the write of an object. Writing a deleted, expired or flushed object counts as a deletion, and any other write
+    /// gets `default_purpose`. A full disk must accept such dead objects, because the garbage collector removes a key only when all
+    /// replicas have the same object.
     pub(super) fn purpose_of_object(&self, key: &[u8], object: &Object, default_purpose: Purpose) -> Purpose {
         if !self.committer().has_disk_space() && self.is_dead_or_flushed(key, object) {
             Purpose::Deletion
@@ -75,7 +77,8 @@ impl Replica {
         })
     }
 
-    /// Returns whether the items write live objects without shrinking the stored data. Items that equal the local copy are ignored.
+    /// Returns whether the items contain live objects whose total size is at least that of all the objects that the items replace.
+    /// Items that equal the local copy are ignored.
     fn adds_data(&self, items: &[Item]) -> Result<bool, ReplicaError> {
         let (mut added_bytes, mut replaced_bytes) = (0, 0);
         // Skip commit records, the internal keys that record the commit of cross-slot transactions. They are small, and cross-slot

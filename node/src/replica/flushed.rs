@@ -4,8 +4,8 @@
 //! All nodes store the flush times permanently, and send them to their peers ahead of any other message. A flush therefore needs
 //! one timestamp per database instead of one tombstone per key, and a write that is replicated late cannot resurrect a key.
 //!
-//! A hash slot is *marked* while it may still contain hidden keys. Garbage collection removes the keys, and a scan here then
-//! unmarks the slot. Times are hybrid logical clock timestamps ([`Hlc`]), also where their type is `u64`.
+//! A hash slot is *marked* while it may still contain hidden keys. Garbage collection removes the keys, and `scan_marked_slots`
+//! then unmarks the slot. Flush times are hybrid logical clock timestamps ([`Hlc`]), even where their type is `u64`.
 
 mod announced;
 
@@ -41,9 +41,10 @@ pub(super) struct FlushTimes {
     version: AtomicU64,
     /// For each database, the value of `version` at its last flush.
     last_flush_versions: Vec<AtomicU64>,
-    /// For each hash slot, the number of times that it was marked. Reset to zero when a scan finds no hidden keys.
+    /// For each hash slot, the number of times that it was marked. Reset to zero when a scan finds no hidden keys. This is a count
+    /// instead of a flag, so that a scan can tell whether the slot was marked again while the scan ran.
     marks: Vec<AtomicU64>,
-    /// Held while the flush times are changed and their write is queued, so that the last write has the newest times.
+    /// Held while the flush times are changed and queued for commit, so that the last commit stores the newest times.
     submit_lock: Mutex<()>,
     /// Flushes that have been announced to this node, but whose flush time is not known yet.
     announced: AnnouncedFlushes,
@@ -164,7 +165,7 @@ impl Replica {
     }
 
     /// Hides all values written up to `until`, which has one flush time for each database, and waits until the times are durable.
-    /// Later writes on this node get later timestamps.
+    /// Subsequent writes on this node get timestamps above the flush times, so they are not hidden.
     ///
     /// # Errors
     /// Fails if the times cannot be stored. The data still stays hidden until the node restarts.
@@ -178,7 +179,7 @@ impl Replica {
 
     /// Like [`flush`](Self::flush), but returns as soon as the data is hidden and the times are queued for commit.
     pub async fn begin_flush(&self, until: &[u64]) -> Submitted {
-        // Reserve space in the commit queue first, because that may wait.
+        // Reserve space in the commit queue before taking the lock, because reserving may have to wait.
         let reservation = self.committer().reserve_maintenance().await;
         let _guard = self.flushed.submit_lock.lock();
         let previous_times = self.flush_times();
@@ -235,8 +236,9 @@ impl Replica {
         }
     }
 
-    /// Returns the number of visible keys of database 0 in the given hash slots. Uses the counters where possible. Scans only
-    /// the marked slots whose count since the flush is unknown, for example because they were written to during the flush.
+    /// Returns the number of visible keys of database 0 in the given hash slots. Uses the slots' key counters where possible.
+    /// A marked slot is scanned if the number of keys written to it since the flush is unknown, for example because a write raced
+    /// with the flush.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
@@ -263,8 +265,8 @@ impl Replica {
         Ok(visible)
     }
 
-    /// Returns the number of keys in each database on this node. It uses only the counters, so it may include flushed keys if the
-    /// database was written to during the flush, or after a restart. `total` is the result of [`Counters::total`].
+    /// Returns the number of keys in each database on this node. Uses only the counters, so the result may include hidden keys if a
+    /// write raced with the flush, or if the node has restarted since the flush. `total` is the result of [`Counters::total`].
     #[must_use]
     pub fn keys_by_database(&self, total: &Totals) -> [u64; Database::COUNT as usize] {
         let mut keys = self.counters.by_database(total);
@@ -297,7 +299,7 @@ impl Replica {
     }
 
     /// Scans a hash slot, and returns its number of visible keys in database 0. Unmarks the slot if it has no hidden keys.
-    /// Unless `count_all` is set, the scan stops at the first hidden key.
+    /// Unless `count_all` is set, the scan stops at the first hidden key, so the number may be too low.
     async fn scan_slot(&self, slot: usize, count_all: bool) -> Result<u64, EngineError> {
         let marks = &self.flushed.marks[slot];
         let marks_before = marks.load(SeqCst);

@@ -28,7 +28,8 @@ pub struct Hints {
     objects: Objects,
     counters: Arc<HintCounters>,
     bytes_max: u64,
-    /// The write time of the oldest hint that a delivery pass has left undelivered, or zero if there is none.
+    /// The write time of the oldest hint that a *delivery pass* has left undelivered, or zero if there is none. A pass is one attempt
+    /// to send a target its hints.
     oldest_ms: AtomicU64,
 }
 
@@ -128,7 +129,7 @@ impl Hints {
         let reservation = self.objects.committer.reserve(TARGET_BYTES + key.len() + incoming.len()).await?;
         let hint_key = hint_key(target, token, key);
         let counter_key = hint_key.clone();
-        // The closure returns the new value, or `None` to keep the current one.
+        // The closure returns a pair: the new value (`None` keeps the current value), and a result for the caller, unused here.
         let ((), submitted) = self.objects.update(hint_key, reservation, |current| {
             let Some(current) = current else {
                 self.counters.adjust(&counter_key, 1, signed(counter_key.len() + incoming.len()));
@@ -234,8 +235,8 @@ impl HintCounters {
         }
     }
 
-    /// Corrects the counters after a failed commit, which still include the key's `rolled_back` value, to match the engine's
-    /// contents. With a wrong count, a node that is leaving the ring could never report that it has delivered all its hints.
+    /// Corrects the counters after a failed commit. They still count the key's `rolled_back` value instead of the value in the engine.
+    /// If they stayed wrong, a node that is leaving the ring might never report that it has delivered all its hints.
     fn recount_key(&self, engine: &dyn Engine, key: &Bytes, rolled_back: Option<&Bytes>) {
         // If the engine cannot be read, it will be reopened, and all hints are recounted then.
         let Ok(actual) = engine.get(Keyspace::Hints, key) else { return };

@@ -1,4 +1,4 @@
-//! Short pauses of transactions across hash slots. A backup pauses them on each node while it takes its snapshots, so that the
+//! Short pauses of cross-slot transactions. A backup pauses these transactions while it takes a snapshot on each node, so that the
 //! snapshots are consistent with each other. See `sync/snapshot.rs`.
 
 use parking_lot::Mutex;

@@ -1,7 +1,8 @@
 //! Recomputes a node's in-memory summaries of its data from the storage engine: the [`Counters`] of keys and bytes in each hash
 //! slot, and the [`Leaves`], the checksums of small token ranges that anti-entropy compares.
 //!
-//! All keys are recounted at startup if there is no saved copy of the summaries. After a failed commit, only its keys are.
+//! All keys are recounted at startup if there is no saved copy of the summaries. After a failed commit, only the keys in that
+//! commit are recounted.
 
 use super::{Counters, Leaves, ObjectStats, Overlay, token_and_key};
 use crate::storage::{Engine, EngineError, Keyspace, ScanRange};
@@ -52,11 +53,11 @@ fn count_range(
     engine.visit(Keyspace::Data, &ScanRange::tokens(first_token, last_token), &mut |storage_key, value| {
         if let Some((token, key)) = token_and_key(storage_key) {
             let value = Bytes::copy_from_slice(value);
-            // Count the object as new: `replace` takes its state before and after a change.
+            // `replace` takes an object's old and new state. An empty old state counts the object as newly added.
             counters.replace(token, ObjectStats::default(), ObjectStats::of_stored(key, Some(&value)));
             leaves.replace(storage_key, None, Some(&value));
-            // Large collections are stored as several objects, called pages. Nothing on disk shows whether a page was left behind
-            // by a deleted collection, so let garbage collection check the slot.
+            // Large collections are stored as several objects, called pages. A page does not show whether its collection has been
+            // deleted, so let garbage collection check the slot.
             if is_page(key) {
                 let immediately_ms = 0;
                 counters.schedule_scan(token.slot().into(), immediately_ms);

@@ -1,6 +1,7 @@
 //! Removes objects: leftovers of partitions that this node no longer replicates, and garbage-collected tombstones.
 //!
-//! A *leaf* is the smallest token range that anti-entropy compares. Its checksum is the sum of the hashes of its objects.
+//! A *partition* is a token range whose keys have the same replicas. It consists of *leaves*, the smallest token ranges that
+//! anti-entropy compares. The checksum of a leaf is the sum of the hashes of its objects.
 
 use super::{Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
@@ -12,8 +13,9 @@ impl Replica {
     /// Removes an object of a partition that this node no longer replicates. Returns the pending removal, or `None` if the object
     /// is kept or does not exist.
     ///
-    /// The caller first records this node's checksums of the leaves from `first_leaf` on, in `confirmed_checksums`, and then has the
-    /// partition's replicas confirm that they have the data. If the object's leaf has changed since, the object is kept.
+    /// `confirmed_checksums` holds this node's checksums of the partition's leaves, starting with `first_leaf`. The caller must read
+    /// these checksums first, and then get the partition's replicas to confirm that they have the data. If the checksum of the
+    /// object's leaf no longer matches, the object is kept, because the replicas may lack the newer writes.
     ///
     /// # Errors
     /// Fails if the engine cannot be read. Nothing is removed in that case.
@@ -28,8 +30,9 @@ impl Replica {
         Ok(self.objects.remove_if(storage_key, reservation, |value| {
             // Check the ring under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
             let Some(ring) = self.ring.load() else { return false };
+            // While a partition moves, its `placement` contains both the old and the new replicas.
             let is_replica = ring.me.is_some_and(|me| ring.placement(token).contains(me));
-            // `is_replica` covers the old and new replicas of a moving partition. Tests can inject a bug that skips this check.
+            // Tests can inject a bug that removes the object even from a replica.
             if is_replica && !fault_injection::is_enabled("leftovers-ignore-pending-list") {
                 return false;
             }

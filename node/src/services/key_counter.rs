@@ -1,5 +1,5 @@
-//! `DBSIZE`: counts the keys of the cluster. Each partition is counted by the first reachable member of its preference list.
-//! Normally that is the first member of the list, the partition's *owner*.
+//! `DBSIZE`: counts the keys of the cluster. Each *partition*, a range of hash slots, is counted by the first reachable member of its
+//! preference list. Normally that is the first member of the list, the partition's *owner*.
 
 use crate::config::Limits;
 use crate::coordinator::Coordinator;
@@ -50,6 +50,7 @@ impl KeyCounter {
             let counting_members: Option<BTreeSet<MemberIndex>> =
                 placements.iter().map(|placement| counting_member(&placement.preference, &down)).collect();
             let Some(counting_members) = counting_members else {
+                // All replicas of some partition are down.
                 return Err(RequestError::Unavailable { got: 0, need: 1, missing: failures.join(", ") });
             };
             let requests = counting_members.into_iter().map(|member| {
@@ -92,7 +93,7 @@ impl KeyCounter {
         match response.map_err(|error| error.to_string())? {
             // This count includes the partitions that the peer counts in place of the members in `down`.
             reply::Result::Statistics(NodeStatistics { keys_including_unreachable: Some(keys), .. }) => Ok(keys),
-            // Version 0.4.0 and earlier count only the partitions that they own.
+            // Nodes of version 0.4.0 and earlier count only the partitions that they own.
             reply::Result::Statistics(statistics) if down.is_empty() => Ok(statistics.keys),
             reply::Result::Statistics(_) => {
                 Err(String::from("its version cannot count keys for unreachable nodes"))
@@ -123,7 +124,7 @@ impl KeyCounter {
         let slots = partitions.iter().flat_map(|&partition| token::slots(partition, partition_count));
         let visible = self.replica.count_visible_keys(slots).await?;
         let is_counted = |slot| partitions.contains(&token::partition(slot_token(slot), partition_count));
-        // `visible` includes expired keys that cannot be removed yet.
+        // `visible` still includes the expired keys that the collector cannot remove yet, so subtract them.
         Ok(visible.saturating_sub(self.tombstone_collector.expired_keys(is_counted)))
     }
 }

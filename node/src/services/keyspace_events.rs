@@ -1,11 +1,12 @@
 //! Keyspace notifications, on the same channels as in Redis.
 //!
 //! Each node *announces* its clients' keyspace subscriptions to the other nodes. The node that receives a command sends the command's
-//! events only to nodes with matching subscriptions. Expired keys are found by the garbage collector of the first reachable replica
-//! of their hash slot, which sends them to all nodes.
+//! events only to nodes with matching subscriptions. In each hash slot, the garbage collector of the first reachable replica finds
+//! the expired keys. That replica sends them to all nodes.
 //!
 //! *Event classes* are the letters of Redis's `notify-keyspace-events`. A node is identified by a UUID, its *incarnation*.
 
+// Compatibility with nodes of version 0.5.0 or earlier.
 mod legacy;
 
 use super::pubsub::PubSub;
@@ -34,8 +35,8 @@ const CHANNEL_PREFIX: &[u8] = b"__key";
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of expired keys in one request.
 const EXPIRED_MAX: usize = 1024;
-/// A request to a peer has a key, and the version of that key's replica list. Events are not routed by key, so they are sent with an
-/// empty key and this version.
+/// A request to a peer has a key and a *placement epoch*: the version of that key's replica list. Events are not routed by key, so
+/// they are sent with an empty key and this placeholder.
 const NO_PLACEMENT_EPOCH: u64 = 0;
 
 /// Routes keyspace notifications to the nodes that have subscribers for them.
@@ -78,7 +79,7 @@ impl KeyspaceEvents {
                 match expired_at_ms {
                     Some(at_ms) => expired.push(expired::Key { key, at_ms }),
                     // The key was deleted. The collector reports deletions only while some node runs version 0.4.0 or earlier,
-                    // which does not publish the events of commands.
+                    // which does not publish the events of commands. `del` is published even if no class is enabled.
                     None => {
                         for message in KeyEvent::new(key, "del").messages(EventClasses::default()) {
                             self.pubsub.publish_to_cluster(message).await;
@@ -94,7 +95,7 @@ impl KeyspaceEvents {
 
     /// Whether any client on any reachable node subscribes to a keyspace channel, or to any pattern.
     async fn has_any_subscriber(&self) -> bool {
-        // Without a requesting client, `count_subscribers` always counts on all reachable nodes.
+        // Without a requesting client, `count_subscribers` always includes the subscribers of all reachable nodes.
         let client = None;
         let starting_with = |prefix: &[u8]| NameFilter::Matching([prefix, b"*"].concat().into());
         !self
@@ -165,8 +166,8 @@ impl KeyspaceEvents {
         if !legacy::all_peers_support_events(&self.peers) {
             return;
         }
-        // Several announcements may be in flight, and receivers keep the one with the latest timestamp. Take the timestamp before
-        // reading the subscriptions. The latest announcement then includes every subscription that preceded any announcement.
+        // Take the timestamp before reading the subscriptions. Several announcements may be in flight, and receivers keep the one with
+        // the latest timestamp. If the order were reversed, that announcement could lack a subscription that another one includes.
         let announced_at = self.replica.now().0;
         let (node, subscriptions) = (self.ring.incarnation(), self.broker.event_subscriptions());
         let (classes, set_at) = events.classes();

@@ -48,6 +48,7 @@ impl fmt::Debug for NodeMetrics {
 
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+        // `slots` has the counters of transactions that span several hash slots.
         let (node, slots) = (self.statistics.overview(), self.coordinator.slot_statistics());
         let (replica, repair, gc) = (&self.replica, self.anti_entropy.stats(), self.tombstone_collector.stats());
         let oldest_hint_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());

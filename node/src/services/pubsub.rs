@@ -35,7 +35,8 @@ impl PubSub {
     /// Counts the subscribers of each channel or pattern on all reachable nodes, for the client at the address `client`.
     ///
     /// A *cluster client* is one that has requested the cluster topology. It queries every node and adds up the results itself, so it
-    /// gets only this node's counts. It may have requested the topology from a peer, which then replies with `is_cluster_client`.
+    /// gets only this node's counts. Only a node that served the topology knows that the client is a cluster client. If a peer served
+    /// it, that peer sets `is_cluster_client` in its reply.
     pub(crate) async fn count_subscribers(
         &self,
         subscription: Subscription,

@@ -1,4 +1,4 @@
-//! Node statistics: reports those of this node, and collects those of the other nodes.
+//! Node statistics: reports this node's statistics, and collects the statistics of the other nodes.
 
 use super::key_counter::KeyCounter;
 use crate::parts::NodeParts;
@@ -32,7 +32,7 @@ pub(crate) struct Statistics {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    /// Copies partitions to this node during a rebalance.
+    /// Copies partitions (ranges of hash slots) to this node during a rebalance.
     copier: Arc<PartitionCopier>,
     /// Garbage-collects deleted and expired keys.
     collector: Arc<Collector>,
@@ -125,8 +125,8 @@ impl Statistics {
         }
     }
 
-    /// Whether this node has connected to at least half of its peers, or `STARTUP_PEER_WAIT_MAX` has passed since it started. Until
-    /// then, it is not ready for clients.
+    /// Whether this node is connected to at least half of its peers, or has been running for longer than `STARTUP_PEER_WAIT_MAX`.
+    /// The node is not ready for clients while this is false.
     fn has_enough_peers(&self) -> bool {
         let peers = self.peers.all();
         let connected = peers.iter().filter(|peer| peer.is_up()).count();

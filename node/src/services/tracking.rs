@@ -2,9 +2,9 @@
 //! each node periodically sends its subscribers a *report* of the keys that have changed on it. Nodes are identified by their
 //! *incarnation*, the UUID of their data directory.
 //!
-//! A write is stored on w replicas (the write quorum), so a subscriber may safely miss the reports of up to w − 1 of them. If it may
-//! have missed a change (a *gap*), it invalidates its clients' entire caches. Gaps are detected in two ways: the sender notices that
-//! a report was not acknowledged, or the subscriber loses contact with w replicas of a partition, as in a pause or network failure.
+//! A write is stored on w replicas (the write quorum), so a subscriber can safely miss the reports of up to w − 1 of them. A *gap*
+//! means that a subscriber may have missed a change. The subscriber then invalidates its clients' entire caches. Gaps are detected in
+//! two ways: the sender notices that a report was not acknowledged, or the subscriber loses contact with w replicas of a partition.
 
 use crate::parts::NodeParts;
 use crate::peers::{Peer, PeerResult, Peers, failure_reply};
@@ -95,8 +95,8 @@ impl Tracking {
         }
     }
 
-    /// Starts or renews the subscription of another node. Replies with a failure if a report to that node was lost, so that the node
-    /// counts this one as out of contact. `Stored` is the generic reply for success.
+    /// Starts or renews the subscription of another node. If a report to the subscriber was lost, replies with a failure, so that
+    /// the subscriber counts this node as out of contact. `Stored` is the generic reply for success.
     pub(crate) fn handle_subscribe(&self, node: Uuid) -> reply::Result {
         match self.replica.change_tracker.subscribe(node, self.replica.now_ms()) {
             true => reply::Result::Stored(Stored::default()),
@@ -189,6 +189,7 @@ impl Subscriptions {
         let peers = ring.members.iter().filter(|member| installed.me != Some(member.index));
         let out_of_contact = peers.filter(|peer| !confirmed.contains_key(&peer.incarnation));
         let out_of_contact: Vec<_> = out_of_contact.map(|peer| peer.index).collect();
+        // For the first `CONTACT_TIMEOUT`, peers may simply not have confirmed the new subscription yet.
         let has_gap = self.since.elapsed() >= CONTACT_TIMEOUT
             && ring.partitions.iter().any(|placement| {
                 let (replicas, (_, w)) =

@@ -4,6 +4,8 @@
 //!
 //! Clients also queue here for a *slot lock*: an advisory lock on a hash slot. A client is identified by its number and by its
 //! node's *incarnation*, the UUID of that node's data directory.
+//!
+//! The `condition` of an `AwaitedKey` encodes what the client waits for: any element, certain stream entries, or the slot lock.
 
 use crate::coordinator::{Coordinator, preference_list};
 use crate::parts::NodeParts;
@@ -73,7 +75,7 @@ impl WaitQueues {
 
     /// Wakes the blocked client with this number on `node`.
     fn wake(&self, node: Uuid, number: u64) {
-        // The reply is ignored, because blocked clients also poll periodically.
+        // The reply is ignored. A lost wakeup only causes a delay, because blocked clients also poll periodically.
         if node == self.ring.incarnation() {
             self.replica.wait_queues.wake_client(number);
         } else if let Some(peer) = self.peers.by_incarnation(node) {
@@ -129,8 +131,9 @@ impl WaitQueues {
         })
     }
 
-    /// Updates this node's wait queues for a local or remote client. While this node's disk is full, the next replica leads its slots,
-    /// so updates for their keys are forwarded to that replica. Returns `None` if the request has an invalid node ID.
+    /// Updates this node's wait queues for a local or remote client. Returns `None` if the request has an invalid node ID.
+    ///
+    /// While this node's disk is full, the next replica leads a key's slot instead, so the update is forwarded to that replica.
     pub(crate) fn handle_wait(&self, wait: &Wait) -> Option<reply::Result> {
         let Wait { keys, since_ms, node, number, is_leaving } = wait;
         let awaited = keys.iter().cloned().map(|wait::Key { key, condition }| AwaitedKey { key, condition });

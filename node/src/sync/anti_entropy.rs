@@ -1,8 +1,8 @@
 //! Anti-entropy (Dynamo §4.7): each replica continuously pulls the data that it lacks from the other replicas of its partitions.
 //!
 //! In each *pass*, a node compares one checksum with each *neighbour* (a member that shares partitions with it), and pulls if the
-//! checksums differ. It skips a neighbour if they last matched and its own checksum has not changed since. If the neighbour's data
-//! has changed, the neighbour starts a comparison itself, and its request tells this node about the difference.
+//! checksums differ. The node skips a neighbour if their checksums matched last time and the local checksum has not changed since.
+//! If the neighbour's data has changed, the neighbour starts a comparison itself, which tells this node about the difference.
 //!
 //! A node that was down starts to pull as soon as it returns. Other nodes do not pull from it while it catches up, because its
 //! data is old.
@@ -24,8 +24,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(16);
 /// After this time, replicas that were equal are compared again even if neither has changed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// On a full disk, a pass transfers objects only to discard them. The delay before the next pass is then this multiple of the
-/// pass's duration.
+/// On a full disk, a pass transfers objects only to discard them. While the disk stays full, the next pass is therefore delayed by
+/// this multiple of the last pass's duration.
 const FULL_DISK_BACKOFF_FACTOR: u32 = 20;
 
 /// The anti-entropy task of a node.

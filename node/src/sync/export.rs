@@ -123,6 +123,7 @@ impl Export {
         // this node may already have dropped some of the data.
         check_replica(&snapshot.installed, first, last, slots.placement_epoch)?;
         let tokens = slot_tokens(first).0..=slot_tokens(last).1;
+        // The cursor is exclusive, so start at the preceding token. `fill_page` skips the keys of that token.
         let cursor = tokens.start().checked_sub(1).map(|before| storage_key(Token(before), &[]));
         Ok(Self { snapshot, tokens, cursor, _permit: permit })
     }
@@ -187,8 +188,8 @@ impl Export {
     }
 }
 
-/// Checks that the slots `first..=last` are in one partition, that this node is one of its serving replicas, and that the partition
-/// has the reader's `placement_epoch`.
+/// Checks that the slots `first..=last` are in one partition, that this node is a serving replica of that partition, and that the
+/// partition has the reader's `placement_epoch`.
 fn check_replica(installed: &InstalledRing, first: u16, last: u16, placement_epoch: u64) -> Result<(), Status> {
     let view = &installed.view;
     let partition = |slot| view.partition(Token(slot_tokens(slot).0));
@@ -205,6 +206,7 @@ fn check_replica(installed: &InstalledRing, first: u16, last: u16, placement_epo
 pub struct ExportReader {
     requests: mpsc::Sender<ExportRequest>,
     pages: Streaming<PageReply>,
+    /// Whether `fetch_next` has another page to return.
     more: bool,
 }
 
@@ -252,7 +254,8 @@ impl ExportReader {
         unpack(page.packed, page.checksum).map(Some).ok_or(PageError::Checksum)
     }
 
-    /// Returns the objects of these keys in the snapshot, omitting absent keys. Call it only after the last page.
+    /// Returns the objects of these keys in the snapshot, omitting absent keys. Call it only after `fetch_next` has returned the
+    /// last page. If it were called earlier, it would receive the prefetched page instead of its own reply.
     ///
     /// # Errors
     /// Fails with a [`PageError`], which ends the export.

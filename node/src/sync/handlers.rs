@@ -65,8 +65,8 @@ pub async fn serve_compare(puller: &Puller, request: CompareRequest) -> Result<C
     Ok(CompareReply { differing })
 }
 
-/// Returns the items in some token ranges that the sender lacks or has in a different version. The result includes every write
-/// that this node accepted before the preference lists last changed.
+/// Returns a page of the items that the sender lacks or has in a different version, within the requested token ranges. Together,
+/// the pages cover every write that this node accepted before the preference lists last changed.
 ///
 /// # Errors
 /// Fails in the same cases as [`serve_compare`], and with `INTERNAL` if the engine cannot be read.
@@ -80,7 +80,7 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
     let sender = uuid_from("sender", &request.sender)?;
     limits.sending.ready().await;
     if request.after.is_empty() {
-        // Wait until queued writes are applied to the engine, so that scans see them.
+        // This is the first page. Wait until queued writes are applied to the engine, so that scans see them.
         replica.committer().barrier().await?;
     }
     let read = move |engine: &dyn Engine| {
@@ -95,7 +95,7 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
     };
     let (page, more) = replica.reader().run(Work::Scan, read).await.map_err(read_error_status)?;
     if more {
-        // A sender that pulls several pages is catching up, so its data is older than this node's.
+        // A sender that needs several pages is catching up. Record this, so that anti-entropy does not pull from it meanwhile.
         puller.record_fetch(sender);
     }
     limits.sending.consume(page.packer.bytes() as u64);
@@ -114,7 +114,7 @@ struct PageBuilder {
 }
 
 impl PageBuilder {
-    /// Adds the items of a range that the sender lacks, starting after the storage key `after`. Returns `true` if the page
+    /// Scans a range, starting after the storage key `after`, and adds the items that the sender lacks. Returns `true` if the page
     /// became full before the end of the range.
     fn add(
         &mut self,
@@ -148,7 +148,7 @@ impl PageBuilder {
     }
 }
 
-/// Takes over a partition's data from a sender that is not a replica of the partition, by pulling the data from it. On success,
+/// Pulls a partition's data from the sender, which hands the data over because it is not a replica of the partition. On success,
 /// all of that data is durable on this node.
 ///
 /// # Errors

@@ -1,4 +1,5 @@
-//! Fetches and serves the keys and objects of a token range, one page at a time, for client scans.
+//! Fetches and serves the keys and objects of a token range, one page at a time, for client scans. An *object* is a key's encoded
+//! value with its version, and a *token* is a position on the ring.
 //!
 //! A request names the *incarnation* (the UUID of the data directory) of the node that must serve it, and the minimum *epoch*
 //! (version) of the ring that the node must have.
@@ -34,8 +35,8 @@ pub enum PageError {
     Checksum,
 }
 
-/// Fetches one page of keys and objects from a member, in token order. They are slices of one shared buffer. The caller need not
-/// set `request.incarnation`.
+/// Fetches one page of keys and objects from a member, in token order. The keys and objects are slices of one shared buffer. The
+/// caller need not set `request.incarnation`.
 ///
 /// # Errors
 /// Fails with a [`PageError`] if the call fails or the page is corrupt.
@@ -48,7 +49,8 @@ pub async fn fetch_page(peers: &Peers, member: MemberIndex, mut request: PageReq
 }
 
 /// Waits until the storage engine contains every write to the token range that this node has acknowledged so far. Call this before
-/// reading the first page of the range locally, because pages are read directly from the engine.
+/// reading the first page of the range locally. Pages are read directly from the engine, which may not yet have the writes of a
+/// transaction that this node has acknowledged.
 pub(crate) async fn wait_until_stored(replica: &Replica, first: Token, last: Token) -> Result<(), ReplicaError> {
     replica.wait_until_stored(first.slot()..=last.slot(), Instant::now() + DECIDE_TIMEOUT).await
 }
@@ -62,6 +64,7 @@ pub(crate) async fn wait_until_stored(replica: &Replica, first: Token, last: Tok
 pub async fn serve_page(ring: &RingState, replica: &Replica, request: PageRequest) -> Result<PageReply, Status> {
     // Only the checks of this call are needed, not the ring that it returns.
     ring_for_request(ring, &request.cluster, &request.incarnation, request.epoch).await?;
+    // `after` is the storage key after which the scan resumes.
     let is_first_page = request.after.is_empty();
     if is_first_page {
         wait_until_stored(replica, Token(request.first_token), Token(request.last_token)).await?;

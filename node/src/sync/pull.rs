@@ -159,7 +159,7 @@ impl Puller {
         self.last_fetches.lock().get(&peer).is_some_and(|at| at.elapsed() < FETCH_GAP_MAX)
     }
 
-    /// Whether a peer has this checksum over all partitions that both nodes replicate.
+    /// Whether the peer's checksum over all partitions that both nodes replicate equals `checksum`.
     ///
     /// # Errors
     /// Fails with a [`PullError`] if the call fails.
@@ -176,8 +176,9 @@ impl Puller {
 
     /// Durably copies to this node all data that a peer has in these spans. `on_page` is called for each page.
     ///
-    /// `purpose` determines what a full disk still accepts. With [`Purpose::NewData`], the pull stores the tombstones and expired
-    /// objects before it fails, because garbage collection removes such an object only when all replicas have it.
+    /// `purpose` determines what a full disk still accepts. With [`Purpose::NewData`], the pull skips the objects that a full disk
+    /// refuses, and fails only at the end. It therefore still stores tombstones and expired objects, which garbage collection can
+    /// remove only when all replicas have them.
     ///
     /// # Errors
     /// Fails with a [`PullError`] if the pull is incomplete, for example because a newer ring changes the replicas of one of the
@@ -190,7 +191,8 @@ impl Puller {
         purpose: Purpose,
         on_page: impl Fn(Pulled) + Sync,
     ) -> Result<(), PullError> {
-        // Count the failed commits before comparing. A commit that fails later may roll back data that compared as equal.
+        // A commit that fails during the pull may roll back data that compared as equal. To detect that, count the failed commits
+        // both here and at the end.
         let failed_commits_before = self.replica.wait_for_rollbacks().await;
         let mut session = Session::new(self, view, peer, purpose).await?;
         for leaf in session.differing_leaves(spans).await? {
@@ -328,7 +330,7 @@ impl<'a> Session<'a> {
         Ok(differing)
     }
 
-    /// Sends checksums to the peer, and returns the indexes of those that differ from its own.
+    /// Sends checksums to the peer, and returns the indexes of those that differ from the peer's checksums.
     async fn request_comparison(&mut self, request: CompareRequest) -> Result<Vec<u32>, PullError> {
         let [cluster, incarnation, sender] = self.ids.clone();
         let request = CompareRequest { cluster, incarnation, sender, ..request };

@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 use std::time::Duration;
 
-/// The operator renews certificates ten days before they expire. If one expires within this period, its renewal has failed.
+/// The operator renews certificates ten days before they expire. A certificate that expires within a week has missed its renewal.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Prints no fields, so that private keys cannot appear in logs.

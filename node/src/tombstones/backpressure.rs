@@ -1,8 +1,8 @@
 //! In cache mode, delays clients' writes while any node's disk is nearly full because eviction or compaction is behind.
 //!
 //! A write fills the disks of its replicas, whichever node the client is connected to. A node whose disk is nearly full therefore
-//! sends all its peers a *request* to delay their clients too. A request expires unless it is renewed, so the delay ends if its
-//! sender crashes.
+//! sends all its peers a *request* to delay their clients too. A request expires unless it is renewed, so the delay ends if the
+//! requesting node crashes.
 
 use crate::peers::Peers;
 use annulus_proto::v1::{DelayWrites, request::Operation};
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 pub struct Backpressure {
     peers: Arc<Peers>,
     delay_max: Duration,
-    /// The latest result of `State::is_active`, so that writes need not lock `state`.
+    /// Whether writes are being delayed. Caches `State::is_active`, so that writes need not lock `state`.
     is_active: AtomicBool,
     state: Mutex<State>,
 }

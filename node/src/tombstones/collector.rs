@@ -2,7 +2,7 @@
 //!
 //! Scans of those slots find two kinds of work. A *removal* erases a tombstone or an expired key from all replicas. A *sweep* is a
 //! transaction that deletes expired hash fields or unused *pages* (the separately stored B+tree nodes of a large collection), or
-//! finishes an interrupted *cross-slot move* (a command such as `RENAME`, below data level 5).
+//! finishes an interrupted *transfer* (a move across hash slots by a command such as `RENAME`, below data level 5).
 
 use super::expiry::{DeadKey, DeadKeyQueue, Expiry, Watermarks};
 use super::leader::Leader;
@@ -26,7 +26,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tonic::Status;
 
-/// A due time for `schedule_scan` that has always passed.
+/// A due time for `schedule_scan` that is always in the past.
 pub(super) const DUE_IMMEDIATELY: u64 = 0;
 
 /// The garbage collector of a node.
@@ -39,7 +39,7 @@ pub struct Collector {
     pub(super) removals: Removals,
     /// Sweeps of unused pages and expired hash fields.
     pub(crate) collection_sweeps: SweepQueue,
-    /// Sweeps of cross-slot moves. They have their own queue because clients wait for them.
+    /// Sweeps of transfers. They have their own queue because clients wait for interrupted transfers to finish.
     pub(crate) transfer_sweeps: SweepQueue,
     /// Slots with unused pages for which no sweep is queued.
     pub(super) unswept: SlotSet,
@@ -51,11 +51,11 @@ pub struct Collector {
     pub(super) announced_expiries: Watermarks,
     /// For each slot, the latest expiry that was delivered to this node's subscribers, whichever node published the event.
     delivered_expiries: Watermarks,
-    /// Backups are numbered. All backups with numbers below this value have ended, so data retained for them can be deleted.
+    /// All backups with numbers below this value have ended, so the data that transfers have retained for them can be deleted.
     pub(super) backups_ended_below: AtomicU64,
     /// Minimum interval between rounds of garbage collection.
     pub(super) interval: Duration,
-    /// An object's version vector is pruned when it has more obsolete entries than this.
+    /// An object's version vector is pruned when it has more obsolete entries than this: entries whose values were all replaced.
     pub(super) obsolete_entries_max: usize,
     /// Memory limit for the schedule of keys that expire soon.
     pub(super) schedule_bytes_max: usize,
@@ -100,7 +100,7 @@ impl Collector {
         })
     }
 
-    /// Executes one stage of the removal protocol, at the request of the member that runs it.
+    /// Executes one stage of the removal protocol, at the request of the member whose `Leader` runs the protocol.
     ///
     /// # Errors
     /// Fails if the request is malformed or is for another cluster, node or ring epoch, or if work that the stage must wait for does
@@ -109,7 +109,7 @@ impl Collector {
         self.leader.handle_request(request).await
     }
 
-    /// Waits for keys in this node's slots that have expired or were deleted. Within a slot, they are in order of expiry.
+    /// Waits until keys in this node's slots expire or are deleted, and returns them. Within a slot, they are in order of expiry.
     pub async fn next_dead_keys(&self) -> Vec<DeadKey> {
         self.dead_keys.take().await
     }
@@ -119,7 +119,7 @@ impl Collector {
         self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.now_ms())
     }
 
-    /// Returns the number of expired keys of database 0 in the selected slots that cannot be removed yet.
+    /// Returns how many expired keys cannot be removed yet. Counts only database 0, and only the slots that `is_selected` accepts.
     pub fn expired_keys(&self, is_selected: impl Fn(u16) -> bool) -> u64 {
         self.removals.expired_keys(self.replica.last_flush_version(Database::default()), is_selected)
     }
@@ -162,7 +162,7 @@ impl Collector {
     }
 
     /// Returns the slots for which this node is the first reachable replica. Nodes of version 0.4.0 and earlier are skipped,
-    /// because they do not finish interrupted cross-slot moves.
+    /// because they do not finish interrupted transfers.
     pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);

@@ -1,11 +1,16 @@
 //! The garbage collector's loop that expires keys and scans hash slots for garbage. It never waits for another node.
 //!
 //! Each slot has a *due time*, at which it needs its next scan. A scan adds the slot's next expiries to an in-memory schedule, and
-//! queues two kinds of work for other loops. *Removals* erase dead keys from all replicas. *Sweeps* are transactions that delete
-//! expired hash fields and unused *pages* (the separately stored parts of a large collection), or that finish *transfers* (moves of
-//! a value to another slot, as by `RENAME`). A key is *flushed* if `FLUSHDB` or `FLUSHALL` has hidden it but it is still stored.
+//! queues two kinds of work for other loops:
 //!
-//! Each iteration of the loop is a *pass*. Its `Budget` limits how much it scans, in the units of `scan_cost`. Finding work earns
+//! * *Removals* erase dead (deleted or expired) keys from all replicas.
+//! * *Sweeps* are transactions that delete expired hash fields, delete unused pages, or finish transfers. A *page* is a separately
+//!   stored part of a large collection. A *transfer* moves a value to another slot, for a command such as `RENAME`.
+//!
+//! A key is *flushed* if `FLUSHDB` or `FLUSHALL` has hidden it but it is still stored. A node *owns* the slots whose garbage it
+//! collects.
+//!
+//! Each iteration of the loop is a *pass*. A `Budget` limits how much a pass scans, in the units of `scan_cost`. Finding work earns
 //! more budget (`credit`).
 
 use super::collector::{Collector, OwnedSlots, is_moving};
@@ -24,7 +29,8 @@ use dynamo::ring::DATA_LEVEL_4;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Maximum number of version-vector entries that one request prunes from an object.
+/// Maximum number of obsolete version-vector entries that one request prunes from an object. An entry is *obsolete* once later writes
+/// have replaced all its values.
 const PRUNED_ENTRIES_MAX: usize = 256;
 /// Minimum interval between scans of a slot whose work is waiting for a rebalance to finish, in milliseconds.
 const MOVING_RESCAN_INTERVAL_MS: u64 = 10_000;
@@ -49,8 +55,8 @@ pub(super) struct DueScanner<'a> {
 struct Pass<'a> {
     /// The node's current ring.
     installed: &'a InstalledRing,
-    /// The start of the pass. It is read before `start_scan` resets the due times, so the scans see every stored key that had
-    /// expired by then.
+    /// The time at which the pass started. The clock is read before the scans begin, so they see every stored key that had expired
+    /// by `now_ms`.
     now_ms: u64,
 }
 
@@ -110,8 +116,8 @@ impl<'a> DueScanner<'a> {
                 self.schedule.remove(slot);
                 counters.schedule_scan(slot.into(), IMMEDIATELY);
             }
-            // Leave a due slot to its scan, which expires keys in order. Keys that are not in the schedule may have expired
-            // before the scheduled ones.
+            // Skip a slot that is due for a scan, and let the scan expire its keys. A slot's keys must expire in order, and keys that
+            // are not in the schedule may have expired before the scheduled ones.
             if counters.is_due(slot.into(), pass.now_ms) {
                 continue;
             }
@@ -135,8 +141,10 @@ impl<'a> DueScanner<'a> {
             let Some(item) = stored.filter(|item| item.object.dead_from_ms() == Some(at_ms)) else { continue };
             self.budget.credit(scan_cost(item.bytes()));
             let expiry = Expiry { at_ms, token: item.token };
+            // `advance` returns whether the expiry still needs an event, and records it as announced.
             if !replica.is_flushed(&key, &item.object) && announced_expiries.advance(expiry, pass.now_ms) {
                 stats.lock().expired += 1;
+                // Invalidate client-side caches.
                 replica.change_tracker.record(&key);
                 dead_keys.push(DeadKey { key: item.owned_key(), expired_at_ms: Some(at_ms) });
             }
@@ -181,7 +189,8 @@ impl<'a> DueScanner<'a> {
         let flush_version = collector.replica.flush_version();
         let (mut reader, mut findings) =
             (SlotReader::new(&collector.replica, slot, &mut self.budget), Findings::default());
-        // `tracked` lists the slots whose pending work is recorded only in memory. They are scanned again after a restart.
+        // `tracked` lists the slots that must be rescanned after a restart, because their pending work is recorded only in memory.
+        // The slot is added back below if the scan finds such work.
         collector.tracked.remove(slot);
         while let Some(batch) = reader.next_batch(&mut self.budget).await? {
             batch.iter().try_for_each(|item| self.inspect(pass, item, &mut findings))?;
@@ -194,11 +203,12 @@ impl<'a> DueScanner<'a> {
         if has_garbage {
             collector.removals.marked.insert(slot);
         }
-        // A flush makes all slots due, which would delay other work by many passes. A slot's first scan after a flush is therefore
-        // not charged for the flushed objects.
+        // A slot's first scan after a flush is not charged for the flushed objects. A flush makes all slots due, so charging for
+        // these objects would delay other work by many passes.
         if flushed_units > 0 && self.flush_version_at_scan.insert(slot, flush_version) != Some(flush_version) {
             self.budget.refund(flushed_units);
         }
+        // `moved_bytes` is the size of the pages of transferred collections, which counts as retained data.
         for sweep in retained.sweeps(pages.moved_bytes, || collector.available_disk()) {
             collector.queue_sweep(slot, sweep);
         }
@@ -240,6 +250,7 @@ impl<'a> DueScanner<'a> {
         if is_dead(&item.object, pass.now_ms) {
             return Ok(());
         }
+        // Add the object's size to the retained bytes, if it holds a transferred value.
         findings.retained.count(item);
         self.inspect_live(pass, item, findings);
         findings.pages.add(replica, &pass.installed.view, item)
@@ -279,8 +290,8 @@ impl<'a> DueScanner<'a> {
         }
     }
 
-    /// Marks the slots whose replicas have changed since the last pass, so that they are scanned for unused pages. The node that
-    /// collected their garbage before may have found such pages and not swept them.
+    /// Marks the slots whose replicas have changed since the last pass, so that they are scanned for unused pages. A slot's previous
+    /// owner may have found such pages and not swept them.
     fn mark_rebalanced_slots(&mut self, installed: &InstalledRing, owned: &OwnedSlots) {
         let (collector, view) = (self.collector, &installed.view);
         let Some(last_epoch) = self.epoch.replace(view.epoch()).filter(|&epoch| epoch < view.epoch()) else {
@@ -322,7 +333,7 @@ impl<'a> DueScanner<'a> {
     }
 }
 
-/// Returns n, the number of replicas of a key. A node collects the garbage among 1/n of its objects.
+/// Returns n, the number of replicas of a key. A node owns the slots of about 1/n of the objects that it stores.
 fn replication_factor(installed: &InstalledRing) -> u64 {
     installed.view.ring().partitions.first().map_or(1, |placement| placement.preference.len().max(1) as u64)
 }

@@ -1,8 +1,8 @@
 //! Key expiry: the schedule of keys that expire soon, and the bookkeeping for `expired` events.
 //!
 //! A background scan of a hash slot finds the keys that expire next, and adds as many as fit to the in-memory schedule. The slot is
-//! scanned again only when a key expires that was not scheduled. Writes therefore maintain no expiry index, and a key is usually
-//! scanned only once.
+//! scanned again only when an unscheduled key expires, so a key is usually scanned only once. Because scans find the expiring keys,
+//! writes do not have to maintain an expiry index.
 
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::token::Token;
@@ -73,7 +73,7 @@ pub(super) struct Scheduled {
     pub rescan_at_ms: Option<u64>,
 }
 
-/// The next expiries of each slot. A key may have changed since it was scheduled.
+/// The next expiries of each slot. Writes do not update the schedule, so the caller must check that a key has really expired.
 pub(super) struct Schedule {
     /// For each slot, a buffer and its allocated size. The buffer holds records (time, key length, key) in ascending order of time.
     /// Expired records are removed from its front, but its memory is freed only when it is empty.
@@ -151,8 +151,8 @@ fn is_first_expired(packed: &[u8], now_ms: u64) -> bool {
 
 /// For each slot, the latest expiry for which an event was published.
 ///
-/// A node announces the expiries of a slot to the other nodes in ascending order. One watermark per slot therefore detects all
-/// duplicates, even when two nodes announce the same expiry, as during a failover.
+/// A node publishes the events of a slot in ascending order of expiry, so an expiry at or below the slot's watermark is a duplicate.
+/// This also holds when two nodes publish an event for the same expiry, as during a failover.
 pub(super) struct Watermarks {
     /// When this process started. Earlier expiries are ignored, because their events may already have been published.
     started_ms: u64,
@@ -277,7 +277,7 @@ mod tests {
         let watermarks = Watermarks::since(1000);
         let events = [1000, 1500, 1500, 1200, 1600].map(|at_ms| watermarks.advance(at(at_ms), 2000));
         assert_eq!(events, [false, true, false, false, true]);
-        assert!(watermarks.advance(Expiry { token: Token(8), ..at(1600) }, 2000), "another key at that time");
+        assert!(watermarks.advance(Expiry { token: Token(8), ..at(1600) }, 2000), "same time, other key");
         assert!(watermarks.advance(Expiry { token: Token(u64::MAX), ..at(1100) }, 2000), "another slot");
         assert!(!watermarks.is_new(at(1700), 1700 + EVENT_AGE_MAX_MS), "the expiry is too old");
         assert!(

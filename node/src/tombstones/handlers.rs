@@ -1,9 +1,10 @@
 //! Handles requests from the member that leads a *GC attempt*: one run of the protocol that removes dead objects from all replicas.
-//! An *object* is a key's stored state: its values and version vector. A request may instead name a live object, with obsolete
-//! version-vector entries to prune (`context_to_prune`). See `dynamo::collect` for why the protocol is safe.
+//! An *object* is a key's stored state: its values and version vector. It is *dead* if the key is deleted or expired. A request may
+//! also name a live object, to prune obsolete entries (`context_to_prune`) from its version vector. See `dynamo::collect` for why
+//! the protocol is safe.
 //!
 //! The stages are `Confirm` (check the objects), `Settle` (wait for operations in flight), `Check` (check again, including hints)
-//! and `Remove`. Each reply lists the positions in the request of the objects that this node refuses to have removed.
+//! and `Remove`. This node *refuses* the objects that must not be removed. Its reply lists their positions in the request.
 //!
 //! `fault_injection::is_enabled` turns on deliberate bugs, to prove that tests detect them. It is false in production builds.
 
@@ -31,7 +32,7 @@ const LOOKUPS_PER_YIELD: u32 = 128;
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executes one stage of a GC attempt on this node. The pseudo-stage `Lead` instead asks this node to lead an attempt for
-/// the request's objects. `accept_delegated` does that, and is awaited only for `Lead`.
+/// the request's objects. The future `accept_delegated` handles a `Lead` request, and is not awaited for any other stage.
 ///
 /// # Errors
 /// Fails with `FAILED_PRECONDITION` if the request has the wrong cluster, ring epoch or incarnation (the ID of this node's data
@@ -52,8 +53,8 @@ pub(super) async fn handle_stage(
         return Err(Status::invalid_argument("too many objects"));
     }
     if matches!(request.stage(), Stage::Confirm | Stage::Check | Stage::Remove) {
-        let stored = |object: &DeadObject| storage_key(installed.view.token(&object.key), &object.key);
-        replica.prefetch_stored(request.objects.iter().map(stored)).await;
+        let storage_key_of = |object: &DeadObject| storage_key(installed.view.token(&object.key), &object.key);
+        replica.prefetch_stored(request.objects.iter().map(storage_key_of)).await;
     }
     let refused = match request.stage() {
         Stage::Confirm | Stage::Check => refused_positions(&installed, replica, request).await?,
@@ -68,8 +69,8 @@ pub(super) async fn handle_stage(
     Ok(CollectReply { refused })
 }
 
-/// Returns the positions of the objects that this node cannot confirm as removable. Before it returns, the local copies of
-/// all other objects are durable.
+/// Returns the positions of the objects that this node cannot confirm as removable. Also waits until the local copies of the
+/// confirmed objects are durable.
 async fn refused_positions(
     installed: &InstalledRing,
     replica: &Replica,
@@ -103,8 +104,9 @@ async fn yield_periodically(position: u32) {
     }
 }
 
-/// Whether this node confirms an object as removable. A replica must have exactly this object, and consider it dead by its own
-/// clock. Any other member must have no copy. The partition must not be moving.
+/// Whether this node confirms an object as removable. A replica of the key must have exactly this object, and consider it dead by
+/// its own clock. For pruning, the replica must instead have overwritten the writes in `context_to_prune`. Any other member must have
+/// no copy of the key. The key's partition must not be moving (`placement.pending`).
 fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject) -> Result<bool, EngineError> {
     let token = installed.view.token(&object.key);
     let placement = installed.placement(token);
@@ -112,8 +114,8 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
         return Ok(false);
     }
     let storage_key = storage_key(token, &object.key);
-    // This node may have accepted a Paxos proposal that writes the key and is still undecided. If it is decided later, it could
-    // resurrect the key, or restore a value of the version-vector entries that are being pruned.
+    // This node may have accepted a Paxos proposal that writes the key and is still undecided. If the proposal is decided later,
+    // it could resurrect the key, or restore an overwritten value whose version-vector entry has been pruned.
     let may_resurrect = match (replica.undecided_object(token, &object.key), &object.context_to_prune) {
         (Ok(None), _) => false,
         (Ok(Some(proposed)), Some(entries)) => !has_replaced(&proposed, entries),
@@ -136,8 +138,9 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
 }
 
 /// Whether the request would prune version-vector entries that a local *intent* (the prepared writes of a cross-slot transaction)
-/// still needs. Such a transaction commits by writing a hidden key in its home slot, the *commit record*. The record's entry for
-/// the transaction's writer (`ballot.actor`) proves the commit. Without that entry, the transaction would appear aborted.
+/// still needs. Such a transaction commits by writing a hidden key in its home slot, the *commit record*. The proof of the commit
+/// is the entry for the transaction's writer (`ballot.actor`) in the record's version vector. If that entry were pruned, the
+/// transaction would appear aborted.
 fn is_needed_by_intent(replica: &Replica, object: &DeadObject) -> bool {
     let Some(entries) = object.context_to_prune.as_ref().filter(|_| is_commit_record(&object.key)) else {
         return false;
@@ -158,17 +161,17 @@ fn has_same_hash(object: &DeadObject, storage_key: &[u8], local: &[u8]) -> bool 
     item_hash(storage_key, local) == object.hash
 }
 
-/// Whether an object is deleted or expired, and will stay so. An object with a future timestamp is not dead before that time. If
-/// a replica removed it earlier, the replica would give the key's next write a lower timestamp, and that write would lose to the
-/// copies of the object on other replicas.
+/// Whether an object is deleted or expired, and will stay so. An object whose timestamp is still in the future does not count as
+/// dead. If a replica removed such an object, the replica would give the key's next write a lower timestamp than the object's. That
+/// write would then lose to the copies of the object on other replicas.
 pub(super) fn is_dead(object: &Object, now_ms: u64) -> bool {
     let is_past = object.max_timestamp().is_none_or(|newest| newest < Hlc::from_wall(now_ms));
     is_past && !object.is_empty() && !object.is_live_at(now_ms)
 }
 
 /// Whether an object is dead, and older than the *write lifetime*: how long after its timestamp a write may still be stored. A
-/// younger object must stay, because a write with an earlier timestamp may still arrive. That can be a retried write, or the
-/// result of a transaction, which is timestamped just after the value that it read. See `dynamo::timestamping`.
+/// younger object must stay, so that it supersedes any write that arrives late with a lower timestamp. Such a write can be a retry,
+/// or the result of a transaction, which is timestamped just after the value that the transaction read. See `dynamo::timestamping`.
 pub(super) fn is_removable(replica: &Replica, object: &Object, now_ms: u64) -> bool {
     is_dead(object, now_ms) && age(object, now_ms) > replica.write_lifetime()
 }
@@ -198,8 +201,8 @@ async fn settle(installed: &InstalledRing, replica: &Replica, peers: &Peers) -> 
         let unavailable = |reason: String| Status::unavailable(format!("{}: {reason}", member.name));
         let peer = peers.by_incarnation(member.incarnation).filter(|peer| peer.is_up());
         let peer = peer.ok_or_else(|| unavailable(String::from("not connected")))?;
-        // The ping is an empty read. A peer holds back requests from a ring epoch that it does not have yet. The ping carries the
-        // newest epoch, so that it cannot overtake those requests.
+        // The ping is an empty read. A peer holds back requests from a ring epoch that it does not have yet. The ping carries
+        // this node's current epoch, so it is held back too, and cannot overtake those requests.
         let no_key = Bytes::new();
         let ping = peer.request(no_key, installed.view.epoch(), Operation::Read(Read::default()));
         let reply = tokio::time::timeout(PING_TIMEOUT, ping).await;

@@ -2,8 +2,9 @@
 //! stage of an attempt, the leader sends the same request to all members of the ring. Each member replies with the objects that it
 //! *refuses*, because it is not safe to remove them. `dynamo::collect` defines the stages.
 //!
-//! An attempt costs as many messages for one key as for a thousand. An *owner*, the node that collects a hash slot's garbage,
-//! therefore delegates small batches to the *first member*, the one with the lowest index, which combines them into one attempt.
+//! The *owner* of a hash slot is the node that collects the slot's garbage. The *first member* is the member with the lowest index.
+//! Owners *delegate* small batches to the first member, which combines them into one attempt. This saves messages, because an attempt
+//! needs as many for one key as for a thousand.
 
 use super::handlers::{OBJECTS_MAX, handle_stage};
 use crate::peers::{CallError, Peers, call};
@@ -28,7 +29,7 @@ use tonic::{Code, Response, Status};
 
 /// Timeout for one stage on a member, which may itself have to wait for its peers.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for objects that are delegated to the first member. It covers the batching delay and one or two attempts.
+/// Timeout for the reply to a delegation. It covers the first member's wait for other delegations, and one or two attempts.
 const DELEGATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the keys and version-vector entries in one attempt, unless a single object is larger.
 const KEYS_BYTES_MAX: usize = 1 << 20;
@@ -38,13 +39,14 @@ const DELEGATION_BYTES_MAX: usize = 64 << 10;
 const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of owners whose objects wait for the next attempt.
 const DELEGATIONS_MAX: usize = 256;
-/// The delay after an attempt is this many times its duration, which leaves most of the machine to other work.
+/// After an attempt, the first member delays the next one by this many times the attempt's duration. This leaves most of the machine
+/// to other work.
 const DELAY_FACTOR: u32 = 20;
 /// The delay after an attempt is at most this many times the `delay_min` of `Leader::run_delegated`.
 const DELAY_MULTIPLE_MAX: u32 = 5;
 
-/// The reason why an attempt failed. If it failed in the last stage, only some replicas may have removed the objects. A later
-/// attempt then completes the removal.
+/// The reason why an attempt failed. A failure in the last stage may leave the objects on some replicas but not on others. A later
+/// attempt completes the removal.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CollectError {
     #[error("{0} is unreachable")]
@@ -130,6 +132,7 @@ impl Leader {
 
     /// Fails if a member is unreachable, because nothing can be removed then.
     pub fn check_all_reachable(&self, installed: &InstalledRing) -> Result<(), CollectError> {
+        // `installed` is this node's current ring, and `me` is this node's index in it. An incarnation is the ID of a data directory.
         let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
         let is_up =
             |member: &&Member| self.peers.by_incarnation(member.incarnation).is_some_and(|peer| peer.is_up());
@@ -172,8 +175,8 @@ impl Leader {
         reply.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping")))
     }
 
-    /// Collects delegated objects, forever. After a delegation arrives, it waits at least `delay_min`, so that delegations from
-    /// other owners can share the attempt.
+    /// Leads attempts for delegated objects, forever. An attempt starts at least `delay_min` after its first delegation arrives, so
+    /// that delegations from other owners can share it.
     pub async fn run_delegated(&self, delay_min: Duration) {
         let Some(mut receiver) = self.receiver.lock().take() else { return };
         let mut delay = delay_min;
@@ -220,7 +223,7 @@ impl Leader {
         objects: &[DeadObject],
     ) -> Result<BTreeSet<usize>, CollectError> {
         self.check_all_reachable(installed)?;
-        // Unlike the check above, this pings idle peers that have not been heard from recently.
+        // Unlike `check_all_reachable`, `unreachable` pings idle peers that have not been heard from recently.
         if let Some(peer) = self.peers.unreachable().await.first() {
             return Err(CollectError::Unreachable(peer.name().to_owned()));
         }

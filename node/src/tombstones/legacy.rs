@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 /// Reports each deletion at most once.
 pub(super) struct DeletionEvents<'a> {
     collector: &'a Collector,
+    /// When this value was created. Earlier deletions are not reported.
     started_ms: u64,
     /// For each hash slot, the time up to which deletion events have been published. It defaults to `started_ms`.
     deletions_announced_ms: BTreeMap<u16, u64>,
@@ -21,8 +22,9 @@ impl<'a> DeletionEvents<'a> {
         Self { collector, started_ms: collector.replica.now_ms(), deletions_announced_ms: BTreeMap::new() }
     }
 
-    /// Call before scanning a slot. Returns the `after_ms` for `announce_deletion`: the time of the slot's previous scan, but at most
-    /// `EVENT_AGE_MAX_MS` ago. Returns `None` if no reachable node runs version 0.4.0 or earlier.
+    /// Records that a scan of `slot` starts now, and returns the `after_ms` to pass to `announce_deletion` during that scan. This is
+    /// the time of the slot's previous scan, but at most `EVENT_AGE_MAX_MS` ago. Returns `None` if no reachable peer runs version
+    /// 0.4.0 or earlier. A peer lists its features in `hello`, its handshake message.
     pub fn deletions_to_announce(&mut self, slot: u16, now_ms: u64) -> Option<u64> {
         let announced_ms = self.deletions_announced_ms.insert(slot, now_ms).unwrap_or(self.started_ms);
         let has_old_peer = !self

@@ -3,8 +3,8 @@
 //! * Unused pages. A large collection is stored as a tree of *pages*, each of which is a separate object. All its pages become
 //!   *orphans* when no key refers to the collection. A *free list* is a page that lists a collection's unused pages.
 //! * Expired hash fields.
-//! * Retained moves. A *move* is a command, such as `RENAME`, that takes a value to another slot. The source slot retains the value
-//!   and a record of the move until the backups that were running have ended, because they could otherwise miss the value.
+//! * Retained moves. A *move*, or *transfer*, is a command such as `RENAME` that takes a value to another slot. A backup that runs
+//!   during the move could miss the value. So the source slot retains the value and a record of the move until such backups end.
 
 use super::collector::{Collector, is_moving};
 use super::scan::{Budget, ScannedObject, scan_cost};
@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 /// Maximum memory for the sweeps that one scan finds.
 const FOUND_BYTES_MAX: usize = 4 << 20;
-/// Memory of each sweep in addition to its key and page numbers.
+/// Memory that each sweep uses, in addition to its key and its list of page numbers.
 const SWEEP_OVERHEAD_BYTES: usize = 256;
 /// Maximum number of live collections that a scan caches. The cache saves two lookups for each of their pages.
 const LIVE_MAX: usize = 65_536;
@@ -34,7 +34,7 @@ const RETAINED_BYTES_MAX: usize = 64 << 20;
 const MOVE_OVERHEAD_BYTES: usize = 256;
 /// Moves are retained only while at least 1/`FREE_SPACE_DIVISOR` of the disk is free, not counting the reserved space.
 const FREE_SPACE_DIVISOR: u64 = 10;
-/// On a large disk, this much free space suffices instead.
+/// This much free space is always enough to retain moves, even if it is less than 1/`FREE_SPACE_DIVISOR` of the disk.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// The finished moves that a slot retains for backups.
@@ -44,11 +44,12 @@ pub(super) struct RetainedTransfers {
     obsolete: Vec<Bytes>,
     /// Whether a backup that may still be running needs any of the moves.
     is_any_needed: bool,
+    /// The size of the moved values, plus `MOVE_OVERHEAD_BYTES` for each move. Excludes the pages of moved collections.
     bytes: usize,
 }
 
 impl RetainedTransfers {
-    /// Adds a move, given the key of its record. `is_needed` means that its backup may still be running.
+    /// Adds a move, given the key of its record. `is_needed` means that a backup that needs the move may still be running.
     pub fn add(&mut self, record: Bytes, is_needed: bool) {
         self.is_any_needed |= is_needed;
         self.bytes += MOVE_OVERHEAD_BYTES;
@@ -64,8 +65,8 @@ impl RetainedTransfers {
         }
     }
 
-    /// Returns a sweep that deletes the obsolete moves, and a sweep that checks which backups have ended, each only if needed. With
-    /// `has_space: false`, the second sweep expires all backups, so that nothing is retained for them any more.
+    /// Returns up to two sweeps: one deletes the obsolete moves, and the other checks which backups have ended. If there is no room to
+    /// retain more (`has_space: false`), the second sweep treats all backups as ended, so that nothing is retained for them any more.
     ///
     /// `page_bytes` is the size of the pages of moved collections. `available_disk` must exclude the disk's reserved space, because
     /// deleting the retained data needs that space.
@@ -99,9 +100,9 @@ pub(super) struct Pages {
     fields: Vec<(Bytes, usize, bool)>,
     /// Memory used so far, which counts towards `FOUND_BYTES_MAX`.
     found_bytes: usize,
-    /// Whether unused pages were left out for lack of memory.
+    /// Whether a free list or an orphaned collection was left out because `FOUND_BYTES_MAX` was reached.
     is_partial: bool,
-    /// The size of all pages.
+    /// The size of all scanned pages, including those that are in use.
     bytes: usize,
     /// The size of the pages of moved collections.
     pub moved_bytes: usize,
@@ -150,20 +151,20 @@ impl Pages {
         }
     }
 
-    /// Adds the collection of `page` to `live` if a key refers to it, and otherwise to `orphans` if there is memory.
+    /// Adds the collection of `page` to `live` if a key refers to it. Otherwise adds it to `orphans`, within the memory limit.
     fn classify(&mut self, replica: &Replica, view: &RingView, page: PageKey) -> Result<(), EngineError> {
         let read = |key: &Bytes| {
             let stored = replica.stored(&storage_key(view.token(key), key))?;
             Ok::<_, EngineError>(stored.and_then(|stored| Object::decode(stored).ok()).unwrap_or_default())
         };
-        // Page 0 contains the key under which the collection was stored.
+        // The value of page 0 is a string: the name of the key under which the collection was stored.
         let first = PageKey { number: 0, ..page };
         let key = read(&first.stored_key())?
             .visible_ignoring_expiry()
             .map(|visible| Bytes::copy_from_slice(&visible.string()));
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
-        // An expired collection still counts as live. Its key must first be garbage-collected like any other expired key, which
-        // requires it to be expired by the clocks of all replicas. Only then are its pages swept.
+        // An expired collection still counts as live. Its pages are swept only after its key has been garbage-collected, which
+        // happens once the key has expired according to the clocks of all replicas.
         if object.visible_ignoring_expiry().is_some() && referenced_collections(&object).any(|id| id == page.tree)
         {
             if self.live.len() >= LIVE_MAX {
@@ -192,7 +193,7 @@ impl Pages {
         if is_rebalancing {
             return;
         }
-        // Estimate how many bytes of pages a sweep reads. Only the sweep's transaction knows the exact pages.
+        // Estimate how many bytes of pages a sweep reads. The exact pages are known only when the sweep runs.
         let page_bytes = self.bytes.min(STEP_BYTES_MAX / 8);
         let orphans = self.orphans.into_values().filter(|orphans| !orphans.pages.is_empty()).map(|orphans| {
             (orphans.pages.iter().map(|(_, bytes)| scan_cost(*bytes)).sum(), Sweep::Pages(orphans))

@@ -36,7 +36,7 @@ pub(super) struct Removals {
 pub(super) struct Blocked {
     /// The checksum of the slot's data. When the checksum changes, the slot is scanned again.
     pub checksum: u64,
-    /// Identifies the last flush of database 0 before the scan. A later flush invalidates `expired`.
+    /// Identifies the last `FLUSHDB` or `FLUSHALL` of database 0 before the scan. Another flush invalidates the count in `expired`.
     pub flushes: u64,
     /// Number of expired keys of database 0, which `DBSIZE` must exclude.
     pub expired: u64,

@@ -21,8 +21,8 @@ const UNIT_BYTES: usize = 2048;
 const PASS_UNITS: i64 = 32_768;
 /// Scanning a large slot can make the budget negative. At most this many passes are then skipped to compensate.
 const SKIPPED_PASSES_MAX: i64 = 4;
-/// Each unit of garbage earns this many units of scanning. At any write rate, garbage therefore cannot grow much beyond
-/// 1/`UNITS_PER_GARBAGE` of the data.
+/// Each unit of garbage earns this many units of scanning. A pass therefore continues while at least 1/`UNITS_PER_GARBAGE` of
+/// the scanned data is garbage, so garbage cannot grow much beyond that fraction at any write rate.
 const UNITS_PER_GARBAGE: i64 = 16;
 /// Units of work between yields to other tasks: about a millisecond.
 const YIELD_UNITS: i64 = 1024;
@@ -99,7 +99,7 @@ impl ScannedObject {
         Bytes::copy_from_slice(&self.key)
     }
 
-    /// Returns a request to remove exactly this version of the object. `context_to_prune` is unset: it applies to live objects.
+    /// Returns a request to remove exactly this version of the object. `context_to_prune` is only for objects that are kept.
     pub fn removal_request(&self) -> DeadObject {
         DeadObject {
             key: self.owned_key(),

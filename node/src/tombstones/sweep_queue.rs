@@ -3,7 +3,7 @@
 //! A large collection is stored as *pages*, each under its own hidden key. Page zero holds the name of the collection's key.
 //!
 //! Below data level 5, commands such as RENAME move a value between hash slots in several steps. A hidden *record* tracks each such
-//! *transfer*. A finished transfer retains its record and a copy of the value until the backups that were running have ended.
+//! *transfer*. If backups were running during a transfer, its record and a copy of the value are *retained* until those backups end.
 
 use annulus_redis::collections::PageKey;
 use annulus_redis::store::READ_SET_BYTES_MAX;
@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 
 /// Maximum number of pages that one transaction (a *step*) deletes.
 pub(super) const STEP_PAGES_MAX: usize = 512;
-/// Maximum total size of the pages of one step, which must read them before it deletes them. All concurrent sweeps of collections
-/// together also read roughly this much at most.
+/// Maximum total size of the pages of one step. The limit exists because a step reads its pages before it deletes them. It is also
+/// the approximate limit on the total size that concurrent sweeps of collections read at one time.
 pub(super) const STEP_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
 /// Maximum memory of a queue.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
@@ -36,8 +36,8 @@ pub(crate) enum Sweep {
     Transfer(Bytes),
     /// Delete what finished transfers have retained, now that their backups have ended. Contains the keys of their records.
     RetainedTransfers(Vec<Bytes>),
-    /// Determine which backups have ended. If `has_space` is false, there is no room to retain more data, so all backups count as
-    /// ended.
+    /// Determine which backups have ended. `has_space` is whether there is room to retain more data. If there is not, the sweep
+    /// expires all running backups, so that nothing is retained for them any more.
     Backups { has_space: bool },
 }
 
@@ -102,7 +102,8 @@ impl Sweep {
 impl Orphans {
     /// Splits the pages into steps. Returns the keys of each step's pages, and their total size.
     ///
-    /// Page zero comes last. If `is_partial` is set, page zero is left for a later sweep, unless it is the only page in `pages`.
+    /// Page zero comes last, because every step reads it to find the collection's key. If `is_partial` is set, page zero is
+    /// therefore left for a later sweep, unless it is the only page in `pages`.
     pub(super) fn steps(&self) -> impl Iterator<Item = (Vec<Bytes>, usize)> {
         let other_pages = self.pages.iter().filter(|(number, _)| *number > 0);
         let page_zero =

@@ -107,8 +107,8 @@ async fn keyspace_events_are_published_for_puts_and_deletes() {
     let (mut client, mailbox) = (KeyValueClient::new(channel), Arc::new(Mailbox::new(10_000)));
     let broker = store.broker();
     // As in `notify-keyspace-events`, `EA` enables all events on the `__keyevent` channels.
-    let set_at = 1;
-    broker.events.set_classes(EventClasses::parse(b"EA").unwrap(), set_at);
+    let setting_timestamp = 1;
+    broker.events.set_classes(EventClasses::parse(b"EA").unwrap(), setting_timestamp);
     broker.subscribe(Subscription::Pattern, "__key*".into(), &mailbox);
     store.announce_listeners().await;
     client.put(put("one", &GetResponse::default())).await.unwrap();
@@ -116,7 +116,7 @@ async fn keyspace_events_are_published_for_puts_and_deletes() {
         client.delete(DeleteRequest { key: "a".into(), ..DeleteRequest::default() }).await.unwrap();
     }
     let channels = std::iter::from_fn(|| mailbox.take()).map(|delivery| delivery.message.channel);
-    // `del` is published on both kinds of channel, regardless of the enabled classes. The second delete publishes nothing.
+    // `del` is published on both `__keyspace` and `__keyevent`, regardless of the setting. The second delete publishes nothing.
     assert!(channels.eq(["__keyevent@0__:set", "__keyspace@0__:a", "__keyevent@0__:del"]));
 }
 
@@ -154,8 +154,8 @@ async fn request_errors_map_to_status_codes() {
     *store.failure.lock().unwrap() = None;
     let garbage = PutRequest { context: "garbage".into(), ..put("x", &nothing) };
     assert_eq!(client.put(garbage).await.unwrap_err().code(), Code::InvalidArgument);
-    let replicas = Quorum { replicas: 256, strict: true };
-    let too_many = GetRequest { quorum: Some(replicas), ..get() };
+    let oversized_quorum = Quorum { replicas: 256, strict: true };
+    let too_many = GetRequest { quorum: Some(oversized_quorum), ..get() };
     assert_eq!(client.get(too_many).await.unwrap_err().code(), Code::InvalidArgument);
     assert!(store.object(b"a").is_empty(), "nothing was written");
 }
@@ -240,7 +240,7 @@ async fn health_follows_readiness_and_reflection_lists_the_services() {
     let Some(MessageResponse::ListServicesResponse(list)) =
         responses.message().await.unwrap().unwrap().message_response
     else {
-        panic!("no list")
+        panic!("expected a list of services")
     };
     let mut names: Vec<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
     names.sort_unstable();
@@ -323,6 +323,7 @@ async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
     let mut client = KeyValueClient::new(channel);
     for database in [Database::from_number(1).unwrap(), Database::SCRIPTS] {
         let stored = database.stored_key(&"a".into());
+        // The client sends the internal key, with its reserved prefix, as its own key.
         let key = stored.clone();
         client.put(PutRequest { key: key.clone(), ..put("x", &GetResponse::default()) }).await.unwrap();
         assert!(store.object(&stored).is_empty(), "written to {database:?}");

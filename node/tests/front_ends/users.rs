@@ -71,7 +71,7 @@ async fn only_revoked_users_are_disconnected() {
     let revoked = ["deleted a", "disabled a", "new-password a", "demoted a", "two-passwords a"];
     let mut revoked = login_all(&server, &revoked).await;
     let mut kept = login_all(&server, &["two-passwords b", "unchanged a"]).await;
-    // A connection that only subscribes is closed too.
+    // Subscribe on one connection. The change of users below must close it too, although it sends no further command.
     exchange(&mut revoked[0], b"SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
 
     let changed = "user disabled off >a allkeys +@all\nuser new-password on >c allkeys +@all\n\
@@ -103,7 +103,7 @@ async fn optional_login_allows_anonymous_clients_and_still_checks_users() {
     let mut users = login_all(&server, &["secret", "reader a"]).await;
     exchange(&mut users[0], b"SET a y\r\n", "+OK\r\n").await;
     exchange(&mut users[1], b"SET a z\r\n", "-NOPERM ").await;
-    // Wait until the server has checked for revoked users, which it does once a second.
+    // The server checks for revoked users once a second. Wait for that check, which must not lock out any of these clients.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let mut anonymous = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut anonymous, b"GET a\r\n", "$1\r\ny\r\n").await;
@@ -139,9 +139,10 @@ async fn connection_limit_is_shared_by_all_interfaces() {
         );
     }
 
-    // An unauthenticated connection times out, but an authenticated one may be idle.
+    // Make room for another connection.
     drop(second_grpc);
     tokio::time::sleep(Duration::from_millis(200)).await;
+    // An unauthenticated connection times out, but an authenticated one may be idle.
     let mut anonymous = TcpStream::connect(server.address).await.unwrap();
     exchange(&mut anonymous, b"PING\r\n", "-NOAUTH Authentication required.\r\n").await;
     assert!(is_closed(&mut anonymous).await);
@@ -184,7 +185,7 @@ async fn unread_replies_share_one_memory_limit() {
         }
     }
     let held = server.held_bytes();
-    println!("{} replies wait, {refused} were refused, {held} bytes are held", replies.len());
+    println!("{} replies are unread, {refused} requests were refused, {held} bytes are held", replies.len());
     assert!(replies.len() >= STALLED_CLIENTS && refused > 0);
     assert!((STALLED_CLIENTS * VALUE_BYTES / 2..=2 * STALLED_CLIENTS * VALUE_BYTES).contains(&held), "{held}");
     exchange(&mut resp, b"SET b y\r\nGET b\r\n", "+OK\r\n$1\r\ny\r\n").await;
@@ -280,6 +281,7 @@ async fn no_command_bypasses_key_and_channel_permissions() {
     let mut connections = login_all(&server, &["admin a", "app a"]).await;
     let [admin, app] = &mut connections[..] else { panic!("two connections") };
     exchange(admin, b"SET secret x\r\nXADD stream 1-1 f v\r\n", "+OK\r\n$3\r\n1-1\r\n").await;
+    // The group's name, `streams`, is a trap: the key check of `XREADGROUP` must not mistake it for the keyword `STREAMS`.
     exchange(admin, b"XGROUP CREATE stream streams 0\r\nSET app:1 x\r\n", "+OK\r\n+OK\r\n").await;
     const KEY_DENIED: &str = "NOPERM No permissions to access a key";
     const CHANNEL_DENIED: &str = "NOPERM No permissions to access a channel";
@@ -315,7 +317,7 @@ async fn no_command_bypasses_key_and_channel_permissions() {
         ("FLUSHALL", "NOPERM User app has no permissions to run the 'flushall' command"),
     ] {
         exchange(app, format!("{command}\r\n").as_bytes(), &format!("-{error}")).await;
-        // Skip the rest of the line, to which script errors append their location.
+        // Skip the rest of the error line. For a script, the line ends with the location of the error.
         while app.read_u8().await.unwrap() != b'\n' {}
         let queued = format!("MULTI\r\n{command}\r\n");
         // Inside `MULTI`, a script that declares no forbidden key is queued, and fails only when it runs. Every other command is

@@ -18,8 +18,8 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const NODES: usize = 3;
-/// Long enough for a woken client to pop its element, but much shorter than the interval at which blocked clients also
-/// poll. A client that is served within this time was therefore woken.
+/// Long enough for a woken client to pop its element, but much shorter than the interval at which blocked clients poll
+/// their keys. A client that is served within this time was therefore woken by the write, not by its own poll.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
 
 /// Each scenario is a pair: the blocking commands, which separate clients send in this order, and the writes that follow them.

@@ -72,16 +72,16 @@ async fn start_ring() -> VirtualRing {
 #[tokio::test(start_paused = true)]
 async fn keys_that_change_while_a_node_is_cut_off_are_invalidated() {
     const KEYS: u32 = 200;
-    // Each outage but the longest ends before one timeout: of the stream to a peer (1 s), of contact with a peer (2 s), or of the
-    // subscription to a peer's changes (5 s). The longest outage exceeds all three.
+    // The outages last just under each of three timeouts, and the longest outage exceeds them all. The stream to a peer times out
+    // after 1 s, contact with a peer after 2 s, and the subscription to a peer's changes after 5 s.
     for (options, outage_ms) in [("BCAST", 600), ("BCAST", 1800), ("BCAST", 4000), ("BCAST", 9000), ("", 4000)] {
         let mut ring = start_ring().await;
         let (mut tracker, writer) =
             (Tracker::connect(&ring, TRACKER_NODE, options).await, ring.client(WRITER_NODE).await);
         let keys: Vec<String> = (0..KEYS).map(|key| format!("key:{key}")).collect();
         tracker.send(&format!("MGET {}", keys.join(" "))).await;
-        // Without BCAST, each key is invalidated only once, possibly before its write, so all keys count as stale from the start. With
-        // BCAST, a key becomes stale when it is written.
+        // `stale` holds the keys whose invalidation has not arrived yet. With BCAST, a key is added when it is written. Without BCAST,
+        // all keys are added now, because each key is invalidated only once, possibly before its write.
         let mut stale: BTreeSet<String> = keys.iter().filter(|_| options.is_empty()).cloned().collect();
         ring.isolated.send_replace(Some(TRACKER_NODE));
         for key in keys {
@@ -114,8 +114,8 @@ async fn a_cache_is_invalidated_during_a_partition_and_usable_afterwards() {
     ring.stop().await;
 }
 
-/// The remaining replicas report changes to the lost node's keys. Needless invalidations of all keys are avoided, because some
-/// clients cannot parse that message.
+/// The remaining replicas report changes to the lost node's keys. The client's node must not send `INVALIDATE_ALL` needlessly,
+/// because some clients cannot parse that message.
 #[tokio::test(start_paused = true)]
 async fn the_loss_of_one_other_node_does_not_empty_a_cache() {
     let mut ring = start_ring().await;

@@ -42,13 +42,13 @@ fn log_record_count(engine: &MemoryEngine) -> usize {
 /// Opens two crash images of `engine`, one with its checkpoint and one without, and compares the results.
 async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     let [with_checkpoint, without_checkpoint] = [crash_image(engine), crash_image(engine)];
-    // Invalidate the checkpoint by deleting its header, as version 0.5.0 and earlier do at startup. This forces a recount.
+    // Force a recount by deleting the checkpoint's header (the key `sums`), as nodes of version 0.5.0 and earlier do at startup.
     without_checkpoint
         .commit(&[Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") }])
         .unwrap();
     let [restored, recounted]: [Replica; 2] =
         [&with_checkpoint, &without_checkpoint].map(|image| open_replica(image).0);
-    assert_eq!(with_checkpoint.scan_stats(Keyspace::Data).scans, 0, "objects were read");
+    assert_eq!(with_checkpoint.scan_stats(Keyspace::Data).scans, 0, "objects were scanned despite the checkpoint");
     assert!(without_checkpoint.scan_stats(Keyspace::Data).scans > 0 && log_record_count(&without_checkpoint) == 0);
     // The leaves are those of the anti-entropy Merkle tree.
     assert!(restored.leaves().checksums(0..LEAVES).eq(recounted.leaves().checksums(0..LEAVES)));
@@ -56,7 +56,7 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     assert_eq!(actual.by_database(&actual.total()), expected.by_database(&expected.total()));
     for slot in 0..usize::from(SLOTS) {
         let slots = || slot..slot + 1;
-        // `of_slots` returns the totals of a range of hash slots, and `dead` counts its tombstones.
+        // For a range of hash slots, `of_slots` sums the counters, and `dead` counts the tombstones.
         assert_eq!(
             (actual.of_slots(slots()), actual.dead(slots())),
             (expected.of_slots(slots()), expected.dead(slots()))

@@ -109,7 +109,8 @@ pub fn wall_ms() -> u64 {
 
 /// Returns a node's incarnation: the UUID that identifies its data directory.
 pub fn incarnation(node: usize) -> Uuid {
-    // As in a real UUID, the low half must start with the bits 10. Version vectors use those bits to mark plain writes.
+    // As in a real UUID, the low half must start with the bits 10. Version vectors use those bits to tell plain writes from
+    // transactions.
     Uuid::from_u128((1 << 63) + 100 + node as u128)
 }
 
@@ -157,7 +158,7 @@ impl Cluster {
             key: self.storage_key(&key),
             value,
         };
-        // The node checkpoints its object counts. Without the checkpoint's header, it scans its disk and counts the new objects.
+        // The node's checkpoint of its object counts lacks the new objects. Remove the checkpoint's header to force a recount.
         let remove_header = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
         let changes: Vec<Change> = items.into_iter().map(put).chain([remove_header]).collect();
         self.engines[node].commit(&changes).unwrap();

@@ -1,8 +1,8 @@
 //! Anti-entropy makes divergent replicas converge, at a cost proportional to their differences.
 //!
-//! `Cluster::new(nodes, partitions)` runs nodes in this process, each of which stores all partitions. `preload` and `stored` access
-//! a node's storage directly. An `Object` is the state of one key, with its version vector.
-//! `with_value(object, writer, timestamp_ms, value)` returns the object with a new value.
+//! `Cluster::new(nodes, partitions)` runs nodes in this process. Each node stores all *partitions*, the ranges of the ring.
+//! `preload` writes directly to a node's storage, and `stored` reads from it. An `Object` is the state of one key, with its version
+//! vector. `with_value(object, writer, timestamp_ms, value)` returns the object with a new value.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
 use super::sender::Sender;
@@ -138,8 +138,8 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, timeout: Dur
     let wire_bytes = cluster.wire_bytes.load(Ordering::Relaxed) - before;
     let ratio = wire_bytes as f64 / divergence.bytes as f64;
     println!(
-        "{keys} keys of {value_bytes} bytes, {differing} of them different: equal after {took:?}, {wire_bytes} bytes on \
-         the wire for {} that differed: {ratio:.2}",
+        "{keys} keys of {value_bytes} bytes, {differing} of them divergent: converged after {took:?}; sent {wire_bytes} \
+         bytes to repair {} bytes, a ratio of {ratio:.2}",
         divergence.bytes
     );
     // Wait for the remaining repair traffic to end.
@@ -156,10 +156,10 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, timeout: Dur
         idle_cpu * 100.0
     );
     cluster.stop().await;
-    assert!(ratio < 2.0, "{ratio}");
-    assert!(idle_bytes < 2000.0, "{idle_bytes}");
+    assert!(ratio < 2.0, "the repair sent {ratio} bytes for each divergent byte");
+    assert!(idle_bytes < 2000.0, "each pair of idle nodes exchanges {idle_bytes} bytes/s");
     // An idle node uses about 1% of a core, and a busy loop would use all of it.
-    assert!(idle_cpu < 0.1, "{idle_cpu}");
+    assert!(idle_cpu < 0.1, "each idle node uses {idle_cpu} cores");
 }
 
 #[test]
@@ -238,7 +238,7 @@ async fn write_to_one_of_two_converged_replicas_is_repaired_on_the_other() {
     let placement_epoch = cluster.view.placement_epoch(cluster.view.token(&key(1)));
     let operation = Some(Operation::Store(object.clone()));
     let request = Request { id: 1, key: key(1), placement_epoch, operation, ..Request::default() };
-    // Connect to node 0 as node 1, and store the object on node 0 only. The incarnation is the ID that node 0 must have.
+    // Connect to node 0 as node 1, and store the object on node 0 only. `incarnation(0)` is the ID of the recipient, node 0.
     let mut sender = Sender::new(&cluster, ring, incarnation(0)).await;
     sender.send(Frame { epoch: ring.epoch, requests: vec![request], ..Frame::default() }).await;
     sender.replies().await;

@@ -13,7 +13,7 @@ use std::time::Duration;
 const NODES: usize = 3;
 const PARTITIONS: u32 = 64;
 const VALUE_BYTES: usize = 4000;
-/// How many values a node can store before it starts to evict. The volume is ten times as large, and the threshold is 10%.
+/// How many values a node can store before it starts to evict: its volume has room for ten times as many, and eviction starts at 10%.
 const CAPACITY: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -112,7 +112,7 @@ async fn a_large_collection_is_evicted_entirely_and_newer_keys_remain() {
     write_keys(&mut client, 0..CAPACITY / 2, |_| String::new()).await;
     wait_until("the list is evicted", TIMEOUT, async || {
         let length: usize = query(&mut client, "LLEN list").await;
-        assert!(length == 0 || length == elements.len(), "{length} elements are left");
+        assert!(length == 0 || length == elements.len(), "the list is partly evicted: {length} elements are left");
         length == 0
     })
     .await;

@@ -131,7 +131,7 @@ async fn no_increment_builds_on_a_value_from_before_a_flush() {
             }
         }));
     }
-    // Once a transaction has written the key, `SET` is ordered with the increments.
+    // Wait for the first increment: `SET` is ordered with the increments only after a transaction has written the key.
     wait_until("the counter is stored", TIMEOUT, async || cluster.stored(0, b"count").is_some()).await;
     for round in 0..50 {
         let () = query(&mut first, &format!("SET count {COUNT_BEFORE_FLUSH}")).await;
@@ -177,7 +177,7 @@ async fn node_that_missed_a_flush_learns_of_it_before_replying() {
     assert_eq!(query::<Option<String>>(&mut last, "GET key:1").await, None);
     assert_eq!(query::<usize>(&mut last, "INCR count").await, 1);
     assert_eq!(query::<usize>(&mut first, "INCR count").await, 2);
-    // Nodes persist the flush and pass it on, so it still applies after a restart without node 0.
+    // Nodes persist the flush and pass it on, so it still applies when only nodes 1 and 2 are restarted.
     cluster.stop().await;
     *cluster.partitioned_pair.lock().unwrap() = None;
     for node in [2, 1] {
@@ -273,7 +273,8 @@ async fn info_does_not_count_flushed_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn flushing_one_database_does_not_delay_scripts_on_another() {
-    // This script takes longer than a flush: after an idle period, the slot's leader reads each undeclared key from a quorum.
+    // The script must take longer than a flush, so that every run overlaps with one. It is slow because, after an idle period, the
+    // slot's leader needs a quorum read for each key that is not declared in `KEYS`.
     const SCRIPT: &str = "for i = 1, 8 do redis.call('INCR', KEYS[1] .. redis.call('INCR', KEYS[1] .. i)) end";
     let mut ring = start_filled_ring(3).await;
     ring.network.latency_ms.store(5, Relaxed);

@@ -20,7 +20,7 @@ const NODES: usize = 3;
 /// Interval of garbage collection and of anti-entropy.
 const INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// An offset for the nodes' clocks after which a TTL of 1000 seconds has expired.
+/// Advancing the nodes' clocks by this much expires a TTL of 1000 seconds.
 const PAST_EXPIRY_MS: u64 = 2_000_000;
 
 async fn start_cluster() -> Cluster {
@@ -43,7 +43,7 @@ fn elements(count: usize) -> Vec<String> {
 }
 
 /// Waits until the nodes have more than `threshold` pages on disk in total, and returns the number of pages. Waiting is necessary
-/// because replicas store the pages of a transaction only after it has been acknowledged.
+/// because a transaction is acknowledged before the replicas store its pages.
 async fn wait_for_pages(cluster: &Cluster, threshold: usize) -> usize {
     wait_until("pages are written", TIMEOUT, async || page_count(cluster) > threshold).await;
     page_count(cluster)
@@ -117,7 +117,7 @@ async fn pages_of_removed_collections_are_deleted() {
     client.expire::<_, ()>("expired", 1000).await.unwrap();
     client.ltrim::<_, ()>("trimmed", 0, 9).await.unwrap();
     cluster.clock_offset_ms.store(PAST_EXPIRY_MS, Ordering::Relaxed);
-    // Of the five lists, only "stays" keeps its pages. Allow ten more pages on each node.
+    // Of the five lists, only "stays" keeps its pages. Allow a margin of ten pages on each node.
     wait_until("pages are deleted", TIMEOUT, async || page_count(&cluster) < pages_before / 5 + NODES * 10).await;
     let stays: Vec<String> = client.lrange("stays", 0, -1).await.unwrap();
     assert_eq!(stays, elements);

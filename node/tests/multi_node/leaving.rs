@@ -2,7 +2,7 @@
 //! directory as obsolete, instead of deleting each key. A later ring that needs the node again cancels the retirement.
 //!
 //! In a node's status, `listed_partitions` counts the partitions that the ring assigns to the node. `leftover_partitions` counts
-//! the unassigned partitions that the node still stores, and drops to zero when the node retires.
+//! the other partitions that the node still stores, and drops to zero when the node retires.
 //!
 //! `Cluster` runs nodes in this process. They start with the ring in `cluster.view`. `preload` and `stored` access a node's
 //! storage directly. `with_value(object, writer, timestamp_ms, value)` returns the object with a new value.
@@ -98,8 +98,8 @@ async fn leaving_node_hands_over_its_data_and_retires_unless_it_is_needed_again(
     cluster.stop().await;
 }
 
-/// Node 0 confirms that it has received its keys, but then loses its data. The leaving node has the only copy again, and must not
-/// retire.
+/// Node 0 confirms that it has received its keys, but then loses its data. The leaving node again has the only copy of those keys,
+/// and must not retire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaving_node_stays_while_it_has_the_last_copy() {
     let replication_factor = 1;
@@ -107,7 +107,7 @@ async fn leaving_node_stays_while_it_has_the_last_copy() {
     let mut ring = cluster.view.ring().clone();
     ring.epoch += 1;
     ring.members[LEAVER].state = MemberState::Leaving;
-    // Even partitions move to node 0, and odd ones to node 1. Node 1 starts later, so the handover cannot finish yet.
+    // Even-numbered partitions move to node 0, and the others to node 1. Node 1 starts later, so the handover cannot finish yet.
     for (placement, replica) in ring.partitions.iter_mut().zip([0, 1].into_iter().cycle()) {
         (placement.preference, placement.epoch) = (vec![MemberIndex(replica)], ring.epoch);
     }
@@ -127,7 +127,7 @@ async fn leaving_node_stays_while_it_has_the_last_copy() {
         cluster.start(node, limits.clone()).await;
     }
     wait_until("node 0 has its keys", TIMEOUT, async || has_its_keys(&cluster, 0)).await;
-    // Wait for node 0 to confirm the keys. Then mark it as `gone`, which means that its data is destroyed.
+    // Wait for node 0 to confirm the keys. Then mark node 0 as `gone`, which means that its data is lost.
     tokio::time::sleep(Duration::from_secs(1)).await;
     (ring.epoch, ring.members[0].gone) = (ring.epoch + 1, true);
     cluster.view = RingView::new(ring.clone()).unwrap();

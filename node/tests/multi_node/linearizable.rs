@@ -1,4 +1,4 @@
-//! Read-modify-write commands that are sent to all nodes concurrently get the same replies as from a single Redis.
+//! Sends read-modify-write commands to all nodes concurrently, and checks that a single Redis server could have given the replies.
 
 use super::cluster::{Cluster, wait_until};
 use annulus_node::config::Limits;

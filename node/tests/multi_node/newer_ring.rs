@@ -1,6 +1,6 @@
 //! Requests from a peer whose ring has a different epoch. Only requests for partitions that differ between the two rings are
-//! delayed or rejected. To detect those, a request carries a *placement epoch*: the ring epoch in which the partition's replicas last
-//! changed.
+//! delayed or rejected. To show whether its partition differs, a request carries a *placement epoch*: the ring epoch in which the
+//! partition's replicas last changed.
 
 use super::cluster::{Cluster, incarnation};
 use super::sender::Sender;
@@ -28,7 +28,7 @@ async fn only_requests_for_changed_partitions_wait_for_the_newer_ring() {
     placement.preference.rotate_left(1);
     placement.epoch = newer.epoch;
 
-    // A mock peer that has the newer ring connects to node 0. An incarnation is the ID of a member.
+    // A mock peer that has the newer ring connects to node 0. `incarnation(0)` is the ID of node 0.
     let mut sender = Sender::new(&cluster, &newer, incarnation(0)).await;
     let request = |id, key: &Bytes, placement_epoch| {
         let items = vec![read::Item { key: key.clone(), placement_epoch, ..read::Item::default() }];

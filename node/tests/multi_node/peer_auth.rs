@@ -1,6 +1,7 @@
 //! TLS, authentication and authorization, mainly on the peer port, which other nodes and the operator connect to.
 //!
-//! `OperatorKeys` holds a CA and the key that signs rings. A `Bundle` is a certificate with its private key and the CAs to trust.
+//! `OperatorKeys` holds a CA and the key that signs rings. Nodes load their credentials from its `directory`. A `Bundle` is a
+//! certificate with its private key and the CAs to trust.
 
 use super::cluster::{CLUSTER, Cluster, OperatorKeys, incarnation, wait_until};
 use super::sender::Sender;
@@ -127,12 +128,12 @@ async fn only_rings_signed_by_the_operator_are_installed() {
     let good = keys(&cluster).sign(&ring);
     let forged = OperatorKeys::new().sign(&ring);
     let unsigned = SignedRing { signature: Vec::new().into(), ..good.clone() };
-    let changed = SignedRing { signature: good.signature.clone(), ..keys(&cluster).sign(&next_ring(&ring)) };
+    let tampered = SignedRing { signature: good.signature.clone(), ..keys(&cluster).sign(&next_ring(&ring)) };
     // This ring is correctly signed, but would leave no epoch for any later ring.
     let max_epoch = keys(&cluster).sign(&Ring { epoch: u64::MAX, ..ring.clone() });
 
     let mut control = ControlClient::new(connect_as(&cluster, Role::Operator).await);
-    for bad in [&forged, &unsigned, &changed, &max_epoch] {
+    for bad in [&forged, &unsigned, &tampered, &max_epoch] {
         let refused = control.install_ring(InstallRingRequest { ring: Some(bad.clone()) }).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     }
@@ -142,7 +143,7 @@ async fn only_rings_signed_by_the_operator_are_installed() {
     let stream: BoxedIo = as_node(cluster.peer_address(0)).await.unwrap();
     // Open a peer stream to node 0. `incarnation` returns the node's UUID, which the stream's handshake must name.
     let mut sender = Sender::over(stream, cluster.view.ring(), incarnation(0)).await;
-    for bad in [forged, unsigned, changed] {
+    for bad in [forged, unsigned, tampered] {
         sender.send(Frame { epoch: ring.epoch, ring: Some(bad), ..Frame::default() }).await;
     }
     let mut epoch = async || control.status(StatusRequest {}).await.unwrap().into_inner().epoch;
@@ -209,8 +210,9 @@ fn client_trusting(authority: &Authority) -> TlsConnector {
     TlsConnector::from(Arc::new(client.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// A node can present clients with a certificate from a CA that they already trust, here `company`. The test cluster loads it from
-/// the directory `clients`, and uses it for `*.example.com`. Connections between nodes are unaffected.
+/// A node can present a separate certificate to clients, issued by a CA that the clients already trust. Here, that CA is `company`.
+/// The nodes load the certificate from the directory `clients`, and use it for `*.example.com`. Connections between nodes are
+/// unaffected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn separate_certificate_is_presented_to_clients_once_it_is_valid() {
     let mut cluster =
@@ -286,8 +288,8 @@ async fn clients_use_tls_on_the_same_port() {
     }
 }
 
-/// A node notices that a blocked client has disconnected, even if it has not read all of the client's requests. A node that stops
-/// sends `close_notify` to its clients.
+/// A node notices that a blocked client has disconnected, even if some of the client's requests are still unread. When a node shuts
+/// down, it sends `close_notify` to its clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_connections_close_cleanly() {
     let mut cluster =
@@ -317,16 +319,16 @@ async fn tls_connections_close_cleanly() {
     assert_eq!(replies, b":1\r\n");
 }
 
-/// Without a limit on outgoing TLS handshakes, none would finish in time when many nodes start together.
+/// Outgoing TLS handshakes need CPU time. If their number were unlimited, they could all time out when many nodes start together.
 #[tokio::test(start_paused = true)]
 async fn member_limits_its_concurrent_handshakes() {
     const CONNECTIONS: usize = 40;
     let own = OperatorKeys::new().issue(Role::Node);
     let client = Arc::new(Identity::new(CLUSTER, &own, UnixTime::now()).unwrap().mtls_client_config().unwrap());
-    let (accepted, mut far_ends) = mpsc::unbounded_channel();
+    let (far_ends_tx, mut far_ends) = mpsc::unbounded_channel();
     let connect: Connector = Arc::new(move |_| {
         let (near, far) = tokio::io::duplex(1 << 16);
-        accepted.send(far).unwrap();
+        far_ends_tx.send(far).unwrap();
         async { Ok(BoxedIo::new(near)) }.boxed()
     });
     let connect = tls::connector(move || client.clone(), connect);
@@ -337,8 +339,9 @@ async fn member_limits_its_concurrent_handshakes() {
         // With the paused clock, this returns when all tasks are idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let connected = std::iter::from_fn(|| far_ends.try_recv().ok());
-        // Count the connections that have sent data: their handshakes have started. The connector closed the others to wait for
-        // its turn. Dropping the far ends fails the started handshakes, so that the next ones can start.
+        // Count the connections that have sent data: their handshakes have started. The connector has closed the other
+        // connections, and reopens each when its turn comes. Dropping the far ends makes the started handshakes fail, so that the
+        // next handshakes can start.
         let in_progress =
             connected.filter_map(|mut far| far.read_u8().now_or_never()).filter(Result::is_ok).count();
         assert!((1..=CONNECTIONS / 4).contains(&in_progress), "{in_progress} concurrent handshakes");

@@ -44,7 +44,7 @@ impl Engine for SlowDisk {
         if space != Keyspace::Meta && !self.page_cache.lock().unwrap().contains(key) {
             self.record_cold_read();
         }
-        // Sleep even for cached keys, so that the node never considers the disk fast.
+        // Sleep even for cached keys, because a node prefetches keys on other threads only while its recent reads were slow.
         std::thread::sleep(Duration::from_micros(250));
         self.page_cache.lock().unwrap().insert(Bytes::copy_from_slice(key));
         self.memory.get(space, key)

@@ -37,11 +37,12 @@ async fn stalled_copy_names_its_source_within_ten_seconds() {
     cluster.start(source, limits.clone()).await;
     cluster.start(joining, limits).await;
     let started = Instant::now();
-    // The API through which the operator reads a node's status. `synced` lists the partitions that the node has copied.
+    // The API through which the operator reads a node's status.
     let mut control = cluster.control(joining).await;
     loop {
         let status = control.status(StatusRequest {}).await.unwrap().into_inner();
-        assert!(status.synced.is_empty() && status.copying_partitions > 0, "no partition can be copied");
+        // `synced` lists the partitions that the node has finished copying.
+        assert!(status.synced.is_empty() && status.copying_partitions > 0, "the copy must be stalled");
         if status.copying_error.contains("node-0") {
             break;
         }

@@ -38,6 +38,7 @@ async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
     stream.send(Frame { epoch: ring.epoch, requests: vec![request.clone()], ..Frame::default() }).await;
     assert_eq!(tokio::time::timeout(TIMEOUT, stream.replies()).await.unwrap().len(), 1);
 
+    // In contrast, a new stream for the right incarnation shows that its sender has abandoned `stream`, so the node closes `stream`.
     let mut newer = Sender::new(&cluster, &ring, incarnation(0)).await;
     next_frame(&mut newer).await.unwrap();
     let closed = async { while stream.frame().await.is_ok() {} };
@@ -47,7 +48,7 @@ async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
     cluster.stop().await;
 }
 
-/// A node of an earlier release closes a stream that is silent for a second.
+/// A node of an earlier release closes a stream that is silent for a second, so it needs frequent heartbeats even on an idle stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
     let mut cluster = Cluster::new(NODES, PARTITIONS);
@@ -59,13 +60,13 @@ async fn node_of_an_earlier_release_gets_continuous_heartbeats() {
         frame.expect("a heartbeat within a second").unwrap();
         old_node.send(Frame { epoch: ring.epoch, ..Frame::default() }).await;
     }
-    // The stream is also closed if the old node stops sending heartbeats.
+    // The old node now stops sending heartbeats, so node 0 must close the stream.
     let closed = async { while old_node.frame().await.is_ok() {} };
     tokio::time::timeout(Duration::from_secs(3), closed).await.expect("a silent stream is closed");
     cluster.stop().await;
 }
 
-/// The message that unblocks a waiting request may arrive on the same stream.
+/// A node must keep reading a stream while requests wait, because the message that unblocks them may arrive on the same stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
     const READS: u64 = 200;
@@ -83,7 +84,8 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
         |id, operation| Frame { epoch: ring.epoch, requests: vec![request(id, operation)], ..Frame::default() };
     let key = Bytes::from_static(b"key");
     // The node accepts a Paxos proposal for `key`, but never learns that the proposal is decided.
-    let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(9, 1) };
+    let arbitrary_proposer = Actor::for_transactions(9, 1);
+    let ballot = BallotNumber { counter: 1, actor: arbitrary_proposer };
     let (writer_id, written_at_ms) = (1, 1);
     let object = with_value(&Object::default(), writer_id, written_at_ms, b"value").encode();
     let proposal = Proposal {

@@ -1,6 +1,6 @@
-//! Commands such as `RENAME` that move a value to another hash slot. Below data level 5, such a move takes several steps, and the
-//! garbage collector finishes it if its node crashes in between. While a backup is running, the source slot also retains a copy of
-//! the moved value, so that the backup cannot miss it.
+//! Tests commands such as `RENAME` that move a value to another hash slot. Below data level 5, such a move takes several steps. If
+//! the node crashes between two steps, the garbage collector finishes the move. While a backup is running, the source slot also
+//! retains a copy of the moved value, so that the backup cannot miss the value.
 //!
 //! Each test prepares the initial data in a `MemoryStore`, an in-memory stand-in for a ring, and preloads it into real nodes.
 
@@ -73,7 +73,7 @@ async fn pages_count_towards_the_limit_on_moved_data_retained_for_a_backup() {
     })
     .await;
     let initial_registry = cluster.stored(0, &registry_key);
-    // Each iteration moves nearly 4 MiB, so the 17th exceeds the limit.
+    // Each iteration moves nearly 4 MiB, so the 17th exceeds the limit. Abandoning the backup removes it from the registry.
     for _ in 0..17 {
         assert_eq!(cluster.stored(0, &registry_key), initial_registry, "the limit is not reached yet");
         client.rpush::<_, _, ()>("from", vec!["x".repeat(1 << 16); 63]).await.unwrap();

@@ -19,7 +19,7 @@ const OPERATOR_LABEL: (&str, &str) = ("app.kubernetes.io/name", "annulus-operato
 ///   which sends new rings to this port.
 /// * The `http` port, which serves metrics, accepts all pods.
 /// * The client ports, `resp` and `grpc`, accept the sources in `spec.networkPolicyPeers`. If that field is unset, they accept all
-///   pods. If the Service is also exposed externally, they accept any source.
+///   pods, or any source if the Service is exposed externally.
 #[must_use]
 pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<NetworkPolicy> {
     if !cluster.spec.network_policy {
@@ -49,8 +49,8 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
         NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![any_pod]) },
         NetworkPolicyIngressRule { ports: Some(ports(&["peer"])), from: Some(vec![nodes, guests, operator]) },
     ];
-    // A standby cluster is closed to clients, and so is a former primary whose standby has been promoted. Closing the Service is not
-    // enough, because some clients connect to nodes by name. Omitting the client rule blocks those clients too.
+    // A standby, which continuously restores a primary cluster's backups, is closed to clients. So is a former primary whose standby
+    // has been promoted. Omitting the client rule blocks even the clients that bypass the Service and connect to nodes by name.
     let rules = (!is_closed_to_clients(cluster)).then_some(client_rule).into_iter().chain(other_rules).collect();
     Some(NetworkPolicy {
         metadata: metadata(cluster, name.clone()),

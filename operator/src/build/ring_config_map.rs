@@ -1,5 +1,5 @@
 //! The `ConfigMap` with the durable copy of the *ring document*, which lists a cluster's members and the partitions that they store.
-//! Unlike the cluster's other Kubernetes objects, it is written with compare-and-swap.
+//! Unlike the cluster's other Kubernetes objects, this `ConfigMap` is written with compare-and-swap.
 
 use super::metadata;
 use crate::crd::KeyValueCluster;

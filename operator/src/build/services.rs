@@ -1,6 +1,6 @@
 //! The cluster's two Services: a headless one that gives each node a DNS name, and one for clients.
 //!
-//! Clients are blocked while a new cluster restores its data, and in two roles of disaster recovery:
+//! Clients are blocked while a new cluster restores its data, and while a cluster is a standby or a fenced primary:
 //!
 //! * A *standby* (`spec.restore.follow`) keeps restoring the backups of its *primary* cluster. Removing `follow` *promotes* it.
 //! * A primary is *fenced* once it finds that its standby has been promoted.
@@ -48,7 +48,7 @@ pub fn is_awaiting_restore(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref();
     match status.and_then(|status| status.restore.as_ref()) {
         Some(restore) => restore.clients_wait && restore.job.phase != JobPhase::Succeeded,
-        // The restore has no status yet. A cluster without a published ring is new.
+        // The restore has no status yet. Block clients only if the cluster is new, which means that it has no ring yet.
         None => cluster.spec.restore.is_some() && status.is_none_or(|status| status.ring.is_none()),
     }
 }
@@ -69,7 +69,7 @@ pub fn is_closed_to_clients(cluster: &KeyValueCluster) -> bool {
 pub fn is_following(cluster: &KeyValueCluster) -> bool {
     let status = cluster.status.as_ref().and_then(|status| status.restore.as_ref());
     let wants_standby = cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow);
-    // `up_to` is the standby's recovery point.
+    // `up_to`, the standby's recovery point, is set once a backup has been restored.
     wants_standby && is_awaiting_restore(cluster) && status.is_some_and(|restore| restore.up_to.is_some())
 }
 
@@ -79,8 +79,8 @@ pub fn promoted_standby(cluster: &KeyValueCluster) -> Option<&String> {
     cluster.status.as_ref()?.backup.as_ref()?.last_success.as_ref()?.taken_over.as_ref()
 }
 
-/// Returns whether `spec.restore` would delete the writes of clients that the cluster already accepts. This is the case if it makes
-/// the cluster a standby, or if it requests a migration from a running Redis server and that migration has not completed.
+/// Returns whether the cluster already serves clients, and `spec.restore` would delete their writes. Two kinds of restore delete
+/// writes: following a primary as a standby, and an unfinished migration from a running Redis server.
 #[must_use]
 pub fn restore_would_delete_writes(cluster: &KeyValueCluster) -> bool {
     if cluster.spec.restore.as_ref().is_some_and(|restore| restore.follow) {

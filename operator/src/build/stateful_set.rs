@@ -29,14 +29,14 @@ use uuid::Uuid;
 
 /// The annotation with the replica count that the operator last wrote.
 pub const REPLICAS_ANNOTATION: &str = "annulus.dev/replicas";
-/// The annotation that lists the decommissioned nodes: their pods were removed after they had proven that all their data was handed
-/// off. Each node is identified by its *incarnation*, the ID of its data directory.
+/// The annotation that lists the decommissioned nodes. Such a node has proven that it handed off all its data, and its pod was then
+/// removed. Each node is identified by its *incarnation*, the ID of its data directory.
 pub const PROVEN_ANNOTATION: &str = "annulus.dev/proven";
 /// The pod annotation that is set while the cluster blocks clients, because a standby cluster has been promoted to replace it.
 const FENCED_ANNOTATION: &str = "annulus.dev/closed";
 
-/// Maximum time for which a terminating node keeps serving. The delay is needed because Services route clients to the pod until
-/// all hosts have updated their endpoints.
+/// Upper limit of the *stop delay*, the time for which a terminating node keeps serving. The delay is needed because Services route
+/// clients to the pod until all hosts have updated their endpoints.
 const STOP_DELAY_SECONDS_MAX: i64 = 5;
 const RING_DIRECTORY: &str = "/etc/annulus/ring";
 pub(super) const CREDENTIALS_DIRECTORY: &str = "/etc/annulus/tls";
@@ -248,7 +248,8 @@ fn volumes(cluster: &KeyValueCluster) -> Vec<Volume> {
     [ring, credentials, users].into_iter().chain(certificate).collect()
 }
 
-/// Returns the volume with the credentials for mutual TLS. Its files are not world-readable, and sidecars do not mount it.
+/// Returns the volume with the credentials for mutual TLS. Its files are not world-readable, and the operator does not mount it in
+/// the containers that `spec.podTemplate` adds.
 pub(super) fn credentials_volume(secret_name: String) -> Volume {
     Volume {
         name: "tls".to_owned(),
@@ -315,7 +316,7 @@ fn node_container(cluster: &KeyValueCluster, defaults: &Defaults, template: &Pod
         env: Some(env),
         ports: Some([("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)].map(container_port).to_vec()),
         resources: Some(cluster.spec.resources.clone().unwrap_or_else(default_resources)),
-        // After a crash, a node scans all its data before it responds, which may take hours. Allow a week.
+        // A node without a checkpoint of its counters scans all its data before it responds, which may take hours. Allow a week.
         startup_probe: Some(Probe {
             timeout_seconds: Some(3),
             period_seconds: Some(1),

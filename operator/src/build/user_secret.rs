@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 /// The user that Redis clients log in as when they send only a password.
 const DEFAULT_USER: &str = "default";
 /// Key of the Secret entry that defines the user, in Redis ACL file format. Nodes mount only this entry, which has the
-/// password's hash instead of the password. Its `# overlap` line makes nodes accept the previous password for a few minutes after
-/// a change.
+/// password's hash instead of the password. The entry's `# overlap` line makes nodes accept the previous password for a few
+/// minutes after a change.
 const ACL_KEY: &str = "acl";
 /// The annotation that records when a deleted Secret was recreated with a new password.
 pub const PASSWORD_SINCE_ANNOTATION: &str = "annulus.dev/password-since";
@@ -67,7 +67,7 @@ pub fn user_secret(cluster: &KeyValueCluster, password: &str) -> Secret {
 }
 
 /// Returns the login name of a `KeyValueUser`: `NAMESPACE.NAME`. The name is unique, because namespaces cannot contain dots.
-/// It also cannot collide with `default`, or with the login name of a `ServiceAccount`.
+/// It also cannot collide with `default`, or with a `ServiceAccount`'s login name, `system:serviceaccount:NAMESPACE:NAME`.
 #[must_use]
 pub fn login_name(user: &KeyValueUser) -> String {
     format!("{}.{}", user.namespace().unwrap_or_default(), user.name_any())
@@ -105,7 +105,7 @@ pub fn key_value_user_secret(
     }
 }
 
-/// Returns the SHA-256 hash in hexadecimal. Nodes use the same hash for passwords, and to report which ACL file they have loaded.
+/// Returns the SHA-256 hash in hexadecimal. Nodes also use SHA-256: to hash passwords, and to report which ACL file they have loaded.
 #[must_use]
 pub fn sha256(text: &str) -> String {
     hex(&Sha256::digest(text))

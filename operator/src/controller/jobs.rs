@@ -49,14 +49,14 @@ pub(super) async fn reconcile_jobs(
     outcome
 }
 
-/// Returns the longest time until the next reconciliation that the Jobs allow. `requeue_interval` is the short interval for an
+/// Returns the maximum delay until the next reconciliation, given the Jobs' state. `requeue_interval` is the short interval for an
 /// operation in progress, and `resync_interval` is the long interval for an idle cluster.
 pub(super) fn requeue_delay_max(operator: &Operator, cluster: &KeyValueCluster, report: &JobReport) -> Duration {
     let is_restored = report.restore.as_ref().is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
     match report.is_busy() {
         // The restore has just succeeded. Reconcile again soon, to open the Service to clients.
         _ if is_restored && build::is_awaiting_restore(cluster) => operator.requeue_interval,
-        // Poll a running Job, except on a standby cluster, which keeps restoring (*follows*) another cluster's backups.
+        // Poll a running Job, unless the cluster is *following*: it is a standby that keeps restoring another cluster's backups.
         true if !build::is_following(cluster) => operator.requeue_interval * PROGRESS_POLL_INTERVALS,
         _ => operator.resync_interval,
     }

@@ -27,6 +27,7 @@ pub(super) async fn record_action(
     let now = Instant::now();
     let last_publish =
         applied.ring.is_some().then_some(LastPublish { at: now, generation: cluster.metadata.generation });
+    // `ApplyObjects` writes the Kubernetes objects that are built from the spec, which also reverts manual edits to them.
     let has_applied_objects = matches!(action, annulus_planner::Action::ApplyObjects { .. });
     operator.with_cache(cluster, |cache| {
         cache.last_publish = last_publish.or(cache.last_publish);
@@ -88,6 +89,7 @@ pub(super) async fn report_status(
         // Volumes that an earlier cluster with the same name left behind.
         left_volumes: &snapshot.leftover.names,
         is_rotating_ca: snapshot.is_rotating_ca,
+        // When the default user's Secret was recreated with a new password, if ever.
         password_since: snapshot.stable.password_since(),
         now: Timestamp::now(),
     });

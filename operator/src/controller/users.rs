@@ -33,11 +33,9 @@ pub(super) async fn run(operator: &Operator, stop: impl Future<Output = ()>) {
     let mut changes = select_all(changes).ready_chunks(EVENTS_PER_BATCH_MAX);
     let mut stop = pin!(stop);
     loop {
-        let delay = if reconcile_users(operator).await {
-            operator.requeue_interval * POLL_DELAY_FACTOR
-        } else {
-            operator.resync_interval
-        };
+        let is_pending = reconcile_users(operator).await;
+        let delay =
+            if is_pending { operator.requeue_interval * POLL_DELAY_FACTOR } else { operator.resync_interval };
         tokio::select! {
             () = &mut stop => return,
             () = tokio::time::sleep(delay) => {}
@@ -81,6 +79,7 @@ pub async fn reconcile_users(operator: &Operator) -> bool {
     let mut reconciles = Vec::new();
     for cluster in &clusters {
         let users = by_cluster.remove(&(cluster.namespace().unwrap_or_default(), cluster.name_any()));
+        // The users that the cluster's nodes last reported as loaded.
         let loaded = operator.loaded_users(cluster);
         let reconciler = UserReconciler {
             client: &operator.client,

@@ -4,7 +4,7 @@
 //! because an object that was stored before a rule was added is not checked against that rule until the object changes.
 
 mod backup;
-mod legacy;
+mod legacy; // Reads the status that operator version 0.1.0 wrote.
 mod pod_template;
 mod service;
 mod spec;
@@ -61,8 +61,8 @@ fn generate_crd<T: CustomResourceExt>() -> Value {
     definition
 }
 
-/// Returns the CRD of `KeyValueCluster`. Quantity fields get a pattern. A field of a built-in Kubernetes type keeps its own
-/// description, but the descriptions of its nested fields are removed.
+/// Returns the CRD of `KeyValueCluster`. Quantity fields get a validation pattern. If a field has a built-in Kubernetes type, it
+/// keeps its own description, but the descriptions of its nested fields are removed.
 #[must_use]
 pub fn definition() -> Value {
     let mut definition = generate_crd::<KeyValueCluster>();

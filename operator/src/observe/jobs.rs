@@ -39,8 +39,8 @@ pub struct ObservedJob {
     pub uid: String,
     /// The task: `backup`, `restore` or `backups` (which lists the existing backups).
     pub task: String,
-    /// Whether the cluster's spec asked for this single Job. False for a Job of the backup `CronJob` or of a `kubectl annulus`
-    /// command.
+    /// Whether this is a one-off Job that the cluster's spec requested. False if the backup `CronJob` or a `kubectl annulus`
+    /// command started the Job.
     pub is_from_spec: bool,
     /// Progress of the Job.
     pub status: JobStatus,
@@ -59,7 +59,7 @@ impl ObservedJob {
     pub fn just_created(name: String) -> Self {
         let status =
             JobStatus { job: name.clone(), message: Some("it has no pod yet".to_owned()), ..JobStatus::default() };
-        // Assume `marks_data_loss`: after a data loss, the operator aborts only backup Jobs that do not have it.
+        // Set `marks_data_loss`, because a new Job already reflects any data loss. The operator aborts backups that would hide one.
         Self { name, status, marks_data_loss: true, ..Self::default() }
     }
 }
@@ -69,7 +69,7 @@ impl ObservedJob {
 pub struct ObservedJobs {
     /// The Jobs.
     pub jobs: Vec<ObservedJob>,
-    /// Names of the restore Jobs, including deleted ones, with a pod that may still write to the cluster.
+    /// Names of the restore Jobs whose pods may still write to the cluster. Includes deleted Jobs.
     pub restoring: Vec<String>,
     /// `Some` if the backup `CronJob` exists. The inner value is its fingerprint annotation, if any, with which the operator detects
     /// that the `CronJob` is out of date.
@@ -137,7 +137,7 @@ pub async fn jobs(
     });
     let restoring = restoring.filter_map(|pod| {
         let (name, uid) = (pod.labels().get(JOB_NAME_LABEL)?, pod.labels().get(JOB_UID_LABEL));
-        // The pod's Job may have been deleted and recreated. The suffix keeps the name distinct from that of any existing Job.
+        // If the pod's Job was deleted, a new Job may have the same name. Append "(deleted)" to tell the two apart.
         let job_exists = jobs.iter().any(|job| job.metadata.uid.as_ref() == uid);
         Some(if job_exists { name.clone() } else { format!("{name} (deleted)") })
     });

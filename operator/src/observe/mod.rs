@@ -70,7 +70,7 @@ pub struct Snapshot {
     pub problems: Vec<Reason>,
     /// Size of the largest volume.
     pub volume_size: Option<Quantity>,
-    /// Whether the check for permanently unreachable volumes succeeded.
+    /// Whether the check for stranded (permanently unreachable) volumes could be completed, regardless of what it found.
     pub volumes_checked: bool,
     /// The `PersistentVolume` of each responding node, by incarnation.
     pub volumes_in_use: BTreeMap<Uuid, String>,
@@ -89,8 +89,9 @@ pub struct Snapshot {
 impl Snapshot {
     /// Returns the size in the `StatefulSet`'s claim template, which is immutable.
     ///
-    /// Before the `StatefulSet` exists, the result is usually `None`. However, `PersistentVolumes` that are smaller than the spec's
-    /// size may be reserved for its PVCs. The template must then request the returned size, and the volumes are expanded later.
+    /// Before the `StatefulSet` exists, returns `None`, unless a `PersistentVolume` that is reserved for a future PVC is smaller than
+    /// the spec's size. In that case, returns the size of the smallest reserved volume. The template must request that size, because
+    /// Kubernetes does not bind a volume to a PVC that requests more. The volumes are expanded later.
     #[must_use]
     pub fn claim_size(&self) -> Option<Quantity> {
         let Some(stateful_set) = &self.stateful_set else { return self.leftover.reserved_size.clone() };
@@ -166,7 +167,7 @@ pub async fn observe(
     // Retained `PersistentVolumes` whose PVCs were deleted.
     let released = released::released(client, cluster, &stored, &observed_pods, &claims).await?;
     let is_being_created = is_being_created(&stored, known_epoch, stateful_set.is_some(), &observed_pods);
-    // The last argument rechecks the leftover volumes that the status lists, whenever the stable objects are read again.
+    // Check that the leftover volumes in the status still exist, but only when the stable objects are also read again.
     let leftover = released::leftover(client, cluster, is_being_created, cached.is_none()).await?;
     let volumes_in_use = released::in_use(&pods, &observed_pods, &claims);
     // `objects` and `published_recently` are placeholders, which are set later in the reconciliation.
@@ -236,8 +237,8 @@ async fn workload(client: &Client, found: &StatefulSet, pod_count: usize, now: T
     workload
 }
 
-/// Returns the volumes in ordinal order, and whether the check for *stranded* volumes succeeded: those that no host can ever
-/// reach again.
+/// Returns the volumes in ordinal order, and whether the check for stranded volumes could be completed. A volume is *stranded* if no
+/// host can ever reach it again.
 async fn volumes(
     client: &Client,
     cluster_name: &str,
@@ -270,13 +271,13 @@ fn is_being_created(
     match stored {
         _ if known_epoch > 0 => false,
         StoredRing::Missing => !has_workload || pods.iter().all(has_no_ring),
-        // Epoch 1 here means that the operator crashed between creating the first ring and writing the status.
+        // The status records no ring. With epoch 1, the operator has created the first ring, but has not written the status yet.
         StoredRing::Valid { ring, .. } => ring.epoch == 1,
         StoredRing::Corrupt { .. } => false,
     }
 }
 
-/// Returns the data loss that the status reports, unless an administrator has confirmed it.
+/// Returns the data loss that the status reports, unless an administrator has accepted the loss by abandoning the lost incarnations.
 fn loss(cluster: &KeyValueCluster) -> Option<Loss> {
     let LostData { partitions, nodes, incarnations, .. } = cluster.lost_data()?.clone();
     let incarnations = incarnations.iter().filter_map(|text| Uuid::parse_str(text).ok()).collect();

@@ -1,7 +1,7 @@
 //! Detects *stranded* volumes, which no host can ever reach again. A volume is stranded if it is local to a host that no longer
 //! exists, or if its `PersistentVolume` no longer exists. A *host* is a Kubernetes Node; a lowercase *node* is an Annulus server.
 //!
-//! A zonal or regional disk outlives its hosts. It is not stranded while no host can mount it, because a new host may be added.
+//! A zonal or regional disk outlives its hosts. Even if no current host can mount it, it is not stranded: a new host may be added.
 
 use super::{ObserveError, read_error};
 use annulus_planner::{Observed, Pod};
@@ -50,10 +50,11 @@ pub struct StrandedSince(BTreeMap<String, Instant>);
 
 impl StrandedSince {
     /// Caps each pod's `unscheduled_seconds` at the time since its volume was first seen to be stranded. The volume is replaced when
-    /// that value reaches `spec.replaceAfter`, so earlier waiting, such as for a host under repair, must not count.
+    /// `unscheduled_seconds` reaches `spec.replaceAfter`. Without the cap, a pod that had long waited for a host under repair would
+    /// lose its volume as soon as that host was deleted.
     ///
-    /// The timers are reset while no node responds, because all hosts may have been shut down and may return one by one. They are
-    /// also reset when the operator restarts.
+    /// The timers are reset while no node responds, because all hosts may have been shut down. If the timers kept running, the return
+    /// of the first hosts could cause the other hosts' volumes to be replaced at once. An operator restart also resets the timers.
     pub fn record(&mut self, observed: &mut Observed, now: Instant) {
         let Observed { pods, volumes, .. } = observed;
         let mut previous = std::mem::take(&mut self.0);

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
-/// Maximum number of missing pods that are looked up per reconciliation.
+/// Maximum number of pods to look up by name in one reconciliation.
 const PODS_MAX: usize = 8;
 
 /// Returns the name and UID of each pod of the `StatefulSet` that lacks the cluster's labels. `labelled` are the pods that were

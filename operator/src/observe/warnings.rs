@@ -16,8 +16,8 @@ const PODS_MAX: usize = 3;
 /// Maximum number of Events that are fetched for one object.
 const EVENTS_MAX: u32 = 20;
 
-/// Adds the latest warning Event to the reason why a node is unreachable (in `pod.node`), for pods that are not running. If a pod's
-/// PVC is pending, the PVC's warning is used. Otherwise the pod's own warning is used.
+/// Explains why pods are not running. For such a pod, `pod.node` has the reason why its Annulus node is unreachable. This function
+/// appends the latest warning Event to that reason. It uses the PVC's Events if the pod's PVC is pending, and the pod's otherwise.
 pub(super) async fn append_warnings(
     client: &Client,
     namespace: &str,
@@ -63,8 +63,8 @@ fn rejection_message(warning: &str) -> Option<String> {
 }
 
 /// Returns the UID of the object whose warnings explain why a pod is not running. Returns `None` if the pod is running or
-/// terminating, or if its node is serving. Also returns `None` for an unschedulable pod without a pending PVC, because the pod's
-/// status already has the reason.
+/// terminating, or if its Annulus node is serving. Also returns `None` for an unschedulable pod without a pending PVC, because the
+/// pod's status already has the reason.
 fn event_subject_uid(pod: &Pod, claims: &[PersistentVolumeClaim]) -> Option<String> {
     if pod.running || pod.terminating || pod.serving().is_some() {
         return None;

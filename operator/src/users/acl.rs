@@ -15,7 +15,7 @@ use kube::ResourceExt;
 const OVERLAP_SECONDS: i64 = 300;
 /// The number of databases.
 const DATABASES: i32 = 16;
-/// Rules appended for users that are restricted to a key prefix. These commands affect all keys or other clients.
+/// Rules appended for users that are restricted to a key prefix. They deny the commands that affect all keys or other clients.
 const PREFIX_RESTRICTIONS: &str = "-@admin -flushall -flushdb -function -script|flush";
 /// Rules appended for users that are restricted to certain databases, but not to a key prefix. These users may run `FLUSHDB`.
 const DATABASE_RESTRICTIONS: &str = "-@admin -flushall -function -script|flush";
@@ -111,7 +111,7 @@ fn stays_within_prefix(prefix: &str, rule: &str) -> Option<bool> {
 }
 
 /// Builds a user's ACL line. `set_at` is when the password was set. `previous_line` is the line that nodes currently
-/// have. Its password stays valid for `OVERLAP_SECONDS` after `set_at`.
+/// have. The old password in that line stays valid for `OVERLAP_SECONDS` after `set_at`.
 #[must_use]
 pub fn acl_line(
     user: &KeyValueUser,

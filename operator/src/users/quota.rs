@@ -13,8 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Size of each half of the file: all shares together, and the pool. The two halves hold more than a thousand users.
 const HALF_BYTES: usize = 128 << 10;
-/// Maximum size of the file without the reserve, in bytes. Adding namespaces shrinks the shares but removes no users, so the
-/// file can grow beyond `2 * HALF_BYTES`. The file must still fit in the nodes' Secret, which is limited to 1 MiB.
+/// Maximum size of the file without the reserve, in bytes. It keeps the file within the nodes' Secret, which is limited to 1 MiB.
+/// The file can exceed `2 * HALF_BYTES` after namespaces are added: they may fill their own shares, while the older namespaces keep
+/// users that no longer fit in their reduced shares or in the pool.
 const FILE_BYTES_MAX: usize = 3 * HALF_BYTES;
 /// Size of the reserve.
 const RESERVE_BYTES: usize = 64 << 10;

@@ -33,7 +33,7 @@ pub(crate) struct UserReconciler<'a> {
     pub cluster: &'a KeyValueCluster,
     /// The users that the nodes report having loaded.
     pub loaded: LoadedUsers,
-    /// Namespaces whose users could not be listed. Their existing lines are kept, if the cluster still permits them.
+    /// Namespaces whose users could not be listed. Each of their lines is kept if the cluster's spec still permits the line.
     pub unlisted_namespaces: &'a BTreeSet<&'a str>,
     pub now: Timestamp,
 }
@@ -99,8 +99,8 @@ impl UserReconciler<'_> {
         Ok(UsersOutcome { readiness: results.into_iter().filter_map(readiness).collect(), is_pending })
     }
 
-    /// Builds the users file. `old_lines` holds its current lines, by login. Also returns, for each user, why it is not ready and
-    /// whether its rules and password are unchanged.
+    /// Builds the users file. `old_lines` holds its current lines, by login. Also returns a tuple for each user: the user,
+    /// the reason why it is not ready (if any), and whether its rules and password are unchanged.
     async fn build_file(
         &self,
         users: Vec<KeyValueUser>,
@@ -127,8 +127,8 @@ impl UserReconciler<'_> {
                     let rules = rules(self.cluster, &user).ok();
                     (old_line.zip(rules).map(|(old_line, rules)| with_rules(old_line, &rules)), Some(not_ready))
                 }
-                // The password source may stay missing indefinitely, so keep only the current password valid. Drop even that if
-                // the line may be left over from a deleted user of the same name.
+                // `spec.passwordFrom` yields no password, and that may last indefinitely, so revoke the previous password now. If this
+                // user has never had a Secret, drop the whole line: it may be left over from a deleted user of the same name.
                 Err(not_ready @ UserNotReady::NoPassword { .. }) => {
                     let kept = old_line.filter(|_| had_secret(&user)).map(|line| without_previous_password(line));
                     let rules = rules(self.cluster, &user).ok();
@@ -141,7 +141,8 @@ impl UserReconciler<'_> {
                     file.set(&login, line)
                 }
                 (Some(line), old_line) => {
-                    // Keep the old rules, with the current password, in case the new rules do not fit in the quota.
+                    // The line is new or longer, and may not fit in the quota. As a fallback, keep any old rules with the
+                    // current password.
                     if let Some(old_line) = old_line.filter(|old_line| is_permitted(self.cluster, old_line)) {
                         file.set(&login, with_rules(&line, &rules_of(old_line).collect::<Vec<_>>().join(" ")));
                     }

@@ -2,9 +2,12 @@
 //! scenario, and the last test generates random scenarios.
 //!
 //! `World::new(nodes, seed)` creates the in-memory cluster, which checks the invariants at each action. `tick` runs one reconcile and
-//! returns its plan, and `converge` ticks until the cluster matches `desired`, the spec. `config_map` holds the published ring, whose
-//! `target` is set during a rebalance. `workload` is the `StatefulSet`. `recreate` deletes and recreates the `KeyValueCluster`, so
-//! that only the volumes remain. An *incarnation* is the ID of the data on one volume, and a `silent` pod does not respond.
+//! returns its plan, and `converge` ticks until the cluster matches the spec (`desired`). `recreate` deletes and recreates the
+//! `KeyValueCluster`, so that only the volumes remain. The operator then *adopts* the volumes: it reuses the ring stored on them.
+//!
+//! `config_map` holds the published ring, whose `target` is set during a rebalance. `workload` is the `StatefulSet`. A `silent` pod
+//! does not respond. An *incarnation* is the ID of the data on one volume. `node.level` is the highest data level that a node
+//! supports.
 
 use crate::world::World;
 use annulus_planner::Reason;
@@ -345,6 +348,7 @@ fn replication_factor_can_be_raised_and_lowered() {
 fn scale_in_waits_for_enough_disk_space() {
     let mut world = World::new(5, 21);
     world.converge();
+    // Each node now reports a disk of this size, which is too small for the data after the scale-in.
     world.disk_bytes = 30_000;
     world.desired.replicas = 3;
     for _ in 0..20 {
@@ -352,14 +356,14 @@ fn scale_in_waits_for_enough_disk_space() {
         let too_small = plan.waiting.iter().find(|reason| reason.code() == "DiskTooSmall");
         let advice = "raise spec.storage.size or spec.replicas, or lower spec.replicationFactor";
         assert!(too_small.is_some_and(|too_small| too_small.to_string().ends_with(advice)), "{:?}", plan.waiting);
-        assert!(world.ring().unwrap().target.is_none(), "nothing is moved that does not fit");
+        assert!(world.ring().unwrap().target.is_none(), "no rebalance may start while the data does not fit");
     }
     world.disk_bytes = 100_000;
     world.converge();
     assert_eq!(world.pods.len(), 3);
 }
 
-/// Evicting the pod would delete its volume, which may hold the only copy of some data.
+/// The volume of a deleted PVC disappears when its pod stops. An eviction could therefore destroy the only copy of some data.
 #[test]
 fn drains_are_blocked_while_a_pod_uses_a_deleted_pvc() {
     let mut world = World::new(3, 1);
@@ -369,7 +373,7 @@ fn drains_are_blocked_while_a_pod_uses_a_deleted_pvc() {
     assert!(world.observe().must_block_evictions());
 }
 
-/// The volumes keep their current size, which is sufficient for the data on three nodes.
+/// In this scenario, three volumes of the current size can hold all the data, so no volume needs to expand.
 #[test]
 fn volumes_that_cannot_expand_do_not_block_scale_in() {
     let mut world = World::new(5, 21);
@@ -382,7 +386,7 @@ fn volumes_that_cannot_expand_do_not_block_scale_in() {
     assert_eq!(world.pods.len(), 3);
 }
 
-/// A spec change raises the `revision` of the pod template, and makes the applied Kubernetes objects outdated (`generated_objects_up_to_date`).
+/// The test simulates a spec change: it raises the `revision` of the pod template, and marks the generated objects as outdated.
 #[test]
 fn a_new_template_restarts_every_pod_once() {
     let mut world = World::new(3, 13);

@@ -14,7 +14,8 @@ pub const UID: &str = "0b7b2b4e-6d3f-4f0a-9f57-0d8a5b0c1d2e";
 
 const CHART_RBAC: &str = include_str!("../../../charts/annulus/templates/rbac.yaml");
 
-/// Collections that return an empty list instead of 404 if nothing is stored for them.
+/// Collections that return an empty list instead of 404 if no list is stored at their path. The server does not build lists from
+/// individual objects.
 const LIST_PATH_SUFFIXES: [&str; 12] = [
     "/pods",
     "/persistentvolumeclaims",
@@ -75,7 +76,7 @@ impl ApiServer {
         let (resource, verb) = required_permission(&request.method, &request.uri);
         let is_apply =
             request.headers.get("content-type").is_some_and(|value| value == "application/apply-patch+yaml");
-        // Applying a missing object also needs `create`, except for a subresource.
+        // Server-side apply also needs `create` if the object does not exist, unless the request is for the status subresource.
         if is_apply && !state.objects.contains_key(request.uri.path()) && !request.uri.path().ends_with("/status")
         {
             state.permissions.insert((resource.clone(), "create"));
@@ -92,7 +93,7 @@ impl ApiServer {
         let owners = |object: &Value| object["metadata"]["ownerReferences"].as_array().cloned();
         let stored = state.objects.get(request.uri.path()).filter(|_| request.method != Method::POST);
         let old_owners = stored.map(|stored| owners(stored).unwrap_or_default());
-        // If the body has no owners, a `PUT` removes the stored ones. Any other write changes no owners, and is admitted.
+        // A `PUT` without owners removes the stored owners. Any other write without owners leaves them unchanged, and is admitted.
         let new_owners = owners(&object).or_else(|| (request.method == Method::PUT).then(Vec::new))?;
         let mut needed = BTreeSet::new();
         if old_owners.as_ref().is_some_and(|old_owners| *old_owners != new_owners) {
@@ -105,6 +106,7 @@ impl ApiServer {
             needed.insert((format!("{group}{}s/finalizers", kind.to_lowercase()), "update"));
         }
         state.permissions.extend(needed.clone());
+        // If the chart grants all needed permissions, `?` returns `None`, and the write is admitted.
         let message = format!("cannot set an ownerRef without {:?}", needed.difference(&granted()).next()?);
         let rejection =
             json!({"kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": message});
@@ -234,7 +236,7 @@ fn required_permission(method: &Method, uri: &http::Uri) -> (String, &'static st
     (resource, verb)
 }
 
-/// Returns a controller owner reference.
+/// Returns an owner reference to a controller named `demo`.
 pub fn owner(kind: &str, uid: &str) -> Value {
     json!({"apiVersion": "x/v1", "kind": kind, "name": "demo", "uid": uid, "controller": true})
 }

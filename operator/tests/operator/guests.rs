@@ -41,8 +41,8 @@ fn backup_example_builds_a_cron_job() {
     assert!(arguments(&job.template).contains(&"--keep=14".to_owned()));
 }
 
-/// A guest must not match the selectors that are meant for the nodes' pods. The Services, the StatefulSet, the disruption budget and
-/// users' spread constraints have such selectors.
+/// A guest must not match the label selectors for the nodes' pods. These are used by the Services, the StatefulSet, the disruption
+/// budget, and any topology spread constraints that a user adds.
 #[test]
 fn guest_pod_has_the_guest_label_and_matches_no_node_selector() {
     let spec = json!({
@@ -113,6 +113,7 @@ fn guest_pod_inherits_the_pod_template() {
         json!({"cpu": "50m", "memory": "256Mi"}),
         "requests must not exceed the limits"
     );
+    // The mount at `/more` is omitted, because a guest has no `data` volume.
     let mounts = guest.volume_mounts.iter().flatten().map(|mount| mount.mount_path.as_str());
     assert_eq!(mounts.collect::<Vec<_>>(), ["/trust", "/etc/annulus/tls", "/backup"]);
     let volumes = serde_json::to_value(pod.volumes).unwrap();
@@ -127,6 +128,7 @@ fn job_arguments_include_the_location_and_seed_nodes() {
         "restore": {"from": "s3://backups/$(HOME)/latest"},
     }));
     let is_suspended = |cluster: &KeyValueCluster| cron_job(cluster, &defaults()).unwrap().spec.unwrap().suspend;
+    // The cluster has no ring yet, so its initial restore is still to come. Neither scheduled nor one-off backups may run.
     assert_eq!(is_suspended(&cluster), Some(true));
     assert!(
         !DesiredJobs::of(&cluster, &defaults()).jobs.contains_key(&JobPurpose::BackupNow),
@@ -163,7 +165,7 @@ fn restore_from_a_redis_url_runs_a_live_migration() {
     assert_eq!(arguments(&template)[..2], ["copy", "--from=redis://me@old"]);
     let environment = template.spec.unwrap().containers[0].env_from.clone().unwrap();
     assert_eq!(environment[0].secret_ref.as_ref().unwrap().name, "old", "this Secret holds the password");
-    // A live migration is rejected if the cluster already serves clients, because it would delete their writes.
+    // If the cluster already serves clients, a live migration would delete their writes, so it is rejected.
     let mut serving = cluster;
     serving.status = Some(bootstrapped_cluster_status());
     assert!(DesiredJobs::of(&serving, &defaults()).jobs.is_empty());

@@ -1,7 +1,8 @@
 //! Tests which Kubernetes objects the cluster `demo`, whose UID is `UID`, adopts and owns.
 //!
 //! A *foreign* object has a name that the cluster needs, but belongs to another owner. The operator reports it and writes nothing.
-//! A *leftover* object comes from an earlier cluster with the same name, and is usually adopted.
+//! A *leftover* object comes from an earlier cluster with the same name. The new cluster usually *adopts* (takes over) the object.
+//! The PVC label `annulus.dev/cluster-uid` names the cluster for which the PVC was created.
 //!
 //! `ApiServer` is an in-memory fake. `insert` stores a given object, and `put` stores an empty object with a given owner. `writes`
 //! returns the method, path and body of each create, update and patch. `owner(kind, uid)` is a reference to an owner named `demo`.
@@ -45,7 +46,8 @@ fn defaults() -> Defaults {
     Defaults { node_image: Some("node:1".to_owned()), operator_namespace: "default".to_owned(), user: Some(65532) }
 }
 
-/// Observes, plans and applies once for the cluster `demo`.
+/// Observes, plans and applies once for the cluster `demo`. The planned action must be `ApplyObjects`. To get that action a second
+/// time, tests remove the `StatefulSet`.
 async fn reconcile(server: &ApiServer) -> Result<(), ApplyError> {
     let cluster = cluster();
     let (client, nodes) = (server.client(), NodeClient { timeout: Duration::from_secs(1), credentials: None });
@@ -152,7 +154,7 @@ async fn backup_jobs_of_an_earlier_cluster_are_adopted_or_deleted() {
         let job_api: Api<Job> = Api::default_namespaced(client.clone());
         assert!(
             job_api.get_opt("demo-restore-1").await.unwrap().is_none(),
-            "a new Job may need the leftover Job's name"
+            "the leftover Job must be deleted, because a new Job may need its name"
         );
         let cron_jobs: Api<CronJob> = Api::default_namespaced(client.clone());
         let remaining = cron_jobs.get_opt(cron_job).await.unwrap();
@@ -186,7 +188,8 @@ async fn pods_of_an_earlier_cluster_stop_before_its_ca_is_replaced() {
     let observed = observe(&server.client(), &nodes, &cluster, None).await.unwrap().observed;
     let desired = validate(&cluster, Some("node:1")).unwrap();
     let action = plan(&desired, &observed, NEW_HASH_KEY).action.unwrap();
-    assert_eq!(action.code(), "KeepClaims", "otherwise, deleting the StatefulSet would delete the PVCs");
+    // `KeepClaims` changes the retention policy of the leftover StatefulSet, so that its PVCs survive its deletion.
+    assert_eq!(action.code(), "KeepClaims", "the PVCs must be protected before the StatefulSet is deleted");
     server.remove(stateful_set);
     ensure_credentials().await.unwrap();
     assert_eq!(server.writes()[0].0, Method::PUT, "new keys replace those in the existing Secret");
@@ -331,8 +334,8 @@ async fn rejected_pod_template_does_not_block_other_objects() {
     assert!(server.writes().iter().any(|(_, path, _)| path.ends_with("/services/demo")));
 }
 
-/// The operator never changes the password, because applications have read it. A new password is generated only if the
-/// Secret is deleted.
+/// The operator never changes an existing password, because applications may be using it. It generates a new password only if the
+/// Secret has been deleted.
 #[tokio::test]
 async fn user_secret_is_created_once_and_recreated_if_deleted() {
     let server = ApiServer::default();
@@ -357,7 +360,7 @@ async fn user_secret_is_created_once_and_recreated_if_deleted() {
     assert_ne!(password(), first);
 }
 
-/// The Secret is created before the PVCs, so the operator adds them as owners later. On OpenShift, changing the owners of an existing
+/// The Secret is created before the PVCs, so the PVCs are added to its owners later. On OpenShift, changing the owners of an existing
 /// object needs the `delete` permission. The fake API server enforces this rule too.
 #[tokio::test]
 async fn volumes_become_owners_of_the_existing_user_secret() {

@@ -67,7 +67,8 @@ async fn exercise_controller(server: &ApiServer) {
     run_operator(server, |_| server.permissions_used().is_superset(&awaited)).await;
 }
 
-/// Runs an operator for `RUN_MIN`, and then until `is_done` returns true for its metrics or `RUN_MAX` has passed. Returns the metrics.
+/// Starts a new operator, and runs it until `is_done` returns true for the operator's metrics. The run lasts at least `RUN_MIN` and at
+/// most `RUN_MAX`. Returns the final metrics.
 async fn run_operator(server: &ApiServer, is_done: impl Fn(&str) -> bool) -> String {
     let (timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
     let mut operator = Operator::new(server.client(), timeout, defaults(), metrics.clone());
@@ -106,7 +107,8 @@ async fn failure_to_read_the_cluster_counts_as_a_reconcile_error() {
     assert_eq!(count(&metrics, "reconciles"), count(&metrics, "reconcile_errors"));
 }
 
-/// An unchanged `CronJob` is not rewritten, even if every reconciliation performs some other action, as it does during a rebalance.
+/// During a rebalance, for example, every reconciliation performs an action. These actions must not make the operator rewrite an
+/// unchanged `CronJob`.
 #[tokio::test]
 async fn cron_job_is_not_rewritten_in_each_reconciliation() {
     let server = ApiServer::default();
@@ -123,7 +125,7 @@ async fn cron_job_is_not_rewritten_in_each_reconciliation() {
     let before = writes("/cronjobs/demo-backup");
     run_operator(&server, |_| writes("/pods/astray") > 1 && writes("/cronjobs/demo-backup") > before).await;
     assert!(writes("/pods/astray") > 1, "the cluster was not reconciled repeatedly");
-    assert_eq!(writes("/cronjobs/demo-backup"), before + 1, "a new operator writes it only once");
+    assert_eq!(writes("/cronjobs/demo-backup"), before + 1, "the second operator must write the CronJob once");
 }
 
 /// Returns credentials that can sign rings.
@@ -131,8 +133,8 @@ fn credentials() -> Credentials {
     let (authority, signer) = (Authority::create(UID, UnixTime::now()).unwrap(), RingSigner::create().unwrap());
     let subject = Subject { role: Role::Node, dns_names: Vec::new(), addresses: Vec::new() };
     let now = UnixTime::now();
-    let members = Bundle::issue(&authority, &signer, &subject, now, Duration::from_secs(3600)).unwrap();
-    Credentials::new(UID, &authority, signer, &members, now).unwrap()
+    let node_bundle = Bundle::issue(&authority, &signer, &subject, now, Duration::from_secs(3600)).unwrap();
+    Credentials::new(UID, &authority, signer, &node_bundle, now).unwrap()
 }
 
 /// Executes one action.
@@ -157,7 +159,7 @@ async fn apply_action(server: &ApiServer, spec: Value, action: Action) {
     }
 }
 
-/// Creates the backup Jobs, and deletes them again.
+/// Creates the backup `CronJob` and a Job for an immediate backup (`spec.backup.now`), and deletes both again.
 async fn back_up(server: &ApiServer) {
     let nodes = NodeClient { timeout: Duration::from_millis(100), credentials: None };
     let (client, backup) =
@@ -177,6 +179,7 @@ async fn back_up(server: &ApiServer) {
     let job_plan = plan(&cluster, &DesiredJobs::of(&cluster, &defaults()), &observed, has_ring, is_resync_due);
     let applied = executor.apply_jobs(&job_plan).await.unwrap();
     assert_eq!(applied.created.len(), 1);
+    // Each Job to delete is identified by its name and UID. The fake API server gives every written object this UID.
     let delete = applied.created.into_iter().map(|name| (name, "given-by-the-server".to_owned())).collect();
     executor.apply_jobs(&JobPlan { delete, remove_cron_job: true, ..JobPlan::default() }).await.unwrap();
     let remaining = jobs(&client, &cluster, Duration::from_millis(100)).await.unwrap();

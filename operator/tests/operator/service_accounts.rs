@@ -1,5 +1,8 @@
 //! Tests what the operator provides so that clients can log in with a `ServiceAccount` token. Nodes get the API server's public keys,
 //! which verify the tokens. The accounts' namespaces get the cluster's CA certificate.
+//!
+//! `credentials::ensure` is the reconciliation step that does this. Its last two arguments, which only matter while credentials are
+//! rotated, are always `None` here.
 
 use crate::fake_api::{ApiServer, UID};
 use annulus_operator::crd::KeyValueCluster;
@@ -35,7 +38,7 @@ async fn token_keys_are_updated_and_kept_if_discovery_fails() {
         credentials::ensure(&server.client(), &cluster, fingerprint_in_use, cached).await.map(drop).unwrap()
     };
     reconcile().await;
-    assert_eq!(token_config(&server), Value::Null, "the API server returns no keys");
+    assert_eq!(token_config(&server), Value::Null, "no file is expected while the API server has no keys");
     server.insert(OIDC_DISCOVERY, json!({"issuer": "https://kubernetes", "jwks_uri": "https://elsewhere/keys"}));
     for id in ["first", "second"] {
         server.insert(TOKEN_KEYS, json!({"keys": [{"kid": id}]}));

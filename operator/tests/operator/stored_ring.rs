@@ -35,7 +35,8 @@ fn cluster(annotations: &Value) -> KeyValueCluster {
     .unwrap()
 }
 
-/// Returns the client with which a freshly started operator queries nodes and signs rings. Recreates any missing Secret with keys.
+/// Returns the client with which a freshly started operator queries nodes and signs rings. Creates [`CA_SECRET`] and
+/// [`NODES_SECRET`] if they are missing.
 async fn node_client(server: &ApiServer, cluster: &KeyValueCluster) -> NodeClient {
     let (in_use_by_nodes, cached) = (None, None);
     let credentials = ensure_credentials(&server.client(), cluster, in_use_by_nodes, cached).await.unwrap();
@@ -68,6 +69,7 @@ async fn forged_ring_in_the_config_map_is_rejected() {
     let (server, ring) = server_with_ring().await;
     let mut config_map = server.get(RING_CONFIG_MAP);
     let forged = Ring { epoch: ring.epoch + 1, hash_key: HashKey([7; 16]), ..ring.clone() };
+    // The forged ring is well-formed, so only the signature check can reject it.
     assert!(from_json(to_json(&forged).as_bytes()).is_ok());
     config_map["data"][RING_KEY] = json!(to_json(&forged));
     server.insert(RING_CONFIG_MAP, config_map);
@@ -143,6 +145,7 @@ async fn nodes_stay_connected_when_all_secrets_are_deleted() {
     }
     let cached = Some(&before);
     let after = ensure_credentials(&server.client(), &cluster, in_use_by_nodes, cached).await.unwrap();
+    // The nodes' credentials (`node_bundle`) still trust the old CA, and still have the old certificate.
     assert!(after.is_rotating_ca && after.node_bundle.authorities.ends_with(&before.node_bundle.authorities));
     assert_eq!(after.node_bundle.certificate, before.node_bundle.certificate);
     // A restarted operator has no cached credentials, but can verify the ring with the recreated Secrets.
@@ -153,8 +156,8 @@ async fn nodes_stay_connected_when_all_secrets_are_deleted() {
 #[tokio::test]
 async fn ring_stays_valid_after_its_signing_key_is_rotated() {
     let (server, ring) = server_with_ring().await;
-    // Deleting the CA's Secret creates a new signing key, with which the operator signs the ring again. Deleting the nodes' Secret
-    // afterwards removes the old public key.
+    // When the CA's Secret is deleted, the operator creates a new signing key and signs the ring again. Deleting the nodes' Secret
+    // afterwards removes the old public key, which the ring no longer needs.
     for lost in [CA_SECRET, NODES_SECRET] {
         server.remove(lost);
         let observed = observe_after_restart(&server, &json!({})).await;

@@ -2,6 +2,8 @@
 //!
 //! The operator writes a Secret and a status for each user. It also writes the *users file*, a Redis ACL file with one line per user,
 //! which the nodes load. The reason in a user's status is `Pending` until the nodes have loaded its line, and then `InForce`.
+//!
+//! Each namespace has a quota of bytes in the users file. A user whose line does not fit gets the reason `TooManyUsers`.
 
 use crate::fake_api::{ApiServer, UID, owner};
 use annulus_operator::build::{Defaults, sha256};
@@ -222,7 +224,7 @@ async fn a_password_comes_from_the_users_own_secret() {
     let only_current = file.replace(&format!(" #{}", sha256("p@ss word")), "");
     assert_eq!((fixture.load_on_nodes(), fixture.password("stores", "app")), (only_current, "next".to_owned()));
 
-    // A new user with the same name does not inherit the password.
+    // Without its status, the user looks like a new user with the same name. Such a user does not inherit the password.
     fixture.users[0].as_object_mut().unwrap().remove("status");
     assert_eq!(fixture.reconcile().await, ["NoPassword"]);
     assert_eq!(fixture.load_on_nodes(), "");
@@ -360,7 +362,8 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
         assert_eq!(line_of(&after, login), line_of(&before, login));
     }
 
-    // `team-b` still has its share of the file. `user-65`, whose longer rules were rejected, can still rotate its password.
+    // `team-b` still has room for a new user, but `team-a` does not. `user-65`, whose longer rules were rejected, can still rotate
+    // its password.
     fixture.add_user("team-b", "new", &long_rules());
     fixture.add_user("team-a", "new", &long_rules());
     fixture.server.remove("/api/v1/namespaces/team-a/secrets/user-65-kvuser");
@@ -370,7 +373,7 @@ async fn one_namespace_cannot_displace_the_users_of_another() {
     assert!(line_of(&file, "team-a.user-65 ").contains(&sha256(&fixture.password("team-a", "user-65"))));
 }
 
-/// Each namespace has a quota of bytes in the users file, and restricting a user usually makes its line longer.
+/// Restricting a user usually makes its line longer. If the quota rejected that change, the user would keep the revoked permissions.
 #[tokio::test]
 async fn a_namespace_that_has_used_its_quota_can_still_restrict_a_user() {
     let mut fixture = Fixture::new();
@@ -449,8 +452,8 @@ fn effective_rules(namespace: &str, text: &str) -> Result<String, UserNotReady> 
     rules(&cluster(), &user(namespace, text))
 }
 
-/// `is_permitted` checks an existing line of the users file. Revocation therefore works even while a namespace's users or their
-/// Secrets cannot be read.
+/// `is_permitted` needs only the cluster's spec and an existing line of the users file. The operator can therefore revoke
+/// permissions even while it cannot read a namespace's users or their Secrets.
 #[test]
 fn no_user_keeps_permissions_that_the_cluster_has_revoked() {
     // `#1` and `#2` stand for password hashes.
@@ -459,6 +462,7 @@ fn no_user_keeps_permissions_that_the_cluster_has_revoked() {
     for (namespace, text) in [("stores", "~* +@all"), ("unlimited", "~* +@all"), ("prefixed", &effective)] {
         assert!(is_permitted(&cluster(), &line_of(namespace, text)), "{namespace}");
     }
+    // The last case has the right prefix, but lacks the restrictions that the operator appends, such as `-flushall`.
     for (namespace, text) in [("other", "~* +@all"), ("prefixed", "~* +@all"), ("prefixed", "~shop:* +@all")] {
         assert!(!is_permitted(&cluster(), &line_of(namespace, text)), "{namespace} {text}");
     }

@@ -26,7 +26,7 @@ pub fn enter() -> anyhow::Result<()> {
         run("ip", &["link", "set", "lo", "up"])?;
         run("ip", &["link", "add", "ring", "type", "bridge"])?;
         run("ip", &["addr", "add", "10.199.0.1/24", "dev", "ring"])?;
-        // Ignore errors: a machine without IPv6 can still run the other scenarios.
+        // Ignore errors: a machine without IPv6 can still run the IPv4 scenarios.
         let _ = run("ip", &["addr", "add", "fd00:199::1/64", "dev", "ring", "nodad"]);
         return run("ip", &["link", "set", "ring", "up"]);
     }
@@ -118,8 +118,8 @@ impl Net {
         }
     }
 
-    /// Returns a command that runs in this network namespace. The command shares this program's mount namespace, because a copy of the
-    /// mounts would keep the node's disk mounted after this program unmounts it.
+    /// Returns a command that runs in this network namespace. The command shares this program's mount namespace. If it had its own,
+    /// the node's disk would stay mounted there after this program has unmounted the disk.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");

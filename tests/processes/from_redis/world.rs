@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Timeout for every wait.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Keys with at most this TTL are left out of comparisons. Every TTL that [`Clients`] set is either shorter, or much longer.
+/// Keys with at most this TTL are left out of comparisons. [`Clients`] use only TTLs that are shorter, or much longer.
 const SHORT_TTL_MS_MAX: i64 = 60_000;
 /// A node's peer port is its RESP port plus this offset.
 const PEER_PORT_OFFSET: u16 = 2000;
@@ -47,7 +47,8 @@ pub fn fill(connection: &mut Connection, key_count: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the name of the key with this number. The prefix follows the type that [`fill`] gives the key (`more`: a sorted set).
+/// Returns the name of the key with this number. The prefix names the type that [`fill`] gives the key. Sorted sets have the
+/// prefix `more`.
 fn key_name(number: u32) -> String {
     let kind = ["value", "value", "value", "value", "value", "value", "list", "set", "hash", "more"];
     let kind = if number % 20 == 19 { "stream" } else { kind[number as usize % 10] };

@@ -1,7 +1,7 @@
 //! What an application behind its sidecar sees when nodes stop, crash or hang, or the whole store is down.
 //!
 //! `ring_and_sidecar` starts three node processes and a sidecar. It also returns the temporary directory of their ACL file, which must
-//! outlive them. The nodes run under a supervisor process, which restarts a node when it exits.
+//! outlive the nodes. The nodes run under a supervisor process, which restarts a node when it exits.
 
 use super::{Sidecar, WAIT_TIMEOUT, eventually, node_and_client_id, ring_and_sidecar};
 use annulus_tests::ring::{Ring, signal};
@@ -80,7 +80,7 @@ fn connections_to_all_nodes(sidecar: &Sidecar) -> anyhow::Result<Vec<(u16, redis
     Ok(connections)
 }
 
-/// Checks that a connection works. Any node can reply to `ECHO`, regardless of the other nodes.
+/// Checks that a connection works. Uses `ECHO`, which a node can answer even if other nodes are down.
 fn check_echo((node, connection): &mut (u16, redis::Connection)) -> anyhow::Result<()> {
     redis::cmd("ECHO").arg("a").exec(connection).with_context(|| format!("the connection to node {node}"))
 }
@@ -132,8 +132,8 @@ fn pipeline_behind_a_blocking_command_continues_on_another_node() -> anyhow::Res
 /// Number of concurrent clients that increment counters, each on its own connection.
 const COUNTING_CLIENTS: usize = 8;
 
-/// Each client increments a counter over one connection, which it never reopens. When a node stops, the sidecar fails over and
-/// sends the unanswered requests to another node exactly once.
+/// Each client increments a counter over one connection, which it never reopens. When a node stops, the sidecar resends the
+/// unanswered requests to another node. No request may execute twice.
 ///
 /// A few requests may still have an unknown outcome, because a healthy node had forwarded them to the stopping node.
 #[test]
@@ -149,7 +149,7 @@ fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow:
             match redis::cmd("INCR").arg(&key).query::<i64>(&mut connection) {
                 Ok(counted) => {
                     let expected = last + 1..=last + 1 + unknown;
-                    ensure!(expected.contains(&counted), "client {client} gets {counted}, not {expected:?}");
+                    ensure!(expected.contains(&counted), "client {client} got {counted}, expected {expected:?}");
                     (last, unknown) = (counted, 0);
                 }
                 Err(error) if error.to_string().contains("may have executed") => {

@@ -26,8 +26,8 @@ use uuid::Uuid;
 /// How far a node's timestamps may be ahead of its wall clock: the maximum drift, plus a margin for the logical counter.
 const CLOCK_SLACK_MS: u64 = Clock::DRIFT_MAX_MS + 1000;
 
-/// A read may miss a write that is being garbage-collected, because reads see a removal before it is committed. The commit must
-/// then follow the read within this time.
+/// A read may miss a write that is being garbage-collected, because reads see a removal before it is committed. The miss is
+/// accepted only if the removal is committed at most this long after the read.
 const REMOVAL_COMMIT_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Checks a reply at the moment at which the client receives it.
@@ -42,7 +42,7 @@ pub fn reply(shared: &Shared, op: &Op) {
     }
 }
 
-/// Checks that a write is synced to w disks when it is acknowledged, minus the disks destroyed since the write started.
+/// Checks that a write is synced to w disks when it is acknowledged. Disks destroyed since the write started count towards w.
 fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     let w = usize::from(shared.scenario.quorums.w);
     let lost = shared.disks_lost.load(Ordering::Relaxed).saturating_sub(op.disks_lost) as usize;
@@ -62,7 +62,7 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     shared.report_violation("durable-when-acknowledged", message);
 }
 
-/// Checks that each acknowledged write is still on w disks, minus the disks destroyed since the write started.
+/// Checks that each acknowledged write is still on w disks. Disks destroyed since the write started count towards w.
 pub fn still_durable(shared: &Shared) {
     let w = usize::from(shared.scenario.quorums.w);
     let destroyed = shared.disks_lost.load(Ordering::Relaxed);
@@ -96,7 +96,7 @@ pub fn lists_hold_writes(shared: &Shared) {
             for op in writes.iter().filter(|op| op.strict) {
                 if let Some(copies) = count_copies(shared, op, &disks).filter(|copies| *copies < needed) {
                     let (op, epoch) = (describe(op), view.epoch());
-                    let message = format!("in epoch {epoch}, {op} is at {copies} of {list:?}, not at {needed}");
+                    let message = format!("in epoch {epoch}, {op} is on {copies} of {list:?}, but needs {needed}");
                     return shared.report_violation("read-quorums-have-writes", message);
                 }
             }
@@ -327,7 +327,7 @@ fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
     }
     for (dot, value) in object.siblings() {
         if let Some(op) = oracle.acknowledged_replacement(dot, ops) {
-            let message = format!("{value:?} at {dot:?} is there, replaced by {}", describe(op));
+            let message = format!("{value:?} at {dot:?} survives, although {} replaced it", describe(op));
             shared.report_violation("no-resurrection", message);
         }
     }

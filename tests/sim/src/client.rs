@@ -1,8 +1,8 @@
 //! The clients of the simulation. They send random requests, determined by the run's seed, and record the replies in the history.
 //!
 //! They use both RESP and the Dynamo-style gRPC API. A gRPC read returns all concurrent values (*siblings*) and a version vector (the
-//! *context*). A put replaces the siblings that its context covers, whereas an overwrite replaces all that the coordinator has. Each
-//! written value contains the ID of its operation, so a read is recorded as the IDs of the writes that it saw.
+//! *context*). A put replaces the siblings that its context covers, whereas an overwrite replaces every sibling that the coordinator
+//! has. Each written value contains the ID of its operation, so a read is recorded as the IDs of the writes that it saw.
 
 use crate::check;
 use crate::history::{Kind, Op, OpId, Outcome};
@@ -41,6 +41,7 @@ pub struct Client {
     shared: Arc<Shared>,
     connector: Connector,
     rng: StdRng,
+    /// The gRPC connections, by node number.
     grpc: BTreeMap<usize, KeyValueClient<Channel>>,
     resp: Connections,
     /// The context of the last read of each key, for the next put.
@@ -129,8 +130,8 @@ impl Client {
         let response =
             tokio::time::timeout(self.shared.scenario.client_timeout, client.put(put)).await.ok()?.ok()?;
         let response = response.into_inner();
-        // The key is new, so its version vector has one entry. That entry's writer (actor) contains the low 64 bits of the ID
-        // (incarnation) of the coordinator's volume.
+        // The key is new, so its version vector has one entry. That entry's actor identifies the coordinator:
+        // `actor.incarnation` is the low 64 bits of the UUID of the coordinator's volume.
         let (actor, _) = Context::decode(&response.context).ok()?.iter().last()?;
         let pods = self.shared.pods.lock();
         let is_coordinators_volume = |volume: &Volume| volume.incarnation.as_u64_pair().1 == actor.incarnation;
@@ -141,8 +142,8 @@ impl Client {
     fn choose_request(&mut self) -> Request {
         let nodes = self.shared.desired_nodes();
         let mut node = *pick(&mut self.rng, &nodes);
-        let number = self.rng.random_range(0..self.shared.scenario.keys);
-        let key = Bytes::from(format!("k{number}"));
+        let key_number = self.rng.random_range(0..self.shared.scenario.keys);
+        let key = Bytes::from(format!("k{key_number}"));
         let last_context = self.last_context.get(&key).cloned();
         let (kind, sent_context) = match self.rng.random_range(0..100) {
             0..35 => (Kind::Get, None),
@@ -153,7 +154,7 @@ impl Client {
             85..95 => (Kind::Delete, last_context.filter(|context| !context.is_empty())),
             _ => (Kind::Delete, None),
         };
-        if kind == Kind::Get && self.shared.scenario.ring_aware_clients && number.is_multiple_of(2) {
+        if kind == Kind::Get && self.shared.scenario.ring_aware_clients && key_number.is_multiple_of(2) {
             // Exercise read leases: the first replica can serve this read locally, while writes still go to random nodes.
             node = self.shared.first_replica(&key).unwrap_or(node);
         }

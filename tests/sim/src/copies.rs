@@ -21,7 +21,7 @@ type Location = (u64, Option<Bytes>);
 #[derive(Default)]
 pub struct CopyTracker {
     by_key: BTreeMap<Bytes, BTreeMap<Location, StoredCopy>>,
-    /// Whether a disk was destroyed. Data that only this disk had is then lost through no fault of the nodes.
+    /// Whether any disk has been destroyed. If so, removals are not checked, because data may be lost through no fault of the nodes.
     pub was_disk_destroyed: bool,
     /// Violations: data that was dropped although no other disk has it.
     pub dropped: Vec<String>,
@@ -85,7 +85,7 @@ impl CopyTracker {
                 highest_counters.and_then(|counters| counters.get(&actor)) >= Some(&counter)
             })
         };
-        // A hint's key consists of the target's 16-byte incarnation, the key's position on the ring (its token), and the key.
+        // `hint_key` has three parts: the target's 16-byte incarnation, the token of `key` (its position on the ring), and `key`.
         let target = hint_key.get(..16).and_then(|id| Uuid::from_slice(id).ok());
         let token = split_storage_key(&hint_key.slice(16.min(hint_key.len())..)).map(|(token, _)| token);
         let (Some(target), Some(token)) = (target, token) else { return };

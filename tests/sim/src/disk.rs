@@ -144,8 +144,8 @@ impl State {
 
 impl Engine for Disk {
     fn simulated_read_time(&self) -> Option<Duration> {
-        // A read takes 0, 1, 2 or 3 thirds of `read_time_max`, pseudo-randomly. The node prefetches a key only if reads take time, so
-        // the zero case lets requests without a prefetch overtake requests with one.
+        // A read takes 0, 1, 2 or 3 thirds of `read_time_max`, pseudo-randomly. If the result is zero, the node does not prefetch
+        // the request's key. That request can therefore overtake earlier requests that are waiting for a prefetch.
         let thirds = self.reads.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 62;
         Some(self.read_time_max * thirds as u32 / 3)
     }

@@ -16,8 +16,8 @@ pub const RESP_PORT: u16 = 6379;
 pub const GRPC_PORT: u16 = 7379;
 /// Port for the other nodes and the operator.
 pub const PEER_PORT: u16 = 7400;
-/// An object's obsolete version vector entries are garbage-collected once it has more than this many. The limit is low, because a
-/// run is too short to accumulate many entries.
+/// An object's version vector is pruned once it has more than this many obsolete entries. The limit is low, because a run is too
+/// short to accumulate many entries.
 pub const VECTOR_ENTRIES_MAX: usize = 2;
 
 /// Host name of a node.
@@ -26,7 +26,8 @@ pub fn name(node: usize) -> String {
     format!("n-{node}")
 }
 
-/// Runs a node until it is shut down, its host crashes or its storage fails. After a storage failure, the simulation restarts it.
+/// Runs a node until it is shut down, its host crashes or its storage fails. After a storage failure, the simulation restarts
+/// the node.
 pub async fn run(shared: Arc<Shared>, node: usize) {
     let volume = shared.volume_for_start(node);
     let shutdown = CancellationToken::new();
@@ -41,8 +42,8 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
     let overlays = node::overlays(&limits);
     let committer = {
         let overlays = overlays.clone();
-        Committer::inline(engine.clone(), &limits, shared.scenario.commit_time, move |changes, stored| {
-            overlays.committed(changes, stored.is_ok());
+        Committer::inline(engine.clone(), &limits, shared.scenario.commit_time, move |changes, result| {
+            overlays.committed(changes, result.is_ok());
         })
     };
     // `ActorIds` allocates the IDs under which this node appears in version vectors.

@@ -64,7 +64,9 @@ struct Listener {
 }
 
 struct Packet {
+    /// The sending host.
     from: usize,
+    /// The receiving host.
     to: usize,
     /// The receiving socket.
     socket: SocketId,
@@ -98,7 +100,7 @@ impl Network {
         }
     }
 
-    /// Ends a fault. The next call of `deliver` delivers the packets that it has held, unless another fault affects them.
+    /// Ends a fault. The next call of `deliver` delivers the packets that the fault has held, unless another fault affects them.
     pub fn remove_fault(&mut self, fault: FaultId) {
         self.links.remove_fault(fault);
         self.in_flight.append(&mut self.held);
@@ -222,7 +224,8 @@ impl Network {
         }
     }
 
-    /// Puts a packet on its link, and returns the time at which it is due. If a fault drops the packet, returns `not_before`.
+    /// Puts a packet on its link, and returns the time at which it is due, which is `not_before` or later. If a fault drops the
+    /// packet, returns `not_before`.
     fn transmit(&mut self, packet: Packet, not_before: Duration) -> Duration {
         // An exponentially distributed fraction of `latency_max`.
         let fraction = -(1.0 - self.rng.random::<f64>()).ln() / LATENCY_MAX_BY_MEAN;
@@ -248,6 +251,7 @@ impl Network {
         {
             listener.backlog.push_back(id);
             listener.acceptor.take().into_iter().for_each(Waker::wake);
+            // `Connect` counts as the first received segment.
             self.sockets.insert(id, Socket { host: to, peer: from, received: 1, ..Socket::default() });
             return self.send(id, Segment::Accept);
         }

@@ -28,7 +28,7 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-/// Timeout of calls to nodes. It is long enough for a status call in which the node first pings its silent peers.
+/// Timeout of calls to nodes. It allows for status calls, in which a node pings its unresponsive peers before it replies.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Minimum interval between reconciles once the faults have ended and nothing is left to do.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,6 +48,7 @@ pub async fn run(shared: Arc<Shared>) -> anyhow::Result<()> {
         let started = trace::now();
         let nodes = observe(&shared, &connector, &mut connections).await;
         if nodes.iter().all(|node| node.status.as_ref().is_some_and(|status| status.unreachable.is_empty())) {
+            // Every node has responded and reaches all its peers.
             *shared.connected_at.lock() = started;
         }
         cut_power_after_copy(&shared, &nodes);
@@ -96,6 +97,7 @@ async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut 
         let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await.ok()?;
         *connection = Some(client);
         if let Some(incarnation) = incarnation(&status) {
+            // A node's incarnation identifies it until it loses its volume. The epoch is the version of the node's ring.
             check::ring_is_durable(shared, ordinal, incarnation, status.epoch);
         }
         Some(status)
@@ -158,7 +160,7 @@ fn cut_power_after_copy(shared: &Shared, nodes: &[Process]) {
     }
     for (node, status) in nodes.iter().filter_map(|node| Some((node, node.status.as_ref()?))) {
         let Some(incarnation) = incarnation(status) else { continue };
-        // An incarnation identifies a node until it loses its volume. A placement epoch identifies a step in a partition's move.
+        // Count each reported copy only once. The placement epoch distinguishes successive moves of the same partition.
         let mut copied = shared.copied.lock();
         let is_new = |synced: &&Synced| copied.insert((incarnation, synced.partition, synced.placement_epoch));
         let newly_copied = status.synced.iter().filter(is_new).count();

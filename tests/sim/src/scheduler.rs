@@ -41,7 +41,7 @@ struct Process {
     main: JoinHandle<anyhow::Result<()>>,
     runtime: LocalRuntime,
     rate: ClockRate,
-    /// When the process started, in the simulation's time and by its own clock.
+    /// When the process started: in simulated time, and by the process's own clock.
     started: (Duration, Instant),
     is_frozen: bool,
 }
@@ -122,7 +122,7 @@ impl Process {
         // Convert the interval to the process's own clock.
         let [from, until] =
             [from, until].map(|time| clock_at_start + Duration::from_millis(self.rate.millis_in(time - started)));
-        // While the process runs, `trace::now()` advances with its clock.
+        // While the process runs, `trace::now()` advances with the process's clock.
         trace::follow_clock(Some(from));
         self.runtime.block_on(async {
             let frozen_for = from.saturating_duration_since(Instant::now());
@@ -142,7 +142,7 @@ mod tests {
     use std::cell::RefCell;
     use std::rc::Rc;
 
-    /// When a process woke up, in milliseconds of the simulation and of its own clock.
+    /// The times at which a process woke up, in milliseconds. Each is a pair: the simulated time, and the process's own clock.
     type Wakeups = Rc<RefCell<Vec<(u128, u128)>>>;
 
     /// Starts a process on host 0 that repeatedly sleeps for a second.

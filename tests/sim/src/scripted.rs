@@ -5,6 +5,7 @@
 //!
 //! A partition moves from an old to a new preference *list* in two phases. While it is *filling*, the new replicas copy its data
 //! and the old list serves reads. While it is *retiring*, the new list serves reads, and writes still go to both lists.
+//!
 //! In a transaction across hash slots, a slot prepares by storing its writes as an *intent*, and the leader of the home slot (the
 //! *home node*) decides the outcome. A backup's *cut* is the set of snapshots that it takes on all nodes.
 
@@ -243,7 +244,8 @@ impl Harness {
         })
         .await?;
         sleep(SETTLE_TIME * 2).await;
-        // A write at D fails if it still needs a quorum of the old list. If D acknowledges it, the read at B must not miss it.
+        // D cannot reach B and C, so a write at D fails as long as it needs a quorum of the old list. If D does acknowledge the
+        // write, the read at B must see it.
         let shared = &self.shared;
         join_all(keys(FEW_KEYS).map(async |key| {
             let mut client = Client::new(shared, 0);
@@ -291,7 +293,7 @@ impl Harness {
         tokio::join!(client.request(A, Kind::Overwrite, &key, NO_CONTEXT), power_loss).1?;
         let copies = check::replica_copies(&self.shared, &key);
         ensure!(copies.iter().any(|(_, copy)| *copy != copies[0].1), "the coordinator has not lost the write");
-        // A new client has no connection from before the power loss.
+        // Use a new client, because the old client's connection broke in the power loss.
         self.client = Client::new(&self.shared, 2);
         self.write(A, Kind::Overwrite, &key, NO_CONTEXT).await
     }
@@ -322,7 +324,7 @@ impl Harness {
         };
         let (outcome, later_copies) =
             tokio::join!(client.request(forwarder, Kind::Overwrite, &key, NO_CONTEXT), later_write);
-        ensure!(outcome == Outcome::Written, "the repeated write: {outcome:?}");
+        ensure!(outcome == Outcome::Written, "the retried write was not acknowledged: {outcome:?}");
         ensure!(later_copies? == check::replica_copies(&self.shared, &key)[1..], "the write was not superseded");
         Ok(())
     }
@@ -376,7 +378,8 @@ impl Harness {
         let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()) };
         let value = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value).encode();
         let copy = Change::Put { space: Keyspace::Data, key: storage_key(view.token(&key), &key), value };
-        // The node checkpoints its object counts. Without the checkpoint's header, it scans its disk and counts the copy too.
+        // The node's checkpoint of its object counts does not include the copy. Remove the checkpoint's header, so that the node
+        // scans its disk when it restarts.
         let remove_header = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(b"sums") };
         volume.disk.commit(&[copy, remove_header])?;
         self.power_cycle(node).await?;
@@ -388,7 +391,7 @@ impl Harness {
         if copies < usize::from(self.shared.scenario.quorums.w) {
             self.shared.report_violation(
                 "dropped-data-has-other-copies",
-                format!("{key:?} was dropped, and {copies} replicas have it"),
+                format!("{key:?} was dropped, but only {copies} replicas have it"),
             );
         }
     }
@@ -434,6 +437,7 @@ impl Harness {
     }
 
     async fn wait_until_rebalanced(&self, nodes: usize) -> Result<()> {
+        // A ring has a `target` only during a rebalance.
         let is_done = |ring: &Ring| ring.members.len() == nodes && ring.target.is_none();
         let running = || self.shared.pods.lock().iter().filter(|pod| pod.should_run).count();
         self.wait_until("the ring is rebalanced", || self.ring_matches(is_done) && running() == nodes).await
@@ -441,6 +445,7 @@ impl Harness {
 
     pub(crate) async fn wait_until(&self, message: &str, mut is_met: impl FnMut() -> bool) -> Result<()> {
         let deadline = trace::now() + WAIT_TIMEOUT;
+        // On a timeout, `settled` describes the operator's remaining work, if any.
         while !is_met() {
             ensure!(
                 trace::now() < deadline,

@@ -1,7 +1,7 @@
 //! The state that all parts of a simulation run share: disks, the history, the operator's decisions and the violations found.
 //!
 //! An *incarnation* is the UUID of a volume, and identifies the ring member that uses the volume. A *dot* is the unique ID of a write.
-//! An *intent* holds the writes of a cross-slot transaction in one slot, until the transaction's home slot decides it.
+//! An *intent* holds the writes of a cross-slot transaction in one slot, until the transaction's home slot commits or aborts.
 //! `fault_injection::is_enabled` selects a deliberate bug that the simulation must detect.
 
 use crate::disk::{Disk, SyncPolicy};
@@ -111,7 +111,7 @@ pub struct Shared {
     pub pods: Mutex<Vec<Pod>>,
     /// Offset of each node's wall clock from the simulated time, in milliseconds.
     skews_ms: Vec<AtomicI64>,
-    /// For each node, the highest time that its wall clock showed before any of its jumps.
+    /// For each node, the highest time from which `set_skew_ms` has made its wall clock jump.
     highest_wall_ms: Vec<AtomicU64>,
     /// The operator's decisions, which Kubernetes would store: the ring and the number of nodes.
     pub processes: Mutex<Processes>,
@@ -127,7 +127,7 @@ pub struct Shared {
     pub history: Mutex<Vec<Op>>,
     /// The read-modify-write commands: updates of counters, sets and hashes, and conditional writes.
     pub updates: Mutex<Vec<Update>>,
-    /// The history of the freshness clients, which check that no acknowledged write is undone.
+    /// The history of the `freshness` workload, which checks that no acknowledged write is undone.
     pub freshness_history: Mutex<freshness::History>,
     /// The final contents of the keys in `updates`.
     pub final_contents: Mutex<BTreeMap<Bytes, Contents>>,
@@ -135,8 +135,8 @@ pub struct Shared {
     pub transactions: Mutex<Vec<Transaction>>,
     /// Observes every write that a disk commits, and computes the expected state of each key independently of the nodes.
     pub oracle: Arc<Mutex<Oracle>>,
-    /// The partitions that nodes have reported as copied: the node's incarnation, the partition, and the ring epoch in which the
-    /// partition's replicas last changed.
+    /// The partitions (ranges of the ring) that nodes have reported as copied. Each entry has the node's incarnation, the partition,
+    /// and the ring epoch (version) in which the partition's replicas last changed.
     pub copied: Mutex<BTreeSet<(Uuid, u32, u64)>>,
     /// Nodes that are to lose power in the next simulation step.
     pub pending_power_losses: Mutex<BTreeSet<usize>>,
@@ -250,8 +250,8 @@ impl Shared {
         volume
     }
 
-    /// Returns the volume on which a node starts in this pod. If the volume's node has retired (left the ring), the volume
-    /// is replaced by an empty one with a new incarnation.
+    /// Returns the volume on which a node starts: its pod's current or retained volume. If that volume belongs to a member that has
+    /// retired (left the ring), it is replaced by an empty volume with a new incarnation.
     pub fn volume_for_start(&self, node: usize) -> Volume {
         {
             let mut pods = self.pods.lock();
@@ -296,7 +296,7 @@ impl Shared {
         self.skews_ms[node].store(skew_ms, Ordering::Relaxed);
     }
 
-    /// Returns the highest time that a node's wall clock showed before any of its jumps.
+    /// Returns the highest time from which `set_skew_ms` has made a node's wall clock jump, or 0 if the clock has never jumped.
     #[must_use]
     pub fn highest_wall_ms(&self, node: usize) -> u64 {
         self.highest_wall_ms[node].load(Ordering::Relaxed)

@@ -52,7 +52,7 @@ struct Scaling {
     to: i32,
     seconds: f64,
     bytes_moved: i64,
-    /// Estimated minimum of `bytes_moved` for any equally balanced placement.
+    /// An estimate of the fewest bytes that must move to balance the new number of nodes.
     bytes_minimum: i64,
 }
 
@@ -141,7 +141,7 @@ fn progress_line(cluster: &KeyValueCluster, counters: &Counters) -> String {
     );
     if let Some(rebalance) = status.rebalance {
         line.push_str(&format!(
-            "; {} partitions left, {:.1} of at least {:.1} MB moved",
+            "; {} partitions left, {:.1} MB moved (at least {:.1} MB must move in total)",
             rebalance.partitions_left,
             rebalance.bytes_moved as f64 / 1e6,
             rebalance.bytes_minimum as f64 / 1e6
@@ -188,7 +188,7 @@ fn check_results(counters: &Counters, scalings: &[Scaling], tally: Tally) -> any
     for scaling in scalings {
         ensure!(
             moved_to_minimum_ratio(scaling) <= 1.1,
-            "{} -> {} moved {:.3} x the minimum",
+            "scaling from {} to {} nodes moved {:.3} times the minimum number of bytes",
             scaling.from,
             scaling.to,
             moved_to_minimum_ratio(scaling)

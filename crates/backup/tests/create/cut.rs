@@ -1,7 +1,7 @@
-//! Backups from a consistent *cut*: one snapshot on each node, which together contain each transaction completely or not at all.
+//! Backups from a consistent *cut*: a set of snapshots, one per node, that contains each transaction completely or not at all.
 //!
-//! Taking a cut has three steps: each node pauses cross-slot transactions, takes its snapshot, and confirms that the pause lasted.
-//! The backup then reads the data in *exports*, each of some hash slots from one node. The cluster is a fake with three nodes.
+//! Taking a cut has three steps: each node pauses cross-slot transactions, takes its snapshot, and confirms that it stayed paused.
+//! The backup then reads the data. An *export* is one read of a range of hash slots from one node. The cluster is a three-node fake.
 
 use crate::memory::{KEYS, Shared, cluster};
 use crate::{assert_has_all_keys, directory, options};
@@ -9,7 +9,7 @@ use annulus_backup::{Manifest, Progress, SnapshotStep, create};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The `pages_left` argument of `cluster` with which no export fails.
+/// The first argument of `cluster` is the number of pages after which an export fails. With this value, none fails.
 const NO_EXPORT_FAILURE: i64 = -1;
 
 /// Takes a complete backup, and calls `halfway` when half of the keys are written. Returns the manifest and the final message.

@@ -1,4 +1,4 @@
-//! Chooses a first owner for each partition, so that every member owns its *quota* of partitions. Later steps improve the result.
+//! Makes a preliminary assignment of owners, in which every member owns its *quota* of partitions. Later steps improve the result.
 //! Unowned partitions are assigned first. Members that are still below quota then take partitions from members above quota. No
 //! other partition changes owner.
 //!
@@ -98,7 +98,7 @@ impl<'a> Assigner<'a> {
                 self.deficit.iter().map(|deficit| (deficit * round.len()).div_ceil(remaining.len())).collect();
             let mut matching = Matching::new(self.problem, &round);
             // The last two arguments are the most partitions that each member may get, and the distance that must be free of
-            // conflicts. The spacing rule needs a distance of `n - 1`. Try one more first, then relax each limit in turn.
+            // conflicts. The spacing rule needs a distance of `n - 1`. Start with the stricter `n`, then relax each limit in turn.
             matching.extend(&self.owners, &proportional, n);
             matching.extend(&self.owners, &proportional, n - 1);
             matching.extend(&self.owners, &self.deficit, n - 1);
@@ -112,9 +112,9 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// Splits `remaining` into the next round and the rest. The round is drawn from the most constrained partitions, which have the
-    /// fewest unowned neighbours. If they are less than 1/(8n) of `remaining`, that would take too many rounds, so the round is
-    /// drawn from all of `remaining`.
+    /// Splits `remaining` into the next round and the rest. The round is drawn from the most constrained partitions: those with the
+    /// fewest unowned neighbours. If they make up less than 1/(8n) of `remaining`, the round is drawn from all of `remaining`
+    /// instead, to avoid a long series of small rounds.
     fn next_round(&self, remaining: &[usize]) -> (Vec<usize>, Vec<usize>) {
         let (q, n) = (self.problem.q(), self.problem.rule.n);
         let unowned_neighbours = |p: usize| {
@@ -154,8 +154,8 @@ impl<'a> Assigner<'a> {
         (round, later)
     }
 
-    /// Assigns the partitions that `assign_spaced` has left unowned. Of the members that are below quota, each partition goes to
-    /// the member for which the nearest conflicting partition is farthest away.
+    /// Assigns the partitions that `assign_spaced` has left unowned. Each partition goes to the member that is below quota and has
+    /// the largest `clearance` around that partition.
     fn assign_rest(&mut self) {
         for p in 0..self.owners.len() {
             if self.owners[p] != UNOWNED {

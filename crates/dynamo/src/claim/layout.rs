@@ -1,8 +1,9 @@
 //! A candidate assignment of the ring's `q` partitions to owners. Its cost is updated incrementally, so that trying a change is cheap.
 //!
 //! The preference list of partition `p` comes from a clockwise *walk* that starts at `p` and collects n owners. The walk skips an
-//! owner that is already in the list, or whose zone has its share of the list. A walk that has to skip is a *spacing violation*.
-//! A partition has *headroom* if the partition n places later has a different owner, which preserves the spacing when a member leaves.
+//! owner that is already in the list, or whose zone may take no more places in the list. A walk that has to skip is a *spacing
+//! violation*. A partition has *headroom* if the partition n places later has a different owner. Headroom helps to avoid spacing
+//! violations when a member leaves.
 
 use super::crowding::Crowding;
 use super::problem::Problem;
@@ -15,18 +16,20 @@ pub(super) struct Layout<'a> {
     pub(super) problem: &'a Problem,
     /// The owner of each partition, as an index into `problem.members`.
     owners: Vec<DenseId>,
+    /// The preference list of each partition.
     lists: Vec<Vec<DenseId>>,
     /// Number of partitions that the walk visits for each list.
     walk_len: Vec<usize>,
     /// Number of lists that contain each member.
     load: Vec<usize>,
     replica_moves: usize,
-    /// Sum over all members of the squared distance between the member's load and its fair range.
+    /// Sum over all members of the squared distance between the member's load and the range of loads that is fair for it.
     imbalance: usize,
     /// The partitions whose walk is a spacing violation.
     violated: PartitionSet,
     no_headroom: PartitionSet,
-    /// Counts pairs of zones that are neighbours so often that one could not take over its share of the other's partitions.
+    /// Measures how often the partitions of two zones are near each other on the ring. If that happens too often, and a member of
+    /// one zone leaves, the other zone cannot take over its share of that member's partitions.
     crowding: Crowding,
     /// Total number of partitions visited by walks: a machine-independent measure of work.
     work: usize,
@@ -95,8 +98,8 @@ impl<'a> Layout<'a> {
         self.walk_len[p]
     }
 
-    /// Changes the owner of partition `p`, and updates the lists whose walk reaches `p`. A walk that starts earlier never ends later,
-    /// so the affected lists are those of `p` and of the partitions just before it.
+    /// Changes the owner of partition `p`, and updates the lists whose walk reaches `p`. These are the lists of `p` and of the
+    /// partitions just before it. If the walk from some partition stops short of `p`, so do the walks that start further back.
     pub(super) fn set(&mut self, p: usize, owner: DenseId) {
         let q = self.owners.len();
         let mut affected_before = 0;

@@ -1,7 +1,7 @@
 //! Assigns owners to as many unowned partitions as possible, by bipartite matching in which each member has a capacity.
 //!
-//! A member is *eligible* for a partition if it owns no nearby partition on the ring. When replicas must be in distinct zones, no
-//! other member of its zone may own one either. Each partition goes to the eligible member with the most spare capacity. If all
+//! A member is *eligible* for a partition if it owns no nearby partition on the ring. When replicas must be in distinct zones, the
+//! member's whole zone must own no nearby partition. Each partition goes to the eligible member with the most spare capacity. If all
 //! eligible members are full, an augmenting path (Kuhn's algorithm) makes room: one of them passes a partition on to another member.
 //!
 //! A member is identified by its `DenseId`, an index from zero. A *position* is an index into `Matching::partitions`.
@@ -37,7 +37,7 @@ impl<'a> Matching<'a> {
 
     /// Assigns as many of the remaining partitions as possible. `owners` has the current owner of every partition of the ring.
     /// Each member gets at most its `capacity`, counted over all calls. Partitions up to `distance` away count as nearby.
-    /// From one call to the next, `distance` must not grow and `capacity` must not shrink.
+    /// From one call to the next, `distance` must not grow and `capacity` must not shrink, so that earlier assignments stay valid.
     pub(super) fn extend(&mut self, owners: &[DenseId], capacity: &[usize], distance: usize) {
         let recipients: Vec<DenseId> =
             (0..capacity.len() as DenseId).filter(|&member| capacity[member as usize] > 0).collect();

@@ -6,7 +6,8 @@
 use super::shares::FairShares;
 use crate::preference::DenseId;
 
-/// Returns a lower bound on the moves from the current `lists` to any balanced placement. `lists` must omit leaving members.
+/// Returns a lower bound on the moves from the current `lists` to any balanced placement. `lists` must omit leaving members. A
+/// `DenseId` is a member's index in `fair`, which describes the fair load of each member and zone.
 ///
 /// A placement gives every partition n distinct members (all members if there are fewer), spread over the zones as `fair.rule`
 /// requires. It is balanced if every member's load is between n·⌊f⌋ and n·⌈f⌉, where f is the number of partitions that the member
@@ -18,9 +19,9 @@ pub(super) fn replica_moves_min(fair: &FairShares, lists: &[Vec<DenseId>]) -> us
 
 /// Returns the minimum, over all balanced placements, of Σ max(0, new load − current load) over all members.
 ///
-/// Each member first gets its minimum load, then each zone gets its minimum, and then the remaining replicas are assigned. A
-/// replica is *free* if it does not raise a member above its current load. Assigning free replicas first is optimal, because each
-/// member's load counts towards only one zone.
+/// The replicas are assigned in three steps: up to each member's minimum load, then up to each zone's minimum, and then all that
+/// remain. A replica is *free* if it does not raise a member above its current load. Every other replica costs a move, so each step
+/// assigns free replicas first. This greedy choice is optimal, because no two zones compete for the same member.
 fn member_deficit(fair: &FairShares, lists: &[Vec<DenseId>]) -> usize {
     let mut current_load = vec![0; fair.load.len()];
     lists.iter().flatten().for_each(|&id| current_load[id as usize] += 1);
@@ -38,12 +39,13 @@ fn member_deficit(fair: &FairShares, lists: &[Vec<DenseId>]) -> usize {
         let required = zone_min.saturating_sub(members_min);
         deficit += required.saturating_sub(free);
         unassigned -= members_min + required;
+        // The zone's remaining free replicas, within its maximum, are available for the third step.
         free_left += free.min(zone_max - members_min).saturating_sub(required);
     }
     deficit + unassigned.saturating_sub(free_left)
 }
 
-/// Returns the sum, over all partitions, of n minus the number of members that may stay in the list together.
+/// Returns the total number of vacancies in the lists, after each list has dropped the members that violate the rule for zones.
 fn list_deficit(fair: &FairShares, lists: &[Vec<DenseId>]) -> usize {
     let mut staying = Vec::new();
     let deficit = |list: &Vec<DenseId>| {

@@ -2,7 +2,8 @@
 //! (*recipients*) take partitions from members above quota (*donors*), at positions spread evenly over the ring.
 //!
 //! The ring has q partitions, each with n replicas. The *spacing rule* says that any n consecutive partitions have distinct owners.
-//! Losing a partition never makes the donor violate that rule, so positions are chosen for the spacing of the recipient.
+//! A *transfer* moves one partition from a donor to a recipient. It can make only the recipient violate that rule, so positions are
+//! chosen to keep the recipient's partitions apart.
 
 use super::optimize::Random;
 use super::problem::Problem;
@@ -39,8 +40,9 @@ pub(super) fn take_from_donors(
 /// Limits the initial search radius around the ideal position, in partitions.
 const RADIUS: usize = 32;
 
-// The unit of cost is a thousandth of a transfer: a donor that gives up a partition one transfer ahead of schedule costs 1000. The
-// following constants are meant to outweigh the terms for that schedule and for the distance from the ideal position.
+// Each transfer takes the partition with the lowest cost. Each donor has a *schedule*, which spreads its transfers evenly among all
+// transfers. Taking a partition from a donor one transfer ahead of its schedule costs 1000. Distance from the ideal position also
+// adds to the cost. The following constants are meant to outweigh both of these terms.
 
 /// Added if the recipient would violate the spacing rule.
 const VIOLATION_COST: i64 = 100_000_000;
@@ -95,19 +97,21 @@ impl Transfers<'_> {
         if self.donated[donor] >= self.surplus[donor] {
             return None;
         }
-        // When the donor's next transfer is due, if its transfers are spread evenly among all transfers.
+        // The transfer index at which the donor's schedule has its next transfer, multiplied by 1000.
         let due_at = ((2 * self.donated[donor] + 1) * self.total) as i64 * 500 / self.surplus[donor] as i64;
         let ahead_of_schedule = due_at - transfer_index as i64 * 1000;
-        let distance = (offset * self.donors * self.total) as i64 * 1000 / self.problem.q() as i64;
+        // The offset, converted from partitions to thousandths of a transfer, and weighted by the number of donors.
+        let distance_cost = (offset * self.donors * self.total) as i64 * 1000 / self.problem.q() as i64;
         let n = self.problem.rule.n;
-        // Whether `member` has no other partition within `distance` of `p`. If zones must be distinct, its whole zone counts.
+        // Whether `member` has no other partition within `distance` of `p`. If zones must be distinct, the partitions of the other
+        // members in its zone count too.
         let fits = |member: DenseId, distance: usize| self.problem.fits(self.owners, p, member, distance);
-        let spacing = match (fits(recipient, n - 1), fits(recipient, n)) {
+        let spacing_cost = match (fits(recipient, n - 1), fits(recipient, n)) {
             (false, _) => VIOLATION_COST,
             (true, false) => NO_HEADROOM_COST,
             (true, true) => 0,
         };
         let bonus = if fits(donor as DenseId, n - 1) { 0 } else { REPAIR_BONUS };
-        Some(ahead_of_schedule + distance + spacing - bonus)
+        Some(ahead_of_schedule + distance_cost + spacing_cost - bonus)
     }
 }

@@ -29,11 +29,11 @@ pub fn create_ring(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> R
         cluster,
         epoch: 1,
         level: desired.level,
-        // The data level at creation is recorded only from `DATA_LEVEL_ATOMIC` on.
+        // Only a ring that is created at data level 5 (`DATA_LEVEL_ATOMIC`) or higher records its initial level.
         created_at_level: Some(desired.level).filter(|level| *level >= DATA_LEVEL_ATOMIC),
         quorums: desired.quorums,
         copy_bytes_per_second: desired.copy_bytes_per_second,
-        // The policy for client writes, if the data level supports one.
+        // The settings for read-only mode and eviction. Below data level 5, `at_level` returns the defaults.
         policy: desired.policy.at_level(desired.level),
         hash_key,
         members,
@@ -67,8 +67,8 @@ pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
 }
 
 /// Makes the members match `desired`: adds new members, marks undesired members as leaving, and reinstates leaving members that are
-/// desired again. Counts the newly leaving members in `change`. Returns whether the target must be recomputed, because the set of
-/// desired members, a zone or a weight has changed.
+/// desired again. Adds the number of newly leaving members to `change.leaving`. Returns whether the target must be recomputed, which
+/// is the case if a zone, a weight or the set of desired members has changed.
 pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change) -> Result<bool, MoveError> {
     let mut placement_differs = false;
     for desired_member in &desired.members {
@@ -108,7 +108,8 @@ pub(super) fn remove_gone(ring: &mut Ring, desired: &DesiredRing) {
     });
 }
 
-/// Runs the claim for the members that are not leaving, and sets the result as the ring's target. `epoch` is the epoch being built.
+/// Runs the claim for the members that are not leaving, and sets the result as the ring's target. `epoch` is the epoch of the
+/// ring document in which the target will be published.
 pub(super) fn retarget(ring: &mut Ring, epoch: u64) {
     let current: Vec<Vec<MemberIndex>> =
         ring.partitions.iter().map(|placement| placement.preference.clone()).collect();

@@ -1,8 +1,8 @@
 //! Read-modify-write operations, each executed as a transaction on a single key.
 //!
 //! Nodes at data level 1 execute commutative operations, such as increments and additions to a set, on any replica and without a
-//! transaction. Their updates must survive a merge with a concurrent transaction, so a transaction uses the same CRDTs instead of
-//! overwriting the object: *tallies* hold each writer's increments of a counter, and *cells* hold set members and hash fields.
+//! transaction. They use CRDTs: *tallies* hold each writer's increments of a counter, and *cells* hold set members and hash fields.
+//! A transaction uses the same CRDTs, because overwriting the object would discard the concurrent updates of those nodes.
 //! From data level 4, counters are overwritten like other strings.
 
 use super::legacy::cells::CellKind;
@@ -132,7 +132,7 @@ pub enum Outcome {
     Number(i64),
     /// The result of `Change::Replace`, or of `Change::Expire` with `read` set.
     Replaced {
-        /// Whether the change counts as applied. This is also true for a write that a later value supersedes.
+        /// Whether the change was applied. Also `true` for a plain write that was discarded because the key has a newer value.
         done: bool,
         /// Whether the key existed.
         existed: bool,
@@ -309,18 +309,20 @@ impl Object {
     fn overwrite_string(&self, bytes: Vec<u8>, write: WriteContext) -> Result<(Option<Self>, Outcome), Refusal> {
         let expires_at_ms = self.visible(write.now_ms).and_then(|visible| visible.expires_at_ms);
         let bytes = Bytes::from(bytes);
-        let after = length(&bytes);
+        let new_length = length(&bytes);
         let payload = Payload::Bytes(escape_string(bytes));
         let value = Value { timestamp: write.timestamp, expires_at_ms, payload };
-        Ok((Some(self.overwrite(write.actor, value)), Outcome::Number(after)))
+        Ok((Some(self.overwrite(write.actor, value)), Outcome::Number(new_length)))
     }
 
     /// Returns a copy of the object that is ready for an update of type `kind`. Expired data is removed, and so is the data of other
     /// types, which concurrent writes may have left.
     pub(super) fn prepare_update(&self, kind: Kind, now_ms: u64) -> Self {
         let mut object = self.clone();
-        // `winner` is the sibling with the latest timestamp. Each `*_expired` is a write timestamp and its expiry, if that has passed.
+        // The sibling with the latest timestamp.
         let winner = self.winner();
+        // `string_expired` and `cells_expired` are `Some` if that data has expired. Each holds a write timestamp and the expiry time.
+        // For cells, the timestamp is just after the write that set the expiry, so that `discard_before` also discards that write.
         let string_expired = winner
             .filter(|value| value.payload != Payload::Tombstone && !value.is_live_at(now_ms))
             .and_then(|value| Some((value.timestamp, value.effective_expiry_ms()?)));
@@ -344,8 +346,8 @@ impl Object {
             };
             !is_of_kind || cells_expired.is_some()
         });
-        // Discard the data from before the expiry, rather than from before now. Every replica derives the same timestamp from the
-        // expiry, so no replica discards an update that another has made since.
+        // Discard only the data that was written before the expiry time. This cutoff is the same on every replica. A cutoff at the
+        // current time could discard an update that another replica has made since the key expired.
         for (timestamp, at_ms) in [string_expired, cells_expired].into_iter().flatten() {
             object.discard_before(timestamp.max(Hlc::from_wall(at_ms)));
         }
@@ -366,6 +368,7 @@ impl Object {
         }
         // Use a tally, so that concurrent increments by nodes at data level 1 are not lost.
         let mut object = self.prepare_update(Kind::String, write.now_ms);
+        // The timestamp of the last write that replaced the whole key. Older increments no longer count.
         let replaced_at = object.replaced_at;
         object.tallies.add(write.actor, write.timestamp, delta, replaced_at);
         Ok((Some(object), Outcome::Number(after)))
@@ -416,7 +419,7 @@ impl Object {
             for entry in &mut object.entries {
                 entry.values.clear();
             }
-            // Advance the actor's version vector entry, and make the value its only sibling.
+            // Advance the actor's version vector entry, and store the value there as the object's only sibling.
             object.record_event(write.actor, write.timestamp).values.insert(0, value);
         } else {
             object.record_event(write.actor, write.timestamp);

@@ -77,7 +77,7 @@ impl Change {
                 out.put_u8(8);
                 put_optional_bytes(&mut out, bytes.as_ref());
                 match expiry {
-                    // Tags 0 and 1 are those of the optional time below.
+                    // `Keep` has tag 2, because `put_optional_number` uses tags 0 and 1 for `At`.
                     Expiry::Keep => out.put_u8(2),
                     Expiry::At(at_ms) => put_optional_number(&mut out, *at_ms),
                 }
@@ -158,6 +158,7 @@ impl Outcome {
                 out.put_u8(0);
                 put_varint(&mut out, zigzag(*number));
             }
+            // `done` is whether the change counts as applied, and `before` is the key's previous string.
             Self::Replaced { done, existed, before } => {
                 out.put_u8(1);
                 out.put_u8(u8::from(*done));

@@ -1,15 +1,15 @@
 //! The binary format of objects and contexts, on disk and between nodes. It must never change: a new format needs a new version
 //! byte.
 //!
-//! An *object* is a key's version vector with its sibling values, and a *context* is a version vector alone. Each entry counts the
-//! writes of one *actor*: a node's ID (`incarnation`) plus a number that the node never reuses (`birth`). An object's *structure*
-//! is any state that cannot be derived from its entries, such as the increments of a counter.
+//! An *object* is a key's version vector with its sibling values, and a *context* is a version vector alone. Each *entry* of the
+//! vector counts the writes of one *actor*. An actor is a node's ID (`incarnation`) plus a number that the node never reuses
+//! (`birth`). An object's *structure* is any state that cannot be derived from its entries, such as the increments of a counter.
 //!
 //! ```text
 //! object   = version:u8 (1)  entries:varint  entry*              entries ascending by actor, no duplicates
 //!          | version:u8 (2)  entries:varint  entry*  structure   only if it has a structure: see `structure_codec.rs`
 //! entry    = actor  counter:varint (≥ 1)  values:varint (≤ counter)  value*
-//!                                            newest first: the values of writes number counter, counter − 1, …
+//!                                            values newest first: from the writes numbered counter, counter − 1, …
 //! actor    = incarnation:u64 little endian  birth:varint
 //! value    = flags:u8  timestamp:u64 little endian  [expires_at_ms:varint]  [length:varint  bytes]
 //!            flags bit 0: a tombstone, without length and bytes; bit 1: expires_at_ms is present; other bits zero
@@ -17,8 +17,8 @@
 //! varint   = unsigned LEB128: 7 bits per byte, lowest first, top bit set if more follow; shortest form only
 //! ```
 //!
-//! An object with one entry and one value of up to 127 bytes has an overhead of 22 bytes, plus the varint of the birth. A value
-//! of up to 16,383 bytes adds one byte, and an expiry adds 6.
+//! An object with one entry and one value of up to 127 bytes has an overhead of 22 bytes, plus the varint of the birth. The
+//! overhead is one byte more for a value of 128 to 16,383 bytes, and 6 bytes more with an expiry.
 //!
 //! The encoding is canonical and decoding rejects all other input, so two objects are equal if and only if their encodings are.
 //! Trailing bytes are an error.
@@ -28,7 +28,8 @@ use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// First byte of every encoded context, change, outcome and Paxos message, and of every encoded object without a structure.
+/// First byte of an encoded object without a structure, and of an encoded context. Paxos messages start with the same byte, as do
+/// read-modify-write operations (`Change`) and their results (`Outcome`).
 pub(crate) const VERSION: u8 = 1;
 /// First byte of an encoded object with a structure, such as a counter, a set or a hash in the legacy formats.
 const VERSION_STRUCTURED: u8 = 2;
@@ -129,8 +130,8 @@ impl Object {
         Ok(object)
     }
 
-    /// Returns the default for `replaced_at`, the time of the last write that replaced the whole key. Any other value of
-    /// `replaced_at` is encoded in the structure.
+    /// Returns the default value of `replaced_at`. That field is the time of the last write that replaced the whole key. If it differs
+    /// from the default, the object needs a structure to store it.
     fn newest_sibling_timestamp(&self) -> Hlc {
         self.siblings().map(|(_, value)| value.timestamp).max().unwrap_or_default()
     }

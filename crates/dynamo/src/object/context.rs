@@ -9,8 +9,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 /// A version vector of the writes to a key that a reader has seen: for each actor, all events up to a counter.
 ///
-/// It is opaque to clients, which only pass it from a read to a write. Plain writes never use the same actor for two keys. If a
-/// client passes the context of another key, it therefore covers none of this key's plain writes.
+/// It is opaque to clients, which only pass it from a read to a write. A context that was read from the wrong key covers none of
+/// this key's plain writes, because plain writes never use the same actor for two keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Context {
     /// Sorted by actor. Every counter is at least 1.
@@ -111,7 +111,7 @@ impl Context {
         }
         let mut reader = Reader::new(bytes);
         reader.version()?;
-        // An entry is an actor and a counter of at least one byte. `count` fails if that many entries cannot fit in the input.
+        // An entry is an actor and a counter of at least one byte. `reader.count` rejects a count that the input is too short for.
         let entry_bytes_min = ACTOR_BYTES_MIN + 1;
         let count = reader.count(entry_bytes_min)?;
         if count == 0 {
@@ -119,7 +119,7 @@ impl Context {
         }
         let mut counters: Vec<(Actor, u64)> = Vec::with_capacity(count);
         for _ in 0..count {
-            // `actor` fails unless the actors are in ascending order.
+            // `reader.actor` fails unless the actors are in ascending order.
             let actor = reader.actor(counters.last().map(|(previous, _)| *previous))?;
             let counter = reader.counter()?;
             if counter > Self::COUNTER_MAX {

@@ -2,7 +2,7 @@
 //!
 //! Every write is an event, identified by a [`Dot`]: the [`Actor`] that issued it, and a counter. An object records the events
 //! that it has seen, as the highest counter of each actor. It also keeps the values that have not been replaced, its *siblings*.
-//! A client sends the [`Context`] (version vector) of its last read with a write, and the write replaces exactly the values that
+//! A write carries the [`Context`] (version vector) of the client's last read, and replaces exactly the values that
 //! the context covers. The siblings are therefore exactly the concurrent writes. Merging replicas in any order, any number of
 //! times, gives the same object.
 //!
@@ -42,11 +42,11 @@ use bytes::Bytes;
 /// The issuer of dots for one key: an entry in that key's version vector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
-    /// The low 64 bits of the node's *incarnation*, the UUID of its data directory. Complemented in an actor for transactions.
+    /// The low 64 bits of the node's *incarnation*, the UUID of its data directory. A transaction actor has their complement.
     pub incarnation: u64,
-    /// A number that the incarnation never reuses, like Riak's per-key actor epoch. A node takes a new number whenever it cannot
-    /// trust its counter for a key, so an actor's counter never restarts. That happens at the node's first write to the key, at its
-    /// first write after a restart that may have lost writes, and at its first write after it dropped the key's partition.
+    /// A number that the incarnation never reuses, like Riak's per-key actor epoch. An actor's counter must never restart, so a
+    /// node takes a new number whenever it cannot trust its counter for a key: at its first write to the key, at its first write
+    /// after a restart that may have lost writes, and at its first write after it dropped the key's partition.
     pub birth: u64,
 }
 

@@ -1,18 +1,18 @@
 //! Pruning of obsolete version vector entries: those whose values have all been replaced.
 //!
 //! Each entry counts the writes (*events*) of one *actor*. An actor is a node's ID (`incarnation`) plus a number that the node
-//! never reuses (`birth`). Nodes take new actors when they restart, and leaders for each Paxos ballot, so entries accumulate. An
-//! obsolete entry is needed as long as a stale copy with one of its values can arrive. The members jointly [prove](crate::collect)
-//! that no such copy exists, and then drop the entry.
+//! never reuses (`birth`). Entries accumulate, because a node takes a new actor after each restart, and for each Paxos ballot that
+//! it leads. An obsolete entry is needed as long as a stale copy with one of its values can arrive. The ring's members jointly
+//! [prove](crate::collect) that no such copy exists, and then drop the entry.
 //!
-//! A replica of the key may continue to write as its newest actor in the object, so that actor's entry and counter are always kept.
+//! The entry of each replica's newest actor is always kept. The replica may write as that actor again, and then needs its counter.
 
 use super::Context;
 use super::siblings::{Entry, Object};
 
 impl Object {
-    /// Returns the number of obsolete entries, plus the number of tallies that predate the last overwrite. A *tally* is the sum of
-    /// one actor's increments to a counter.
+    /// Returns the number of obsolete entries, plus the number of tallies that predate the key's last overwrite (`replaced_at`). A
+    /// *tally* is the sum of one actor's increments, such as `INCR`, in the legacy format.
     #[must_use]
     pub fn obsolete_entries(&self) -> usize {
         let replaced = self.entries.iter().filter(|entry| entry.values.is_empty()).count();
@@ -27,7 +27,7 @@ impl Object {
     }
 
     /// Returns the actors and counters of up to `actors_max` obsolete entries, except for the newest actor of each replica.
-    /// `is_replica` returns whether the node with an incarnation is a replica of the key.
+    /// `is_replica` returns whether the node with the given incarnation is a replica of the key.
     #[must_use]
     pub fn prunable_entries(&self, is_replica: impl Fn(u64) -> bool, actors_max: usize) -> Context {
         if !self.can_prune() {
@@ -54,8 +54,9 @@ impl Object {
         events.iter().all(replaced)
     }
 
-    /// Returns a copy without the obsolete entries that have the same counter in `events`, except for the newest actor of each
-    /// replica. Also drops the tallies that predate the last overwrite, because they are never incremented again.
+    /// Returns a copy without the entries that `events` lists. An entry stays if its counter differs from the one in `events`, if it
+    /// is not obsolete, or if it belongs to a replica's newest actor. The copy also lacks the tallies that predate the last
+    /// overwrite, because they are never incremented again.
     #[must_use]
     pub fn pruned(&self, events: &Context, is_replica: impl Fn(u64) -> bool) -> Self {
         if !self.can_prune() {

@@ -100,7 +100,8 @@ impl Object {
     /// Only the actor's own node may call this method. The node must call it on its newest copy of the object, and must store the
     /// result before the next write. Otherwise a dot could be issued twice: see [`Actor::birth`].
     ///
-    /// The write also replaces the members, fields and increments that the context covers or that are older than `value`.
+    /// The write also replaces all increments in `self`, the members and fields that the context covers, and all members, fields and
+    /// increments that are older than `value`.
     #[must_use]
     pub fn put(&self, actor: Actor, context: &Context, value: Value) -> Self {
         let mut object = self.with_context(context);
@@ -125,7 +126,7 @@ impl Object {
             Ok(at) => at,
             Err(at) => {
                 // Transactions use one actor for all keys of a slot. That actor may have written this key before the key was deleted
-                // and garbage-collected. Start its counter at the timestamp, so that it does not reissue those old dots.
+                // and garbage-collected. A counter that restarted at zero would reissue the old dots, so start it at the timestamp.
                 let counter = if actor.is_transactional() { timestamp.0 } else { 0 };
                 self.entries.insert(at, Entry { actor, counter, values: Vec::new() });
                 at
@@ -203,8 +204,8 @@ impl Object {
     }
 
     /// Returns the actor that the node with this incarnation should reuse for its next write: the trusted one with the highest
-    /// birth. `is_trusted` must reject the actors from before the node last lost its state for the key, because their counters in
-    /// this object may be out of date. Such actors are skipped even if they have higher births.
+    /// birth. If the node has lost its state for the key since it used an actor, `is_trusted` must reject that actor, because the
+    /// actor's counter in this object may be out of date. A rejected actor is skipped even if it has the highest birth.
     #[must_use]
     pub fn own_actor(&self, incarnation: u64, is_trusted: impl Fn(Actor) -> bool) -> Option<Actor> {
         let own = self.actors().filter(|actor| actor.incarnation == incarnation);
@@ -256,7 +257,7 @@ impl Object {
         let replaces_whole_key = self.sibling_count() == 1
             && self.counter_of(actor) > input.counter_of(actor)
             && newest_crdt_timestamp < Some(timestamp)
-            // EXPIRE keeps a counter's tallies. Do not backdate its result, because advancing `replaced_at` would drop them.
+            // Do not backdate the result of an EXPIRE that has kept a counter's tallies. The new `replaced_at` would discard them.
             && self.tallies.total(self.replaced_at).is_none();
         let own = self.entries.iter_mut().find(|entry| entry.actor == actor && replaces_whole_key);
         if let Some(value) = own.and_then(|entry| entry.values.first_mut()) {
@@ -291,7 +292,7 @@ impl Object {
         if self.is_plain() {
             return values.map(Value::effective_expiry_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
         }
-        // The object is either dead from time 0, or dies at one of its expiry times. Once dead, it stays dead, so take the earliest.
+        // The object can only die at time 0 or at one of its expiry times. Return the earliest of these times at which it is dead.
         let collection_expiry = self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms);
         let expiry_times = values.filter_map(Value::effective_expiry_ms).chain(collection_expiry).chain([0]);
         expiry_times.filter(|&at_ms| !self.is_live_at(at_ms)).min()

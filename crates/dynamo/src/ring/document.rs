@@ -60,7 +60,7 @@ pub enum DocumentError {
         "the ring document has data level {0}, but this version supports up to {DATA_LEVEL_MAX}: upgrade this node"
     )]
     Level(u32),
-    /// The target, which is the assignment that a rebalance works towards, does not name one known owner for each partition.
+    /// The target of a rebalance does not name one known member as the owner (first replica) of each partition.
     #[error("the target of the ring document does not match its partitions and members")]
     Target,
 }
@@ -81,8 +81,10 @@ struct Document {
     sloppy: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     copy_bytes_per_second: Option<u64>,
+    // Whether the cluster is read-only, and how it evicts keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy: Option<Policy>,
+    // The key of the hash function that positions keys within a hash slot.
     hash_key: HashKey,
     members: Vec<Member>,
     partitions: Vec<String>,

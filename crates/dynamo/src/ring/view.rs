@@ -1,7 +1,8 @@
 //! A node's view of the ring: the ring *document* that the operator publishes, and lookup tables that are derived from it.
 //!
-//! Each version of the document has a number, its *epoch*. The document gives each partition up to two *lists* of replicas: the serving
-//! list (`preference`), and a pending list while the partition moves. The first member of the serving list *owns* the partition.
+//! Each version of the document has a number, its *epoch*. A *partition* is a range of hash slots. The document gives each partition
+//! up to two *lists* of replicas: the serving list (`preference`), and a pending list while the partition moves. The first member of
+//! the serving list *owns* the partition.
 
 use super::{Member, Placement, Ring};
 use crate::preference::{self, MemberIndex};
@@ -60,7 +61,7 @@ impl RingView {
         token::partition(token, self.count)
     }
 
-    /// Lists of a partition; `None` if there is no such partition.
+    /// Returns a partition's serving and pending lists, or `None` if there is no such partition.
     #[must_use]
     pub fn placement(&self, partition: u32) -> Option<&Placement> {
         self.ring.partitions.get(partition as usize)
@@ -97,7 +98,7 @@ impl RingView {
         self.placement(partition).into_iter().flat_map(move |placement| {
             let serving_owners = placement.preference.iter().filter(|&&index| self.owns(index)).count();
             preference::fallbacks(&self.owners, partition, &placement.preference)
-                // Stop walking the ring once all owners have been found.
+                // Stop walking the ring once all owners outside the serving list have been found.
                 .take(self.distinct_owners.len().saturating_sub(serving_owners))
                 .filter(|&index| !placement.contains(index))
         })

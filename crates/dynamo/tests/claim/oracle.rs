@@ -52,8 +52,8 @@ fn zone_bounds(n: usize, zones: &[Vec<usize>]) -> Vec<(usize, usize)> {
     given.into_iter().map(|given| (given, given)).collect()
 }
 
-/// Returns each member's fair share of owned partitions. Distributes the replicas in proportion to weight by bisection, first
-/// among the zones and then within each zone, and divides by n.
+/// Returns each member's fair share of owned partitions. Distributes the replicas in proportion to weight, first among the zones and
+/// then within each zone. A member's share is its resulting load divided by the length of a list.
 pub fn fair_shares(q: usize, n: usize, members: &[Candidate]) -> Vec<f64> {
     let zones = zones_of(members);
     let list_length = n.min(members.len());
@@ -87,7 +87,7 @@ fn distribute(total: f64, items: &[(f64, f64, f64)]) -> Vec<f64> {
     shares_at(high).collect()
 }
 
-/// Rounds a share down and up. A value within the bisection's error of an integer counts as that integer.
+/// Rounds a share down and up. A value that is very close to an integer counts as that integer, because bisection is inexact.
 fn roundings(share: f64) -> (usize, usize) {
     let near = share.round();
     if (share - near).abs() < 1e-6 { (near as usize, near as usize) } else { (share as usize, share as usize + 1) }
@@ -95,8 +95,8 @@ fn roundings(share: f64) -> (usize, usize) {
 
 /// Returns the minimum number of partitions that must change owner, if member i now owns `owned[i]` partitions.
 ///
-/// A member's *quota* is its fair share, rounded down or up, and costs max(0, quota − owned) moves. The quotas in a zone must add
-/// up to that zone's share, rounded down or up. Dynamic programming finds the minimum cost for each sum of quotas.
+/// A member's *quota* is its fair share, rounded down or up. Reaching the quota costs max(0, quota − owned) moves. The quotas in a
+/// zone must add up to that zone's share, rounded down or up. Dynamic programming finds the minimum cost for each sum of quotas.
 pub fn owner_changes_min(q: usize, n: usize, members: &[Candidate], owned: &[usize]) -> usize {
     let shares = fair_shares(q, n, members);
     let mut ring_costs: BTreeMap<usize, usize> = BTreeMap::from([(0, 0)]);

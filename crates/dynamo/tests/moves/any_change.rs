@@ -32,7 +32,7 @@ fn assert_reads_are_safe(ring: &Ring, complete: &Complete) {
     }
 }
 
-/// Adds to `complete` each partition that is moving in `ring`, and whose data this node has finished copying.
+/// Updates `complete` for the node `incarnation`: adds each moving partition that the node has finished copying.
 fn record_complete(ring: &Ring, nodes: &Nodes, incarnation: Uuid, complete: &mut Complete) {
     let Some(me) = ring.member_by_incarnation(incarnation).map(|member| member.index) else { return };
     let Some(synced) = nodes.synced.get(&incarnation) else { return };
@@ -60,8 +60,9 @@ fn has_list(placement: &Placement, list: &[MemberIndex]) -> bool {
     lists(placement).any(|other| same_set(other, list))
 }
 
-/// Checks each outdated placement that enough members still use to form a quorum. Reads under the outdated placement must see
-/// current writes, and current reads must see writes under the outdated placement.
+/// Checks each outdated placement that a quorum of its members still has installed. Reads under the outdated placement must see
+/// current writes, and current reads must see writes under the outdated placement. A write goes to both lists of its placement, so a
+/// read sees the write if the read's serving list is one of those two.
 fn assert_stale_requests_are_safe(ring: &Ring, nodes: &Nodes, published: &Published) {
     for ((partition, placement_epoch), (old, quorums)) in published {
         let new = &ring.partitions[*partition as usize];
@@ -111,6 +112,7 @@ fn scenario() -> impl Strategy<Value = Scenario> {
         responding,
     });
     (rings, node_sets, prop::collection::vec(round, 1..30)).prop_map(|(rings, mut node_sets, rounds)| {
+        // The fourth set contains all nodes.
         node_sets.push((0..MEMBERS).collect());
         Scenario { rings, node_sets, rounds }
     })

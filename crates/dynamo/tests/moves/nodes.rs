@@ -1,4 +1,4 @@
-//! Simulated nodes that report in any order, and helpers that advance a ring from their reports.
+//! Simulated nodes that report their progress in any order, and helpers that use these reports to decide the ring's next change.
 //!
 //! The ring is published as a series of *documents*, numbered by *epoch*. Each partition has a serving list of replicas (`preference`).
 //! While the partition *moves*, it also has a `pending` list, whose new members first copy the data (`Phase::Filling`). A partition's
@@ -12,7 +12,7 @@ use dynamo::token::{HashKey, PartitionCount};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Returns the *incarnation* of the node with this number: the UUID of its data directory, which identifies it as a member.
+/// Returns the *incarnation* of the node with this number: the UUID of its data directory. The ring identifies members by it.
 pub fn incarnation(number: u32) -> Uuid {
     Uuid::from_u128(u128::from(number) + 1)
 }
@@ -115,7 +115,8 @@ impl Nodes {
     }
 }
 
-/// Advances `ring` by one document towards `desired`. Returns the new document, and nodes that still have `ring` installed.
+/// Publishes the first document towards `desired`, which adds the new members, if any. Returns that document, and nodes that still
+/// have `ring` installed.
 pub fn publish_members(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
     let mut nodes = Nodes::default();
     nodes.install_and_sync_all(ring);
@@ -127,7 +128,7 @@ pub fn start_moves(ring: &Ring, desired: &DesiredRing) -> (Ring, Nodes) {
     let (with_members, mut nodes) = publish_members(ring, desired);
     assert!(
         with_members.partitions.iter().all(|placement| placement.pending.is_none()),
-        "no node has connected to the joining members yet"
+        "the document that adds the members must not start any move"
     );
     nodes.install_and_sync_all(&with_members);
     (published(nodes.advance(&with_members, desired)), nodes)
@@ -161,7 +162,7 @@ pub fn settle(mut ring: Ring, desired: &DesiredRing) -> Ring {
 
 /// Asserts that changed lists have the new document's epoch, and that unchanged lists keep their placement epoch.
 pub fn assert_placement_epochs(before: &Ring, next: &Ring) {
-    // More than one if `next` has split each partition.
+    // The number of partitions in `next` for each partition in `before`. It is 1 unless the partitions were split.
     let children = next.partitions.len() / before.partitions.len();
     for (partition, new) in next.partitions.iter().enumerate() {
         let old = &before.partitions[partition / children];

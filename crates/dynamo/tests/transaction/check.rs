@@ -24,7 +24,7 @@ pub struct Transaction {
     pub id: u32,
     /// The keys that it reads.
     pub keys: Vec<usize>,
-    /// The keys that it also writes.
+    /// The subset of `keys` that it writes.
     pub writes: Vec<usize>,
     /// The ID and the key of each plain write that was acknowledged before this transaction was sent.
     pub earlier_plain_writes: BTreeMap<u32, usize>,
@@ -68,7 +68,7 @@ impl Counts {
 /// The events of a history so far, against which each new event is checked.
 #[derive(Default)]
 pub struct Check {
-    /// Every newly proposed batch, with its transaction and that transaction's reads.
+    /// Every batch that a leader has created for a transaction, with that transaction and its reads.
     pub proposed: BTreeMap<BatchId, (Transaction, Reads)>,
     /// The decided transactions and the keys that they wrote, in decision order.
     pub order: Vec<(u32, Vec<usize>)>,
@@ -110,8 +110,8 @@ impl Check {
         Ok(())
     }
 
-    /// Checks the reply to a transaction. It must have seen all plain writes that were acknowledged before it was sent. A read-only
-    /// transaction must also have read a state that existed while it was running.
+    /// Checks the reply to a transaction. The transaction must have seen every write in its `earlier_plain_writes` to a key that it
+    /// read. A read-only transaction must also have read a state that existed at some point between its request and its reply.
     pub fn answered(&mut self, transaction: &Transaction, reads: &Reads) -> Result<(), String> {
         for (plain, key) in &transaction.earlier_plain_writes {
             if reads.get(key).is_some_and(|read| !read.contains(&WriteId::Plain(*plain))) {
@@ -133,8 +133,8 @@ impl Check {
         }
     }
 
-    /// Checks that a plain read has seen only decided transactions. It must also have seen every transaction in `known_at_start`
-    /// that wrote the key.
+    /// Checks that a *plain read*, a read outside any transaction, has seen only decided transactions. `known_at_start` is the value
+    /// of `known` when the read was sent. The read must have seen every transaction in that set that wrote the key.
     pub fn plain_read(
         &mut self,
         key: usize,

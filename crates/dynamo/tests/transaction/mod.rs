@@ -4,7 +4,7 @@
 //!
 //! A `World` is the simulated ring and network, created from a seed and an optional deliberate `Bug`. A *batch* is the value of one
 //! Paxos round: the writes of one or more transactions. An *actor* identifies a writer in version vectors: `incarnation` is its node,
-//! and `birth` distinguishes the node's actors. A *flip* is the moment at which a moving partition switches to its new replicas.
+//! and `birth` distinguishes the node's actors.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -115,14 +115,16 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
     }
 }
 
-/// `progress_of(actor)` shows whether the actor's change was applied to an object. Another actor's change must neither hide an
-/// applied change, nor make an unapplied change look applied.
+/// A `Change` is a read-modify-write operation. `progress_of(actor)` shows whether the actor's change was applied to an object.
+/// Another actor's change must neither hide an applied change, nor make an unapplied change look applied.
 #[test]
 fn applied_change_stays_detectable_after_other_changes() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
+    // Three actors on one node, identified by their `birth`. An incarnation is the low half of a UUID, whose top bits are `10`.
     let (creator, own_actor, other_actor) = (1, 2, 3);
+    let incarnation = 1 << 63;
     let context = |birth: u64, time: u64| {
-        let (actor, timestamp) = (Actor::for_transactions(1 << 63, birth), Hlc::from_wall(time));
+        let (actor, timestamp) = (Actor::for_transactions(incarnation, birth), Hlc::from_wall(time));
         WriteContext { actor, timestamp, now_ms: time, level: DATA_LEVEL_MAX }
     };
     let expire = |at_ms| Change::Expire { at_ms, only: ExpiryCondition::Always, read: false };
@@ -186,7 +188,8 @@ fn majority_decides_with_a_replica_down_only_if_sloppy() {
 fn histories_with_sloppy_write_quorum_of_all_are_serialisable() {
     let mut counts = check::Counts::default();
     for seed in 0..2000 {
-        let mut world = World::with_write_quorum_of_all(seed, true);
+        let sloppy = true;
+        let mut world = World::with_write_quorum_of_all(seed, sloppy);
         let violation = (0..STEPS).find_map(|_| world.step().err());
         assert_eq!(violation, None, "seed {seed}");
         counts.add(&world.check.counts);
@@ -227,7 +230,8 @@ fn every_planted_bug_is_found() {
 }
 
 /// A plain read starts after a transaction was acknowledged. Node 2 responds without having seen the transaction. Node 1 has accepted
-/// the transaction's batch, but receives the read only after a later batch has *displaced* (overwritten) it in node 1's Paxos state.
+/// the transaction's batch, but a later batch *displaces* (overwrites) it in node 1's Paxos state before the read arrives. With
+/// `Bug::DroppedUnread`, node 1 drops the displaced batch without first reading its keys from a quorum.
 #[test]
 fn displaced_batch_is_not_lost() {
     let (read_key, other_key) = (0, 1);

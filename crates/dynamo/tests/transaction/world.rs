@@ -1,7 +1,7 @@
 //! Simulates `CASPaxos` on one hash slot: its replicas, the network between them, and random events.
 //!
 //! A *coordinator* takes over as the slot's leader with a new ballot, and proposes *batches*: the writes of its transactions. A
-//! *round* is one set of its requests with their replies. Replicas apply a batch to their data only once it is decided.
+//! *round* is one set of requests to the replicas, with the replies. Replicas apply a batch to their data only once it is decided.
 //!
 //! The slot's *lists* are its preference lists. Normally there is only the *serving* list. While the slot moves to other nodes, there
 //! is a second list, and writes go to both. Each change of the lists starts a new *epoch*.
@@ -43,7 +43,7 @@ pub enum Bug {
     PromiseForgotten,
     /// A ballot is used again after a crash.
     BallotUsedTwice,
-    /// The previous batch is not sent to replicas that lack it.
+    /// A proposal omits the writes of the previous batch, even for replicas that lack them.
     PreviousNotSent,
     /// While the slot moves, only the serving list has to accept.
     OneListCounted,
@@ -57,8 +57,8 @@ pub enum Bug {
     OwnVoteFirst,
     /// A replica accepts a batch although its copies of the keys differ from those from which the batch was computed.
     DifferenceIgnored,
-    /// A coordinator that lost its ballot checks whether its batch was applied while that batch can still be decided. It should
-    /// first decide another batch in its new ballot.
+    /// After losing its ballot, a coordinator checks too early whether its batch was applied: the batch can still be decided
+    /// afterwards. A correct coordinator rules that out by first deciding another batch in its new ballot.
     OutcomeCheckedTooEarly,
 }
 
@@ -137,7 +137,7 @@ enum Activity {
 #[derive(Clone, PartialEq)]
 struct Proposed {
     actor: Actor,
-    /// The keys it writes, with their objects.
+    /// The keys that the transaction writes, with their objects.
     written: Vec<Item>,
     /// The transaction's reads.
     reads: Reads,
@@ -208,7 +208,7 @@ pub struct World {
     last_actor_id: u64,
     writes: BTreeMap<u32, PlainWrite>,
     reads: BTreeMap<u32, PlainRead>,
-    /// The keys that a new node has copied, as (epoch, source, key).
+    /// The keys that a new node has copied, as (epoch, source node, key).
     copied: BTreeSet<(usize, u16, usize)>,
     /// Epochs in which a batch was decided.
     epochs_with_decision: BTreeSet<usize>,
@@ -375,8 +375,8 @@ impl World {
 
     // Message handling.
 
-    /// Returns whether the node may process a packet of `epoch`. If that epoch is newer than the node's, the node adopts it. If it is
-    /// older, the node replies with `Stale` and this returns `false`.
+    /// Returns whether the node may process a packet of `epoch`. If `epoch` is newer than the node's, the node adopts it. If `epoch`
+    /// is older, the node replies with `Stale` and this returns `false`.
     fn admit_epoch(&mut self, node: u16, sender: u16, epoch: usize) -> bool {
         let state = &mut self.nodes[usize::from(node)];
         state.epoch = state.epoch.max(epoch);
@@ -425,6 +425,7 @@ impl World {
             Packet::Written { id } => {
                 let Some(write) = self.writes.get_mut(&id).filter(|write| write.node == to) else { return Ok(()) };
                 write.stored.insert(from);
+                // `accepting` has one quorum for each list, and `preferred` is the number of its members that a write waits for.
                 let has_write_quorum = |quorum: &AcceptQuorum| {
                     quorum.list.iter().filter(|member| write.stored.contains(&member.0)).count()
                         >= quorum.preferred
@@ -457,6 +458,7 @@ impl World {
         let state = &mut self.nodes[usize::from(node)];
         let missing_keys = state.record.missing_keys(&proposal);
         if missing_keys.is_empty() || self.bug == Some(Bug::DroppedUnread) {
+            // With the bug, pass off the missing keys as read, with empty objects.
             proposal
                 .previous_writes
                 .extend(missing_keys.into_iter().map(|key| Item { key, object: Bytes::new() }));

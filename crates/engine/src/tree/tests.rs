@@ -1,7 +1,7 @@
 //! Tests of compaction in a *shard*, one of the `SHARDS` LSM trees over which a node spreads its data.
 //!
-//! The tests model large nodes with tiny tables (SSTables). This works because the cost of choosing and installing a compaction
-//! depends on the number of tables.
+//! The tests use tiny tables (SSTables) to model large nodes. This works because the cost of choosing a compaction and installing its
+//! result depends on the number of tables, not on their size.
 
 use super::*;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ const TERABYTE: u64 = 1_000_000_000_000;
 const TINY_TABLE_BYTES: u64 = 16 << 10;
 /// Approximate number of entries in a tiny table.
 const ENTRIES_PER_TABLE: u64 = 32;
-/// The free disk space from which a shard lets more level 0 tables accumulate before it compacts them.
+/// With at least this much free disk space, a shard lets more level 0 tables accumulate before it compacts them.
 const AMPLE_SPACE_BYTES: u64 = 4 << 30;
 
 fn tables_per_shard(node_bytes: u64) -> u64 {
@@ -55,7 +55,7 @@ fn compacted_bytes(params: LeveledParams) -> u64 {
         for table in lsm.current_version().iter_tables().filter(|table| table.id() >= first_compacted_id) {
             assert!(
                 table.regions.index.is_some() && table.regions.filter_tli.is_some(),
-                "the index or the filter is not partitioned"
+                "a compacted table must have a partitioned index and a partitioned filter"
             );
             bytes += table.metadata.file_size;
         }
@@ -88,7 +88,7 @@ fn longest_read(tree: &Tree, work: impl FnOnce() + Send) -> Duration {
 #[test]
 #[ignore = "prints measurements"]
 fn pauses_of_large_nodes() {
-    println!("| node, GB | tables | merges | median pause | longest | full compaction |");
+    println!("| node, GB | tables | compactions | median pause | longest pause | pause of a full compaction |");
     for node_bytes in [TERABYTE / 10, TERABYTE, 2 * TERABYTE] {
         let temp_dir = tempfile::tempdir().unwrap();
         let database = Database::builder(temp_dir.path()).open().unwrap();

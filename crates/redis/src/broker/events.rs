@@ -19,7 +19,8 @@ use uuid::Uuid;
 const CHANNEL_PREFIX: &[u8] = b"__key";
 /// How long a node's announced subscriptions stay valid unless it announces them again.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
-/// For this long after a node's announcement arrives, its announcements with older timestamps count as reordered, and are ignored.
+/// Announcements may arrive out of order. For this long after one arrives, the same node's announcements with older timestamps are
+/// ignored.
 const REORDER_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of channels and patterns that a node announces. A node that has more announces the pattern `*` instead.
 const ANNOUNCED_NAMES_MAX: usize = 1000;
@@ -211,8 +212,8 @@ impl LocalSubscriptions {
 /// The keyspace event subscriptions of all nodes, and the enabled event classes.
 #[derive(Debug, Default)]
 pub struct EventRegistry {
-    /// Whether any node has subscribers. It is checked without a lock, because writes are frequent and few clusters have
-    /// subscribers.
+    /// Whether any node has subscribers. Few clusters have any, so this flag lets most write commands skip the lock on
+    /// `state`.
     has_subscribers: AtomicBool,
     state: RwLock<Announcements>,
 }
@@ -368,7 +369,7 @@ mod tests {
         );
         tokio::time::advance(REORDER_WINDOW).await;
         registry.record_announcement(node, EventSubscriptions::default(), earlier);
-        assert!(!registry.has_subscribers(), "the node has restarted with its clock set back");
+        assert!(!registry.has_subscribers(), "after the window, an older announcement is accepted");
         registry.record_announcement(node, broker.event_subscriptions(), later);
         assert!(registry.has_subscribers());
         tokio::time::advance(ANNOUNCEMENT_TTL).await;

@@ -2,8 +2,10 @@
 //!
 //! Each connection may hold 1/64 of the *free* memory. N clients that pipeline without reading therefore get about 1/(N+64) of the
 //! limit each, and a later client still gets a share (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory
-//! packet switches", 1998). A connection's only pending reply may exceed that share, so many *stalled* clients, such as clients
-//! that do not read their replies, can still fill the memory. The `Evictor` disconnects them when another client needs memory.
+//! packet switches", 1998).
+//!
+//! A connection with no pending reply may exceed its share for one reply. The memory can therefore still fill up if many clients are
+//! *stalled*, for example because they do not read their replies. The `Evictor` disconnects them when another client needs memory.
 
 use super::eviction::{Candidate, Evictor, Pinned};
 use crate::config::Limits;
@@ -76,7 +78,7 @@ impl Memory {
     }
 
     /// Returns the bytes that each connection may reserve for one reply even if the memory is full. These shares add up to at most
-    /// half of the limit. The replies themselves use at most a quarter, because a reservation covers [`REPLY_COPIES`] copies.
+    /// half of the limit. A reservation covers two copies ([`REPLY_COPIES`]), so the finished replies use at most a quarter.
     fn equal_share_bytes(&self) -> usize {
         self.bytes_max / 2 / self.evictor.connections().max(SHARES_MIN)
     }
@@ -114,14 +116,14 @@ impl Memory {
         self.held_bytes.load(Relaxed) > self.bytes_max - self.bytes_max / 8
     }
 
-    /// Whether requests may be read ahead from clients that send a whole pipeline before reading replies. That is allowed only
-    /// while half of the memory is free for other clients.
+    /// Whether the server may *read ahead*: buffer the requests of a client that sends its whole pipeline before it reads any reply.
+    /// Reading ahead is allowed only while at least half of the memory is free.
     pub fn may_read_ahead(&self) -> bool {
         self.held_bytes.load(Relaxed) <= self.bytes_max / 2
     }
 
-    /// Whether `bytes` exceeds an eighth of the limit. A connection that holds so much fails instead of waiting until it
-    /// [may read ahead](Self::may_read_ahead) again.
+    /// Whether `bytes` exceeds an eighth of the limit. If [`Self::may_read_ahead`] is `false`, a connection whose read-ahead buffer
+    /// is this large fails instead of waiting for free memory.
     pub fn is_large_share(&self, bytes: usize) -> bool {
         bytes > self.bytes_max / 8
     }
@@ -279,7 +281,7 @@ mod tests {
         assert!(memory.request_bytes_max(0) <= 1 << 20, "a large request does not fit");
         assert!(
             memory.request_bytes_max(memory.held_bytes()) > 1 << 30,
-            "a connection's own memory does not count"
+            "a connection that holds all the used memory may send a request of any size"
         );
         held.into_iter().for_each(|bytes| memory.update_usage(bytes, 0));
         assert_eq!(memory.held_bytes(), 0);

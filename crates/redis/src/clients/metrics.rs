@@ -191,7 +191,7 @@ impl Operation {
         self.rejected.fetch_add(1, Relaxed);
     }
 
-    /// Counts one request.
+    /// Counts an executed request.
     pub fn record(&self, duration: Duration, failed: bool) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKET_MICROS.partition_point(|&bound| bound < micros);

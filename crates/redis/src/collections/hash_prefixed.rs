@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Length of the hash prefix. It must fit in 53 bits, because some clients parse cursors as floating-point numbers.
+/// Length of the hash prefix. The hash must fit in 53 bits, because some clients parse cursors as floating-point numbers.
 const HASH_BYTES: usize = 6;
 
 /// Returns the entry key of a member or field.

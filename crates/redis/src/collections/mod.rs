@@ -3,6 +3,8 @@
 //! The value of the collection's key is the `Head`, which contains the root pages. A small collection needs no other pages. A
 //! larger collection stores each further page under its own key, which is in the same hash slot and is hidden from clients.
 //!
+//! In a tree, each set member or hash field is prefixed with a hash of its name (`hash_prefixed`). That hash is the scan cursor.
+//!
 //! This module does no I/O: a tree reports which pages it needs, and the caller supplies them.
 
 mod hash_prefixed;

@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A page that exceeds this size is split, unless it has too few items. The limit can change without affecting the stored format.
 const PAGE_BYTES_MAX: usize = 4 << 10;
-/// The lower limit that applies after an insertion in the middle of a page. Each insertion rewrites the whole page, so small pages
-/// are cheaper. Lists and streams grow at one end, and keep [`PAGE_BYTES_MAX`]. They need large pages, because one `LTRIM` or
+/// Replaces [`PAGE_BYTES_MAX`] after an insertion in the middle of a page. Each insertion rewrites the whole page, so small pages
+/// are cheaper. Lists and streams grow at one end, so their pages stay large. They need large pages, because one `LTRIM` or
 /// `XTRIM` can free only a limited number of pages.
 pub(super) const SMALL_PAGE_BYTES_MAX: usize = 2 << 10;
 /// Minimum number of children for an inner page to be split. Separator keys can be long, and if pages were split down to one
@@ -164,7 +164,7 @@ impl Node {
     }
 
     /// Attaches the pages for a range of indexes, and adds those that are unavailable to `missing`. Leaves that lie entirely
-    /// within the range are skipped, unless `includes_covered_leaves` is set: a removal does not need their content.
+    /// within the range are attached only if `includes_covered_leaves` is set. A read needs these leaves, but a removal does not.
     pub(super) fn load(
         &mut self,
         mut range: Range<u64>,

@@ -137,7 +137,7 @@ impl Tree {
     }
 
     fn put(&mut self, index: u64, entry: &Entry, replaces: bool) -> Result<(), MissingPages> {
-        // The position in the root of the item that was added or grew. It determines where the root is split.
+        // The position of the root's new or enlarged item (an entry or a child). It determines where the root is split.
         let grown_position = self.root.put(index, entry, replaces, &mut self.supplied)?;
         if !self.is_flat {
             let bytes_max = if self.is_leaf() { ROOT_BYTES_MAX } else { SMALL_PAGE_BYTES_MAX };
@@ -180,7 +180,7 @@ impl Tree {
         if range.is_empty() {
             return Ok(());
         }
-        // Leaves that lie entirely within the range are removed without being read.
+        // *Covered* leaves, which lie entirely within the range, are removed without being read.
         let includes_covered_leaves = false;
         self.load_pages(&range, includes_covered_leaves)?;
         self.root.remove(range, &mut self.unused);
@@ -246,7 +246,7 @@ mod tests {
             let changes = tree.take_changes(&mut self.next_number);
             self.pages.extend(changes.written.into_iter().map(|(page, content)| (page.number, content)));
             for number in changes.unused {
-                assert!(self.pages.remove(&number).is_some(), "{number} is freed twice");
+                assert!(self.pages.remove(&number).is_some(), "page {number} is freed twice");
             }
             self.root = Some(tree.encode());
             assert!(self.root.as_ref().unwrap().len() <= ROOT_BYTES_MAX + VALUE_BYTES_MAX * 2);
@@ -288,7 +288,7 @@ mod tests {
         let appended = store.pages.len();
         // An entry takes about 26 bytes, and the pages must average more than 3,500 bytes.
         assert!(appended < 10_000 * 26 / 3500, "{appended} pages");
-        // Skip the first page: it was the root, so it is larger than the limit that applies after an update.
+        // Skip the entries of the first page. It was once the root and exceeds the normal size limit, so an update would split it.
         for number in 1000..10_000 {
             store.run(|tree| tree.replace(number as u64, &entry(b"", number, 20)));
         }
@@ -318,7 +318,7 @@ mod tests {
         proptest::collection::vec(step, 1..60)
     }
 
-    /// Operation codes in `operations_by_key_match_a_map`. Every other code sets the key.
+    /// Operation codes in `operations_by_key_match_a_map`. All other codes set the key.
     const TAKE: u8 = 0;
     const FIND: u8 = 1;
 
@@ -396,7 +396,7 @@ mod tests {
         }
         let (mut next_number, mut pages) = (1, HashMap::new());
         let written = tree.take_changes(&mut next_number).written;
-        assert!(written.len() < 2_000, "{} pages, so they are nearly empty", written.len());
+        assert!(written.len() < 2_000, "too many pages, so they are poorly filled: {}", written.len());
         pages.extend(written.into_iter().map(|(page, content)| (page.number, content)));
         let mut tree = Tree::decode(tree.encode()).unwrap();
         let mut supplied = 0;

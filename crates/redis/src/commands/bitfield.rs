@@ -230,7 +230,7 @@ mod tests {
                     assert_eq!(
                         read(&bytes, position, 1),
                         read(&original, position, 1),
-                        "bit {position} of {bits} at {offset}"
+                        "writing {bits} bits at {offset} changed bit {position}"
                     );
                 }
             }

@@ -46,8 +46,8 @@ const INVALID_DIGEST: CommandError = CommandError::Fixed("ERR must be exactly 16
 /// If `condition` holds, sets the key to `new_value`, or deletes the key if `new_value` is `None`. If `returns_previous` is set, the
 /// outcome includes the previous string.
 ///
-/// The store cannot evaluate digests, so a digest condition reads the string and then does a compare-and-swap on the value that
-/// it read.
+/// The store cannot evaluate digests. For a digest condition, this function therefore reads the string, checks the digest, and does
+/// a compare-and-swap on the value that it read. In the outcome, `done` says whether the write was applied.
 pub(crate) async fn replace_if(
     store: &Store<'_>,
     key: &Bytes,

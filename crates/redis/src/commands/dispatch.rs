@@ -27,8 +27,8 @@ pub(crate) async fn execute(
     // Reject the command if it needs a higher data level than the cluster has.
     check_level(store.inner, spec)?;
     let reply = call_handler(spec.id, store, arguments).await?;
-    // Limit the size of the reply. An `HMGET` that names one field a million times has its value in memory only once, but would
-    // send it a million times.
+    // Limit the size of the reply. If an `HMGET` names one field a million times, the field's value is in memory only once, but
+    // would be sent a million times.
     let bytes_max = store.limits().connection_reply_bytes_max;
     match spec.access == Access::Read && reply.bytes() > bytes_max {
         true => Err(CommandError::ReplyTooLarge { bytes_max }),

@@ -49,7 +49,7 @@ pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         ttl if options.is_ttl_absolute => Some(ttl),
         ttl => Some(now_ms.saturating_add(ttl)),
     };
-    // `write` requires that the key does not exist.
+    // Delete any old value first, because `write` requires that the key does not exist.
     store.delete(key.clone()).await?;
     if expires_at_ms.is_none_or(|at_ms| at_ms > now_ms) {
         write(store, key, value, expires_at_ms).await?;

@@ -102,15 +102,15 @@ fn distance_reply(distance: f64) -> Reply {
 #[derive(Default)]
 struct Search<'a> {
     centre: Option<Point>,
-    /// Whether the centre was given as a member. `centre` can still be `None` if the key does not exist.
+    /// Whether the centre was given as a member. If so, `centre` is that member's location, or `None` if the key does not exist.
     from_member: bool,
     area: Option<Area>,
     /// The length in metres of the unit for returned distances.
     unit_metres: f64,
-    /// The sort order, if one was requested: nearest first (ASC) or furthest first (DESC).
+    /// The sort order, if one was requested: `true` for ASC, and `false` for DESC.
     nearest_first: Option<bool>,
     count: Option<usize>,
-    /// Whether any `count` matches suffice (ANY), instead of the nearest ones.
+    /// Whether the search stops as soon as it has found `count` members (ANY), even if they are not the nearest.
     any: bool,
     with_distance: bool,
     with_hash: bool,

@@ -216,7 +216,7 @@ impl Area {
             Self::Box { width, height } => (height / 2.0, width / 2.0, f64::hypot(width / 2.0, height / 2.0)),
         };
         let north_south = (north_south / EARTH_RADIUS).to_degrees() + MARGIN_DEGREES;
-        // A degree of longitude is shortest at the latitude closest to a pole.
+        // The area spans the most degrees of longitude at its edge that is closest to a pole, so use that latitude.
         let east_west =
             longitude_span(east_west, (centre.latitude.abs() + north_south).min(LATITUDE_MAX)) + MARGIN_DEGREES;
         let bounds = (
@@ -251,7 +251,7 @@ fn longitude_span(metres: f64, latitude: f64) -> f64 {
     2.0 * half.min(1.0).asin().to_degrees()
 }
 
-/// Returns the number of steps of the finest grid whose cells, at the equator, are at least twice as wide as the radius `metres`.
+/// Returns the number of steps of the finest grid whose cells, at the equator, are at least twice as wide as a radius of `metres`.
 /// The result is clamped to `1..=STEPS_MAX`.
 fn steps_for_radius(metres: f64) -> u32 {
     let halvings = (MERCATOR_MAX / metres.max(f64::MIN_POSITIVE)).log2().floor();

@@ -10,8 +10,8 @@ use crate::store::KeyValue;
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_3;
 
-/// Rejects a command that uses hash field expiry if the ring is below data level 3. Some nodes might not know the command, or might
-/// be unable to read its data. `spec` is the command's row in the command table.
+/// Rejects a command that uses hash field expiry if the ring is below data level 3. At those levels, some nodes might not know the
+/// command, or might be unable to read the data that it writes. `spec` is the command's row in the command table.
 pub(crate) fn check_level(store: &dyn KeyValue, spec: &'static Spec) -> Result<(), CommandError> {
     if !spec.uses_field_expiry() || store.level() >= DATA_LEVEL_3 {
         return Ok(());

@@ -43,7 +43,7 @@ pub(crate) fn resolve_range(start: i64, end: i64, length: u64) -> Range<u64> {
     if start < end { start.unsigned_abs()..end.unsigned_abs() } else { 0..0 }
 }
 
-/// `LPUSH key element [element …]` and `RPUSH`. With `only_existing`, `LPUSHX` and `RPUSHX`.
+/// `LPUSH key element [element …]` and `RPUSH`. `only_existing` is true for `LPUSHX` and `RPUSHX`.
 pub(crate) async fn push(
     store: &Store<'_>,
     arguments: &[Bytes],

@@ -11,7 +11,8 @@ use crate::protocol::reply::Reply;
 use crate::store::{KeyValue, RequestError};
 use bytes::Bytes;
 
-/// The key that stores the setting, as Redis's flag letters. It is in `Database::SCRIPTS`, a database that clients cannot see.
+/// The key that stores the enabled classes of keyspace events, as Redis's flag letters, such as `KEA`. The key is in
+/// `Database::SCRIPTS`, a database that clients cannot see.
 const EVENT_CLASSES_KEY: &str = "notify-keyspace-events";
 
 /// `PUBLISH channel message`, `SPUBLISH channel message`. `command` says which of the two was sent.

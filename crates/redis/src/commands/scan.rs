@@ -1,4 +1,4 @@
-//! SCAN, KEYS, RANDOMKEY and the fallback for FLUSHALL, which walk the ring in token order.
+//! The commands that walk the ring in token order: SCAN, KEYS, RANDOMKEY, and FLUSHALL when it has to delete keys one by one.
 //!
 //! The ring is divided into *blocks* of 2^11 tokens. A cursor is the number of the block at which to resume, so every SCAN call ends
 //! on a block boundary. The cursor is the scan's entire state, so any node can resume the scan at any time, even after partitions
@@ -225,7 +225,7 @@ pub(crate) struct Item {
 }
 
 impl Page {
-    /// Returns the page's live keys, encoded with their database as they are stored.
+    /// Returns the page's live keys, in their stored form.
     pub(crate) fn live_encoded_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.items.iter().filter(|item| item.kind.is_some()).map(|item| &item.key)
     }
@@ -250,8 +250,8 @@ impl Page {
 }
 
 /// Scans from `block` until it has found about `count` keys or visited `partitions_max` partitions. Keys outside `database` are
-/// treated as deleted. `None` selects all client databases and `Database::TRANSFERS`, the internal database for values that are being
-/// moved between hash slots.
+/// treated as deleted. If `database` is `None`, the scan covers all client databases and `Database::TRANSFERS`, the internal database
+/// for values that are being moved between hash slots.
 ///
 /// Partitions are scanned in concurrent batches. The batch size doubles while the batches return little data. Partitions known to be
 /// empty are skipped.
@@ -265,7 +265,7 @@ pub(crate) async fn walk(
 ) -> Result<Page, RequestError> {
     let (mut items, mut visited, mut concurrency, mut occupied) = (Vec::new(), 0, 1, None);
     while visited < partitions_max {
-        // Ask which slots have keys only once, and only if the first partition did not fill the page.
+        // If the first partition did not fill the page, ask the store which slots have keys. The rest of the walk reuses the answer.
         if visited == 1 {
             occupied = store.occupied_slots().await;
         }
@@ -348,7 +348,7 @@ async fn scan_partition(
             Item { key: Bytes::copy_from_slice(key), kind: visible.map(|visible| visible.kind) }
         }));
         let Some(next) = page.next else { return Ok(PartitionPage { items, bytes, next: None }) };
-        // End before the last block. If all keys are in that block, read on.
+        // Drop the keys of the last block, and resume at that block next time. If that would leave no keys, read another page instead.
         if let Some(last) = items.last() {
             let last_block = block_of(&last.key);
             let kept_count = items.partition_point(|item| block_of(&item.key) < last_block);

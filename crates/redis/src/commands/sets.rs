@@ -1,7 +1,7 @@
 //! Sets: SADD, SREM, SMEMBERS and the like.
 //!
 //! A set is a `Collection` that stores its members in a B-tree, whose nodes (*pages*) are read on demand. The key of a tree entry
-//! is a hash of the member followed by the member itself, which `name_of` extracts.
+//! is a hash of the member followed by the member itself. `name_of` extracts the member from such a key.
 
 use super::arguments::parse_positive;
 use crate::collections::{Entry, name_of};
@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 const SAMPLE_COUNT_MAX: i64 = 1 << 20;
 /// The default COUNT of SSCAN, HSCAN and ZSCAN, as in Redis.
 const SCAN_COUNT_DEFAULT: u64 = 10;
-/// A collection addresses its trees by index. A set has only this one.
+/// Index of a set's only tree. Other types of `Collection` may have several trees.
 const MEMBERS_TREE: usize = 0;
 /// Number of keys that `combine` reads at a time.
 const BATCH_KEYS: usize = 16;
@@ -257,6 +257,7 @@ pub(crate) async fn combine(
         }
         for mut set in sets {
             if std::mem::take(&mut is_first) || operation == SetOperation::Union {
+                // Returns `Ok(true)` to continue the walk.
                 let collect_member = |_, entry: Entry| {
                     // Copy the member, because a slice would keep its whole page in memory.
                     let member = Bytes::copy_from_slice(&name_of(&entry.key));

@@ -50,6 +50,7 @@ async fn deliver_new(
     let remaining = stream.len() - start - new.len() as u64;
     let (added, state) = (stream.head.added, &mut stream.head.groups[group]);
     state.last = last.id;
+    // If the counter is unknown, derive it: every entry that was ever added counts as read, except those still to be delivered.
     state.read =
         if state.read == READ_UNKNOWN { added.saturating_sub(remaining) } else { state.read + new.len() as u64 };
     if !query.no_ack {
@@ -106,7 +107,8 @@ struct Claim<'a> {
 
 impl<'a> Claim<'a> {
     fn new(consumer: &'a Bytes, min_idle_ms: i64, now_ms: u64) -> Self {
-        // An entry that FORCE adds has a delivery time of zero, so its idle time is `now_ms`. The cap keeps it claimable.
+        // Cap the minimum at `now_ms`, so that a pending entry that FORCE creates is always claimed. Such an entry has a delivery time
+        // of zero, and so an idle time of `now_ms`.
         let min_idle_ms = u64::try_from(min_idle_ms).unwrap_or(0).min(now_ms);
         Self { consumer, now_ms, min_idle_ms, delivered_ms: now_ms, delivery_count: None, just_id: false }
     }
@@ -225,6 +227,7 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
             store.notify(key, "xgroup-setid");
             Reply::OK
         }
+        // `touch_consumer` creates the consumer if necessary, and returns whether the consumer is new.
         (b"createconsumer", [consumer]) => Reply::Integer(i64::from(
             stream.touch_consumer(existing.ok_or_else(missing)?, consumer, now_ms).await?,
         )),
@@ -282,7 +285,7 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
         if is_new_consumer || !entries.is_empty() {
             stream.save().await?;
         }
-        // When reading the consumer's history, the stream is included in the reply even if it has no entries.
+        // With an ID other than `>`, the reply lists the stream even if there are no entries to redeliver.
         if *after != ">" || !entries.is_empty() {
             found.push((Reply::Bulk(key.clone()), Reply::Array(entries)));
         }
@@ -291,7 +294,7 @@ pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result
 }
 
 /// Whether XREADGROUP would return anything, create its consumer, or fail. `has_waited` means that the client is already
-/// blocked. Its first XREADGROUP has then created the consumer, so the consumer is not looked up.
+/// blocked. In that case, the consumer is not looked up, because the command created it before blocking.
 pub(crate) async fn has_work(
     store: &Store<'_>,
     arguments: &[Bytes],
@@ -398,6 +401,7 @@ pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let (mut claim, mut force, mut last) = (Claim::new(consumer, min_idle_ms, now_ms), false, EntryId::MIN);
     let mut rest = &arguments[5 + ids.len()..];
     while let [option, tail @ ..] = rest {
+        // Skip the option and its value. FORCE and JUSTID have no value, so their arms set `rest` again.
         rest = tail.get(1..).unwrap_or_default();
         match (option.to_ascii_lowercase().as_slice(), tail) {
             (b"force", _) => (force, rest) = (true, tail),
@@ -489,6 +493,7 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
                 break;
             }
             scan_budget -= 1;
+            // Only a full batch can be followed by another.
             from = id.next().filter(|_| ids.len() == BATCH_ENTRIES);
             let Some(entry) = entry else {
                 stream.set_pending(group, id, None).await?;

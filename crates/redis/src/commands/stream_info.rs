@@ -1,6 +1,6 @@
 //! XINFO: information about streams, their groups and their consumers.
 //!
-//! `stream.head` is the metadata of a stream. `Reply::Word` and `Reply::Text` are both bulk strings, from constant and computed text.
+//! `stream.head` is the metadata of a stream. `Reply::Word` is a constant bulk string, and `Reply::Text` is a computed one.
 
 use super::stream_groups::no_such_group;
 use crate::catalogue::help;
@@ -14,7 +14,7 @@ use crate::types::stream::Stream;
 use crate::types::value::Entry;
 use bytes::Bytes;
 
-/// The default COUNT of `XINFO STREAM key FULL`, which limits the number of entries and the length of each pending entries list.
+/// The default COUNT of `XINFO STREAM key FULL`. COUNT limits each list of stream entries or pending entries in the reply.
 const FULL_COUNT_DEFAULT: usize = 10;
 
 /// `XINFO STREAM key [FULL [COUNT count]] | GROUPS key | CONSUMERS key group`

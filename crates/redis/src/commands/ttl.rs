@@ -1,8 +1,10 @@
 //! `EXPIRE`, `TTL`, their variants, `PERSIST` and `GETEX`.
 //!
-//! `Change::Expire` changes an expiry time atomically. Its `at_ms` is the new time (`None` removes the expiry), `only` is the
-//! precondition, and `read` requests the key's value. The value keeps its original write timestamp. A concurrent write through
-//! another replica therefore wins, as if the expiry time had been changed just before that write.
+//! A `Change` is an atomic read-modify-write operation on one key. In `Change::Expire`, `at_ms` is the new expiry time (`None` removes
+//! the expiry), `only` is the precondition, and `read` requests the key's value.
+//!
+//! Changing the expiry time does not change the value's write timestamp. A concurrent write through another replica therefore wins,
+//! as if the expiry time had been changed just before that write.
 
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
@@ -160,7 +162,8 @@ impl Unit {
     }
 }
 
-/// `found` is the key's value as clients see it: `None` if the key is missing, deleted or expired.
+/// Replies with the result of `convert` for the key's expiry time, or with -1 or -2. `found` is the key's value as clients see it:
+/// `None` if the key is missing, deleted or expired.
 fn expiry_reply(found: Option<Visible<'_>>, convert: impl FnOnce(u64) -> i64) -> Reply {
     Reply::Integer(match found.map(|visible| visible.expires_at_ms) {
         None => -2,

@@ -28,6 +28,7 @@ pub(crate) fn after_id(id: EntryId) -> Bytes {
 /// Returns how many blocked clients with this condition can be served from `object`, the stored state of the key.
 #[must_use]
 pub fn available_items(object: &Object, condition: &Bytes, now_ms: u64) -> usize {
+    // `visible` is the value that clients see. A deleted or expired key has none.
     let Some(visible) = object.visible(now_ms) else { return 0 };
     // A collection is stored as one or more trees, and a head with metadata. The first tree has one entry per element.
     let Ok((trees, head)) = collection::decode(visible) else { return 0 };

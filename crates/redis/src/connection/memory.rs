@@ -5,7 +5,8 @@
 //!
 //! * The *window* limits how many commands that return data are in flight on the connection.
 //! * The connection may hold only a share of the server's free client memory.
-//! * [Eviction](crate::clients::eviction) closes connections that *pin* too much memory: memory that only their client can release.
+//! * [Eviction](crate::clients::eviction) closes connections that pin too much memory. Memory is *pinned* if only the client can
+//!   release it, for example by reading its replies. A client that keeps memory pinned without making progress is *stalled*.
 
 use super::Connection;
 use crate::clients::ClientIo;
@@ -30,9 +31,10 @@ const WINDOW_INITIAL: usize = 1;
 const UNAUTHENTICATED_REPLY_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a waiting command checks for free memory.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// A command waits for memory for at most the request timeout divided by this. The wait is short because every command that keeps
-/// waiting is eventually executed, which is wasted work while other nodes are down. However, if stalled clients pin the memory, the
-/// command waits for the full request timeout, because evicting them will release it.
+/// A command normally waits for memory for at most the request timeout divided by this, and is then rejected. With a longer wait, more
+/// of the waiting commands would execute, which is wasted work while other nodes are down.
+///
+/// If stalled clients pin the memory, the command waits for the full request timeout, because evicting them will release the memory.
 pub(super) const MEMORY_WAIT_DIVISOR: u32 = 5;
 
 const CLIENT_MEMORY_FULL: RequestError =
@@ -44,7 +46,7 @@ pub(super) struct Budget {
     pub(super) counted_bytes: usize,
     /// Size of the incomplete request when `admit_incomplete_request` last checked it.
     admitted_bytes: usize,
-    /// Size of a large recent reply, used as the estimate for each command in flight. `None` before the first reply.
+    /// The estimated size of one reply: a slowly decaying maximum of the recent sizes. `None` before the first reply.
     typical_bytes: Option<usize>,
     /// How many commands that return data may be in flight. It grows by one with each reply, as in TCP's slow start.
     window: usize,
@@ -169,8 +171,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         is_admitted
     }
 
-    /// Called when the parser has completed a request. A client that sends one large request after another is not stalled. After a
-    /// large request, report that nothing is pinned, which restarts the grace period before the client can be evicted.
+    /// Called when the parser has completed a request. If the request was large, reports that nothing is pinned, which restarts the
+    /// client's grace period for eviction. Without this, a client that sends large requests continuously would appear stalled.
     pub(super) fn finish_request(&mut self) {
         let was_large = std::mem::take(&mut self.budget.admitted_bytes) > EXEMPT_BYTES_MAX;
         if was_large
@@ -201,7 +203,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let counted_bytes = own_bytes + self.reply_bytes() + message_bytes;
         self.server.memory.update_usage(self.budget.counted_bytes, counted_bytes);
         self.budget.counted_bytes = counted_bytes;
-        // The pipeline has ended, so the next command that waits for memory gets a new deadline.
+        // Once all received requests have started, the pipeline has ended. The next command that waits for memory gets a new deadline.
         if self.deferred_command.is_none() && self.input.needs_more {
             self.budget.waiting = None;
         }
@@ -218,7 +220,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let (memory, candidate) = (&self.server.memory, &self.budget.candidate);
         let transferred_bytes = self.input.received_bytes + self.replies.sent_bytes;
         let subscription_bytes = self.session.subscriptions.bytes();
-        // `private_bytes` is the part of `bytes` that is not shared with other connections, as a published message is.
+        // `private_bytes` is the part of `bytes` that no other connection shares. Published messages, for example, are shared.
         let pin = |bytes, private_bytes| {
             candidate.pin(Pinned { bytes, private_bytes, subscription_bytes, transferred_bytes });
         };

@@ -1,7 +1,8 @@
 //! Push messages: pub/sub messages, and invalidations for client-side caching.
 //!
-//! Messages wait in the client's *mailbox*, a bounded queue, until they are encoded into the connection's output buffer. A connection
-//! numbers its commands consecutively.
+//! Messages wait in the client's *mailbox*, a bounded queue, until they are encoded into the connection's output buffer.
+//!
+//! A connection numbers its commands consecutively. `replies.first_unanswered` is the number of the first command without a reply.
 
 use super::Connection;
 use super::client_timeout::Stall;
@@ -21,8 +22,8 @@ use std::task::Context;
 const MESSAGES_BYTES_MAX: usize = 256 << 10;
 
 impl<IO: ClientIo> Connection<'_, IO> {
-    /// Records a command's keys for `CLIENT TRACKING`, if it is enabled. Keys that are read are recorded only if the client caches the
-    /// reply. Keys that are written are recorded so that they can be invalidated.
+    /// Records a command's keys for `CLIENT TRACKING`, if it is enabled. A key that the command reads is recorded only if the
+    /// client caches the reply. A key that it writes is recorded so that the client's cached copy can be invalidated.
     pub(super) fn track_keys(&mut self, command: &Command) {
         let (caches_reply, tracking) = (self.session.tracking.should_track_next(), &mut self.session.tracking);
         if tracking.options.mode.is_none() {
@@ -85,7 +86,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     /// Whether there are messages that may be sent. Messages are held back until the last command that changed the subscriptions has
-    /// been answered. `confirmed_from` is the number of the command after that one.
+    /// been answered. `confirmed_from` is that command's number plus one.
     pub(super) fn has_messages(&self) -> bool {
         self.session.may_get_messages()
             && self.client.mailbox.bytes() > 0

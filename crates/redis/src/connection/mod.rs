@@ -41,8 +41,8 @@ use tokio::time::Instant;
 
 /// Transferring this many bytes restarts a client's stall timeout.
 const PROGRESS_BYTES_MIN: u64 = 16 << 10;
-/// If a client reads no reply bytes for this long, the connection *reads ahead*: it buffers requests that cannot start yet. The
-/// client may be sending its whole pipeline before it reads anything, and would otherwise deadlock.
+/// If a client reads no reply bytes for this long, the connection *reads ahead*: it buffers requests that cannot start yet. Without
+/// this, a client that sends its whole pipeline before it reads any reply would deadlock.
 const READ_AHEAD_AFTER: Duration = Duration::from_millis(100);
 /// Maximum number of commands that a connection starts before it yields to other connections and to the streams between nodes.
 const COMMANDS_PER_POLL_MAX: u64 = 128;
@@ -64,7 +64,7 @@ struct Connection<'a, IO> {
     running: RunningBatches<'a>,
     replies: Replies,
     client_timeout: ClientTimeout,
-    /// Expires after `READ_AHEAD_AFTER`.
+    /// Expires when the client has read no reply bytes for `READ_AHEAD_AFTER`.
     read_ahead_timeout: ClientTimeout,
 }
 
@@ -131,17 +131,18 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.replies.encode_ready();
             self.encode_messages()?;
             self.encode_invalidations(cx)?;
+            // Let the other ready connections run before this one writes.
             if self.replies.should_defer_write(cx) {
                 self.update_accounting();
                 return Poll::Pending;
             }
-            let drained = self.replies.poll_write(self.io, cx)?.is_ready();
+            let is_output_written = self.replies.poll_write(self.io, cx)?.is_ready();
             self.update_accounting();
             if self.replies.next_number() >= yield_at_number {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if (was_backpressured && self.may_resume()) || (drained && self.has_pending_pushes()) {
+            if (was_backpressured && self.may_resume()) || (is_output_written && self.has_pending_pushes()) {
                 continue;
             }
             if self.deferred_command.is_some() && self.is_idle() {
@@ -151,7 +152,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 continue;
             }
             if self.input.state != InputState::Open {
-                let done = drained && self.replies.count() == 0 && self.deferred_command.is_none();
+                let done = is_output_written && self.replies.count() == 0 && self.deferred_command.is_none();
                 return if done { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
             if no_input && self.is_ready_to_close() {
@@ -185,8 +186,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Starts requests until none is left or the next command's sequence number reaches `yield_at_number`.
     ///
     /// A command first needs memory for its reply, and *admission* by the scheduler. For example, a command that touches all keys
-    /// is admitted only when nothing else is in flight. Until it has both, the command holds up all later commands. After that it
-    /// waits only for earlier commands on its own keys, and then for the store.
+    /// is admitted only when nothing else is in flight. A command that lacks memory or admission holds up all later commands. An
+    /// admitted command waits only for earlier commands on its own keys, and then for the store.
     fn start_requests(&mut self, yield_at_number: u64) {
         let mut now = None;
         while self.replies.next_number() < yield_at_number
@@ -255,7 +256,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         let mut reply = command.take_reply();
         if command.changes_session() {
-            // This is an `EXEC` with commands that do not use the store. They are executed now.
+            // This is an `EXEC` that includes commands which do not use the store, and may change the session. Execute those now.
             self.finish_transaction(&command, &mut reply);
         }
         self.record_metrics(&command, started, &reply);
@@ -295,6 +296,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if self.input.state == InputState::Open && self.client.is_stopped() {
             self.input.state = InputState::Ended;
         }
+        // `is_exclusive` means that the command in flight must run alone, as every blocking command must.
         if self.scheduler.is_exclusive && self.client.is_blocked() && self.io.is_read_closed() {
             self.client.mark_read_closed();
             self.input.state = InputState::Closed;

@@ -63,7 +63,7 @@ impl Replies {
         }
     }
 
-    /// Drops the replies of this command and of all later ones.
+    /// Drops the replies of command `number` and of all later commands.
     pub(super) fn drop_from(&mut self, number: u64) {
         let retained = usize::try_from(number - self.first_unanswered).unwrap_or(usize::MAX);
         let dropped = self.queue.drain(retained.min(self.queue.len())..);
@@ -85,11 +85,11 @@ impl Replies {
         }
     }
 
-    /// Whether to defer writing until every other ready connection has been served. If so, wakes this task, and returns `false` on
-    /// the next call.
+    /// Whether to defer writing until every other ready connection has been served. When it returns `true`, it also reschedules this
+    /// task. A write is deferred only once: the next call returns `false`.
     ///
-    /// A write wakes the client, and a client on the same machine may take over this CPU immediately. The other connections would
-    /// then wait while that client sends its next request.
+    /// A write wakes the client, and a client on the same machine may take over this CPU immediately. If the write were not deferred,
+    /// the other connections would wait while that client sends its next request.
     pub(super) fn should_defer_write(&mut self, cx: &Context<'_>) -> bool {
         self.is_write_deferred = !self.is_write_deferred && self.output.bytes() > 0;
         if self.is_write_deferred {

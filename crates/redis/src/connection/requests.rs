@@ -67,7 +67,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 self.finish_request();
             }
             match next {
-                // The request is incomplete. Wait for the rest if there is memory for it. Otherwise the parser discards it.
+                // The request is incomplete. Wait for the rest if there is enough memory. Otherwise the parser discards the request.
                 Ok(None) if self.admit_incomplete_request() => return None,
                 Ok(None) => {}
                 Ok(Some(Request::Command { arguments, bytes })) => {
@@ -139,6 +139,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Returns the connection's user if the command checks permissions while it runs. Scripts do, as do commands that list keys or
     /// channels.
     fn user_if_needed(&self, spec: &Spec) -> Option<Arc<User>> {
+        // `Access::All` marks commands such as KEYS, which access keys that are not among their arguments.
         let lists_names = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Pubsub);
         if lists_names || spec.group == "scripting" { self.session.user.clone() } else { None }
     }
@@ -210,14 +211,15 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             _ => {}
         }
-        // The footprint is the set of keys on which later commands of this connection wait while this command is in flight.
+        // The footprint is the set of keys that the command touches. While the command is in flight, later commands of this
+        // connection wait if they conflict with it on those keys.
         command.footprint = match &command.transaction {
             Some(transaction) if spec.id == Id::Exec => {
                 let watched = transaction.watched.lock();
                 self.scheduler.transaction_footprint(transaction.unanswered(), watched.keys().map(|(_, key)| key))
             }
-            // Later commands must not start while a blocking command waits: the node may close the connection instead of replying, and
-            // then they must not have executed.
+            // Later commands must not start while a blocking command waits. The node may close the connection instead of replying, and
+            // the client must be able to assume that the later commands were not executed.
             _ if command.plan == Plan::Blocking => KeyFootprint::All,
             _ => self.scheduler.footprint(spec, &command.arguments),
         };
@@ -234,8 +236,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let Session { database, consistency, .. } = self.session;
         for command in &mut transaction.commands {
             if command.plan == Plan::Local {
-                // These commands change settings that must apply to the following commands of the transaction. The database and
-                // the consistency are restored after the loop, because the transaction may not commit.
+                // SELECT, ANNULUS CONSISTENCY and CLIENT CACHING also run now, because their settings apply to the following commands.
+                // The database and the consistency are restored after the loop, in case the transaction does not commit.
                 if matches!(command.spec.id, Id::Select | Id::Annulus) || is_client_caching(command) {
                     self.answer_locally(command);
                 }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use tokio::time::Instant;
 
 /// Maximum number of GETs in a batch. Their values can be large, and count towards the memory limit only when the whole batch
-/// is complete.
+/// is complete, so a larger batch could exceed that limit by too much.
 const GETS_MAX: usize = 16;
 
 /// Commands that start together: a single command, several GETs, or several writes of the same kind to one key.
@@ -30,7 +30,7 @@ pub(super) struct RunningBatches<'a> {
     /// A batch that started while no other was running. It is polled directly with the connection's waker. This is the common
     /// case, because most clients wait for each reply before sending the next request.
     single: Option<BoxFuture<'a, Batch>>,
-    /// The further batches of a pipeline, each with its own waker.
+    /// The batches that started while another was running, as in a pipeline. Each has its own waker.
     others: FuturesUnordered<BoxFuture<'a, Batch>>,
 }
 
@@ -39,8 +39,8 @@ impl<'a> RunningBatches<'a> {
         Self { server, client, scheduled: VecDeque::new(), single: None, others: FuturesUnordered::new() }
     }
 
-    /// Schedules commands as one batch. GETs join the first scheduled batch instead, if it consists of GETs with the same
-    /// `scope` (connection settings, such as the database) and is not full.
+    /// Schedules commands for the next `poll_next`. GETs join the first scheduled batch if that batch is not full and consists of GETs
+    /// with the same `scope` (connection settings, such as the database). Otherwise the commands form a new batch.
     pub(super) fn start(&mut self, mut commands: Vec<Command>, started: Instant) {
         let is_get = commands[0].spec.id == Id::Get;
         match self.scheduled.front_mut().filter(|gets| is_get && gets.commands[0].spec.id == Id::Get) {

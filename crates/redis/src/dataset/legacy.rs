@@ -1,6 +1,6 @@
 //! Keeps a backup from missing a value that moves between hash slots while the backup runs. The backup stores such a value under its
-//! source key. It may also contain the value in the destination slot, which is not checked. Each slot is therefore complete on its
-//! own, and its files are standard RDB files.
+//! source key, without checking the destination slot, so the backup may contain the value twice. In return, the backup of each slot
+//! is complete on its own, and consists of standard RDB files.
 //!
 //! A *transfer* executes a command such as `RENAME`, `LMOVE` or `SMOVE` across slots. It first *takes* the value: it moves the value
 //! from the source key to a hidden key in the same slot, and writes an *intent*, a record of the command.
@@ -30,7 +30,7 @@ pub struct MovedValues {
     backup_number: Option<u64>,
     /// The origin of each taken value, by the hidden key that holds the value.
     origins: HashMap<Bytes, Origin>,
-    /// The source keys that have no value.
+    /// The source keys that have no value. Each source is listed until it is marked as occupied or gets a taken value back.
     vacant_sources: BTreeSet<Bytes>,
     /// The elements still to be returned, by source key and data type.
     elements: BTreeMap<(Bytes, Kind), Vec<Element>>,
@@ -39,7 +39,7 @@ pub struct MovedValues {
 /// An element of a list or set, with its origin.
 type Element = (Origin, Bytes);
 
-/// The order in which objects are converted to RDB items: descending, so `Element` comes before `Key`.
+/// Determines when an object is converted to an RDB item. The greater variant, `Element`, is converted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConversionOrder {
     /// A whole key, converted after all elements.
@@ -49,8 +49,9 @@ pub enum ConversionOrder {
 }
 
 impl MovedValues {
-    /// Starts tracking for the backup with this [number](crate::BackupRegistry). A finished transfer retains its hidden key for the
-    /// numbered backups that were running. Without a number, only the values of in-flight transfers are returned to their sources.
+    /// Starts tracking for the backup with this [number](crate::BackupRegistry). When a transfer finishes, the nodes retain its hidden
+    /// key for the registered backups that are running. A backup without a number is not registered, so it recovers only the values
+    /// of in-flight transfers.
     #[must_use]
     pub fn new(backup_number: Option<u64>) -> Self {
         Self { backup_number, origins: HashMap::new(), vacant_sources: BTreeSet::new(), elements: BTreeMap::new() }
@@ -119,7 +120,8 @@ impl MovedValues {
         Some(item)
     }
 
-    /// Returns the next list or set of taken elements whose source key no longer holds a collection of that type.
+    /// Returns a new list or set made of taken elements that could not be merged, because their source key no longer holds a
+    /// collection of that type. Returns `None` when no such elements remain.
     pub fn next_unmerged(&mut self) -> Option<Item> {
         let ((_, kind), elements) = self.elements.pop_first()?;
         let (database, key) = self.destination(&elements.first()?.0);

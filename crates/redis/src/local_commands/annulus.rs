@@ -26,7 +26,8 @@ pub(crate) fn answer(server: &Server, session: &mut Session, arguments: &[Bytes]
 
 /// `CONSISTENCY [DEFAULT | r w STRICT | r w SLOPPY]`: sets the connection's quorums or, without options, returns them.
 ///
-/// `SLOPPY` only clears `strict`, so that the cluster's setting applies. It is therefore reported as `default`.
+/// `SLOPPY` does not force sloppy quorums. It only undoes `STRICT`, so that the cluster's setting applies. This mode is therefore
+/// reported as `default`.
 fn consistency(session: &mut Session, options: &[Bytes]) -> Result<Reply, CommandError> {
     session.consistency = match options {
         [] => {
@@ -84,15 +85,15 @@ fn describe_ring(server: &Server) -> Result<Reply, CommandError> {
     ]))
 }
 
-/// `WHERE key`: returns the key's token (its position on the ring), hash slot, partition, replicas and fallbacks.
+/// `WHERE key`: returns the key's token (its position on the ring), hash slot, partition (token range), replicas and fallbacks.
 fn locate(server: &Server, key: &Bytes) -> Result<Reply, CommandError> {
     let view = server.store.ring().ok_or(RequestError::NoRing)?;
     let token = view.token(key);
     let partition = view.partition(token);
     let placement = view.placement(partition);
     let preference = placement.map(|placement| placement.preference.clone()).unwrap_or_default();
-    // While the partition moves, it has a second list of replicas: first the new list, which is copying the data, and after the
-    // switch the old list.
+    // While the partition moves to other nodes, it has a second list of replicas. At first, that list has the new replicas, which
+    // are copying the data. Once they have taken over, it has the old replicas.
     let pending = placement.and_then(|placement| placement.pending.as_ref()).map(|pending| pending.list.clone());
     Ok(Reply::Map(vec![
         (Reply::Word("token"), Reply::Text(format!("{:016x}", token.0))),

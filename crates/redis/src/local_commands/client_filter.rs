@@ -5,8 +5,8 @@ use crate::protocol::parse::integer;
 use crate::state::clients::Client;
 use bytes::Bytes;
 
-/// Conditions that a connection must meet. A field that is `None` matches any connection, except that `skip_me` then has the
-/// command's default.
+/// Conditions that a connection must meet. A condition that is `None` matches any connection. The exception is `skip_me`, for
+/// which `None` means the command's default.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClientFilter {
     ids: Option<Vec<u64>>,

@@ -5,7 +5,7 @@
 //! replicas. A cluster client therefore sends each key directly to a node that stores it. Any node still serves any key, so a client
 //! with a stale topology gets correct results, and never receives a `MOVED`.
 //!
-//! A member's Redis node ID is derived from its *incarnation*, the UUID of its data directory's contents.
+//! A member's Redis node ID is derived from its *incarnation*, the UUID that identifies its data directory.
 
 use crate::catalogue::help;
 use crate::config::ClientTls;
@@ -29,7 +29,8 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
     if matches!(subcommand.as_slice(), b"slots" | b"shards" | b"nodes")
         && let Some(remote) = client.endpoints.remote
     {
-        // Remember that this is a cluster client. Such a client computes cluster-wide totals by adding up the replies of all nodes.
+        // Remember that this is a cluster client. Such a client combines the replies of all nodes itself, so commands such as
+        // `CLIENT LIST` must send it only this node's share.
         server.broker.record_cluster_client(remote.ip());
     }
     let ring = || server.store.ring().ok_or(RequestError::NoRing);
@@ -48,7 +49,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
         (b"keyslot", [key]) => Ok(Reply::Integer(i64::from(slot(key)))),
         // Each master has its own shard, so the node ID also serves as the shard ID.
         (b"myshardid", []) => Ok(Reply::Text(node_id(server.store.overview().incarnation))),
-        // No member has replicas here, to be consistent with `CLUSTER NODES`, which lists all members as masters.
+        // The reply is empty for every member, to match `CLUSTER NODES`, which lists all members as masters.
         (b"replicas" | b"slaves", [id]) => {
             let is_member =
                 ring()?.ring().members.iter().any(|member| node_id(member.incarnation).as_bytes() == id);

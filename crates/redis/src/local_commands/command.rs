@@ -1,6 +1,6 @@
 //! `COMMAND`: the command table, which clients read to find the keys of a command.
 //!
-//! A [`Spec`] is one row of that table. `Reply::Word` and `Reply::Text` are both bulk strings, of constant and of computed text.
+//! A [`Spec`] is one row of that table. `Reply::Word` is a constant bulk string, and `Reply::Text` is a computed bulk string.
 
 use crate::catalogue::categories::categories;
 use crate::catalogue::keys::{Extent, KeySpec};
@@ -149,6 +149,7 @@ fn flags(spec: &Spec) -> Vec<&'static str> {
     let mut flags = match spec.access {
         _ if spec.group == "pubsub" && spec.id != Id::Pubsub => vec!["pubsub", "loading", "stale"],
         Access::None => vec!["loading", "stale"],
+        // `All` means that the command accesses keys that are not among its arguments.
         Access::All if spec.is_flush() => vec!["write"],
         Access::Read | Access::All => vec!["readonly"],
         Access::Write => vec!["write"],
@@ -182,14 +183,14 @@ fn key_specification(keys: &KeySpec) -> Reply {
     let step = (text("keystep"), Reply::count(step));
     let search = |kind, fields| Reply::Map(vec![(text("type"), text(kind)), (text("spec"), Reply::Map(fields))]);
     let index = |index| search("index", vec![(text("index"), Reply::count(index))]);
+    // `last_key` is relative to the first key or, if negative, to the end. With `limit` n, only the first 1/n of the remaining
+    // arguments are keys.
     let range = |last_key, limit, step| {
         search(
             "range",
             vec![(text("lastkey"), Reply::Integer(last_key)), step, (text("limit"), Reply::Integer(limit))],
         )
     };
-    // `last_key` is relative to the first key or, if negative, to the end. With `limit` n, only the first 1/n of the remaining
-    // arguments are keys.
     let no_limit = 0;
     let (begin, find) = match extent {
         Extent::One => (index(first), range(0, no_limit, step)),

@@ -141,8 +141,8 @@ fn refusal_message(refusal: &Refusal) -> String {
 
 /// Returns the error reply for a store error.
 ///
-/// The prefix determines how standard clients react. A client with retries enabled retries LOADING, CLUSTERDOWN and TRYAGAIN after
-/// a backoff, and passes other errors to the application. OVERLOADED and UNCERTAIN are deliberately not Redis prefixes, so clients
+/// The prefix determines how standard clients react. If so configured, a client retries LOADING, CLUSTERDOWN and TRYAGAIN after
+/// a backoff. It passes other errors to the application. OVERLOADED and UNCERTAIN are deliberately not Redis prefixes, so clients
 /// do not retry them. Retrying OVERLOADED would add to the load. Retrying UNCERTAIN could apply an increment twice.
 fn request_error_message(error: &RequestError) -> String {
     match error {

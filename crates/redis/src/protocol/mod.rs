@@ -14,6 +14,7 @@ pub use request::{encode_request, write_request};
 /// The reply tells the sidecar not to fail over to another node.
 pub const KILLED: &[u8] = b"-KILLED\r\n";
 
-/// The Redis version whose commands and replies Annulus follows and reports. Clients enable features by version. An older
-/// version than 7.4 would disable client-side caching in some clients. Version 8.0 would make them expect modules and vector sets.
+/// The Redis version whose commands and replies Annulus follows and reports. Clients enable features by version. If Annulus
+/// reported less than 7.4, some clients would disable client-side caching. If it reported 8.0, clients would expect modules and
+/// vector sets.
 pub(crate) const REDIS_VERSION: &str = "7.4.5";

@@ -26,8 +26,8 @@ const RETAINED_ARGUMENTS_MAX: usize = 256;
 
 /// Maximum number of arguments of a request before authentication, as in Redis.
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
-/// Maximum size of a request before authentication, in bytes. Redis allows 16 KiB per argument, which is too much for 10,000
-/// connections.
+/// Maximum size of a request before authentication, in bytes. Redis allows 16 KiB per argument, which would let 10,000
+/// unauthenticated connections use too much memory.
 const UNAUTHENTICATED_BYTES_MAX: usize = 4 << 10;
 
 /// A parsed request.
@@ -47,7 +47,7 @@ pub(crate) enum Request {
 /// Which limit a request exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Oversize {
-    /// An argument is longer than the maximum key and value lengths.
+    /// An argument is longer than both the maximum key length and the maximum value length.
     #[error("ERR value too large ({bytes} bytes, limit {bytes_max})")]
     Argument {
         /// Its length.
@@ -107,7 +107,7 @@ pub(crate) struct RequestParser {
     limits: ParserLimits,
     /// Everything in the buffer before this offset has been parsed.
     position: usize,
-    /// The search for the next line ending resumes at this offset. There is none between `position` and here.
+    /// The search for the next line ending resumes at this offset. The bytes from `position` to here contain no line ending.
     searched: usize,
     /// Number of arguments of the current request that are still to come.
     arguments_left: usize,

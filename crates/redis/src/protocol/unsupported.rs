@@ -17,7 +17,7 @@ struct Family {
     reason: &'static str,
 }
 
-/// The reason for rejecting `MSETEX` with `NX` or `XX`.
+/// The reason for rejecting `MSETEX` with `NX`, `XX` or `GET`.
 pub(crate) const MULTI_KEY_CONDITION: &str =
     "NX, XX and GET are not supported, because the keys are written independently; use a script instead";
 

@@ -11,7 +11,7 @@ use std::io::{Read, Write};
 pub struct ConversionStats {
     /// Number of keys that the commands restore.
     pub keys: u64,
-    /// Number of restored keys in which some fields or members had their own TTL, which Annulus cannot store for that type.
+    /// Number of restored keys whose fields or members lost their own TTLs, because Annulus has no such TTLs for the key's type.
     pub lost_expiries: u64,
     /// Number of keys that were skipped because they had expired.
     pub expired: u64,
@@ -26,7 +26,7 @@ pub struct ConversionStats {
 /// libraries.
 ///
 /// # Errors
-/// Returns an [`RdbError`] if the conversion fails. The commands written until then are complete.
+/// Returns an [`RdbError`] if the conversion fails. The output then ends with a whole command, unless writing it has failed.
 pub fn convert(
     input: impl Read,
     mut output: impl Write,
@@ -80,7 +80,7 @@ pub(crate) fn restore_command(
     expires_at_ms: Option<u64>,
     replace: bool,
 ) -> Vec<Bytes> {
-    // To RESTORE, 0 means no expiry.
+    // For RESTORE, an expiry time of 0 means that the key never expires.
     let expiry = Bytes::from(expires_at_ms.unwrap_or(0).to_string());
     let mut command = vec![Bytes::from("RESTORE"), key.clone(), expiry, dump(value), Bytes::from("ABSTTL")];
     command.extend(replace.then(|| Bytes::from("REPLACE")));

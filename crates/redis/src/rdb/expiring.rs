@@ -14,8 +14,8 @@ use std::io::Read;
 #[derive(Debug, PartialEq)]
 pub(super) struct Decoded {
     pub(super) value: Value,
-    /// The set members that expire, each with its expiry time in milliseconds since 1970. The time of a hash field is in its
-    /// [`Field`] instead. KeyDB stores the times of both members and fields after the value, and the file reader adds them here.
+    /// The set members that expire, each with its expiry time in milliseconds since 1970. The expiry time of a hash field is
+    /// normally in its [`Field`]. For a KeyDB file, however, the file reader adds the expiry times of both members and fields here.
     pub(super) member_expiries: Vec<(Bytes, u64)>,
 }
 
@@ -65,10 +65,10 @@ fn field(name: Bytes, value: Bytes, at_ms: u64) -> Field {
     Field { name, value, expires_at_ms: Some(at_ms).filter(|&at_ms| at_ms > 0) }
 }
 
-/// Reads Redis's encodings, which store the fields individually or in a listpack. They start with the earliest expiry time, except
-/// for the `PRE_GA` types of the Redis 7.4 release candidates.
+/// Reads Redis's encodings, which store the fields individually or in a listpack. A header holds the earliest expiry time of any
+/// field. The `PRE_GA` types, which the Redis 7.4 release candidates wrote, have no such header.
 fn read_redis_fields<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Vec<Field>, RdbError> {
-    // The `PRE_GA` types store absolute times. A base of 1 makes `at_ms` equal to `offset_ms` below.
+    // The `PRE_GA` types store absolute times instead of offsets. With `earliest_ms` = 1, the formula below leaves them unchanged.
     let earliest_ms = if kind >= REDIS_HASH { input.u64_le()? } else { 1 };
     if matches!(kind, REDIS_LISTPACK_HASH_PRE_GA | REDIS_LISTPACK_HASH) {
         let elements = listpack(input.string()?)?;
@@ -78,7 +78,7 @@ fn read_redis_fields<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Vec<Fie
             .collect();
     }
     input.repeated(|input| {
-        // The file stores `at_ms - earliest_ms + 1`, because 0 means that the field never expires.
+        // The file stores `at_ms - earliest_ms + 1`. The 1 is added because 0 is reserved for a field that never expires.
         let offset_ms = input.length()?;
         let at_ms = if offset_ms == 0 { 0 } else { earliest_ms.saturating_add(offset_ms - 1) };
         Ok(field(input.string()?, input.string()?, at_ms))

@@ -127,7 +127,8 @@ impl<R: Read> File<R> {
         }
     }
 
-    /// Consumes a record that is not a key. Only function libraries are kept. `Reader::length` reads any variable-length integer.
+    /// Consumes a record that is not a key. Only function libraries are kept. `Reader::length` reads any variable-length
+    /// integer, not only lengths.
     fn skip_record(&mut self, opcode: u8) -> Result<(), RdbError> {
         let input = &mut self.input;
         match opcode {
@@ -147,7 +148,7 @@ impl<R: Read> File<R> {
                     input.length()?;
                 }
             }
-            // Redis uses it for the metadata that modules attach to a key.
+            // Redis uses the same opcode for the metadata that modules attach to a key.
             METADATA => foreign::skip_metadata(input)?,
             SLOT_INFO => drop((input.length()?, input.length()?, input.length()?)),
             LIBRARY => self.libraries.push(input.string()?),
@@ -169,7 +170,8 @@ impl<R: Read> File<R> {
             Err(error) => return Err(error),
             Ok(Decoded { mut value, mut member_expiries }) => {
                 self.next = Some(self.read_keydb_expiries(&mut member_expiries));
-                // Remove what has already expired. Members that would expire later are kept, and counted as lost expiries.
+                // Remove the fields and members that have expired. Only hash fields can keep a future expiry time, and only from data
+                // level 3. Both calls return the number of future expiry times that they drop.
                 self.lost_expiries = value.expire(member_expiries, self.now_ms);
                 if self.level < DATA_LEVEL_3 {
                     self.lost_expiries += value.persist_fields();
@@ -179,7 +181,7 @@ impl<R: Read> File<R> {
                     members.iter_mut().filter(|(_, score)| score.is_nan()).for_each(|(_, score)| *score = 0.0);
                 }
                 if value.is_empty_collection() {
-                    // All of its members have expired, so the key itself has expired.
+                    // All members of the collection have expired, so the key itself has expired.
                     expires_at_ms = Some(0);
                 }
                 Ok(value)

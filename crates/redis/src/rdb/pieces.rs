@@ -46,7 +46,7 @@ impl Piece {
         output.put_slice(&encoded[1..]);
     }
 
-    /// Adds a function library, whose name must be unique in the file. Only Redis 7 and later can read such a file.
+    /// Adds a function library, whose name must be unique in the file. Only Redis 7 and later can read a file with libraries.
     pub fn push_library(&mut self, code: &[u8]) {
         put_library(&mut self.bytes, code);
     }

@@ -156,8 +156,8 @@ fn decompress(mut input: &[u8], length: u64) -> Result<Bytes, RdbError> {
             input = rest;
             continue;
         }
-        // A back-reference. The top 3 bits of `control` are its length minus 2. If they are all set, the next byte adds to the
-        // length. The low 5 bits and one more byte are its distance minus 1.
+        // A back-reference. The top 3 bits of `control` hold the length minus 2. If all 3 are set, the next byte is added to the
+        // length. The low 5 bits of `control`, followed by one more byte, hold the distance minus 1.
         let mut count = usize::from(control >> 5) + 2;
         if count == 9 {
             let (&more, rest) = input.split_first().ok_or(CORRUPT)?;

@@ -21,13 +21,13 @@ const SAME_NAMES: i64 = 2;
 /// Maximum number of entries to write to one listpack.
 const ENTRIES_MAX: usize = 100;
 
-/// The first RDB type with the ID of the first entry, the highest deleted ID, and the counters of added and read entries.
+/// The RDB type that introduced the ID of the first entry, the highest deleted ID, and the counters of added and read entries.
 const TYPE_WITH_COUNTERS: u8 = 19;
-/// The first RDB type with the active time of each consumer.
+/// The RDB type that introduced the active time of each consumer.
 const TYPE_WITH_ACTIVE_TIME: u8 = 21;
-/// The first RDB type with the state of idempotent producers.
+/// The RDB type that introduced the state of idempotent producers.
 const TYPE_WITH_PRODUCERS: u8 = 26;
-/// The first RDB type with the pending entries that consumers have released.
+/// The RDB type that introduced the list of pending entries that consumers have released.
 const TYPE_WITH_RELEASED_ENTRIES: u8 = 27;
 /// Size of an entry ID in its fixed-length encoding.
 const RAW_ID_BYTES: u64 = 16;
@@ -35,8 +35,8 @@ const RAW_ID_BYTES: u64 = 16;
 /// Reads a stream in any of its encodings. Each newer encoding appends fields to the sections of the previous one.
 pub(super) fn read<R: Read>(input: &mut Reader<R>, rdb_type: u8) -> Result<Stream, RdbError> {
     let entries = input.repeated(|input| decode_entries(input.string()?, input.string()?))?.concat();
-    // The stream's length, which stands in for the number of added entries in the oldest encoding. Release candidates of Redis 5
-    // could write a length that differs from the number of entries.
+    // The oldest encoding has no counter of added entries, so start with the stream's stored length. Use the actual number of entries
+    // if it is higher, because release candidates of Redis 5 could store a wrong length.
     let mut added = input.length()?.max(entries.len() as u64);
     let (last, mut max_deleted) = (read_id(input)?, EntryId::MIN);
     if rdb_type >= TYPE_WITH_COUNTERS {

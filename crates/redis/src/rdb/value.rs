@@ -36,7 +36,7 @@ const SET_LISTPACK: u8 = 20;
 /// After [`RdbError::Unsupported`], the value has been skipped and reading can continue.
 pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<Decoded, RdbError> {
     let value = match kind {
-        // Only a HyperLogLog is converted, because Annulus has its own format for it.
+        // `from_redis_format` converts a HyperLogLog to Annulus's own format, and returns other strings unchanged.
         STRING => Value::String(from_redis_format(input.string()?)),
         LIST => Value::List(input.repeated(Reader::string)?),
         SET => Value::Set(input.repeated(Reader::string)?),
@@ -55,7 +55,7 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Re
         ZSET_LISTPACK => Value::SortedSet(scores(listpack(input.string()?)?)?),
         LIST_QUICKLIST_2 => Value::List(input.repeated(quicklist_node)?.concat()),
         SET_LISTPACK => Value::Set(listpack(input.string()?)?),
-        // The numbers are later versions of the stream encoding.
+        // The types 19, 21, 26 and 27 are later versions of the stream encoding.
         STREAM_LISTPACKS | 19 | 21 | 26 | 27 => Value::Stream(stream::read(input, kind)?),
         _ => {
             // Either a hash or set with expiring elements, or a foreign type: one that only other servers can store.
@@ -118,7 +118,7 @@ pub(super) fn put_value(output: &mut BytesMut, value: &Value) {
     match value {
         Value::String(string) => {
             output.put_u8(STRING);
-            // Only a HyperLogLog is converted.
+            // `to_redis_format` converts a HyperLogLog, and returns other strings unchanged.
             put_string(output, &to_redis_format(string));
         }
         Value::List(elements) => put_strings(output, LIST, elements),

@@ -4,9 +4,9 @@
 //! SHA-1. All of these keys are in one hash slot, so that they change atomically. Each FCALL reads the index from a majority, as a
 //! transaction does, so it never executes code that was replaced before the FCALL arrived.
 //!
-//! A cluster client sends a command such as FUNCTION LOAD to every master. In Annulus, the first node applies it for the whole
-//! cluster, and the other nodes must then reply with success instead of "already exists". A short-lived *marker* key in the same
-//! slot therefore records that this exact command was executed, and on which node.
+//! A cluster client sends a command such as FUNCTION LOAD to every master. In Annulus, the first node that receives the command
+//! applies it for the whole cluster. The other nodes must then reply with success instead of "already exists". A short-lived *marker*
+//! key in the index's slot therefore records that this exact command was executed, and on which node.
 
 use super::libraries::{Library, find, has_library, parse_name, put};
 use super::lua::{keys_end, sha1_hex};
@@ -120,7 +120,7 @@ impl Libraries {
         Ok(all.map(|all| Arc::new(Self { index_hash, all })))
     }
 
-    /// Returns the library with this SHA-1. It is read from the store unless `self` has it.
+    /// Returns the library with this SHA-1, or `None` if it has been deleted. It is read from the store unless `self` has it.
     async fn library(&self, store: &dyn KeyValue, sha: &str) -> Result<Option<Arc<Library>>, CommandError> {
         if let Some(library) = self.all.iter().find(|library| library.sha == sha && library.is_loaded()) {
             return Ok(Some(library.clone()));
@@ -182,8 +182,8 @@ impl Functions {
         cached.failure.clone().map_or_else(|| Ok(cached.libraries.clone()), Err)
     }
 
-    /// Changes the libraries atomically. `command` is the client's command, if any. If `change` fails, but another node has
-    /// recently executed `command`, the result is success.
+    /// Changes the libraries atomically. `command` is the client's command, if any, and is recorded in a marker. An error from the
+    /// `change` closure is ignored if another node has recently executed `command`.
     async fn change(
         &self,
         store: &dyn KeyValue,
@@ -430,7 +430,7 @@ mod tests {
     use crate::transaction::snapshot_store::SnapshotStore;
     use std::collections::HashMap;
 
-    /// The call may be executed by a node of an earlier release, which does not support FCALL.
+    /// The translation is needed because a node of an earlier release, which does not support FCALL, may execute the call.
     #[test]
     fn fcall_is_translated_to_eval() {
         let code = Bytes::from("#!lua name=mine\nredis.register_function('f', function() end)");

@@ -53,7 +53,8 @@ impl Library {
     }
 
     /// Loads a library that another node has already accepted. If loading fails here, for example because this node is too busy,
-    /// returns the library without functions. The other libraries then still work, and the failed library can be replaced or deleted.
+    /// returns a library with no functions instead of an error. The other libraries therefore still work, and the failed library can
+    /// be replaced or deleted.
     pub(crate) fn load_stored(code: &Bytes) -> Result<Self, CommandError> {
         let name = parse_name(code)?;
         Ok(Self::load(code).unwrap_or_else(|error| {

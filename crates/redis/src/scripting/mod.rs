@@ -1,5 +1,5 @@
-//! Lua scripts and functions. `lua` is the interpreter. `scripts` implements the command SCRIPT, and `functions` the command
-//! FUNCTION. `libraries` loads a function library by running its code.
+//! Lua scripts and functions. `lua` is the interpreter. `scripts` and `functions` implement the commands SCRIPT and FUNCTION.
+//! `libraries` loads a function library by running its code.
 
 pub(crate) mod functions;
 mod libraries;

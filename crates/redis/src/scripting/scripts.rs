@@ -103,14 +103,14 @@ pub(crate) fn scripts_database(store: &dyn KeyValue) -> Store<'_> {
     Store::for_database(store, Database::SCRIPTS)
 }
 
-/// Returns the key of the set that lists this SHA-1 for SCRIPT FLUSH. The first two hexadecimal digits select one of 256 sets.
-/// A single set would be too small, because at data level 1 a set holds only about 15,000 members.
+/// Returns the key of the index set for this SHA-1. Index sets list the stored scripts, so that SCRIPT FLUSH can find them. There
+/// are 256, selected by the first two hexadecimal digits, because at data level 1 a single set holds only about 15,000 members.
 fn index_key(sha: &str) -> Bytes {
     Bytes::from(format!("loaded:{sha:.2}"))
 }
 
-/// Translates EVALSHA and FCALL to the equivalent EVAL, and GEOADD to ZADD, which nodes of every release support. Returns other
-/// commands unchanged. For EVAL, also caches the script.
+/// Translates EVALSHA and FCALL to the equivalent EVAL. Also translates GEOADD to ZADD, because nodes of every release support ZADD.
+/// Returns other commands unchanged. For EVAL, caches the script.
 pub(crate) async fn translate(
     scripts: &Scripts,
     store: &dyn KeyValue,
@@ -150,7 +150,7 @@ pub(crate) async fn execute(
             super::lua::check(text)?;
             let sha = sha1_hex(text);
             let store = scripts_database(store);
-            // Add the SHA-1 to its set first, so that SCRIPT FLUSH can find every stored script.
+            // Add the SHA-1 to its index set first, so that SCRIPT FLUSH can find every stored script.
             store.change(&index_key(&sha), Change::AddMembers(vec![Bytes::from(sha.clone())])).await?;
             let expires_at_ms = None;
             store.overwrite(Bytes::from(sha.clone()), text.clone(), expires_at_ms).await?;

@@ -53,7 +53,7 @@ pub(crate) struct Client {
     pub(crate) summary: Mutex<SessionSummary>,
     /// Memory usage and traffic.
     pub(crate) stats: ClientStats,
-    /// Unblocks the command that is blocked, such as `BLPOP`. One sender is enough: a blocked command is the only one in flight.
+    /// Unblocks the blocked command, such as `BLPOP`. One sender is enough, because no other command is in flight meanwhile.
     blocked: Mutex<Option<oneshot::Sender<Unblock>>>,
     /// Whether the connection must stop reading requests, answer those that it has read, and close.
     stop: AtomicBool,
@@ -207,8 +207,8 @@ impl Clients {
         clients
     }
 
-    /// Makes each connection close once all its requests are answered. This interrupts no request of a client that waits for each
-    /// reply before it sends the next request.
+    /// Makes each connection close once all its requests are answered. For a client that does not pipeline, the connection closes
+    /// between two requests.
     pub(crate) fn close_all_after_reply(&self) {
         self.all().iter().for_each(|client| client.closes_after_reply.store(true, SeqCst));
     }

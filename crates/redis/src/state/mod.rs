@@ -1,4 +1,7 @@
 //! The server's state, both shared and per connection.
+//!
+//! `slots` presents the ring as a Redis Cluster. `home_slots` chooses the hash slot whose leader executes a cross-slot transaction.
+//! `monitors`, `multi` and `tracking` hold the state of `MONITOR`, `MULTI` and `CLIENT TRACKING`.
 
 pub(crate) mod clients;
 pub(crate) mod command;

@@ -49,7 +49,7 @@ pub(crate) struct Server {
     pub(crate) errors: ErrorCounts,
     /// Subscriptions of the clients of this node.
     pub(crate) broker: Arc<Broker>,
-    /// The memory that all clients hold, including those of other front ends.
+    /// The memory that all clients hold, including clients that use other protocols, such as gRPC.
     pub(crate) memory: Arc<Memory>,
     /// Limits the number of concurrent commands that scan the ring, such as SCAN, because each reads a lot of data.
     pub(crate) scan_permits: Semaphore,
@@ -64,7 +64,7 @@ pub(crate) struct Server {
 impl Server {
     /// Returns how transactions over several hash slots execute: atomically, one slot at a time (`Batch`), or not at all.
     ///
-    /// Atomicity requires `DATA_LEVEL_ATOMIC` (5). It is the default only in a ring that was created at that level or a later one.
+    /// Atomicity requires `DATA_LEVEL_ATOMIC` (5). `Atomic` is the default only in a ring that was created at level 5 or higher.
     pub(crate) fn cross_slot_transactions(&self) -> CrossSlotTransactions {
         let was_created_atomic =
             || self.store.ring().is_some_and(|view| view.ring().created_at_level >= Some(DATA_LEVEL_ATOMIC));
@@ -88,7 +88,7 @@ impl Server {
     }
 
     /// Closes the connections of users that were removed or disabled, or whose password or permissions changed. This runs
-    /// periodically, because a client may have logged in just before a change.
+    /// periodically. A single check at the time of the change could miss a client whose login is still in progress.
     pub(crate) fn disconnect_revoked(&self) {
         for client in self.clients.stop_revoked(self.acl.revocation_check()) {
             let user = client.user();

@@ -13,7 +13,7 @@ use uuid::Uuid;
 /// Caches the reply to `CLUSTER SLOTS`, because clients request it on every connect.
 #[derive(Debug, Default)]
 pub(crate) struct SlotsCache {
-    /// The ring epoch and the names of the unreachable members, followed by the reply that was built for them.
+    /// The ring's epoch (version), the names of the unreachable members, and the reply that was built from these two inputs.
     cached: Mutex<Option<(u64, Vec<String>, Bytes)>>,
 }
 
@@ -42,7 +42,8 @@ pub(crate) struct SlotRange {
 
 /// Returns the slot ranges, each with its reachable replicas, or with all its replicas if none is reachable.
 pub(crate) fn slot_ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRange> {
-    let slots_per_partition = u32::from(SLOTS) / view.count().get();
+    let partition_count = view.count().get();
+    let slots_per_partition = u32::from(SLOTS) / partition_count;
     let reachable =
         |index: &MemberIndex| view.member(*index).is_some_and(|member| !unreachable.contains(&member.name));
     let mut ranges: Vec<SlotRange> = Vec::new();
@@ -64,7 +65,8 @@ fn slots_reply(view: &RingView, unreachable: &[String]) -> Reply {
     let node = |member: &Member| {
         let (host, port) = host_and_port(&member.client_address);
         let (host, id) = (Reply::Text(host.to_owned()), Reply::Text(node_id(member.incarnation)));
-        Reply::Array(vec![host, Reply::Integer(port.into()), id, Reply::Array(Vec::new())])
+        let no_metadata = Reply::Array(Vec::new());
+        Reply::Array(vec![host, Reply::Integer(port.into()), id, no_metadata])
     };
     let range = |range: SlotRange| {
         let bounds = [range.first, range.last].map(|slot| Reply::Integer(slot.into()));

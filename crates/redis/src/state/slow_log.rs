@@ -12,11 +12,11 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-/// The default threshold for logging a command in microseconds, as in Redis.
+/// By default, a command is logged if it takes at least this many microseconds, as in Redis.
 const DEFAULT_THRESHOLD_MICROS: i64 = 10_000;
 /// The default maximum number of entries, as in Redis.
 const DEFAULT_ENTRIES: usize = 128;
-/// The highest value to which the maximum number of entries can be set.
+/// The highest permitted value of the setting `slowlog-max-len`, the maximum number of entries.
 const ENTRIES_MAX: i64 = 10_000;
 
 /// The number of entries that `SLOWLOG GET` returns without a count, as in Redis.

@@ -25,8 +25,8 @@ pub(crate) struct Subscriptions {
     patterns: BTreeSet<Bytes>,
     shard_channels: BTreeSet<Bytes>,
     bytes: usize,
-    /// One more than the sequence number of the last command that changed the subscriptions. Messages are held back until every
-    /// command with a lower number has been answered, so that no message precedes the confirmation of its subscription.
+    /// One more than the sequence number of the last command that changed the subscriptions. Messages are held back until that
+    /// command and all commands before it have been answered, so that no message precedes the confirmation of its subscription.
     pub(crate) confirmed_from: u64,
 }
 
@@ -115,8 +115,8 @@ pub(crate) fn update_subscriptions(
 ) -> Result<Reply, CommandError> {
     let Some((subscription, subscribes, word)) = subscription_change(id) else { return Err(CommandError::Syntax) };
     let (broker, size) = (&server.broker, |name: &Bytes| name.len() + SUBSCRIPTION_BYTES);
-    // `client_bytes_max` is the memory limit of all clients together. A quarter of it is small enough that subscriptions alone do
-    // not get a connection evicted.
+    // `client_bytes_max` is the memory limit of all clients together. Subscribers may be evicted once all subscriptions exceed a
+    // quarter of that limit, so do not let a single connection exceed the quarter.
     let bytes_max = server.store.limits().client_bytes_max / 4;
     if subscribes && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
         let text = format!("ERR too many subscriptions: the limit is {bytes_max} bytes per connection");

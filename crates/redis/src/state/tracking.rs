@@ -1,10 +1,11 @@
 //! `CLIENT TRACKING`, for clients that cache what they read.
 //!
 //! No node sees every change of a key, so a key is invalidated at most [`CACHE_TTL`] after it was read, even if it has not changed.
-//! Redis also invalidates unchanged keys when its tracking table is full. A key that the client writes is invalidated immediately.
+//! Clients must tolerate this, because Redis also invalidates unchanged keys when its tracking table is full. A key that the client
+//! writes is invalidated immediately.
 //!
 //! With `BCAST`, this node does not know which keys the client caches, so replicas report all changed keys to this node. Nodes of
-//! older versions do not report changes. While such a node is up, the client's whole cache is invalidated every [`CACHE_TTL`].
+//! older versions do not report changes. While an older node is up, the client's whole cache is invalidated every [`CACHE_TTL`].
 
 use crate::broker::{Delivery, Mailbox};
 use crate::catalogue::table::Access;
@@ -19,7 +20,7 @@ use tokio::time::{Sleep, sleep};
 
 /// How long a client may cache a key before it is invalidated.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-/// Maximum number of keys in one invalidation message for changes by other clients.
+/// Maximum number of keys in one invalidation message for the changes that replicas report (`BCAST`).
 const INVALIDATION_KEYS_MAX: usize = 1000;
 /// When this many keys are tracked, they are invalidated immediately.
 const KEYS_MAX: usize = 10_000;
@@ -69,7 +70,7 @@ pub(crate) struct Tracking {
     pub(crate) caching_choice: Option<bool>,
     /// Keys of the commands in flight, in order, each with its command's sequence number on this connection.
     in_flight: VecDeque<(u64, Access, Bytes)>,
-    /// Keys whose values the client has been sent, and caches.
+    /// Keys that the client caches. A key is added once the command that read it has been answered.
     cached: HashSet<Bytes>,
     /// Fires when the cached keys are due for invalidation.
     timer: Option<Pin<Box<Sleep>>>,

@@ -58,10 +58,11 @@ pub(crate) fn execute_command(
         }
         // Only `ANNULUS GET` can run in a transaction. The node to which the client is connected handles the other subcommands.
         Id::Annulus if !annulus::is_get(arguments) => Err(NOT_ALLOWED),
-        // Reject the remaining commands that access no keys (`None`), or keys that are not among their arguments (`All`).
+        // Reject any other command that accesses no keys (`None`), or that accesses keys not named in its arguments (`All`).
         _ if matches!(spec.access, Access::None | Access::All) => Err(NOT_ALLOWED),
         _ => {
             let keyspace = Store::new(store, *scope);
+            // `atomically` rolls back the command's writes if the command fails.
             match store.atomically(|| block_on(dispatch::execute(&keyspace, spec, arguments))) {
                 // A large collection is stored as pages, and the snapshot lacks some of them. The transaction will run again once
                 // they have been read. Continue with a placeholder reply, to discover which pages later commands need.

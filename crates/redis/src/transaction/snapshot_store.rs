@@ -37,7 +37,8 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) const MISSING_KEYS_MAX: usize = 1000;
 /// Maximum size of the keyspace events of a transaction. Further events are dropped.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
-/// Number of events for which the higher size limit below applies, so that an atomic `EXEC` on long keys loses no events.
+/// Number of initial events to which `PRIORITY_EVENTS_BYTES_MAX` applies instead of `EVENTS_BYTES_MAX`. The higher limit keeps an
+/// atomic `EXEC` on long keys from losing events.
 const PRIORITY_EVENTS: usize = 10_000;
 /// Maximum total size of the first `PRIORITY_EVENTS` events.
 const PRIORITY_EVENTS_BYTES_MAX: usize = 8 << 20;
@@ -93,8 +94,7 @@ pub(crate) struct ProgramEffects {
     pub(crate) abort_reason: Option<String>,
     /// Keys that it accessed but that are not in the snapshot. The first is certainly needed, and the others are speculative.
     pub(crate) missing: Vec<Bytes>,
-    /// Empty unless the first missing key is outside the transaction's slot. Then that key and all later missing keys are here
-    /// instead of in `missing`.
+    /// Used instead of `missing`, for all missing keys, if the first missing key is outside the transaction's slot. Otherwise empty.
     pub(crate) other_slot_keys: Vec<Bytes>,
     /// Listings that it requested but that were not available.
     pub(crate) missing_listings: Vec<Listing>,
@@ -108,7 +108,8 @@ pub(crate) struct ProgramEffects {
 
 impl SnapshotStore {
     pub(crate) fn new(limits: Arc<Limits>, snapshot: &Snapshot, program: &Program) -> Self {
-        // A transfer moves a value between hash slots. Its step in the destination slot carries the value's objects.
+        // A *transfer* moves a value between hash slots in several steps. The program for the step in the destination slot carries
+        // the value's objects, so start with them.
         let moved_objects = program.transfer.iter().flat_map(|transfer| &transfer.moved_objects);
         let state = State {
             snapshot: snapshot.objects.clone(),
@@ -188,7 +189,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Whether a `FLUSHDB` or `FLUSHALL` has removed the data that was written to the key's database at the time `written`.
+    /// Whether a `FLUSHDB` or `FLUSHALL` has removed the key's value, given that the value has the timestamp `written`.
     pub(crate) fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {
         self.0.state.lock().snapshot.is_flushed(key, written)
     }
@@ -199,7 +200,7 @@ impl SnapshotStore {
     }
 
     /// Returns the time in microseconds since 1970. The milliseconds are frozen during a transaction. The microseconds come from
-    /// the counter of its timestamp, so that two transactions rarely get the same time.
+    /// the logical counter of the transaction's timestamp, so that two transactions rarely get the same time.
     pub(crate) fn now_us(&self) -> u64 {
         let write_context = self.0.state.lock().write_context;
         write_context.now_ms * 1000 + u64::from(write_context.timestamp.counter() % 1000)
@@ -350,8 +351,8 @@ impl State {
 impl KeyValue for SnapshotStore {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         let mut state = self.0.state.lock();
-        // A collection repeats the read of a page with `strict` if the page did not have the expected hash. Record such a page as
-        // missing, so that it is fetched again.
+        // If a page does not have the expected hash, the collection code reads the page again with `strict` set. Record such a page
+        // as missing, so that it is fetched from the replicas again.
         let is_reread = options.strict && is_page(&key) && state.objects.contains_key(&key);
         if is_reread && !state.effects.missing.contains(&key) && !state.effects.other_slot_keys.contains(&key) {
             state.record_missing(&key);
@@ -388,6 +389,7 @@ impl KeyValue for SnapshotStore {
         Ok(Written { timestamp, context, existed })
     }
 
+    /// Applies a *change*: a read-modify-write operation on one key, such as `INCR`.
     async fn change(&self, key: Bytes, change: Change, _: Consistency) -> Result<Outcome, RequestError> {
         let (bytes, bytes_max) = (change.bytes(), self.0.limits.value_bytes_max);
         if bytes > bytes_max {
@@ -409,7 +411,7 @@ impl KeyValue for SnapshotStore {
     }
 
     /// Buffers the message until the transaction commits. Returns 1 as the number of subscribers: the real number is not known
-    /// yet, and some scripts stop if it is 0.
+    /// yet, and some scripts stop if they get 0.
     async fn publish(&self, message: Message) -> u64 {
         let Message { channel, payload, sharded } = message;
         self.0.state.lock().effects.published.push(Published { channel, payload, sharded });

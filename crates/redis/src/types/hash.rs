@@ -62,7 +62,8 @@ fn decode_time(bytes: &[u8]) -> u64 {
 impl<'a> Hash<'a> {
     fn new(store: &Store<'_>, collection: Collection<'a>, now_ms: u64) -> Self {
         let stored_order = collection.metadata();
-        // Keep a stored order up to date even below `DATA_LEVEL_FIELD_ORDER`: this node may not have seen the raised level yet.
+        // The insertion order is stored from data level `DATA_LEVEL_FIELD_ORDER` on. If the hash already has an order, maintain it at
+        // any level: another node may have seen the level rise before this node did.
         let has_order = store.inner.level() >= DATA_LEVEL_FIELD_ORDER || !stored_order.is_empty();
         let order =
             if has_order { FieldOrder::decode(&stored_order, collection.len()) } else { FieldOrder::default() };
@@ -97,7 +98,7 @@ impl<'a> Hash<'a> {
         Ok(hash)
     }
 
-    /// Opens a hash in order to modify these fields. Prefetches their pages, and deletes those of the fields that have expired.
+    /// Opens a hash in order to modify these fields. Prefetches their pages. If one of these fields has expired, deletes it.
     pub(crate) async fn open_for_update(
         store: &'a Store<'a>,
         key: &'a Bytes,
@@ -130,6 +131,7 @@ impl<'a> Hash<'a> {
         mut entries: Vec<EntryWithExpiry>,
     ) -> Result<Self, CommandError> {
         let order = FieldOrder::from_insertions(entries.iter().map(|(entry, _)| &entry.key));
+        // The sort is stable and `dedup_by` keeps the first duplicate, so reverse the entries to keep the last value.
         entries.reverse();
         entries.sort_by(|(a, _), (b, _)| a.key.cmp(&b.key));
         entries.dedup_by(|(later, _), (earlier, _)| later.key == earlier.key);
@@ -181,8 +183,8 @@ impl<'a> Hash<'a> {
         self.collection.trees().len() > EXPIRY_BY_NAME
     }
 
-    /// Sorts all unexpired fields, given in tree order, for a reply. Uses the insertion order if it is known. Otherwise, sorts a
-    /// single-page hash by name, and leaves a larger hash in tree order.
+    /// Sorts fields for a reply. `fields` must be all the unexpired fields, in tree order. Uses the insertion order if it is known.
+    /// Otherwise, sorts a single-page hash by name, and leaves a larger hash in tree order.
     pub(crate) async fn sort_for_reply<T>(
         &mut self,
         mut fields: Vec<T>,

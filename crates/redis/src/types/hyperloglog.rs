@@ -28,7 +28,7 @@ const DENSE_MAGIC: &[u8] = b"HYLL\x02";
 pub(crate) struct Registers(Vec<u8>);
 
 impl Registers {
-    /// Decodes either format. `None` stands for a missing key, and yields all-zero registers.
+    /// Decodes the native format or Redis's. `None` stands for a missing key, and yields all-zero registers.
     pub(crate) fn decode(value: Option<&Bytes>) -> Result<Self, CommandError> {
         let Some(value) = value else { return Ok(Self(vec![0; REGISTERS])) };
         let corrupt = CommandError::Fixed("INVALIDOBJ Corrupted HLL object detected");
@@ -190,7 +190,7 @@ mod tests {
                 added += 1;
             }
             let error = (registers.count() as f64 / f64::from(target) - 1.0).abs();
-            assert!(error < 0.03, "{} of {target}", registers.count());
+            assert!(error < 0.03, "estimated {}, expected about {target}", registers.count());
             let native = registers.encode();
             assert!(Registers::decode(Some(&native)).unwrap().0 == registers.0);
             let redis_format = to_redis_format(&native);

@@ -2,7 +2,7 @@
 //!
 //! Each type has a module with the operations on a key of that type. Most types are stored as a [`collection`]: sorted trees whose
 //! parts are read on demand. [`load_value`] and [`write()`] load and store a complete value of any type. Parsing arguments and building
-//! replies is left to the `commands` module.
+//! replies is left to the `commands` module. `encoding` has the byte formats, and `legacy` stores collections at data level 1.
 
 pub(crate) mod collection;
 pub(crate) mod encoding;

@@ -1,5 +1,6 @@
 //! The storage of a set: a `Collection` with a single B-tree, which has one entry for each member. An entry's key is the member,
 //! prefixed with its hash. `hash_prefixed_keys` and `hash_prefixed` add the prefix, and `name_of` removes it.
+//! `Collection::map_keys` runs a closure on the tree for each of the given entry keys, and returns the results.
 
 use super::collection::{Collection, hash_prefixed_keys};
 use crate::collections::{Entry, hash_prefixed, name_of};

@@ -67,7 +67,8 @@ impl<'a> Stream<'a> {
 
     /// Moves each group's consumers into a tree, if they are in the head.
     fn with_consumer_trees(mut self) -> Self {
-        // With two trees for each group, the number of trees equals the index at which another group's trees would start.
+        // Do nothing if the consumer trees exist. The number of trees is then `1 + 2 * group_count`, which is what
+        // `pending_tree(group_count)` computes.
         let group_count = self.head.groups.len();
         if self.collection.trees().len() == pending_tree(group_count) {
             return self;
@@ -80,7 +81,7 @@ impl<'a> Stream<'a> {
         self
     }
 
-    /// Moves the consumers into the head, where nodes at earlier data levels expect them.
+    /// Moves the consumers into the head, where nodes of version 0.4.0 and earlier expect them.
     async fn put_consumers_into_head(&mut self) -> Result<(), CommandError> {
         for group in (0..self.head.groups.len()).rev() {
             self.head.groups[group].consumers = self.consumers(group).await?;
@@ -107,7 +108,7 @@ impl<'a> Stream<'a> {
         self.collection.len()
     }
 
-    /// Appends an entry.
+    /// Appends an entry, and updates the head's last ID and its count of all entries ever added.
     pub(crate) async fn push(&mut self, entry: &Entry) -> Result<(), CommandError> {
         let stored = encode_entry(entry);
         (self.head.last, self.head.added) = (entry.id, self.head.added + 1);

@@ -23,8 +23,8 @@ use tokio::time::Instant;
 /// How long the previous passwords stay valid after the ACL file changes, if the file contains the line `# overlap`.
 const PASSWORD_OVERLAP: Duration = Duration::from_secs(180);
 
-/// How long a token login lasts unless the client logs in again. The login outlives the token, because an open connection still
-/// belongs to the pod that the token was issued to.
+/// How long a token login lasts unless the client logs in again. The login may outlast the token's expiry, because an open
+/// connection still belongs to the pod that the token was issued to.
 const TOKEN_LOGIN_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// The user that a client is authenticated as, and the credential that it used.
@@ -145,7 +145,7 @@ impl Acl {
     ) -> Result<Login, LoginError> {
         let (users, hash) = (self.users(), hash(password));
         let user = std::str::from_utf8(name).ok().and_then(|name| users.get(name));
-        // The error to report if `try_login` returns `None`.
+        // The error to report in place of `Wrong`. For a token, `try_login` sets a more specific one.
         let mut refusal = LoginError::Wrong;
         let mut try_login = || {
             let credential = if user.is_some_and(|user| self.accepts(user, &hash)) {
@@ -154,7 +154,7 @@ impl Acl {
                 // `PREFIX` is `system:serviceaccount:`.
                 let token_keys = self.token_keys.as_ref().filter(|_| name.starts_with(PREFIX.as_bytes()))?;
                 let verification = token_keys.check(name, password);
-                // A valid token is still refused, with `NoPermissions`, unless an enabled user has this name.
+                // If the token is valid, the login can fail only because no enabled user has this name: that is `NoPermissions`.
                 refusal = LoginError::Token(verification.err().unwrap_or(TokenError::NoPermissions));
                 verification.ok().map(|()| Credential::Token { until: Instant::now() + TOKEN_LOGIN_MAX })?
             };

@@ -3,9 +3,10 @@
 //! The password that last succeeded for the user from the same address is always checked, so that applications that share an
 //! address cannot lock each other out.
 //!
-//! Unknown user names share one cache entry per address, so that invented names cannot evict the entries of real users. The choice
-//! between `Wrong` and `TooMany` depends on all failed logins from the address, so the error does not reveal whether the user
-//! exists.
+//! Unknown user names share one cache entry per address, so that invented names cannot evict the entries of real users.
+//!
+//! The error does not reveal whether a user exists. Whether it is `LoginError::Wrong` or `LoginError::TooMany` depends on the failed
+//! logins of all users from the address.
 
 use super::service_account::TokenError;
 use super::user::{PasswordHash, hash};
@@ -90,8 +91,8 @@ impl LoginLimiter {
         let address_attempts = self.attempts((from, None), now);
         let mut address_attempts = address_attempts.lock();
         if address_attempts.remaining == 0 {
-            // Restart the refill interval, so that the address never has more attempts left than any of its users. Otherwise a
-            // password that was not checked could be reported as `Wrong`.
+            // Restart the refill interval, so that the address's bucket never refills ahead of a user's bucket. If it did, a password
+            // that the user's empty bucket had left unchecked could be reported as `Wrong`.
             address_attempts.refilled_at = now;
             return Err(LoginError::TooMany);
         }
@@ -159,7 +160,7 @@ mod tests {
         assert_eq!(
             valid_login("10.0.0.1", "app"),
             Err(LoginError::TooMany),
-            "a correct password may also be a guess"
+            "a correct password is refused too, because it may be a guess"
         );
         for (from, user) in [("10.0.0.2", "app"), ("10.0.0.1", "other"), ("fd00::1", "app")] {
             assert_eq!(valid_login(from, user), Ok(()), "{user} from {from}");

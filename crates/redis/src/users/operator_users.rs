@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// Minimum interval between attempts to load a file that cannot be read. Without it, every login would try again.
+/// Minimum interval between attempts to load an unreadable file. Without this interval, every login would start an attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The operator-provided users, and the file that they are loaded from.
@@ -27,7 +27,7 @@ pub(super) struct OperatorUsers {
 struct Loaded {
     /// Modification time of the file that was loaded.
     modified_at: Option<SystemTime>,
-    /// Whether a thread is loading the file. There is at most one.
+    /// Whether a thread is loading the file. Only one thread may load it at a time.
     is_loading: bool,
     /// The last attempt to load the file: the file's modification time, and when the attempt started. `None` after a success.
     last_attempt: Option<(Option<SystemTime>, Instant)>,
@@ -156,6 +156,7 @@ mod tests {
         let users = OperatorUsers::new(file.path().to_owned());
         let users_after_writing = |text: &[u8]| {
             std::fs::write(file.path(), text).unwrap();
+            // Give every write the same modification time, because a new time would trigger a load without any delay.
             file.as_file().set_modified(SystemTime::UNIX_EPOCH).unwrap();
             users.refresh();
             while users.loaded.lock().is_loading {

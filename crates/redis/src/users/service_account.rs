@@ -55,7 +55,7 @@ pub enum TokenError {
     /// The token has expired, or is not valid yet.
     #[error("the token has expired, or is not valid yet")]
     Time,
-    /// The token belongs to another service account.
+    /// The token's service account differs from the user name.
     #[error("the token belongs to another service account")]
     Account,
     /// The token is valid, but the account has no permissions.
@@ -247,7 +247,7 @@ mod tests {
         let good = tokens["rs256"].as_str().unwrap();
         assert_eq!(service_account_name(good.as_bytes()).unwrap().as_bytes(), name);
         assert_eq!(keys.check(b"system:serviceaccount:search:other", good.as_bytes()), Err(TokenError::Account));
-        // The last two cases truncate the signature, and change one character of the claims.
+        // The third case truncates the signature. The fourth changes one character of the claims.
         for corrupt in ["", "a.b.c", &good[..good.len() - 4], &good.replace(".eyJhdWQ", ".eyJhdXQ")] {
             assert!(keys.check(name, corrupt.as_bytes()).is_err(), "{corrupt}");
         }

@@ -311,6 +311,7 @@ impl User {
             Id::Cluster => arguments_from(1)
                 .first()
                 .is_some_and(|word| is_keyword(word, "countkeysinslot") || is_keyword(word, "getkeysinslot")),
+            // Only some subcommands of `ANNULUS` take a key.
             Id::Annulus => spec.keys_of(arguments).next().is_some(),
             // `Access::All` marks commands that access keys without naming them.
             _ => spec.access == Access::All || !spec.keys.is_empty(),
@@ -414,8 +415,8 @@ impl User {
         Reply::Map(fields)
     }
 
-    /// Formats the allowed databases as an ACL rule. Returns `None` if all are allowed, because Redis and nodes of earlier
-    /// releases do not support this rule.
+    /// Formats the allowed databases as an ACL rule. Returns `None` if all are allowed. The rule is then unnecessary, and omitting
+    /// it keeps the output valid for Redis and for nodes of earlier releases, which do not support database rules.
     fn database_rule(&self) -> Option<String> {
         let allowed = Database::all().filter(|database| self.may_access_database(*database));
         let numbers: Vec<String> = allowed.map(|database| database.number().to_string()).collect();

@@ -29,8 +29,8 @@ fn stable_members() -> BTreeSet<String> {
     (0..3000).map(|number| format!("steady-{number}")).collect()
 }
 
-/// Returns the results of a full scan with `command`, during which other members are added and removed. `add` is the command that
-/// adds a member, and its arguments, in which `NAME` stands for the member. `remove` is the command that removes a member.
+/// Returns the results of a full scan with `command`, during which other members are added and removed. `add` is the
+/// `[command, arguments]` that adds a member, where `NAME` stands for the member. `remove` is the command that removes a member.
 async fn scan_during_changes(
     connection: &mut MultiplexedConnection,
     command: &str,
@@ -106,7 +106,7 @@ async fn pages_are_not_visible_as_keys() {
     }
     let usage: usize = redis::cmd("MEMORY").arg("USAGE").arg("list").query_async(&mut connection).await.unwrap();
     let bytes: usize = elements.iter().map(String::len).sum();
-    assert!((bytes..bytes * 3).contains(&usage), "{usage} of {bytes}");
+    assert!((bytes..bytes * 3).contains(&usage), "MEMORY USAGE is {usage} for {bytes} bytes of elements");
     redis::cmd("FLUSHALL").exec_async(&mut connection).await.unwrap();
     let left: Vec<String> = connection.lrange("list", 0, -1).await.unwrap();
     assert!(left.is_empty());
@@ -173,6 +173,7 @@ async fn node_with_a_stale_data_level_preserves_paged_collections() {
     assert_eq!(connection.sadd::<_, _, u64>("set", "new").await.unwrap(), 1);
     assert_eq!(connection.zadd::<_, _, _, u64>("scores", "new", -1).await.unwrap(), 1);
     assert_eq!(connection.hincr::<_, _, _, i64>("small", "n", 1).await.unwrap(), 6);
+    // Trimming to an empty range deletes the list.
     redis::cmd("LTRIM").arg("going").arg(1).arg(0).exec_async(&mut connection).await.unwrap();
 
     let (_server, mut connection) = connect(&stale.clone_at_level(DATA_LEVEL_MAX)).await;
@@ -267,7 +268,7 @@ fn replace_all(content: &mut [u8], from: &[u8], to: &[u8]) -> bool {
     !offsets.is_empty()
 }
 
-/// Stores a sorted set whose first member has a NaN score, which earlier releases could produce with a weight of 0.
+/// Stores a sorted set whose first member has a NaN score, which earlier releases could produce as infinity times a weight of 0.
 async fn store_nan(memory: &MemoryStore, connection: &mut MultiplexedConnection, members: usize) {
     let mut add = redis::cmd("ZADD");
     add.arg("z").arg("-inf").arg("x").arg("-5").arg("low");
@@ -378,6 +379,7 @@ async fn restore_skips_a_large_collection_that_has_expired() {
     store_large_values(&memory, Some(past_ms)).await;
     for value in large_values() {
         let item = Item { database: 3, key: Bytes::from("key"), value: Ok(value), expires_at_ms: Some(past_ms) };
+        // An expired item counts as written, although no key is left.
         assert!(put_if_absent(&memory, &item).await.unwrap());
     }
     assert!(stored_items(&memory).is_empty());
@@ -449,8 +451,8 @@ async fn large_collections_can_be_renamed_copied_and_moved() {
     assert_large_values(moved);
 }
 
-/// Every command reads and writes the stream's main object, so it must stay small. The stream starts at a data level that stores
-/// all consumers in the main object.
+/// Every command reads and writes the stream's main object, so that object must stay small. The stream starts at a data level that
+/// stores all consumers in the main object.
 #[tokio::test]
 async fn stream_object_stays_small_with_thousands_of_consumers() {
     const CONSUMERS: usize = 4000;
@@ -494,6 +496,7 @@ async fn stream_object_stays_small_with_thousands_of_consumers() {
         .unwrap();
     let consumers: Vec<redis::Value> =
         redis::cmd("XINFO").arg(&["CONSUMERS", "stream", "group"]).query_async(&mut connection).await.unwrap();
+    // DELCONSUMER returns the number of the consumer's pending entries. The list has lost that consumer, but includes "early".
     assert_eq!((deleted, consumers.len()), (1, CONSUMERS));
     let dumped: Vec<u8> = redis::cmd("DUMP").arg("stream").query_async(&mut connection).await.unwrap();
     redis::cmd("RESTORE").arg("copy").arg(0).arg(dumped).exec_async(&mut connection).await.unwrap();

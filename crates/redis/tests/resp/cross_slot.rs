@@ -61,7 +61,7 @@ async fn exec_atomicity_depends_on_data_level_and_setting() {
         assert_eq!(
             server.store.transactions.load(SeqCst),
             expected_transactions,
-            "{level} {setting:?} {is_watched}"
+            "level {level}, setting {setting:?}, watched: {is_watched}"
         );
     }
 }
@@ -140,7 +140,8 @@ async fn a_bulk_exec_that_executes_for_too_long_is_split() {
     assert_eq!(server.store.transactions.load(SeqCst), 1 + 65);
 }
 
-/// Commands on watched slots normally execute first. `SORT` must not, because `BY` reads keys that earlier commands may write.
+/// Below data level 5, commands on watched slots normally execute first. `SORT` must keep its place in the `EXEC`, because `BY` reads
+/// keys that preceding commands may write.
 #[tokio::test]
 async fn sort_of_a_watched_key_sees_earlier_writes_of_the_same_exec() {
     let (server, _) = start(DATA_LEVEL_4, None).await;

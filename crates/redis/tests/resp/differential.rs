@@ -226,7 +226,7 @@ where
     loop {
         let message = tokio::time::timeout(Duration::from_secs(10), read_reply(&mut listener.0)).await;
         let Ok([_, _, channel, payload]) = <[Reply; 4]>::try_from(message.unwrap().items) else {
-            panic!("no message")
+            panic!("expected a pmessage with four items")
         };
         if channel.text == "end" {
             return events;
@@ -259,7 +259,7 @@ async fn compare_events(redis_server: &Redis, flags: &str) -> String {
         let mut expected = received_events(&mut redis, &mut redis_listener).await;
         let mut actual = received_events(&mut annulus, &mut annulus_listener).await;
         if flags != "KEA" {
-            // Annulus publishes `del` events regardless of the setting.
+            // Ignore `del` events, because Annulus publishes them even if `flags` does not enable them. `KEA` enables all events.
             for events in [&mut expected, &mut actual] {
                 events.retain(|(channel, payload)| payload != "del" && !channel.ends_with(":del"));
             }
@@ -453,7 +453,7 @@ async fn function_dumps_are_compatible_with_redis_in_both_directions() {
     assert_eq!(annulus.query(list).await.sorted(sorts_arrays), redis.query(list).await.sorted(sorts_arrays));
 }
 
-/// Each server restores the other's dumps, whatever the encoding.
+/// Each server must restore the other's `DUMP` payloads. The values vary in size and content, to cover different Redis encodings.
 #[tokio::test]
 async fn dumps_are_compatible_with_redis_in_both_directions() {
     let Some(redis_server) = Redis::start().await else { return };

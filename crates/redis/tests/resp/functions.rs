@@ -40,8 +40,8 @@ async fn replaced_library_takes_effect_on_every_node() {
     assert_eq!(persistent_keys, 1, "only the key that lists the libraries should remain");
 }
 
-/// Cluster clients send `FUNCTION LOAD`, `DELETE` and `RESTORE` to every master. Annulus nodes share their libraries, so each node
-/// must accept one repetition of a command that another node has executed.
+/// Cluster clients send `FUNCTION LOAD`, `DELETE` and `RESTORE` to every master. Annulus nodes share their libraries, so the
+/// command has already taken effect when it reaches the second node. Each node must nevertheless accept the command once.
 #[tokio::test]
 async fn function_commands_repeated_on_each_node_get_the_same_reply() {
     let (server, mut first) = connect(Limits::default()).await;

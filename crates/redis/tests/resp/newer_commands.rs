@@ -1,5 +1,5 @@
-//! Tests commands whose replies cannot be compared with those of a real `redis-server`, as other tests do. Some commands are newer
-//! than that server, and the hash slot commands need cluster mode. Also tests the invalidations of `CLIENT TRACKING`.
+//! Tests commands against fixed replies. Other tests compare replies with those of a real `redis-server`, but these commands are
+//! either newer than that server or need cluster mode. Also tests the invalidations of `CLIENT TRACKING`.
 //!
 //! `connect` starts a server with an empty in-memory store. `exchange` sends bytes, if any, and asserts which bytes arrive next.
 //! `check` does the same for a list of requests, on a new server whose clock is frozen.
@@ -55,6 +55,7 @@ async fn exchange_array(connection: &mut TcpStream, request: &[u8]) -> Vec<Strin
     let count: usize = line().await.strip_prefix('*').unwrap().parse().unwrap();
     let mut items = Vec::new();
     for _ in 0..count {
+        // Skip the string's length.
         line().await;
         items.push(line().await);
     }
@@ -175,6 +176,7 @@ async fn tracking_bcast_invalidates_changed_keys_by_name() {
     exchange(&mut connection, b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\n", "+OK\r\n").await;
     // Wait for more than a second, to check that the server does not invalidate all keys.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+    // Simulates a write by another client. The broker passes changed keys to the tracking clients.
     let report_change = |key| server.store.broker().invalidate(Some(&Bytes::from_static(key)));
     [&b"a1"[..], b"c1", b"b1"].into_iter().for_each(report_change);
     exchange(&mut connection, b"", ">2\r\n$10\r\ninvalidate\r\n*2\r\n$2\r\na1\r\n$2\r\nb1\r\n").await;

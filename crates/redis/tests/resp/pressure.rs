@@ -105,10 +105,10 @@ async fn clients_that_never_read_are_disconnected_when_others_need_memory() {
         client.write_all(&b"GET large\r\n".repeat(100)).await.unwrap();
         stalled.push(client);
     }
-    // Give the clients time to fill their socket buffers, and then the client memory.
+    // Give the unread replies time to fill the socket buffers, and then the server's memory for clients.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_served(&mut other).await;
-    // `stalled` counts the connections that the server has evicted or timed out.
+    // `audit.stalled` counts the connections that the server has evicted or timed out.
     wait_until(|| server.front_metrics.audit.stalled.load(SeqCst) > 0).await;
     assert_served(&mut other).await;
 }
@@ -140,7 +140,7 @@ async fn open_transactions_stay_within_the_limit_and_are_evicted() {
             idle.push(client);
         }
         assert_served(&mut other).await;
-        // Wait out `client_eviction_delay`: until then, the idle clients cannot be evicted.
+        // The idle clients can be evicted only after `client_eviction_delay`, which is 500 ms by default.
         tokio::time::sleep(Duration::from_millis(600)).await;
         exchange(&mut other, command_with_value("SET", "b", 6 * MIB).as_bytes(), "+OK\r\n").await;
     }
@@ -190,6 +190,7 @@ async fn subscriptions_are_counted_and_limited() {
     let (reader, mut writer) = client.split();
     let first_error = async {
         let mut lines = BufReader::new(reader).lines();
+        // Each confirmation of a subscription has 6 lines.
         for _ in 0..200 * 6 {
             let line = lines.next_line().await.unwrap().unwrap();
             if line.starts_with('-') {
@@ -201,6 +202,7 @@ async fn subscriptions_are_counted_and_limited() {
     let (error, written) = tokio::join!(first_error, writer.write_all(request.as_bytes()));
     written.unwrap();
     assert!(error.unwrap().starts_with("-ERR too many subscriptions"));
+    // A connection's subscriptions may use a quarter of the limit, which is 1 MiB here.
     assert!(server.held_bytes() > MIB * 9 / 10, "{} bytes", server.held_bytes());
 }
 
@@ -236,6 +238,7 @@ async fn subscriptions_beyond_a_quarter_of_the_memory_are_evicted() {
         subscribers.push(large_subscriber(&server).await);
     }
     assert_served(&mut other).await;
+    // Only one of the four subscribers fits in a quarter of the limit.
     wait_until(|| server.front_metrics.audit.stalled.load(SeqCst) == 3).await;
 }
 
@@ -267,7 +270,7 @@ async fn replies_within_an_equal_share_do_not_wait_for_an_eviction() {
     exchange(&mut client, b"GET page\r\nGET page\r\n", &bulk(100_000).repeat(2)).await;
 }
 
-/// The eviction delay is 1.5 s, because a busy node can take more than a second to detect a stalled client.
+/// The long eviction delay simulates a busy node, which can take more than a second to detect a stalled client.
 #[tokio::test]
 async fn a_large_read_waits_until_stalled_clients_are_evicted() {
     let (server, _client, _slow) = full_server(Duration::from_millis(1500)).await;
@@ -275,7 +278,7 @@ async fn a_large_read_waits_until_stalled_clients_are_evicted() {
     exchange(&mut new, b"GET large\r\n", &bulk(MIB)).await;
 }
 
-/// Eleven readers request 352 MiB in total. That is twelve times 29 MiB, the client memory limit of a node with 256 MiB.
+/// Eleven readers request 352 MiB in total, about twelve times the limit. The limit is that of a node with 256 MiB of memory.
 #[tokio::test]
 async fn fast_readers_of_the_largest_values_take_turns() {
     // Use long delays, so that a reader that only looks stalled on a busy machine is neither evicted nor timed out.

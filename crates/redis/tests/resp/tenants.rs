@@ -94,7 +94,7 @@ async fn commands_about_other_clients_are_refused() {
     }
 }
 
-/// If they were, one tenant could flood another tenant's connection with invalidations until the server closes that connection.
+/// With such redirects, one tenant could flood another tenant's connection with invalidations until the server closes that connection.
 #[tokio::test]
 async fn invalidations_are_not_redirected_to_a_user_that_may_not_read_the_key() {
     let (_directory, config) = acl_file(USERS);

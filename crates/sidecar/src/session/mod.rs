@@ -2,9 +2,10 @@
 //!
 //! A node that shuts down gracefully answers every request that it has read, and then closes the connection. Unanswered requests
 //! were therefore not executed, and can be sent to the next node. If the connection ends in any other way, their outcome is
-//! unknown, and they are replayed only if they change nothing. Settings such as the selected database are replayed first. A connection
-//! cannot fail over inside a transaction. Some connections, such as those with subscriptions, are *pinned* to their node: they can
-//! never fail over, so their requests are no longer tracked.
+//! unknown, and they are replayed only if they change nothing. Settings such as the selected database are restored before any replay.
+//!
+//! A connection cannot fail over inside a transaction. Some connections, such as those with subscriptions, are *pinned* to their
+//! node: they can never fail over, so their requests are no longer tracked.
 
 mod frame;
 mod replay_buffer;
@@ -189,7 +190,7 @@ impl Session {
                     self.pin_to_node();
                 }
             }
-            // If the previous transaction is open or its end is unanswered, it is merged with this one.
+            // If the previous transaction is still open, or the request that ends it is unanswered, track both transactions as one.
             Effect::StartsTransaction { by_multi } => {
                 self.is_in_multi |= by_multi;
                 let open = self.transaction.filter(|(_, end)| end.is_none_or(|end| end >= self.answered));
@@ -261,10 +262,10 @@ impl Session {
             return Recovery::Close;
         }
         if end == Disconnect::Abrupt && self.is_waiting() {
-            // A request is replayed after at most one crash, because it may have caused the crash and could crash every node in turn.
             if !self.can_replay() {
                 return Recovery::Close;
             }
+            // Never replay this request a second time: it may have caused the crash, and could crash every node in turn.
             self.interrupted_request = Some(self.answered);
         }
         if self.buffer.has(self.answered) { Recovery::Replay } else { Recovery::Reject }
@@ -314,12 +315,12 @@ impl Session {
         self.is_waiting().then(|| since + timeout)
     }
 
-    /// Returns the setup requests that must be sent to the next node first. Their replies must not be forwarded to the client. A
-    /// new session that processes these requests and replies gets this session's settings, unless the node rejects a request.
+    /// Returns the setup requests that must be sent to the next node first. Their replies must not be forwarded to the client. To
+    /// check that the node accepted them all, feed the requests and replies to a new session, and compare its `setup_requests`.
     #[must_use]
     pub fn setup_requests(&self) -> Vec<u8> {
-        // A later login replaces the earlier one and moves to the end of `applied_setup`. The requests before it may need a login,
-        // so unless the list starts with a login, the last login is also sent first.
+        // Unless `applied_setup` starts with a login, send the last login first too, because the other requests may require one.
+        // The list can start without a login if the client has logged in again: that removes the old login and appends the new one.
         let starts_with_login = self.applied_setup.first().is_some_and(SetupRequest::is_login);
         let login = self.applied_setup.iter().rfind(|setup| setup.is_login()).filter(|_| !starts_with_login);
         login.into_iter().chain(&self.applied_setup).flat_map(|setup| &setup.request).copied().collect()

@@ -1,8 +1,10 @@
 //! Sloppy reads: fallbacks respond with the hints that they store for replicas that are down.
 //!
-//! A fallback usually has no hint for a key, and that does not prove that the key is absent. Fallbacks are therefore queried only when
-//! every replica has either responded or is confirmed to be down. A replica that delays its response until a transaction is decided
-//! counts as up. Only reads of a single key use fallbacks, so this module accesses only `keys[0]`.
+//! A fallback usually has no hint for a key, even if the key exists. Its empty response still counts towards the quorum, so the read
+//! may miss the value. Fallbacks are therefore queried only when every replica that has not responded is confirmed to be down. A
+//! replica that delays its response until a transaction is decided counts as up.
+//!
+//! Only reads of a single key use fallbacks, so this module accesses only `keys[0]`.
 
 use super::QuorumRead;
 use crate::fault_injection;
@@ -35,7 +37,7 @@ impl QuorumRead {
         Some(peers.check_outages(&unresponsive).await)
     }
 
-    /// Queries the fallbacks one at a time, each for a different missing replica. Returns whether the quorum was reached.
+    /// Queries the fallbacks one at a time, each in place of a replica that has not responded. Returns whether the quorum was reached.
     pub(super) async fn query_fallbacks(&self) -> bool {
         let view = &self.installed.view;
         let mut fallbacks = view.fallbacks(view.partition(self.keys[0].token));

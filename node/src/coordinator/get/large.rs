@@ -12,13 +12,13 @@ use tokio::time::timeout_at;
 
 /// A replica sends objects up to this size immediately. For larger objects, the extra round trip is short compared with the transfer.
 pub(super) const SMALL_BYTES_MAX: u64 = 128 << 10;
-/// The size limit that makes a replica send the objects however large they are.
+/// In a request, this size limit means that the replica must send objects of any size.
 const NO_SIZE_LIMIT: u64 = 0;
 
 impl QuorumRead {
-    /// Repeats the read on a replica that has replied only with the size of the objects, `bytes`. `member` is that replica's index in
-    /// the ring, and `peer` is the connection to it. Waits until the stream has capacity; meanwhile the read counts the replica as
-    /// not having responded.
+    /// Repeats the request to a replica that has replied with only a size, `bytes`, instead of the requested objects. `member` is that
+    /// replica's index in the ring, and `peer` is the connection to it. A background task sends the request once the stream has
+    /// capacity. Meanwhile, the replica counts as not having responded.
     pub(super) fn fetch_large(self: Arc<Self>, member: MemberIndex, peer: Arc<Peer>, bytes: u64) {
         let deadline = self.started + self.coordinator.parts.limits.request_timeout;
         // A weak reference, so that nothing is fetched for a client that already has its reply or has disconnected.

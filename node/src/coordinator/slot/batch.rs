@@ -5,8 +5,9 @@
 //! The leader normally runs the transactions on its local copies of the keys. It reads from a quorum instead if the copies turn out
 //! to differ, no other replica has responded recently, there are not exactly three replicas, or the partition is moving.
 //!
-//! The leaders of other slots lock and read their own keys (`home.rs`), and store the batch's writes as *intents*. The intents take
-//! effect when the batch's own slot, the *home slot*, writes a hidden key: its *commit record*.
+//! The batch's own slot is its *home slot*. If the batch also uses keys in other slots, the leaders of those slots lock and read the
+//! keys (`home.rs`), and store the batch's writes to them as *intents*. The intents take effect when the home slot writes a hidden
+//! key, the *commit record*.
 
 use super::copies::WorkingCopies;
 use super::home::Locks;
@@ -48,7 +49,7 @@ pub(super) struct Batch {
     pub(super) deadline: Instant,
     /// Whether its keys must be read from a quorum, because other replicas' copies differ from the local ones.
     pub(super) needs_quorum_read: bool,
-    /// The proposal from a ballot that has since been lost. It may have been decided.
+    /// The batch's proposal, while its outcome is unknown. If the leader loses its ballot, the proposal may still have been decided.
     pub(super) proposed: Option<PendingProposal>,
     /// Number of times that another leader has preempted its ballot.
     pub(super) preemptions: u32,
@@ -57,7 +58,8 @@ pub(super) struct Batch {
 /// The writes that a batch has proposed.
 pub(super) struct PendingProposal {
     ballot: BallotNumber,
-    /// For each written key, the `progress_of` the ballot's actor after the write: a counter and a timestamp, which never decrease.
+    /// For each written key, the *progress* of the ballot's actor after the write. Progress is a pair (counter, timestamp) that
+    /// increases with each of the actor's writes to the key.
     written: BTreeMap<Bytes, (u64, Hlc)>,
     /// The replies to send once the proposal is decided.
     replies: Vec<Reply>,
@@ -80,8 +82,8 @@ struct Run {
     /// Hashes of the local copies that were read, for other replicas to compare. `None` if the keys were read from a quorum.
     local_hashes: Option<Vec<(Bytes, u64)>>,
     written: BTreeSet<Bytes>,
-    /// Issues the timestamps of the writes. It is a copy of the node's clock that was stopped before anything was read, so that a
-    /// concurrent `FLUSHDB` hides both the values that were read and the writes computed from them.
+    /// Issues the timestamps of the writes. It is a copy of the node's clock, stopped before anything was read. `FLUSHDB` hides all
+    /// values with timestamps below its own. If a concurrent flush hides the values that were read, it therefore hides the writes too.
     clock: Clock,
     /// The newest timestamp of any written object.
     newest_timestamp: Option<Hlc>,
@@ -91,8 +93,10 @@ struct Run {
 }
 
 impl Coordinator {
-    /// Executes a batch, or its first transactions if it is too large, and returns their replies. After an error, the batch may
-    /// execute again in a later ballot.
+    /// Executes a batch, and returns the replies. If the batch is too large, only a prefix of its transactions executes. After an
+    /// error, the batch may execute again in a later ballot.
+    ///
+    /// Dropping a `Leader` ends its ballot. `keep_ballot` saves the ballot for the next batch instead.
     pub(super) async fn run_batch(
         &self,
         placement: &SlotPlacement,
@@ -153,7 +157,7 @@ impl Coordinator {
         let Run { copies, local_hashes, written, newest_timestamp, replies, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
         newest_timestamp.into_iter().for_each(|newest| self.parts.replica.observe(newest));
-        // The writes may have been computed from keys that a flush has removed meanwhile.
+        // The writes may have been computed from keys that a flush has removed meanwhile. `CopiesDiffer` makes the batch run again.
         if copies.is_flushed_since(flush_version) {
             return Err(BallotError::CopiesDiffer);
         }
@@ -185,6 +189,7 @@ impl Coordinator {
         let required_acks = leader.acks_above_quorum(required_acks);
         batch.proposed =
             Some(PendingProposal { ballot, written, replies, needs_more_than_quorum: required_acks.is_some() });
+        // `locks.outcome` is what the leaders of the other slots will be told.
         locks.outcome = Outcome::Unknown;
         // A count of 0 acknowledgements means that a quorum is enough.
         let decided = leader
@@ -224,8 +229,8 @@ impl Coordinator {
             Some(run) => run,
             None => self.run_all(leader, batch, locks, ReadFrom::Quorum).await?,
         };
-        // Check that each slot still has the same ballot, and so was still locked after the last read. A batch that writes needs no
-        // such check, because storing an intent fails if the slot has changed its ballot.
+        // Check that no slot has changed its ballot, which proves that all slots were still locked after the last read. A batch that
+        // writes needs no such check, because storing an intent fails if the slot has changed its ballot.
         if run.written.is_empty()
             && !locks.is_empty()
             && !fault_injection::is_enabled("read-only-batch-skips-ballot-check")
@@ -316,8 +321,8 @@ impl Coordinator {
                 let reason = String::from("parts of a collection are missing on too many nodes");
                 return Ok(Err(RequestError::Storage(reason).into()));
             }
-            // Only the first missing key is certainly needed; the rest are speculative. Skip speculative keys in slots that have
-            // failed, and skip all of them if the keys are too large to read together.
+            // Only the first missing key is certainly needed; the rest are speculative. Skip speculative keys in slots where an
+            // earlier read has failed. Skip all speculative keys if the values are too large to read together.
             missing
                 .extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key)))
                 .for_each(drop);
@@ -376,6 +381,7 @@ impl Coordinator {
         timestamp_mode: TimestampMode,
     ) -> Result<ProgramOutcome, ReplicaError> {
         let before = run.copies.get(key).unwrap_or_default();
+        // The write may be backdated as far as `earliest`, so that it loses to a concurrent plain write that it has not seen.
         let earliest = run.copies.earliest_timestamp(key);
         let changed = self.parts.replica.change_in_transaction(
             (key, &before),
@@ -449,8 +455,12 @@ impl Run {
         let (home_read, locked) =
             Box::pin(futures::future::join(self.read_home(leader, home_keys), locks.read(other_keys))).await;
         let locked = home_read.and(locked.map_err(BallotError::Blocked))?;
-        // Catch up with the clocks of the other slots' leaders, because the timestamps of their actors must never decrease. A later
-        // `FLUSHDB` still hides the batch's writes, because the replicas that were read have seen `locked.clock`.
+        // Catch up with the clocks of the other slots' leaders, because the batch writes under their actors. An actor's counter in a
+        // new object starts at the write's timestamp. If that timestamp were too old, the actor could reuse a counter from before the
+        // key was deleted and garbage-collected.
+        //
+        // Although the stopped clock advances here, a later `FLUSHDB` still hides the batch's writes, because the replicas that were
+        // read have seen `locked.clock`.
         replica.observe(locked.clock);
         self.clock.advance_to(locked.clock.min(replica.now()));
         self.copies.actors.lock().extend(locked.actors);
@@ -482,13 +492,14 @@ impl Run {
         Ok(found.into_iter().all(is_same))
     }
 
-    /// Adds a write of the home slot's commit record. Returns the condition for the intents to take effect, which this write
-    /// satisfies.
+    /// Adds a write of the home slot's commit record. Returns the condition under which the intents take effect. The condition holds
+    /// once this write is decided.
     fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<CommitCondition, RequestError> {
         let (home, key) = (self.copies.home, commit_record(self.copies.home));
         let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
         // A wall time of 0 keeps the clock stopped.
-        let timestamp = self.clock.next_after(0, before.max_timestamp().unwrap_or_default());
+        let wall_ms = 0;
+        let timestamp = self.clock.next_after(wall_ms, before.max_timestamp().unwrap_or_default());
         let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
         let record = before.overwrite(ballot.actor, value);
         let counter = record.counter_of(ballot.actor);

@@ -5,7 +5,10 @@
 //! If it ends after a batch was proposed, the next ballot determines that batch's outcome.
 //!
 //! In a two-phase commit across slots, a slot's part is an *intent*: a batch that is decided only if the transaction commits in its
-//! home slot. Until the leader knows that outcome, the intent is *in doubt*. Each `fault_injection` name enables a bug for tests.
+//! home slot. Until the leader knows that outcome, the intent is *in doubt*.
+//!
+//! `placement.installed` is the ring that the leader uses, and `me` is this node's index in it. Each `fault_injection` check guards a
+//! deliberate bug, which tests enable to prove that they detect it.
 
 use super::replicas::SlotPlacement;
 use super::unavailable;
@@ -67,7 +70,7 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Continues the ballot that was kept while the caller held the slot's lock.
+    /// Continues a [kept](Leader::keep_ballot) ballot without any checks. The slot must have stayed locked since `keep_ballot`.
     pub(super) fn resume(
         coordinator: &'a Coordinator,
         placement: &'a SlotPlacement,
@@ -129,7 +132,8 @@ impl<'a> Leader<'a> {
         leadership.failed_commits = failed_commits;
         let highest = leadership.highest.max(promised).max(fence.unwrap_or_default());
         leadership.highest = BallotNumber::above(highest, replica.transaction_actor());
-        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, fence.is_some()));
+        let must_fence = fence.is_some();
+        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, must_fence));
         let mut leader = Self { coordinator, placement, leadership, proposer };
         let mut step = leader.run_proposer().await?;
         if let Step::InDoubt(condition) = step {
@@ -168,7 +172,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Whether a batch may be computed from this node's copies of its keys, without a quorum read. This is not allowed at data
-    /// level 1, where the ring may have nodes of version 0.2.0, which do not understand such proposals.
+    /// level 1, where the ring may have nodes of version 0.2.0, which do not support this optimization.
     pub(super) fn may_use_local_copies(&self) -> bool {
         let is_supported = self.placement.installed.view.ring().level > DATA_LEVEL_1;
         let (lists, peers) = (self.proposer.lists(), &self.coordinator.parts.peers);
@@ -213,7 +217,7 @@ impl<'a> Leader<'a> {
 
     /// Proposes a batch with the writes `items`, and applies it once a quorum has accepted it.
     ///
-    /// If the batch was computed from local copies, `local_hashes` has the hash of each copy, so that replicas can compare their own.
+    /// If the batch was computed from local copies, `local_hashes` has the hash of each copy. Replicas check that their copies match.
     /// `required_acks` is the number of replicas that must accept the batch, or 0 if a quorum is enough.
     pub(super) async fn decide(
         mut self,
@@ -307,8 +311,8 @@ impl<'a> Leader<'a> {
         if !matches!(immediate_result, Some(Ok(())))
             && !fault_injection::is_enabled("lease-ignores-unapplied-batch")
         {
-            // Stop serving the slot under the read lease. The other replicas are notified below, without waiting for the local disk,
-            // so they may expose the batch before this node has applied it.
+            // The other replicas are notified below, so they may return the batch's values before this node has applied the batch.
+            // Drop the slot's read lease, because a local read could then return an older value.
             parts.replica.read_leases.drop_slot(placement.slot);
         }
         let decided = placement.paxos_request(&Message::Decided(batch), parts.replica.now());

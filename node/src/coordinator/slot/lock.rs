@@ -43,8 +43,8 @@ impl SlotLock {
         SlotGuard { lock: self, leadership: self.leadership.lock().await }
     }
 
-    /// Waits for the lock on behalf of a batch that holds other locks. Returns `None` instead as soon as the lock is held by
-    /// an older batch that may request more locks.
+    /// Waits for the lock on behalf of a batch that holds other locks. Gives up and returns `None` if an older batch that may
+    /// request more locks holds this lock, or acquires it during the wait.
     pub(super) async fn lock_for(&self, age: Age) -> Option<SlotGuard<'_>> {
         let taken_by_older = async {
             loop {

@@ -1,6 +1,7 @@
 //! Determines whether a cross-slot transaction has committed, for a slot leader that has found one of its *intents*: writes that
 //! were prepared in two-phase commit. Each intent has a [`CommitCondition`], which identifies one *attempt* to commit the
-//! transaction by its home slot and its Paxos ballot there. The home slot commits by writing its *commit record*, a hidden key.
+//! transaction. The condition names the home slot, and the Paxos ballot that the attempt uses in that slot. The home slot commits by
+//! writing its *commit record*, a hidden key.
 //!
 //! Any copy of the commit record can prove a commit. Only the leader of the home slot can prove an abort. It first fences the
 //! attempt's ballot with a higher one, so that the attempt can no longer commit, and then reads the commit record from a quorum.
@@ -23,8 +24,8 @@ use std::collections::VecDeque;
 /// Maximum number of cached outcomes.
 const OUTCOMES_MAX: usize = 256;
 
-/// A cache of recent outcomes (`true` means committed), so that this node queries only once for all slots of an attempt. An outcome
-/// never changes.
+/// A cache of recent outcomes (`true` means committed), so that this node asks for an outcome only once, even if several of its
+/// slots have intents of the same attempt. An outcome never changes.
 #[derive(Default)]
 pub(super) struct Outcomes(Mutex<VecDeque<(CommitCondition, bool)>>);
 
@@ -110,7 +111,7 @@ impl Coordinator {
             if let Some(is_committed) = self.known_outcome(condition).await {
                 return Ok(is_committed);
             }
-            // Delay garbage collection of tombstones while this node passes values on to other replicas.
+            // `fence_and_read` may copy old values to other replicas, so delay garbage collection of tombstones until it is done.
             let _operation = self.parts.replica.grace_period_guard();
             let placement = self.placement_if_serving(condition.home)?.ok_or(AttemptError::Retry)?;
             let key = commit_record(condition.home);

@@ -1,9 +1,9 @@
 //! Lock-free execution of read-only *programs* (encoded transactions or scripts) across hash slots. The client's node reads the
 //! keys in two passes, each time from a majority.
 //!
-//! Each read is linearizable, and waits for the outcome of any transaction that is committing a write to its key. A key's object
-//! never returns to an earlier state, because tombstones are not collected while the passes run. So if both passes find the same
-//! objects, all keys had those values at one moment between the passes.
+//! Each read is linearizable, and waits for the outcome of any transaction that is committing a write to its key. A key's *object*
+//! (its value with its version vector) can return to an earlier state only if a tombstone is collected, and collection is delayed
+//! while the passes run. So if both passes find the same objects, all keys had those values at one moment between the passes.
 
 use crate::coordinator::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
@@ -57,7 +57,7 @@ impl Coordinator {
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,
             }
         };
-        // Second pass: check that no object has changed. Test builds can skip it as a deliberate bug, which the tests must detect.
+        // Second pass: check that no object has changed. Test builds can skip this pass, to verify that tests catch the bug.
         let first_pass: Vec<(&Bytes, &Object)> = objects.iter().collect();
         for chunk in first_pass
             .chunks(CONCURRENT_READS_MAX)

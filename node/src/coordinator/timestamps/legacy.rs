@@ -1,7 +1,7 @@
 //! Timestamps of plain writes below data level 5, and of writes forwarded by nodes of version 0.5.0 or earlier.
 //!
 //! Such a write gets a new timestamp in each attempt (the first try or a retry). A replica that has not responded may still execute
-//! its attempt much later, and must not overwrite newer writes then. Each attempt is therefore limited to a *span*: the timestamps
+//! its attempt much later. So that such an attempt cannot overwrite newer writes, each attempt is limited to a *span*: the timestamps
 //! above `after` and up to `until`. If the outcome of an attempt is unknown, the next attempt gets a later span.
 
 use crate::config::Limits;
@@ -14,7 +14,7 @@ use dynamo::hlc::{Hlc, Span};
 pub(super) struct Spans {
     /// The timestamps that are still available to the write.
     span: Span,
-    /// The upper bound of the latest attempt, if a replica may still execute that attempt.
+    /// The end of the latest attempt's span, if a replica may still execute that attempt.
     in_flight_until: Option<Hlc>,
 }
 
@@ -44,8 +44,8 @@ impl Spans {
         self.in_flight_until = None;
     }
 
-    /// Records that a replica has rejected an attempt, because the timestamp that it would have assigned, `latest`, is outside the
-    /// attempt's span. The next span starts after `latest`.
+    /// Records that a replica has rejected an attempt's span as already over, or as too far in the future. `latest` is the timestamp
+    /// that the replica would have assigned. The next span starts after `latest`.
     pub(super) fn record_rejection(&mut self, latest: Hlc) {
         *self = Self::new(self.remaining().after_refusal(latest));
     }

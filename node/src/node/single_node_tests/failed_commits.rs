@@ -2,8 +2,8 @@
 //! committed them to disk. If that commit fails, the writes are rolled back and the replica knows only that it has accepted the batch.
 //! Reads must then wait until the batch is decided again, instead of returning the old values.
 //!
-//! The test acts as the slot's leader. It stalls the node's storage engine by holding `engine.commits`, which blocks all commits, or
-//! `engine.gets`, which blocks reads of `engine.key`.
+//! The test acts as the slot's leader. It stalls the node's storage engine with two locks: `engine.commits` blocks all commits, and
+//! `engine.gets` blocks reads of the key in `engine.key`.
 
 use super::{TIMEOUT, TestNode, is_stored, paxos_request, value};
 use crate::net;
@@ -20,7 +20,7 @@ async fn start_with_accepted_batch(keys: &[&'static str]) -> (TestNode, Message)
     let node = TestNode::start(net::tcp_connector()).await;
     let old = Message::Decided(node.accept(keys, &["old"]).await);
     assert!(is_stored(&node.request(paxos_request(keys[0], &old)).await));
-    // The list is the history of the keys. The batch writes its last value.
+    // This batch writes only "new". It lists "old" as the earlier version that "new" overwrites.
     let new = Message::Decided(node.accept(keys, &["old", "new"]).await);
     (node, new)
 }
@@ -75,6 +75,7 @@ async fn read_does_not_miss_a_value_that_is_rolled_back_during_the_read() {
     drop(commits_blocked);
     node.wait_for_rollback().await;
     assert!(is_stored(&node.request(paxos_request("b", &decided_b)).await));
+    // Give the read time to resume while the write of "a" is rolled back. It must not return "old".
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(is_stored(&node.request(paxos_request("a", &decided_a)).await));
     assert_eq!(tokio::time::timeout(TIMEOUT, reading).await.unwrap().unwrap(), ["new", "other"]);

@@ -44,7 +44,7 @@ const NOW_MS: u64 = 1_000_000;
 /// The callback with which a node waits for in-flight writes when it installs a ring. These tests do not wait.
 const NO_WRITER_FENCE: fn() = || {};
 
-/// An engine whose commits and reads block while a test holds their locks.
+/// An in-memory engine. A test can block its commits, or its reads of one key, by holding a lock.
 #[derive(Default)]
 struct BlockingEngine {
     memory: MemoryEngine,
@@ -63,7 +63,7 @@ impl BlockingEngine {
     fn wait_for_get(&self) {
         let started = Instant::now();
         while !self.is_key_read.load(Ordering::Acquire) {
-            assert!(started.elapsed() < TIMEOUT, "the key is not read");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for a read of the key");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -237,8 +237,8 @@ impl TestNode {
         })
     }
 
-    /// Makes the node accept a batch that sets `keys`, which share a slot, to the last of `values`. The other values are earlier
-    /// versions, which the last value overwrites.
+    /// Makes the node accept a batch that sets `keys`, which share a slot, to the last of `values`. The preceding values stand for
+    /// earlier writes, which the last value has overwritten. The number of values serves as the counter of the batch's ballot.
     async fn accept(&self, keys: &[&'static str], values: &[&'static str]) -> BatchId {
         self.accept_object(keys, values.len() as u64, object(values)).await
     }

@@ -2,7 +2,9 @@
 //!
 //! The replica under test is node 1, and its peers 2 and 3 are mocks. The *holder* of a lease reads locally in those hash slots
 //! whose checksums match those of the *grantor*. A grantor names the holders in its reply to a write (`Store`), and the write then
-//! waits for them too. `RevokeLeases` asks a grantor to end its leases on a slot, and `DropLease` asks a holder to stop using them.
+//! waits for them too. `RevokeLeases` asks a grantor to end its leases on a slot, and `DropLease` asks a holder to stop using its
+//! lease on a slot. The reply `Stored` also serves as the general acknowledgement of other requests.
+//!
 //! A *batch* is the Paxos proposal of a transaction. `led_key` returns a key whose first replica is node 1, which may therefore
 //! hold a lease for it.
 
@@ -42,7 +44,8 @@ fn hello_with_leases() -> Hello {
 
 /// Starts a replica whose mock peers send `hello` as their handshake, and answer requests with `responder`.
 ///
-/// The replica commits writes in a task, not in a thread. The paused clock would jump ahead while the test waits for a thread.
+/// The replica commits writes in a task, not in a thread, because the paused clock would jump ahead while the test waited for a
+/// thread.
 async fn start_replica(hello: Hello, responder: Responder) -> TestNode {
     let resources = |engine: Arc<dyn Engine>, limits: &Limits| {
         let (random_seed, commit_time) = (1, Duration::from_millis(1));
@@ -210,7 +213,7 @@ async fn no_leases_while_a_node_of_an_earlier_release_is_reachable() {
     assert_eq!(grant_lease(&node, "key", empty_slot_checksum).await, ReadLease::default(), "no lease is granted");
 }
 
-/// A node with a full disk accepts neither hints nor repairs, so it would keep returning values that both other
+/// A node with a full disk accepts neither hints nor repairs. If it read locally, it would keep returning values that both other
 /// replicas have replaced.
 #[tokio::test(start_paused = true)]
 async fn node_with_a_full_disk_does_not_read_locally() {
@@ -259,7 +262,7 @@ async fn stored_reply_names_lease_holders_or_waits_until_there_are_none() {
         store(current_coordinator, "new").await,
         reply::Result::Stored(Stored { lease_holders: vec![HOLDER], future_timestamp: 0 })
     );
-    // A coordinator of version 0.4.0 ignores `lease_holders`, so the replica has the holder drop its lease before it replies.
+    // A coordinator of version 0.4.0 ignores `lease_holders`, so before replying, the replica tells the holder to drop its lease.
     assert_eq!(store(old_coordinator, "newer").await, reply::Result::Stored(Stored::default()));
     assert!(requests.lock().contains(&Operation::DropLease(slot.into())), "{:?}", requests.lock());
     assert_eq!(store(current_coordinator, "newest").await, reply::Result::Stored(Stored::default()));
@@ -275,8 +278,8 @@ async fn local_read_does_not_miss_a_write_that_only_other_replicas_stored() {
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = tokio::spawn(async move { dispatcher.put(key.into(), write, Consistency::default()).await });
     wait_until("the local commit fails", || node.parts.replica.failed_commits() > 0).await;
-    // The checksums still match, so the replica gets a lease again. Use another key of the same slot, because `key` itself is not
-    // read under a lease while its write is in flight.
+    // No replica has stored the write yet, so the checksums still match and the replica can get a lease again. Acquire it with
+    // another key of the same slot, because `key` itself is not read under a lease while its write is in flight.
     acquire_lease(&node, format!("{{{key}}}neighbour").leak(), &requests).await;
     release_writes.send(true).unwrap();
     written.await.unwrap().unwrap();
@@ -328,7 +331,7 @@ async fn batch_is_accepted_only_after_other_leases_on_its_slot_are_dropped() {
     // The replica accepts a batch that changes "key" from "value" to "new".
     let batch = node.accept(&["key"], &["value", "new"]).await;
     assert_eq!(drops(), 1);
-    // The batch may already be decided, although neither the replica nor `HOLDER` has applied it, so its slot gets no lease.
+    // The slot gets no lease for now: the batch may already be decided, although neither the replica nor `HOLDER` has applied it.
     assert!(!grants_lease_on(&node, "another {key}").await);
     assert!(is_stored(&node.request(paxos_request("key", &Message::Decided(batch))).await));
     assert!(grants_lease_on(&node, "key").await);

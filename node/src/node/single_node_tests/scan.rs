@@ -1,7 +1,7 @@
 //! A scan returns the keys that an acknowledged transaction has written, even if this replica has not stored them yet.
 //!
-//! Each test acts as the Paxos leader. `TestNode::accept` has the node accept a transaction that sets the key `a`, and the message
-//! `Decided` then tells the node to apply it. `is_stored` checks that a response is an acknowledgement.
+//! Each test acts as the Paxos leader. `TestNode::accept(keys, values)` makes the node accept a transaction that sets the key `a`. The
+//! message `Decided` then tells the node to apply the transaction. `is_stored` checks that a response is an acknowledgement.
 
 use super::{TIMEOUT, TestNode, is_stored, paxos_request};
 use crate::net;
@@ -10,8 +10,8 @@ use dynamo::transaction::Message;
 use futures::FutureExt;
 use std::time::Duration;
 
-/// Starts a scan of the partition that contains `a`, and returns its first page of results. Calls `unblock` only after 100 ms, so
-/// a scan that does not wait misses the key.
+/// Starts a scan of the partition that contains `a`, and returns its first page of results. `unblock` lets the node store the
+/// key. It is called only after 100 ms, so a scan that did not wait would miss the key.
 async fn scan_during(node: &TestNode, unblock: impl AsyncFnOnce()) -> ScanPage {
     let partition = node.view.partition(node.view.token(b"a"));
     let dispatcher = node.dispatcher.clone();

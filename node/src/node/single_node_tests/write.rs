@@ -23,7 +23,7 @@ const BALLOT: u64 = 1;
 /// node leads the key's hash slot, and its peers accept everything. Returns the node, the key, and the message that decides the batch.
 async fn start_with_undecided_batch(ahead_ms: u64) -> (TestNode, &'static str, Message) {
     let (node, response_permits) = with_gated_peers().await;
-    // Each response of a peer takes one permit, so the peers respond immediately.
+    // A peer needs one permit for each response. Add enough permits that the peers never wait.
     response_permits.add_permits(10_000);
     let key = node.led_key();
     let writer_id = ballot_number(BALLOT).actor;
@@ -52,6 +52,7 @@ async fn read(node: &TestNode, key: &'static str) -> Bytes {
 async fn plain_write_replaces_an_undecided_value() {
     let (node, key, decided) = start_with_undecided_batch(30_000).await;
     tokio::time::timeout(TIMEOUT, put(&node, key)).await.unwrap().unwrap();
+    // Tell the node that the batch is decided. `is_stored` checks that the response is a success.
     assert!(is_stored(&node.request(paxos_request(key, &decided)).await));
     assert_eq!(read(&node, key).await, "new");
 }
@@ -65,7 +66,8 @@ async fn plain_write_does_not_miss_a_value_that_is_rolled_back_meanwhile() {
     assert!(
         node.request(paxos_request(key, &decided)).now_or_never().is_some_and(|response| is_stored(&response))
     );
-    // Fill the commit queue. The plain write finds no undecided batch, and then waits for space in the queue during the rollback.
+    // Fill the commit queue, so that the plain write stalls after it has found no undecided batch. The rollback happens while the
+    // write waits for space in the queue.
     let committer = node.parts.replica.committer();
     let free_bytes = node.dispatcher.limits().commit_queue_bytes_max - committer.queued_bytes();
     let queue_filler = committer.reserve(free_bytes).now_or_never().unwrap().unwrap();

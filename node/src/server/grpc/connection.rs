@@ -17,8 +17,8 @@ pub(super) struct Client {
     pub(super) address: Option<SocketAddr>,
     /// Tracks the memory that the connection uses. The connection may be *evicted* (closed) if other connections need that memory.
     pub(super) account: Arc<Account>,
-    /// Counts the connection towards the connection limit. At that limit, a new connection may replace this connection, unless one
-    /// of its requests has authenticated.
+    /// Counts the connection towards the connection limit. At that limit, this connection may be closed to admit a new one, but
+    /// only until a request on this connection has authenticated.
     pub(super) permit: Arc<ConnectionPermit>,
     _open: Arc<OpenConnectionGuard>,
 }

@@ -1,5 +1,5 @@
 //! Charges gRPC requests and replies to the memory budget that all clients share. The rules are the same as for RESP: each
-//! connection has an [`Account`], and may use a share of the free memory. A connection whose account is empty may exceed that share
+//! connection has an [`Account`], and may use a share of the free memory. A connection that holds no memory yet may exceed that share
 //! for one reply.
 //!
 //! A request is charged from its first byte until its reply starts. Each frame of a reply is charged until it is written to the
@@ -89,7 +89,7 @@ impl Service<http::Request<Body>> for MemoryLimited {
             let mut request = request.map(|body| {
                 Body::new(RequestBody { body, reservation: reservation.clone(), unchecked_bytes_left })
             });
-            // The handler adds the results that it accumulates to this reservation.
+            // Pass the reservation to the `Batch` handler, which adds the size of each result to it.
             request.extensions_mut().insert(reservation.clone());
             Ok(inner.call(request).await?.map(|body| Body::new(ReplyBody { body, reservation })))
         })
@@ -166,6 +166,7 @@ impl HttpBody for ReplyBody {
             // The frame gets its own reservation, which replaces that of the request.
             let reservation = MemoryReservation::new(account, data.len());
             self.reservation.clear();
+            // The count of unread bytes is used to choose which connections to close when memory runs out.
             let (unread_before, unread_after) = (0, data.len());
             account.change_unread(unread_before, unread_after);
             Bytes::from_owner(UnreadFrame { data, reservation })

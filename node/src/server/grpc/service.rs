@@ -80,8 +80,8 @@ impl Service {
             .await
             .map_err(|error| to_status(&error))?;
         self.publish_events(&request.key, if expires { &["set", "expire"] } else { &["set"] });
-        // `context` is the key's version vector. A write that had to run as a transaction returns neither that nor its timestamp, so
-        // both are then read back.
+        // `context` is the key's version vector. If the write ran as a transaction, `written` has neither a context nor a
+        // timestamp, so both must be read back from the store.
         if !written.context.is_empty() {
             return Ok(PutResponse { timestamp: written.timestamp.0, context: written.context.encode() });
         }
@@ -206,8 +206,8 @@ impl Service {
     }
 }
 
-/// Returns the stored form of a key. All gRPC keys are in database 0, even if they start with the prefix that marks the stored
-/// keys of other databases.
+/// Returns the *stored form* of a key, which also encodes its Redis database. Every gRPC key is in database 0, even if it looks like
+/// the stored form of a key in another database.
 fn to_stored_key(key: &Bytes) -> Bytes {
     Database::default().stored_key(key)
 }

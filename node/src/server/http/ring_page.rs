@@ -129,7 +129,7 @@ impl From<&NodeStatistics> for MemberStats {
 fn flows(ring: &Ring) -> Vec<Flow> {
     let mut counts: BTreeMap<(MemberIndex, MemberIndex), usize> = BTreeMap::new();
     for placement in &ring.partitions {
-        // `pending` is the new preference list while it copies data (`Filling`), and the old list afterwards (`Retiring`).
+        // `pending` is the new preference list while the data is being copied (`Filling`), and the old list afterwards (`Retiring`).
         let Some(filling) = placement.pending.as_ref().filter(|pending| pending.phase == Phase::Filling) else {
             continue;
         };

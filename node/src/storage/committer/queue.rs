@@ -36,7 +36,8 @@ pub(super) struct Permits {
     pub(super) bytes: Option<OwnedSemaphorePermit>,
     /// Permits for removals and small metadata records, which are accepted even while the queue is full of data.
     pub(super) maintenance: Option<OwnedSemaphorePermit>,
-    /// Whether any of the submissions was admitted as new data. When the disk is nearly full, such batches are rejected first.
+    /// Whether any of the submissions adds new data, as opposed to deleting or rebalancing data. As the disk fills up, batches with
+    /// new data are rejected first.
     pub(super) has_new_data: bool,
     /// Whether a caller waits for any of the submissions. If not, the batch may be delayed to collect more changes.
     pub(super) is_urgent: bool,
@@ -67,6 +68,7 @@ impl Queue {
         batch.changes.extend(changes);
         batch.log.extend_from_slice(log);
         batch.permits.add(permits);
+        // A deliberate bug, to check that the tests detect it.
         if fault_injection::is_enabled("ack-before-sync") {
             return Submitted::completed(Ok(()));
         }

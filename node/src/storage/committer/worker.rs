@@ -16,7 +16,8 @@ use tokio::runtime::Handle;
 pub(super) struct Worker<F> {
     pub(super) shared: Arc<Shared>,
     pub(super) engine: Arc<dyn Engine>,
-    /// Called with the changes and the outcome of each non-empty batch. After a failure, it rolls the changes back in memory.
+    /// Called with the changes and the outcome of each non-empty batch. Changes are visible in memory before they are
+    /// committed, so after a failure this callback must roll them back.
     pub(super) on_committed: F,
     /// The runtime of the waiting tasks, if the worker runs outside it.
     pub(super) runtime: Option<Handle>,
@@ -35,7 +36,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     }
 
     fn commit(&self, mut batch: Batch) {
-        // A batch that was rejected when it was queued never reaches the engine.
+        // A batch with an invalid key is marked as rejected when it is queued, and never reaches the engine.
         if let Some(error) = batch.rejection.clone() {
             return self.notify_waiters(self.report(batch, Err(error)));
         }
@@ -82,10 +83,10 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
 
     /// Fails a batch, and all queued batches, which may depend on it.
     ///
-    /// A writer may compute its change from a key's *pending* value, which is queued but not yet committed. It holds the key's lock
-    /// until it has queued that change. `on_committed` takes the same lock to discard the failed batch's pending values. When it
-    /// returns, every change that depends on those values is therefore in the queue, and fails here. Later changes are computed
-    /// from the engine's contents.
+    /// A writer may compute its change from a key's *pending* value, which is queued but not yet committed. The writer holds the key's
+    /// lock until it has queued its change. `on_committed` takes the same lock to discard the failed batch's pending values. When
+    /// `on_committed` returns, every change that depends on those values is therefore in the queue, and fails here. Later changes are
+    /// computed from the engine's contents.
     ///
     /// Waiting tasks are notified only after the queue is drained. Otherwise their retries could be queued, and fail as well.
     fn fail(&self, batch: Batch, error: StorageError) {
@@ -115,8 +116,8 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         Reported { permits, completion, outcome }
     }
 
-    /// Notifies the tasks that wait for a batch. After a failure, call it only when all dependent batches have been rolled back
-    /// too.
+    /// Notifies the tasks that wait for a batch. After a failure, call this only when all dependent batches have been rolled back
+    /// too, because it also tells readers that the rollbacks are complete.
     fn notify_waiters(&self, reported: Reported) {
         let Reported { permits, completion, outcome } = reported;
         self.shared.mark_all_rolled_back();

@@ -2,6 +2,8 @@
 //!
 //! The inputs are the Job's Kubernetes status, its newest pod, and the pod's own *report*, which is also a `JobStatus`. The operator
 //! queries a running pod for its report. A pod that exits writes its report to its termination message.
+//!
+//! In the status messages, "it" refers to the Job.
 
 use crate::crd::{JobPhase, JobStatus};
 use crate::validate::NODE_CONTAINER;
@@ -69,7 +71,7 @@ fn pod_phase(pod: &Pod) -> Option<&str> {
     pod.status.as_ref()?.phase.as_deref()
 }
 
-/// Returns whether a pod's host is considered lost: the pod has not ended `LOST_AFTER` after its `deletionTimestamp`.
+/// Returns whether a pod's host is considered lost: the pod has not ended, and its `deletionTimestamp` is more than `LOST_AFTER` ago.
 pub(super) fn is_lost(pod: &Pod, now: Timestamp) -> bool {
     let due = pod.metadata.deletion_timestamp.as_ref();
     !has_ended(pod) && due.is_some_and(|due| now.duration_since(due.0) > LOST_AFTER)

@@ -1,5 +1,5 @@
 //! Injects faults between the operator and the API server. This client middleware counts writes, crashes the operator after a
-//! given write, and fails requests before or after they are executed.
+//! given write, rejects requests, and loses responses.
 
 use super::fixture::NAME as CLUSTER_NAME;
 use futures::future::BoxFuture;
@@ -28,8 +28,8 @@ struct Inner {
     writes: AtomicU64,
     /// Number of reconciliations, counted by the read of the `KeyValueCluster` that starts each one.
     reconciles: AtomicU64,
-    /// The operator crashes after this number of writes, without seeing the last response. A crash is simulated by never
-    /// answering another request.
+    /// The operator crashes after this number of writes, without seeing the last response. To simulate the crash, the middleware
+    /// stops answering requests.
     crash_after: u64,
     crashed: watch::Sender<bool>,
     /// The random source for failures, and the fraction of requests that fail.

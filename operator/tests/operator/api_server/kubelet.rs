@@ -85,6 +85,7 @@ impl Control for ControlService {
             if ring.epoch == 1 && running.node.ring.is_none() {
                 running.node.init_first_ring(&ring);
             }
+            // `install` ignores a ring that is not newer than the node's, and returns the node's resulting epoch.
             let epoch = running.node.install(&ring);
             if epoch == ring.epoch {
                 running.node.signed = Some(signed);
@@ -192,7 +193,7 @@ pub async fn kubelet(client: Client, nodes: SharedNodes) {
             let _ = pods.patch_status(&pod.name_any(), &PatchParams::default(), &Patch::Merge(status)).await;
         }
         let mut nodes = nodes.lock().unwrap();
-        // In each step, a node may copy each partition that it is due to receive from a running replica that has it.
+        // In `step`, a node copies its missing partitions from running replicas, each partition with probability `copy_probability`.
         let sources = nodes.running.values().map(|r| (r.node.incarnation, r.node.stored_parts.clone())).collect();
         let copy_probability = if nodes.slow { 0.02 } else { 0.5 };
         nodes.running.values_mut().for_each(|running| running.node.step(&sources, copy_probability, &mut rng));
@@ -258,7 +259,7 @@ fn decrypted(listener: TcpListener, tls: Acceptor) -> impl Stream<Item = io::Res
 
 /// Starts the node of a pod. If a stopped node used the same PVC, that node resumes with its data.
 async fn start(nodes: &SharedNodes, ordinal: u32, pvc_uid: String, cluster_uid: Uuid, tls: Acceptor) {
-    // The pod may have been replaced between two polls.
+    // If the pod was replaced between two polls, the node of the previous pod is still running. Stop that node.
     let earlier = nodes.lock().unwrap().running.remove(&ordinal);
     if let Some(earlier) = earlier {
         earlier.server.abort();

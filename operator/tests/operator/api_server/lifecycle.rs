@@ -45,13 +45,13 @@ async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
     let scale = json!({"spec": {"replicas": 2}});
     stateful_sets.patch_scale(NAME, &PatchParams::default(), &Patch::Merge(scale)).await.unwrap();
     let replicas = async || stateful_sets.get(NAME).await.unwrap().spec.unwrap().replicas;
-    fixture.eventually("five replicas again", async || replicas().await == Some(5)).await;
+    fixture.eventually("reverting to five replicas", async || replicas().await == Some(5)).await;
     let events = fixture.api::<Event>();
     let has_event = async || {
         let events = events.list(&ListParams::default()).await.unwrap();
         events.iter().any(|e| e.reason.as_deref() == Some("StatefulSetScaledBack"))
     };
-    fixture.eventually("an Event about it", has_event).await;
+    fixture.eventually("recording the Event StatefulSetScaledBack", has_event).await;
     // The manual scale-down removed pods whose nodes still stored data. That violation is not the operator's fault.
     fixture.nodes.lock().unwrap().violations.clear();
     fixture.wait_converged().await;
@@ -61,7 +61,7 @@ async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
     services.delete(NAME, &DeleteParams::default()).await.unwrap();
     fixture.eventually("recreating the Service", async || services.get_opt(NAME).await.unwrap().is_some()).await;
 
-    // Scale in, and change the target during the rebalance.
+    // Scale in, and request a different number of nodes during the rebalance.
     fixture.patch(json!({"replicas": 3})).await.unwrap();
     fixture.wait_for_status("a rebalance", |_, status| status.rebalance.is_some()).await;
     fixture.patch(json!({"replicas": 4})).await.unwrap();
@@ -80,7 +80,7 @@ async fn cluster_converges_after_scaling_manual_edits_and_rollout() {
         let current_pods = pods.list(&cluster_selector).await.unwrap();
         current_pods.items.len() == 3 && current_pods.iter().all(|pod| !old_uids.contains(&pod.uid()))
     };
-    fixture.eventually("three new pods", all_new).await;
+    fixture.eventually("replacing all three pods", all_new).await;
     fixture.wait_converged().await;
 
     // Raise the replication factor together with the number of nodes.

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 /// The operator's delay between reconciliations, and its minimum time between two epochs. It is long enough for the watch event of
 /// the operator's own write to arrive before the next reconciliation.
 const REQUEUE_INTERVAL: Duration = Duration::from_millis(300);
-/// Maximum number of reconciliations that publish no epoch. They occur right after the spec change, after the rebalance has finished,
-/// and at periodic resyncs.
+/// Maximum number of reconciliations that publish no epoch. Such reconciliations occur right after the spec change, after the
+/// rebalance has finished, and at periodic resyncs.
 const EXTRA_RECONCILES_MAX: u64 = 3;
 
 /// Changes only the replication factor, because adding or removing pods would trigger extra reconciliations.

@@ -1,4 +1,4 @@
-//! Tests that the operator keeps reconciling a cluster when the API server rejects one of its objects, or a user edits one.
+//! Tests that the operator keeps reconciling when one of a cluster's objects is rejected by the API server or edited by a user.
 //! The `Fixture` runs the operator against a real API server and a fake kubelet, with one `KeyValueCluster` called `NAME`.
 
 use super::faults::Faults;
@@ -42,6 +42,7 @@ async fn rejected_field_is_reported_and_does_not_block_scaling() {
             "spec.networkPolicyPeers[0].ipBlock.cidr",
         ),
     ];
+    // Each patch also changes the number of replicas, to show that scaling still works.
     for (replicas, (mut spec, field)) in [4, 3, 4, 3].into_iter().zip(cases) {
         spec["replicas"] = json!(replicas);
         fixture.patch(spec).await.unwrap();

@@ -8,6 +8,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use std::time::Instant;
 
+/// Number of random spec changes, or *transitions*, to try.
 const TRANSITIONS: u32 = 220;
 /// Number of transitions after which the spec is reset to the baseline.
 const REVERT_EVERY: u32 = 20;

@@ -1,6 +1,6 @@
 //! Tests which ring documents the operator trusts. The operator signs the ring and stores it in a `ConfigMap`, and each node has
-//! a copy. A stored ring without a valid signature is rejected. If the `ConfigMap` and the Secrets with the signing and
-//! verification keys are all lost, the operator accepts the nodes' copy only after an administrator approves.
+//! a copy. If the ring in the `ConfigMap` is missing or has no valid signature, the operator restores it from the nodes' copy. If the
+//! keys that verify that copy are lost too, the operator waits for an administrator's approval.
 
 use super::faults::Faults;
 use super::fixture::{Fixture, NAME};
@@ -20,6 +20,7 @@ async fn forged_ring_is_replaced_by_the_ring_of_the_nodes() {
     fixture.wait_converged().await;
     let (config_maps, ring_name) = (fixture.api::<ConfigMap>(), format!("{NAME}-ring"));
     let original = config_maps.get(&ring_name).await.unwrap().data.unwrap();
+    // Change the ring document, which is the `ConfigMap` entry `RING_KEY`, without updating its signature.
     let mut forged = ring::from_json(original[RING_KEY].as_bytes()).unwrap();
     (forged.epoch, forged.hash_key) = (forged.epoch + 1, HashKey([7; 16]));
     let patch = Patch::Merge(json!({"data": {RING_KEY: ring::to_json(&forged)}}));

@@ -113,6 +113,7 @@ async fn fred_client(url: &str, version: RespVersion) -> Outcome<fred::prelude::
 #[tokio::main]
 async fn main() -> Outcome {
     let url = env::var("REDIS_URL")?;
+    // In the names of the clients, "plain" means standalone, and "plain3" means standalone with RESP3.
     for (name, url) in [("plain", url.clone()), ("plain3", format!("{url}/?protocol=resp3"))] {
         let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(REPLY_TIMEOUT));
         let client = redis::Client::open(url)?;

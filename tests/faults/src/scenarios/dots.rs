@@ -1,5 +1,5 @@
 //! Checks that a node that loses its own writes never issues the same dot twice (Riak's issue kv679). A *dot* identifies a write
-//! in a version vector. Replicas that know the earlier dot would treat the new write as already seen, and silently drop it.
+//! in a version vector. If a new write reused a dot, the other replicas would treat that write as already seen, and silently drop it.
 //!
 //! The clients use gRPC, which exposes *siblings*: the concurrent values of a key. A write replaces the siblings that its causal
 //! context covers. A *blind* write has no context, so it adds a sibling.
@@ -77,7 +77,7 @@ impl Client {
         Ok(Self { node, contexts: BTreeMap::new(), requests: 0 })
     }
 
-    /// Writes `value` to all keys, with the context of this client's last write or read. If `blind`, without a context.
+    /// Writes `value` to all keys, with the context of this client's last write or read. Sends no context if `blind` is set.
     async fn write(&mut self, value: &str, blind: bool) -> anyhow::Result<()> {
         for key in keys() {
             let context = self.contexts.get(&key).filter(|_| !blind).cloned().unwrap_or_default();
@@ -174,7 +174,7 @@ async fn recreate_keys(cluster: &mut Cluster) -> anyhow::Result<Report> {
     cluster.spawn(4, &Wrapper::None)?;
     sleep_seconds(2.0).await;
     client.delete().await?;
-    // Longer than the garbage collection interval. Nothing may be collected while a node is down.
+    // Wait longer than the garbage collection interval. The tombstones must survive this wait, because node 3 is down.
     sleep_seconds(8.0).await;
     client.write("new", BLIND).await?;
     cluster.spawn(3, &Wrapper::None)?;
@@ -186,7 +186,7 @@ async fn recreate_keys(cluster: &mut Cluster) -> anyhow::Result<Report> {
     let (lost, invented) = client.verify(ALL_REPLICAS, &expect_siblings(&["newer"])).await?;
     errors = (errors.0 + lost, errors.1 + invented);
     let details = format!(
-        "{hints} hints were unavailable; all keys were collected {:.1} s after their deletion",
+        "{hints} hints were on the stopped node; all keys were collected {:.1} s after their deletion",
         collection_time.as_secs_f64()
     );
     report(client.requests, errors.0, errors.1, details)
@@ -203,7 +203,7 @@ async fn wait_until_collected(cluster: &Cluster) -> anyhow::Result<Duration> {
         if bytes == 0 {
             return Ok(started.elapsed());
         }
-        ensure!(started.elapsed() < COLLECTION_TIMEOUT, "{bytes} bytes are left of keys that were deleted");
+        ensure!(started.elapsed() < COLLECTION_TIMEOUT, "the deleted keys still take {bytes} bytes");
         sleep_seconds(0.2).await;
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         },
         Scenario {
             name: IPV6,
-            description: "as kill, with IPv6-only nodes",
+            description: "the kill scenario, with IPv6-only nodes",
             nodes: 3,
             in_short_suite: false,
             allows_stale_reads: false,
@@ -44,7 +44,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         },
         Scenario {
             name: "pause",
-            description: "SIGSTOP of a node for 30 s: routed around, and back without stale ownership",
+            description: "SIGSTOP of a node for 30 s: requests avoid it, and it catches up after SIGCONT",
             nodes: 3,
             in_short_suite: false,
             allows_stale_reads: false,

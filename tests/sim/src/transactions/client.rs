@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long clients use the same group of keys. A new group brings hash slots in which Paxos has not run yet.
+/// How long clients use the same group of keys. They change groups so that they keep reaching hash slots in which Paxos has not run.
 const GROUP_TIME: Duration = Duration::from_secs(4);
 /// Maximum number of attempts for a transaction after the faults have ended.
 const ATTEMPTS_MAX: usize = 10;
@@ -100,7 +100,8 @@ impl Client {
         }
     }
 
-    /// Returns the key indexes `0..count` in random order. Index 0 is the hot key, so it is often moved to the first two positions.
+    /// Returns the key indexes `0..count` in random order. Transactions use the first few, so index 0 is often moved to the first or
+    /// second position to make it a *hot* key.
     fn shuffled_keys(&mut self, count: usize) -> Vec<usize> {
         let mut keys: Vec<usize> = (0..count).collect();
         keys.shuffle(&mut self.rng);
@@ -200,7 +201,7 @@ impl Client {
             let balance = parse_balance(balance)? + write[2].parse::<i64>().ok()?;
             *write = to_command(["SET", &write[1], &balance.to_string()]);
         }
-        // Move the start past the reads: `WATCH` guarantees that the values read are still current when the transaction commits.
+        // Record the transaction as starting after its reads. `WATCH` guarantees that the values read are still current at the commit.
         transaction.start = trace::now();
         Some(match self.exec(node, writes).await? {
             reply @ (Reply::Array(_) | Reply::Mixed(_)) => Reply::Mixed([replies, reply.into_elements()].concat()),
@@ -215,7 +216,7 @@ impl Client {
         }
         let keys = reads.iter().map(|read| read[1].clone());
         let mut commands = vec![to_command(["WATCH"]).into_iter().chain(keys).collect()];
-        // If plain reads may be stale, read through a script instead.
+        // If plain reads may be stale in this scenario, wrap each read in a script, which runs as a transaction.
         let is_fresh = self.shared.scenario.reads_are_fresh();
         let declared = 1;
         commands.extend(
@@ -289,8 +290,8 @@ pub(super) fn key(seed: u64, group: u64, kind: &str, index: usize) -> String {
         0 if kind == "list" => format!("{{hot.{seed}}}{seed}.{group}"),
         // List 1 and account 1 of a group share a slot.
         1 => format!("{{{seed}.{group}}}{kind}"),
-        // The last number scatters the keys. The slot hash is a CRC, which is linear, so without that number the slots of all groups
-        // would follow the same pattern.
+        // The pseudo-random suffix scatters the keys over the slots. The slot hash is a CRC, which is linear, so without the suffix
+        // the slots of all groups would follow the same pattern.
         _ => format!("{kind}.{seed}.{group}.{index}.{}", (seed + group) * 7919 * index as u64 % 10_007),
     }
 }

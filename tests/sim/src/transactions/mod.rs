@@ -24,7 +24,7 @@ const ACCOUNTS: usize = 4;
 /// Identifies a transaction, and is the element that it appends.
 type Id = usize;
 
-/// One access of a transaction, with its result. Results are `None` unless the transaction was acknowledged.
+/// One command of a transaction, with its result. Results are `None` unless the transaction was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     /// `RPUSH`, at most once for each list in a transaction.
@@ -44,8 +44,8 @@ enum Form {
     Exec,
     /// `WATCH` and the reads, then the writes between `MULTI` and `EXEC`.
     Watch,
-    /// A script that passes only the keys of its first `declared` commands in `KEYS`. One of these keys determines its home slot.
-    /// The node discovers the undeclared keys while the script runs, and locks their slots then.
+    /// A script. `declared` is the number of leading commands whose keys are passed in `KEYS`. One of these keys determines the
+    /// script's home slot. The node discovers the other keys while the script runs, and only then locks their slots.
     Script { declared: usize },
     /// A single command.
     Command,

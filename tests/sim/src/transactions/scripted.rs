@@ -1,8 +1,8 @@
 //! Scripted scenarios in which a transaction over several hash slots is interrupted at one exact step.
 //!
 //! The transactions are Lua scripts that append to and read Redis lists. A slot's leader proposes writes in a Paxos *batch*. The
-//! *home slot* decides the transaction. Each other slot prepares by accepting an *intent*: a batch that stays undecided until the
-//! outcome is known. A *cut* is a backup's consistent set of snapshots, one on each node.
+//! *home slot* decides the transaction. The leaders of the other slots are *participants*. Each prepares by proposing an *intent*: a
+//! batch that stays undecided until the outcome is known. A *cut* is a backup's consistent set of snapshots, one on each node.
 //!
 //! A scenario watches the disks to track a transaction's progress. It first delays the leader's messages, so that they are still in
 //! flight when the leader's own disk has the batch. The scenario can then drop those messages.
@@ -82,7 +82,8 @@ impl Harness {
     /// A participant loses its lock between two rounds of reads. A script locks and reads its declared keys in a first round, and
     /// its other keys in a later round.
     pub(crate) async fn lost_lock(&self) -> Result<()> {
-        // The second round goes to the leader of `REMOTE` if that node restarts, and otherwise to its successor.
+        // The leader of `REMOTE` crashes between the rounds. The second round goes to that node if it restarts, and otherwise to
+        // its successor.
         for restarts in [true, false] {
             let fixture @ Fixture { home, remote, .. } = Fixture::with_ballots(self).await?;
             // Prolong the first round, which ends only when the home slot has been read. With a longer delay, peers would
@@ -103,7 +104,7 @@ impl Harness {
             let reads = [HOME, REMOTE, REMOTE_2].map(read);
             let (outcome, write_result) = join!(fixture.send_two_key_script(home[0], &reads), concurrent_write);
             write_result?;
-            ensure!(outcome == Outcome::Committed, "the reads have failed");
+            ensure!(outcome == Outcome::Committed, "the read-only script did not commit");
             fixture.heal().await;
         }
         Ok(())
@@ -201,7 +202,7 @@ impl Harness {
             // A node that pauses for a backup refuses intents.
             leader.snapshot(fixture.cut_request(remote[0], CutStep::Pause)).await?;
             fixture.wait_until_undecided(home[0], HOME).await?;
-            ensure!(!fixture.is_undecided(remote[0], REMOTE), "the leader has accepted the intent");
+            ensure!(!fixture.is_undecided(remote[0], REMOTE), "the leader should have refused the intent");
             fixture.drop_messages(&home[..1], &remote);
             anyhow::Ok(())
         };
@@ -223,7 +224,7 @@ impl Harness {
         join!(write(home[0], HOME), write(remote[0], REMOTE));
         fixture.heal().await;
         // The leader of `REMOTE` reports that the newer transaction has aborted, and crashes before it has resolved its own intent.
-        // Then `remote[1]` restarts, which has accepted the commit of that transaction.
+        // Then `remote[1]` restarts. Its disk still has the commit of that aborted transaction.
         let fixture @ Fixture { home, remote, .. } = Fixture::with_mutually_dependent_intents(self).await?;
         let restart = async {
             sleep(SETTLE_TIME).await;
@@ -231,7 +232,7 @@ impl Harness {
         };
         let steps = [append(HOME)];
         join!(fixture.commit_within(ms(6000), home[0], &steps), restart);
-        ensure!(fixture.is_undecided(remote[0], REMOTE), "both intents are resolved");
+        ensure!(fixture.is_undecided(remote[0], REMOTE), "the older intent was resolved too early");
         fixture.crash(remote[0]).await;
         fixture.start(remote[1]);
         fixture.commit_within(ms(6000), remote[1], &[append(REMOTE)]).await;
@@ -252,7 +253,8 @@ impl Harness {
         };
         let steps = [append(HOME), append(REMOTE)];
         join!(fixture.send_two_key_script(home[0], &steps), interrupt).1?;
-        // Restart the home slot's leader often enough for version vectors to exceed their limit. Then wait for them to be pruned.
+        // Each restart of the home slot's leader starts a new ballot, which adds an entry to the version vectors of the keys that it
+        // writes. Repeat until the vectors exceed their limit, and then wait for them to be pruned.
         for _ in 0..=crate::host::VECTOR_ENTRIES_MAX {
             fixture.crash(home[0]).await;
             self.remove_fault(NETWORK_PARTITION);
@@ -261,7 +263,7 @@ impl Harness {
             fixture.commit(home[0], &[append(HOME), append(HOME_2)]).await?;
         }
         sleep(ms(annulus_node::replica::PRUNE_INTERVAL_MS * 2)).await;
-        ensure!(remote.iter().all(|&node| fixture.is_undecided(node, REMOTE)), "the intent is resolved");
+        ensure!(remote.iter().all(|&node| fixture.is_undecided(node, REMOTE)), "the intent was resolved early");
         fixture.heal().await;
         Ok(())
     }
@@ -368,7 +370,7 @@ impl<'a> Fixture<'a> {
         sleep(SETTLE_TIME).await;
         // Only an intent has a commit condition.
         let has_intent = |node, list| fixture.paxos_record(node, list).condition().is_some();
-        ensure!(has_intent(home[0], HOME) && has_intent(remote[0], REMOTE), "the slots are not both in doubt");
+        ensure!(has_intent(home[0], HOME) && has_intent(remote[0], REMOTE), "expected an intent in each slot");
         ensure!(!fixture.is_undecided(remote[2], REMOTE), "the third replica has an undecided batch");
         Ok(fixture)
     }
@@ -391,8 +393,9 @@ impl Fixture<'_> {
         self.send(node, Form::Script { declared: 1 }, steps).await
     }
 
-    /// Sends a script that declares the keys of its first two steps. The home slot's leader then reads that slot from a quorum, and
-    /// is the first replica to accept the commit.
+    /// Sends a script that declares the keys of its first two steps. Because these keys span two slots, the home slot's leader
+    /// reads from a quorum, and is the first replica to accept the commit. With one declared key, the leader may use its local copies
+    /// instead, and then accepts only after another replica has.
     async fn send_two_key_script(self, node: usize, steps: &[Step]) -> Outcome {
         self.send(node, Form::Script { declared: 2 }, steps).await
     }
@@ -525,7 +528,7 @@ impl Fixture<'_> {
     }
 }
 
-/// Returns the host numbers of all nodes, which precede that of the operator.
+/// Returns the host numbers of all nodes. Nodes have lower numbers than the operator.
 fn all_nodes() -> Vec<usize> {
     hosts_below(OPERATOR)
 }

@@ -41,20 +41,22 @@ pub fn read(shared: &Shared, key: &Bytes, contents: &Contents, started: Duration
     }
 }
 
-/// Checks the two balances that a transaction read: first that of `key`, the target of transfers, and then that of their source.
+/// Checks the two balances that a transaction read. `balances` is `[target, source]`, and `key` is the target of the transfers.
 /// The balances must sum to zero, and must include all transfers that were acknowledged before `started`. This holds even with
 /// sloppy quorums, because transactions use no fallbacks.
 pub fn balance(shared: &Shared, key: &Bytes, balances: &[Bytes], started: Duration) {
     let number = |text: &Bytes| std::str::from_utf8(text).ok()?.parse::<i64>().ok();
     let numbers: Vec<Option<i64>> = balances.iter().map(number).collect();
     let [Some(target), Some(source)] = numbers[..] else {
-        return shared
-            .report_violation("single-slot-atomicity", format!("{key:?} and the other key hold {balances:?}"));
+        return shared.report_violation(
+            "single-slot-atomicity",
+            format!("{key:?}: expected two integer balances, found {balances:?}"),
+        );
     };
     if target + source != 0 {
         shared.report_violation(
             "single-slot-atomicity",
-            format!("a transaction at {started:?} has seen half of another: {balances:?} at {key:?}"),
+            format!("{key:?} at {started:?}: saw half of a transfer: {balances:?} do not sum to zero"),
         );
     }
     let updates = shared.updates.lock();
@@ -133,7 +135,7 @@ impl Contents {
     }
 }
 
-/// Returns the increments of a counter, each with its command.
+/// Returns the updates that increment a counter, as pairs (amount, update).
 fn increments<'a>(updates: &[&'a Update]) -> Vec<(i64, &'a Update)> {
     let amount_of = |update: &&'a Update| match update.command {
         Command::Increment(amount) | Command::Transfer(amount) => Some((amount, *update)),
@@ -143,8 +145,8 @@ fn increments<'a>(updates: &[&'a Update]) -> Vec<(i64, &'a Update)> {
 }
 
 /// Checks that a counter is the sum of all acknowledged increments and any subset of the uncertain ones. Returns a message if
-/// it is not. For a read, `started` is its start time, and increments acknowledged after that count as uncertain. `None` is for
-/// the final state.
+/// it is not. For a read, `started` is its start time, and increments acknowledged after that count as uncertain. For the final
+/// state, `started` is `None`.
 fn check_counter(amounts: &[(i64, &Update)], value: Option<&Bytes>, started: Option<Duration>) -> Option<String> {
     let text = value.map_or(Ok("0"), |value| std::str::from_utf8(value));
     let Some(value) = text.ok().and_then(|text| text.parse::<i64>().ok()) else {
@@ -161,7 +163,7 @@ fn check_counter(amounts: &[(i64, &Update)], value: Option<&Bytes>, started: Opt
     if is_subset_sum(&uncertain, value - certain_sum) != Some(false) {
         return None;
     }
-    Some(format!("{value} is not {certain_sum} and some of {uncertain:?}"))
+    Some(format!("expected {certain_sum} plus a subset of {uncertain:?}, found {value}"))
 }
 
 /// Whether `sum` is the sum of a subset of `amounts`. `None` if there are too many amounts to decide.

@@ -1,7 +1,7 @@
 //! Simulated clients that update counters and collections, transfer amounts between keys, and send conditional writes.
 //!
-//! `Shared` is the state of the whole simulation. Each write is recorded in its `updates`, against which `check` verifies what the
-//! clients read. A key's prefix, such as `set-`, determines its type.
+//! `Shared` is the state of the whole simulation. Each write is recorded in `Shared::updates`. The `check` module verifies the
+//! clients' reads against that record. A key's prefix, such as `set-`, determines its type.
 
 use super::{Command, Contents, Outcome, Update, check, value_of};
 use crate::resp::{Connections, Reply};
@@ -132,7 +132,7 @@ impl Client {
         let is_conditional = matches!(command, Command::Create | Command::Overwrite | Command::Replace(_));
         let arguments = self.encode(&key, &command, &unique_value);
         let arguments: Vec<&[u8]> = arguments.iter().map(|argument| &argument[..]).collect();
-        // The outcome of a conditional write is recorded as 1 if its condition held, and as 0 otherwise.
+        // Record a conditional write as 1 if its condition held, and as 0 otherwise. `from_reply` already converts `OK` to 1.
         let outcome = match self.connections.call(node, &arguments).await {
             Some(Reply::Bulk(None)) if is_conditional => Outcome::Acknowledged(Bytes::from_static(b"0")),
             reply => Outcome::from_reply(reply),
@@ -183,7 +183,7 @@ impl Client {
         }
     }
 
-    /// Reads and checks the balances of both keys of a transfer.
+    /// Reads and checks the balances of `key` and of the source key of its transfers.
     async fn check_balances(&mut self, node: usize, key: &Bytes) {
         let (started, source_key) = (trace::now(), source_key_of(key));
         let arguments: [&[u8]; 5] = [b"EVAL", BALANCE_SCRIPT, b"2", key, &source_key];

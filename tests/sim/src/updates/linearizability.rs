@@ -26,7 +26,8 @@ pub fn is_linearizable(updates: &[(usize, &Update)], final_value: Option<&Bytes>
         let is_applied = |index: usize| applied[index / 64] & (1 << (index % 64)) != 0;
         let pending = || (0..updates.len()).filter(|&index| !is_applied(index));
         let ends = pending().filter_map(|index| updates[index].1.acknowledged_at());
-        // No command that started after `first_end` can be next. `None` means that all acknowledged commands have been applied.
+        // The earliest end of an acknowledged command that is still pending, or `None` if there is no such command. A command that
+        // started after this time cannot be next.
         let first_end = ends.min();
         if first_end.is_none() && value.as_ref() == final_value {
             return Some(true);
@@ -44,7 +45,7 @@ pub fn is_linearizable(updates: &[(usize, &Update)], final_value: Option<&Bytes>
                 let (after, reply) = update.command.apply(value.as_ref(), &value_of(number));
                 let is_possible = match &update.outcome {
                     Outcome::Acknowledged(actual) => *actual == reply,
-                    // An uncertain command without an effect can be treated as not executed.
+                    // An uncertain command need not be applied at all, so try it only if it changes the value.
                     Outcome::Uncertain => after != value,
                     Outcome::NotExecuted => false,
                 };
@@ -97,6 +98,7 @@ impl Command {
             Self::Overwrite => write_if(value.is_some()),
             // `SET IFEQ`
             Self::Replace(expected) => write_if(value == Some(expected)),
+            // `LPUSH`
             Self::Push => {
                 let all: Vec<&[u8]> =
                     std::iter::once(&own_value[..]).chain(value.into_iter().map(|value| &value[..])).collect();
@@ -104,6 +106,7 @@ impl Command {
                 let count = all.split(|&byte| byte == b' ').count();
                 (Some(all), text(i64::try_from(count).unwrap_or(i64::MAX)))
             }
+            // `RPOP`
             Self::Pop => {
                 let Some(all) = value else { return (None, Bytes::from_static(b"nil")) };
                 match all.iter().rposition(|&byte| byte == b' ') {

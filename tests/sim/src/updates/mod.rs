@@ -70,6 +70,7 @@ impl Outcome {
             Some(Reply::Error(error)) if NOTHING_WRITTEN.iter().any(|prefix| error.starts_with(prefix)) => {
                 Self::NotExecuted
             }
+            // An array (`Array` or `Mixed`) is an unexpected reply, so it says nothing about the outcome.
             None | Some(Reply::Error(_) | Reply::Array(_) | Reply::Mixed(_)) => Self::Uncertain,
             Some(Reply::Bulk(None)) => Self::Acknowledged(Bytes::from_static(b"nil")),
             Some(Reply::Simple(line)) if line == "OK" => Self::Acknowledged(Bytes::from_static(b"1")),
@@ -88,7 +89,7 @@ pub struct Update {
     pub command: Command,
     /// When it was sent.
     pub started: Duration,
-    /// When it completed.
+    /// When it completed, or `None` if it has not.
     pub ended: Option<Duration>,
     /// Its outcome.
     pub outcome: Outcome,

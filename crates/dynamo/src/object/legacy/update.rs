@@ -3,7 +3,7 @@
 //! A cell holds concurrent values. Each value is identified by the *dot* of its write: the writer (*actor*) and that writer's counter
 //! in the object's version vector. The cell of a hash field also has *tallies*, the sums of each actor's increments.
 //!
-//! Each function returns the updated object, or `None` if nothing changes, and the number for the command's reply.
+//! Each function returns the updated object (`None` if nothing changes) and the number for the command's reply.
 
 use super::cells::{CellKind, CellValue};
 use crate::object::siblings::{CollectionExpiry, Object};
@@ -51,8 +51,8 @@ impl Object {
         let added = cells.iter().filter(|(name, _)| is_new(name)).count();
         let mut object = self.prepare_update(kind, context.now_ms);
         let entry = object.record_event(context.actor, context.timestamp);
-        // The dots of an actor's siblings (concurrent values of the whole key) must be that actor's latest dots. This dot belongs to
-        // cells instead, which is safe because `prepare_update` has removed all siblings.
+        // Siblings (concurrent values of the whole key) do not store their dots: they implicitly have their actor's latest dots.
+        // The cells can take the latest dot only because `prepare_update` has removed all siblings.
         let dot = Dot { actor: context.actor, counter: entry.counter };
         let cell_kind = if kind == Kind::Set { CellKind::Member } else { CellKind::Field };
         let value = |bytes| CellValue { dot, timestamp: context.timestamp, bytes };
@@ -86,7 +86,7 @@ impl Object {
                 cell.tallies.clear();
             }
         }
-        // Selects no further cells: the call only drops the cells that are now empty.
+        // Drop the cells that are now empty. `remove_all` does this even if its predicate matches no cell.
         object.cells.remove_all(|_| false);
         // An empty set or hash ceases to exist, and loses its expiry.
         let is_empty = object.cells.newest(cell_kind, object.replaced_at).is_none();

@@ -1,8 +1,8 @@
 //! A simulated operator that moves the simulation's only hash slot from one list of three replicas to another.
 //!
-//! `preference` is the list that serves reads. During a move, writes also go to a `pending` list. While *filling*, the pending list
-//! is the new one, and copies data. The lists then swap (a *flip*), and the old list is *retiring* until it is dropped. Each step
-//! publishes a new placement. Its index in `World::epochs` is its *epoch*, and each node has the epoch that it last learned of.
+//! `preference` is the list that serves reads. During a move, writes also go to a `pending` list. At first, the new list is pending,
+//! and is *filling* with copied data. The lists then swap (a *flip*), and the old list is *retiring* until it is dropped. Each step
+//! publishes a new placement. A placement's *epoch* is its index in `World::epochs`. Each node stores the last epoch it has seen.
 
 use super::{Bug, NODES_MAX, Node, World};
 use crate::transaction::check::KEYS;
@@ -42,7 +42,7 @@ impl World {
                 self.copy(epoch, &preference, &list);
                 let is_fully_copied =
                     |source: &&MemberIndex| (0..KEYS).all(|key| self.copied.contains(&(epoch, source.0, key)));
-                // Flip only after a Paxos proposal was decided in this epoch, unless the test has enabled the bug that skips this.
+                // Flip only after a Paxos proposal was decided in this epoch. A deliberate bug, if enabled, skips this condition.
                 let ready =
                     self.epochs_with_decision.contains(&epoch) || self.has(Bug::NewListServesBeforeProposal);
                 if preference.iter().filter(is_fully_copied).count() >= MAJORITY && ready {

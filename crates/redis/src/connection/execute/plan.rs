@@ -1,7 +1,8 @@
 //! Chooses the `Plan` by which a command is executed:
 //!
 //! * `Local`: the connection replies without accessing the store.
-//! * `PerKey`: one call to the store for each key.
+//! * `PerKey`: one call to the store for each key. The call may be a transaction, as for `INCR`. Commands such as `DBSIZE`, which
+//!   need the store but have no keys, also have this plan.
 //! * `Program`: one transaction on all keys, which is sent to the leader of their hash slot.
 //! * `Blocking`: the command waits until there is data to pop or read.
 
@@ -21,7 +22,7 @@ pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
         // `ANNULUS GET` is the only subcommand that reads a key.
         Id::Annulus if !annulus::is_get(arguments) => Plan::Local,
         Id::Cluster if slot_keys::is_key_query(arguments) => Plan::PerKey,
-        // The only cluster-wide setting is `notify-keyspace-events`.
+        // `notify-keyspace-events`, the only cluster-wide setting, is read and written through the store.
         Id::Config if config::is_cluster_wide(arguments) => Plan::PerKey,
         Id::Xread if !has_block_option() => Plan::PerKey,
         Id::Xreadgroup if !has_block_option() => Plan::Program,

@@ -3,6 +3,8 @@
 //! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, [`CrossSlotTransactions`] decides
 //! whether it is atomic. An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form
 //! one transaction.
+//!
+//! A *stored key* is a key's name together with its database, in the encoding that the store uses.
 
 use super::program::{
     are_in_same_slot, are_unchanged, declared_stored_keys, fail_all, run_atomically, run_commands,
@@ -48,7 +50,7 @@ pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, C
     Ok(Reply::OK)
 }
 
-/// `EXEC`: executes the queued commands that need the store. Commands that do not, such as `PING`, are answered by the connection
+/// `EXEC`: executes the queued commands that need the store. The connection answers the other queued commands, such as `PING`,
 /// after the commit.
 pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply, CommandError> {
     let transaction = command.transaction.as_deref_mut();
@@ -69,8 +71,8 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
         Some(keys) if !keys.is_empty() && are_in_same_slot(&keys) => {
             run_atomically(server, commands, watched).await?
         }
-        // Atomicity across slots depends on the ring's data level. Fail if this node has no ring yet: it could receive one in the
-        // middle of the `EXEC`.
+        // Fail if this node has no ring yet. Atomicity across slots depends on the ring's data level, so a ring that arrived in the
+        // middle of the `EXEC` could change how it must execute.
         _ if !has_ring => return Err(RequestError::NoRing.into()),
         _ if mode == CrossSlotTransactions::Refuse => return Err(CommandError::CrossSlot),
         Some(_) if !watched.is_empty() && server.is_atomic_across_slots() => {
@@ -96,7 +98,7 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
 }
 
 /// Executes commands as one transaction. Returns `false`, with nothing written, if they exceed the limits of a transaction.
-/// Exceeding them is not an error, because client libraries wrap pipelines of any size in `MULTI`.
+/// Exceeding the limits is not an error, because client libraries wrap pipelines of any size in `MULTI`.
 async fn try_atomically(
     server: &Server,
     commands: &mut [Command],
@@ -139,8 +141,8 @@ async fn run_slot_by_slot(
     if !are_unchanged(server, &watched).await? {
         return Ok(false);
     }
-    // Commands on different slots commute. Only a prefix is reordered, because no command may move past one that can touch several
-    // slots. Commands with an `outcome` are already answered.
+    // Commands on different slots commute, so they may be reordered. Reordering stops at the first command that is not confined to
+    // one slot. A command with an `outcome` is already answered, so it does not stop the reordering.
     let has_one_slot = |command: &&Command| command.slot().is_some() && !may_touch_undeclared_keys(command.spec);
     let reordered_count =
         commands.iter().take_while(|command| command.outcome.is_some() || has_one_slot(command)).count();

@@ -166,7 +166,7 @@ async fn late_write_does_not_duplicate_a_part_of_a_list() {
 async fn stream_with_many_pending_entries_is_restored() {
     const GROUPS: u64 = 8;
     const DELETED_ENTRIES: u64 = 9;
-    // Test with entries that fit in one part, and with entries that need several.
+    // Entry IDs run from 1 to `last_ms`. The entries of the shorter stream fit in one part. Those of the longer stream need several.
     for last_ms in [1500, 3000] {
         let id = |ms| EntryId { ms, sequence: 0 };
         let entry = |ms| Entry { id: id(ms), fields: vec![Bytes::from("name"), Bytes::from("value")] };
@@ -218,6 +218,7 @@ fn set_of(members: &[&'static str], expires_at_ms: Option<u64>) -> (Item, Value)
 #[tokio::test]
 async fn diff_too_large_for_one_transaction_falls_back_to_a_full_write() {
     let ((old_item, old_value), (item, value)) = (set_of(&["a", "b"], None), set_of(&["a", "c"], None));
+    // Transaction 1 writes the old value. Transaction 2 is the attempt to write only the difference.
     let store = TransactionStore { refuses_at: 2, ..TransactionStore::default() };
     put(&store, &old_item).await.unwrap();
     let no_expiry = None;
@@ -242,6 +243,7 @@ fn stream_comparison_includes_consumers_without_pending_entries() {
         let consumers = names.iter().map(|&name| Consumer { name: name.into(), seen_ms }).collect();
         Value::Stream(Stream { groups: vec![Group { consumers, ..Group::default() }], ..Stream::default() })
     };
+    // The comparison ignores the order of the consumers, and when they were last seen.
     assert!(stream(&["a", "b"], 1).is_same(&stream(&["b", "a"], 2)));
     assert!(!stream(&["a", "b"], 1).is_same(&stream(&["a"], 1)));
 }

@@ -2,9 +2,11 @@
 //!
 //! The program runs on the node that received it, against the current values of its keys. Its writes are then stored one slot at
 //! a time, each in a transaction that succeeds only if that slot's keys are unchanged. On a conflict, the program runs again with
-//! that slot's new values. If the new run has different writes for a slot that is already stored, that slot is *corrected*. The
-//! program fails if another client has written to that slot's keys in the meantime. No update is lost, but other clients may see
-//! only some of the slots changed, and a failure may leave the slots that way.
+//! the new values of the conflicting slot.
+//!
+//! The new run may have different writes for a slot that an earlier run has already stored. Such a slot is *corrected*: it is
+//! written again. If another client has written to the slot's keys in the meantime, the program fails instead. No update is lost,
+//! but other clients may see the writes of only some slots, and a failure may leave the program partially applied.
 //!
 //! A single command that moves a value to another slot, such as `RENAME`, runs as a [transfer](super::transfer) instead: a
 //! sequence of single-slot steps that another node can resume after a crash.
@@ -42,7 +44,7 @@ const READ_PASSES_MAX: usize = 4;
 /// waiting for nodes that are down.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which a program renews its position in the wait queue of a slot lock. Positions expire unless they are renewed, so
-/// this must be shorter than their lifetime.
+/// the interval must be shorter than the lifetime of a position.
 const QUEUE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// A slot counts as contended for this long after a program on this node last had a conflict in it or requested its lock.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(10);
@@ -133,9 +135,9 @@ impl CrossSlotExecutor {
         let mut locks = self.acquire_locks(contended, since_ms).await;
         let request_timeout = self.store.limits().request_timeout;
         let (mut attempts, mut deadline) = (0, Instant::now() + request_timeout);
-        // The time is fixed once the program has its locks, so that retries that read the same values produce the same writes.
+        // Freeze the time once the program has its locks. A retry then produces the same writes if it reads the same values.
         let mut now_ms = self.store.now_ms();
-        // The run's objects are not stored as they are, so its writer ID (`actor`) for their version vectors is only a placeholder.
+        // `actor`, the writer's ID in version vectors, is only a placeholder: each slot's transaction writes with its own actor.
         let (actor, level) = (placeholder_actor(), self.store.level());
         let mut progress = Progress { now_ms, consistency, slots: BTreeMap::new(), timestamps: HashMap::new() };
         while attempts < ATTEMPTS_MAX {
@@ -146,7 +148,7 @@ impl CrossSlotExecutor {
             let read_bytes: usize = objects.values().map(Object::encoded_len).sum();
             match self.read_all(keys_to_read.clone(), READ_SET_BYTES_MAX.saturating_sub(read_bytes)).await {
                 Ok(found) => objects.extend(found),
-                // All keys but the first are speculative. Retry without them: the program requests them again if it needs them.
+                // Retry with only the first key. The others are guesses, and the program requests them again if it needs them.
                 Err(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }) if keys_to_read.len() > 1 => {
                     keys_to_read.truncate(1);
                     continue;
@@ -264,9 +266,9 @@ impl CrossSlotExecutor {
     /// an earlier run stored something different. Returns `None` on success. On a conflict, returns the keys to read again,
     /// starting with those of the conflicting slot.
     ///
-    /// Slots are stored in the order in which the program wrote to them. Job queues rely on this: they store a message and then add
-    /// its name to a list, and a client that finds the name must find the message. If that client is a program too,
-    /// `reread_unwritten_slots` makes it read the message again after it has read the list that it changes.
+    /// Slots are stored in the order in which the program wrote to them. Job queues rely on this: a producer stores a message and
+    /// then adds the message's name to a list, and a consumer that finds the name must find the message. A consumer that is a program
+    /// reads both keys concurrently, so it may miss the message at first. `reread_unwritten_slots` then reads the message again.
     async fn store_all(
         &self,
         read_set: &ObjectMap,
@@ -360,8 +362,9 @@ impl CrossSlotExecutor {
         Ok(Some((watched, written)))
     }
 
-    /// Returns the expected state of a key, as a hash. From data level 4, the hash omits the timestamp, because garbage collection
-    /// can remove a tombstone and its timestamp at any time.
+    /// Returns the expected state of a key, as a hash. `state_hash` covers the value and its timestamp, and `content_hash` only the
+    /// value. Data level 4 and later use `content_hash`, because garbage collection can remove a tombstone and its timestamp at
+    /// any time.
     ///
     /// The hash is computed at the current time, as it is on the slot's leader. A key that expired while the program ran therefore
     /// does not count as changed.
@@ -406,8 +409,8 @@ fn references_dropped_pages(read_set: &ObjectMap, earlier: &ObjectMap, written: 
     written.values().flat_map(referenced_collections).any(|id| dropped.contains(&id))
 }
 
-/// Returns the live key with the oldest timestamp in each database. These keys suffice to detect a `FLUSHDB` or `FLUSHALL`: if it
-/// removes any of `objects`, it also removes the oldest key of that database.
+/// Returns the live key with the oldest timestamp in each database. These keys suffice to detect a `FLUSHDB` or `FLUSHALL`: a flush
+/// that removes any of `objects` also removes the oldest key in the same database.
 fn oldest_keys(objects: &ObjectMap, now_ms: u64) -> Vec<KeyTimestamp> {
     let live = objects.iter().filter(|(_, object)| object.visible(now_ms).is_some());
     let mut by_database = BTreeMap::new();
@@ -459,8 +462,8 @@ impl Progress {
         earlier.is_some_and(|earlier| content_hash(earlier, self.now_ms) == content_hash(object, self.now_ms))
     }
 
-    /// Converts an error to `Uncertain` if any slot has been stored. The original error could imply that nothing was written, or
-    /// make client libraries retry the command.
+    /// Converts an error to `Uncertain` (outcome unknown) if any slot has been stored. The original error could wrongly imply that
+    /// nothing was written, or make client libraries retry the command.
     fn classify_error(&self, error: RequestError) -> RequestError {
         match self.slots.is_empty() {
             true => error,

@@ -11,11 +11,12 @@
 //!    In both cases, the mark is deleted last.
 //!
 //! A node that finds an old intent resumes at Put, whether the original node has crashed or is only slow. The mark prevents Put
-//! from being applied twice. A deleted mark still does so, because its tombstone is garbage-collected only when all operations
-//! that were in flight have ended (`dynamo::collect`).
+//! from being applied twice. After the mark is deleted, its tombstone has the same effect. The tombstone is garbage-collected only
+//! when all operations that were in flight have ended (`dynamo::collect`).
 //!
-//! A [backup](super::backups) reads one slot at a time, so it could read the destination before Put and the source after Clean up.
-//! If a backup is running, Clean up therefore retains the content key and a copy of the intent until the backup ends.
+//! A [backup](super::backups) reads one slot at a time, so it could miss the value by reading the destination before Put and the
+//! source after Clean up. If a backup is running, Clean up therefore retains the content key and a copy of the intent until the
+//! backup ends.
 //!
 //! This module implements Take, Put and Revert, each of which executes on the leader of its slot. `across_slots/transfers.rs`
 //! requests the steps in order, and cleans up.
@@ -284,7 +285,8 @@ pub(in crate::execution) fn run(store: &SnapshotStore, transfer: &Transfer) -> R
             }
             let target_written = block_on(target.0.read(target.1))?.object().max_timestamp().unwrap_or_default();
             let is_late = store.now_ms() > transfer.started_ms + LATE_AFTER_MS;
-            // A destination without a timestamp has no object. If it had a value at the start, it was deleted and garbage-collected.
+            // `target_existed` and `target_timestamp` describe the destination when the transfer started. If the destination existed
+            // then and has no timestamp now, it has been deleted and garbage-collected.
             let is_deleted = transfer.target_existed && target_written == Hlc::default();
             let is_overwritten =
                 moved.moves_whole_key() && is_late && (target_written.0 > transfer.target_timestamp || is_deleted);
@@ -319,6 +321,7 @@ pub(in crate::execution) fn run(store: &SnapshotStore, transfer: &Transfer) -> R
             if is_success(&reverted) {
                 return Ok(Reply::Null);
             }
+            // The source key cannot take the value back, so store the value under a new name.
             let name = rescue_key(&moved.source(), transfer.id);
             block_on(multi_key::rename((&hidden, &content), (source.0, &name)))?;
             Ok(Reply::Bulk(name))
@@ -326,7 +329,7 @@ pub(in crate::execution) fn run(store: &SnapshotStore, transfer: &Transfer) -> R
     }
 }
 
-/// Records the keyspace events of a step for the client's key in that slot.
+/// Records the keyspace events for the client's key that the current step changes: the source or the destination.
 fn record_events(store: &SnapshotStore, transfer: &Transfer) -> Result<(), CommandError> {
     let MoveCommand { arguments, from: (database, _), .. } = transfer.parse_command()?;
     let spec = lookup_command(arguments)?;
@@ -457,7 +460,8 @@ mod tests {
         assert_eq!(keys.command("LLEN a"), ":1\r\n");
     }
 
-    /// A client that received no reply for a long time has written the destination key itself.
+    /// A client that received no reply for a long time has written the destination key itself. The transfer's `started_ms` is 0, so
+    /// its Put step is late.
     #[test]
     fn late_rename_does_not_overwrite_a_newer_write() {
         let mut keys = TestStore::default();
@@ -478,7 +482,7 @@ mod tests {
         );
     }
 
-    /// A node may resume a transfer from an old intent long after the flush.
+    /// A node may resume a transfer from an old intent long after a `FLUSHDB`.
     #[test]
     fn value_flushed_during_a_transfer_does_not_reappear() {
         for line in ["RENAME a b", "LMOVE a b LEFT LEFT"] {

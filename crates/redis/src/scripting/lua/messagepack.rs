@@ -97,8 +97,8 @@ fn write_table(table: &Table, packed: &mut Vec<u8>, depth: usize) -> mlua::Resul
     })
 }
 
-/// Writes the header of a string, array or map. A length below `fixed_limit` is added to `fixed_tag`. A larger length follows
-/// `tag8`, `tag16` or `tag32` as an integer of that many bits. A tag is `None` if the type has no such form.
+/// Writes the header of a string, array or map. A length below `fixed_limit` is added to `fixed_tag`. Any other length is written
+/// as an integer of 8, 16 or 32 bits, preceded by `tag8`, `tag16` or `tag32`. A tag is `None` if the type has no such form.
 #[allow(clippy::cast_possible_truncation, reason = "each length is checked to fit")]
 fn write_header(
     length: usize,
@@ -239,6 +239,7 @@ mod tests {
             "local t = cmsgpack.unpack(cmsgpack.pack({a = {1, 2, string.rep('x', 300)}})) return #t.a[3] == 300",
         );
         assert_true("local next, one = cmsgpack.unpack_one(cmsgpack.pack(1, 2)) return next == 1 and one == 1");
+        // The header of a 4 GiB string, without its data. Lua's escapes are decimal: 219 is the tag 0xdb.
         assert_true("return not pcall(cmsgpack.unpack, '\\219\\255\\255\\255\\255')");
     }
 }

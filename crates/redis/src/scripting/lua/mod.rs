@@ -4,7 +4,9 @@
 //! environment of other scripts, and is limited to [`TIME_MAX`] of time and [`BYTES_MAX`] of memory.
 //!
 //! A script runs against a *snapshot*: an in-memory copy of the keys that the transaction has read. If the script accesses another
-//! key, the transaction is retried with that key added. A *function library* is the code that `FUNCTION LOAD` receives.
+//! key, the transaction is retried with that key added.
+//!
+//! A *function library* is the code that `FUNCTION LOAD` receives.
 
 mod bits;
 mod json;
@@ -129,8 +131,8 @@ pub(crate) fn eval(
     let (outcome, reusable) = with_interpreter(|interpreter| {
         interpreter.run(state, &text, &arguments[3..keys_end], &arguments[keys_end..])
     });
-    // As in Redis, a script's own error does not roll back its earlier writes. A script that exceeds a limit writes nothing.
-    // Exceeding the time or memory limit shows as an interpreter that is not reusable.
+    // Discard the writes of a script that has exceeded a limit. `reusable` is `false` if that was the time or memory limit. As in
+    // Redis, the writes are kept if the script fails with an ordinary error.
     match &outcome {
         Err(error) if !reusable || matches!(error, CommandError::ReplyTooLarge { .. }) => {
             store.abort(error.to_string());
@@ -335,7 +337,8 @@ fn first_line(error: &mlua::Error) -> String {
 }
 
 /// Stops a script that has run too long. A script that has accessed keys outside the snapshot is stopped sooner, because it will be
-/// retried anyway. From then on, this check runs on every instruction, so that the script cannot continue inside a `pcall`.
+/// retried anyway. Once a script is stopped, this check runs on every instruction, so that the script cannot continue by catching the
+/// error with `pcall`.
 fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
     let Some(mut state) = lua.app_data_mut::<ScriptState>() else { return Ok(VmState::Continue) };
     let may_continue = match state.store.missing_count() {
@@ -537,6 +540,7 @@ mod tests {
         let mut interpreter = Interpreter::with_sandbox(include_str!("sandbox.lua")).unwrap();
         let store = empty_snapshot();
         let mut state = ScriptState::new(store.clone(), Scope::default());
+        // Pretend that the script has already run for longer than `SPECULATION_TIME_MAX` when it accesses the first missing key.
         state.started -= 2 * SPECULATION_TIME_MAX;
         let _ = interpreter.run(state, &script, &[], &[Bytes::from("two")]);
         assert_eq!(store.missing_count(), 2);

@@ -95,7 +95,7 @@ fn parse_format(format: &[u8]) -> mlua::Result<Vec<(Field, Options)>> {
     Ok(fields)
 }
 
-/// Creates the table `struct`. Like all functions created by `super::function`, its functions check the script's time limit.
+/// Creates the table `struct`. `super::function` makes each of its functions check the script's time limit.
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.set(

@@ -1,6 +1,6 @@
 //! An implementation of Lua 5.1 patterns that replaces Lua's own, which is unsafe for untrusted scripts. Lua's matcher cannot be
-//! interrupted, although a short pattern can take years. Some patterns also overflow its stack, which crashes the process. This
-//! implementation raises a script error in both cases.
+//! interrupted, and even a short pattern can take years to match. Some patterns also overflow the stack, which crashes the process.
+//! This implementation raises a script error in both cases.
 //!
 //! `patterns.lua` builds `string.find`, `match`, `gmatch` and `gsub` from the functions that `install` passes to it.
 
@@ -26,7 +26,7 @@ enum Failure {
 
 type MatchResult<T> = Result<T, Failure>;
 
-const NO_CAPTURE: Failure = Failure::Pattern("invalid capture index");
+const INVALID_CAPTURE: Failure = Failure::Pattern("invalid capture index");
 
 impl From<mlua::Error> for Failure {
     fn from(error: mlua::Error) -> Self {
@@ -93,7 +93,7 @@ fn first_match(lua: &Lua, (subject, pattern, from, _): FindArguments) -> mlua::R
 }
 
 /// Finds the next match for `gmatch` and `gsub`. If `anchored` is set, the match must start at `from`; otherwise it may start later.
-/// Returns its zero-based start and end, and its captures.
+/// Returns the zero-based start and end of the match, and its captures.
 fn search(
     lua: &Lua,
     (subject, pattern, from, anchored): (LuaString, LuaString, usize, bool),
@@ -126,7 +126,7 @@ fn expand(lua: &Lua, (text, whole, captures): (LuaString, LuaString, MultiValue)
                     let capture = lua.coerce_string(capture.clone())?;
                     capture.iter().for_each(|capture| expanded.extend_from_slice(&capture.as_bytes()));
                 }
-                None => return to_lua_result(lua, Err::<Option<()>, _>(NO_CAPTURE), |()| Ok(Vec::new())),
+                None => return to_lua_result(lua, Err::<Option<()>, _>(INVALID_CAPTURE), |()| Ok(Vec::new())),
             },
             other => expanded.push(other),
         }
@@ -355,7 +355,7 @@ impl<'a> Matcher<'a> {
                 Ok(same.then_some(from + end - start))
             }
             Some(Capture::Position(_)) => Ok(None),
-            Some(Capture::Open(_)) | None => Err(NO_CAPTURE),
+            Some(Capture::Open(_)) | None => Err(INVALID_CAPTURE),
         }
     }
 
@@ -389,9 +389,9 @@ impl<'a> Matcher<'a> {
             Some(b'[') => {
                 let mut index = if byte(at + 1) == Some(b'^') { at + 2 } else { at + 1 };
                 loop {
-                    // The first character of a set may be a literal closing bracket.
-                    let first = byte(index).ok_or(Failure::Pattern("malformed pattern (missing ']')"))?;
-                    index += if first == b'%' && byte(index + 1).is_some() { 2 } else { 1 };
+                    // Skip one character before checking for `]`, because a `]` at the start of a set is a literal.
+                    let skipped = byte(index).ok_or(Failure::Pattern("malformed pattern (missing ']')"))?;
+                    index += if skipped == b'%' && byte(index + 1).is_some() { 2 } else { 1 };
                     if byte(index) == Some(b']') {
                         return Ok(index + 1);
                     }

@@ -22,8 +22,8 @@ const SPARSE_BYTES_MAX: usize = 3000;
 /// Maximum register value that the sparse encoding can represent.
 const SPARSE_REGISTER_MAX: u8 = 32;
 
-/// Whether a string has the header of a Redis HyperLogLog. Annulus also has a format of its own, whose sparse variant starts with
-/// the same five bytes, but never continues with three zero bytes.
+/// Whether a string has the header of a Redis HyperLogLog. Annulus also has a format of its own. The sparse variants of both
+/// formats start with `HYLL\x01`, but only Redis's continues with three zero bytes.
 pub(crate) fn has_redis_header(string: &[u8]) -> bool {
     match string.strip_prefix(MAGIC) {
         Some([DENSE, ..]) => string.len() == DENSE_BYTES,
@@ -127,6 +127,7 @@ mod tests {
         let registers = decode(string).unwrap();
         let nonzero: Vec<_> = registers.iter().enumerate().filter(|(_, register)| **register > 0).collect();
         assert_eq!(nonzero, [(12711, &2), (15780, &1)]);
+        // Two values in Annulus's own sparse format, and a dense Redis value that is too short.
         assert!(
             !has_redis_header(b"HYLL\x01\x31\xa7\x02")
                 && !has_redis_header(b"HYLL\x01")

@@ -5,7 +5,7 @@
 //! 2. **Put** writes the value to the target key, and a *mark* key that records the outcome, so that Put is applied only once.
 //! 3. Cleanup deletes the hidden keys. If the target refused the value, **Revert** first returns it to the source key.
 //!
-//! The node that received the command drives the steps. If it fails, a node that finds the intent later resumes at Put.
+//! The node that received the command drives the steps. If that node fails, any node that later finds the intent resumes at Put.
 
 use super::{CrossSlotExecutor, ObjectMap};
 use crate::broker::events::KeyEvent;
@@ -38,7 +38,7 @@ const DELETE_BATCH_MAX: usize = 128;
 const RESP2: u32 = 2;
 
 impl CrossSlotExecutor {
-    /// Executes a transfer. `objects` has the keys that a dry run of the command has read. `protocol` is the client's RESP version.
+    /// Executes a transfer. `objects` holds the data that a dry run of the command has read. `protocol` is the client's RESP version.
     pub(super) async fn transfer(
         self: &Arc<Self>,
         transfer: Transfer,
@@ -92,6 +92,7 @@ impl CrossSlotExecutor {
             self.put(transfer, objects, late_after, consistency).await.map_err(uncertain)?;
         let Some(refusal) = refusal else {
             let is_list_move = matches!(command.command, Id::Lmove | Id::Blmove | Id::Rpoplpush | Id::Brpoplpush);
+            // As in Redis, a list move reports the push before the pop.
             let events =
                 if is_list_move { [put_events, taken.events] } else { [taken.events, put_events] }.concat();
             return Ok((ProgramResult { events, ..taken }, true));
@@ -111,6 +112,7 @@ impl CrossSlotExecutor {
                 return Ok(());
             };
             let transfer = Transfer::decode(intent).map_err(|_| UNREADABLE)?;
+            // A resumed transfer is always late: see `put`.
             let late_after = Instant::now();
             let (refusal, _) = self.put(&transfer, ObjectMap::new(), late_after, Consistency::default()).await?;
             match refusal {
@@ -167,8 +169,8 @@ impl CrossSlotExecutor {
 
     /// Executes the Put step. Returns the encoded reply if the target refused the value, and the target's keyspace events.
     ///
-    /// After `late_after`, the client may have timed out and written the target key itself. A late Put that moves a whole key is
-    /// refused if the target has changed since the transfer started.
+    /// A Put is *late* if it runs after `late_after`. By that time, the client may have timed out and written the target key itself.
+    /// A late Put that moves a whole key is therefore refused if the target has changed since the transfer started.
     async fn put(
         &self,
         transfer: &Transfer,
@@ -178,6 +180,7 @@ impl CrossSlotExecutor {
     ) -> Result<(Option<Bytes>, Vec<KeyEvent>), CommandError> {
         let command = transfer.parse_command()?;
         let (source, target) = (command.source(), command.target());
+        // `stored_key` returns the transfer's hidden key of a given kind, in the slot of the given key.
         let keys = vec![transfer.stored_key(&target, HiddenKey::Mark), target];
         let [content, intent] =
             [HiddenKey::Content, HiddenKey::Intent].map(|kind| transfer.stored_key(&source, kind));
@@ -192,7 +195,7 @@ impl CrossSlotExecutor {
                     Ok(found) => {
                         objects.extend(found);
                         // If the intent is gone, the transfer has finished, and any content is retained only for a backup. Treat the
-                        // content as absent: the mark may have been garbage-collected, so Put could write the value a second time.
+                        // content as absent. Otherwise, once the mark is garbage-collected, Put would write the value again.
                         if objects.remove(&intent).is_some_and(|intent| intent.visible_ignoring_expiry().is_none())
                         {
                             objects.insert(content.clone(), Object::default());
@@ -233,8 +236,8 @@ impl CrossSlotExecutor {
         let source = command.source();
         let keys = transfer.source_slot_keys(&source);
         let answer = self.execute_step(transfer, Step::Revert, RESP2, keys, Consistency::default()).await?;
-        // If the source key cannot take the value back, the step stores the value under a new key. The reply is then a bulk string,
-        // whose second line is the name of that key.
+        // The reply is normally null, which `is_success` rejects. If the source key cannot take the value back, the step stores the
+        // value under a new key, and replies with a bulk string. The second line of that reply is the name of the new key.
         if let Some(reply) = answer.replies.first().filter(|reply| is_success(reply)) {
             let (key, reply) = (String::from_utf8_lossy(&source), String::from_utf8_lossy(reply));
             tracing::warn!(%key, name = reply.lines().nth(1), "cannot return moved data to its source key");
