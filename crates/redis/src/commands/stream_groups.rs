@@ -347,7 +347,8 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
     };
     let now_ms = store.now_ms();
     match rest {
-        [] => {
+        // The summary takes no options.
+        [] if arguments.len() == 3 => {
             let count = stream.pending_count(group);
             let (first, last) =
                 (stream.pending_at(group, 0).await?, stream.pending_at(group, count.saturating_sub(1)).await?);

@@ -64,12 +64,18 @@ fn parse(mut options: &[Bytes]) -> Result<(DeletePolicy, Vec<EntryId>), CommandE
 pub(crate) async fn xdelex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (policy, ids) = parse(&arguments[2..])?;
     let mut stream = Stream::open(store, &arguments[1]).await?;
-    let mut outcomes = Vec::with_capacity(ids.len());
+    let (mut outcomes, mut must_save) = (Vec::with_capacity(ids.len()), false);
     for id in ids {
         let exists = stream.find(&[id]).await?[0].is_some();
+        if !exists && matches!(policy, DeletePolicy::DelRef) {
+            // Groups may still list a deleted entry as pending.
+            for group in 0..stream.head.groups.len() {
+                must_save |= stream.set_pending(group, id, None).await?;
+            }
+        }
         outcomes.push(if exists { remove(&mut stream, id, policy).await? } else { NOT_FOUND });
     }
-    save_and_reply(stream, outcomes).await
+    save_and_reply(stream, outcomes, must_save).await
 }
 
 /// `XACKDEL key group [KEEPREF | DELREF | ACKED] IDS count id [id …]`
@@ -86,7 +92,8 @@ pub(crate) async fn xackdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         };
         outcomes.push(if was_pending { remove(&mut stream, id, policy).await? } else { NOT_FOUND });
     }
-    save_and_reply(stream, outcomes).await
+    let must_save = false;
+    save_and_reply(stream, outcomes, must_save).await
 }
 
 /// Deletes an entry if `policy` allows it, and returns the result code.
@@ -108,8 +115,9 @@ async fn remove(stream: &mut Stream<'_>, id: EntryId, policy: DeletePolicy) -> R
     Ok(DELETED)
 }
 
-async fn save_and_reply(stream: Stream<'_>, outcomes: Vec<i64>) -> Result<Reply, CommandError> {
-    if outcomes.iter().any(|&outcome| outcome != NOT_FOUND) {
+/// Saves the stream if any entry was found, or if `must_save` is set.
+async fn save_and_reply(stream: Stream<'_>, outcomes: Vec<i64>, must_save: bool) -> Result<Reply, CommandError> {
+    if must_save || outcomes.iter().any(|&outcome| outcome != NOT_FOUND) {
         stream.save().await?;
     }
     Ok(Reply::Array(outcomes.into_iter().map(Reply::Integer).collect()))

@@ -387,12 +387,14 @@ async fn transaction_that_exceeds_a_limit_writes_nothing() {
     exchange(&mut connection, b"EXISTS {t}a {t}b {t}c {t}d {t}e {t}f\r\n", ":3\r\n").await;
 }
 
-/// Lua's built-in matcher would take years for the first pattern, and crash the process with the second.
+/// Lua's built-in matcher would take minutes or years for the slow patterns, and crash the process with the last one.
 #[tokio::test]
 async fn too_slow_or_too_deep_lua_patterns_fail_the_script() {
     let (_server, mut connection) = connect(Limits::default()).await;
     for (subject_bytes, pattern, expected) in [
         (50_000, "string.rep('.-', 10) .. 'b'", "-ERR the script was stopped: it ran for longer than a second"),
+        (70_000, "'[' .. string.rep('b', 8e6) .. ']'", "-ERR the script was stopped"),
+        (70_000, "'[' .. string.rep('b', 8e6) .. 'a]*'", "-ERR the script was stopped"),
         (300_000, "string.rep('a?', 300000)", "-ERR pattern too complex"),
     ] {
         let script = format!("return string.find(string.rep('a', {subject_bytes}), {pattern})");

@@ -117,6 +117,13 @@ async fn commands_of_newer_redis_versions_are_supported() {
         ),
         ("XDELEX s ACKED IDS 3 5-1 7-1 8-1", "*3\r\n:2\r\n:2\r\n:-1"),
         ("XACKDEL s g ACKED IDS 2 5-1 7-1", "*2\r\n:1\r\n:-1"),
+        (
+            "XREADGROUP GROUP g c STREAMS s >",
+            "*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$3\r\n7-1\r\n*2\r\n$1\r\na\r\n$1\r\nb",
+        ),
+        ("XDEL s 7-1", ":1"),
+        ("XDELEX s DELREF IDS 1 7-1", "*1\r\n:-1"),
+        ("XPENDING s g - + 9", "*0"),
         ("XDELEX s IDS 1 7-1 8-1", "-ERR syntax error"),
         ("XDELEX s IDS 2 7-1", "-ERR The `numids` parameter must match the number of arguments"),
         ("XREAD STREAMS x +", "*-1"),

@@ -290,7 +290,7 @@ impl<'a> Matcher<'a> {
     fn match_greedy(&mut self, class: Range<usize>, from: usize) -> MatchResult<Option<usize>> {
         let mut end = from;
         while self.matches_class(class.clone(), end) {
-            self.count_steps(1)?;
+            self.count_steps(1 + class.len() / BYTES_PER_STEP)?;
             end += 1;
         }
         for end in (from..=end).rev() {
@@ -309,6 +309,7 @@ impl<'a> Matcher<'a> {
             if found.is_some() || !self.matches_class(class.clone(), from) {
                 return Ok(found);
             }
+            self.count_steps(class.len() / BYTES_PER_STEP)?;
             from += 1;
         }
     }
@@ -381,8 +382,9 @@ impl<'a> Matcher<'a> {
     }
 
     /// Returns the end of the character class that starts at offset `at` of the pattern.
-    fn class_end(&self, at: usize) -> MatchResult<usize> {
-        let byte = |index: usize| self.pattern.get(index).copied();
+    fn class_end(&mut self, at: usize) -> MatchResult<usize> {
+        let pattern = self.pattern;
+        let byte = |index: usize| pattern.get(index).copied();
         match byte(at) {
             Some(b'%') if byte(at + 1).is_none() => Err(Failure::Pattern("malformed pattern (ends with '%')")),
             Some(b'%') => Ok(at + 2),
@@ -393,6 +395,7 @@ impl<'a> Matcher<'a> {
                     let skipped = byte(index).ok_or(Failure::Pattern("malformed pattern (missing ']')"))?;
                     index += if skipped == b'%' && byte(index + 1).is_some() { 2 } else { 1 };
                     if byte(index) == Some(b']') {
+                        self.count_steps((index - at) / BYTES_PER_STEP)?;
                         return Ok(index + 1);
                     }
                 }
