@@ -1,5 +1,5 @@
 //! Computes the status of a `KeyValueCluster` from the observed state and the action that the operator has just applied. The status
-//! never reports the spec as if it had taken effect. This module performs no I/O.
+//! describes what exists, not what the spec requests. This module performs no I/O.
 //!
 //! An *incarnation* is the ID of a node's data directory, and identifies a ring member. A member is `gone` if its data is known to
 //! be destroyed. A *placement* is a partition's preference list and, while the partition moves, a second, *pending* list.
@@ -40,7 +40,7 @@ pub struct StatusInput<'a> {
     pub volume_size: Option<&'a Quantity>,
     /// The `PersistentVolume` of each responding node, by incarnation.
     pub volumes_in_use: &'a BTreeMap<Uuid, String>,
-    /// Volumes with the data of an earlier cluster with this name, which this cluster did not adopt.
+    /// Volumes that hold the data of an earlier cluster with the same name, and that this cluster did not take over.
     pub left_volumes: &'a [String],
     /// Whether a CA rotation is in progress.
     pub is_rotating_ca: bool,
@@ -63,6 +63,7 @@ impl StatusInput<'_> {
 /// Computes the status after a reconciliation.
 #[must_use]
 pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
+    // Earlier releases used other names for some fields. `with_renamed_fields` sets these fields under both names.
     let previous = input.cluster.status.clone().unwrap_or_default().with_renamed_fields();
     let name = input.cluster.name_any();
     let observed = input.observed;
@@ -105,7 +106,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
 struct Health {
     /// Unresponsive members, excluding leaving members that are in no preference list.
     unresponsive: Vec<String>,
-    /// Set if exactly one member is unresponsive, and only because it is restarting. `unresponsive` is then empty.
+    /// The name of the only unresponsive member, if that member is merely restarting. `unresponsive` is then empty.
     restarting: Option<String>,
     /// Number of partitions with too few responding replicas for the default quorums.
     without_quorum: usize,
@@ -163,14 +164,14 @@ fn phase(input: &StatusInput<'_>, health: &Health) -> &'static str {
         None if input.invalid.is_some() || input.observed.workload.is_none() => "Pending",
         None if input.cluster.status.as_ref().is_some_and(|status| status.ring.is_some()) => "Degraded",
         None => "Creating",
-        // These checks read the previous status, from which the Service was built. After a restore completes, the phase therefore
-        // stays `Restoring` until the next reconciliation, which opens the Service to clients.
+        // `is_awaiting_restore` reads the previous status, from which the Service was built. After a restore completes, the phase
+        // therefore stays `Restoring` until the next reconciliation, which opens the Service to clients. A *following* cluster is a
+        // standby, which keeps restoring the backups of another cluster.
         Some(_) if build::is_awaiting_restore(input.cluster) && !build::is_following(input.cluster) => "Restoring",
         Some(_) if rebalancing => "Rebalancing",
         Some(_) if !health.unresponsive.is_empty() || input.invalid.is_some() => "Degraded",
         Some(_) if input.plan.waiting.iter().any(Reason::needs_help) => "Degraded",
         Some(_) if input.makes_changes() || input.failed.is_some() || !input.plan.waiting.is_empty() => "Updating",
-        // A standby cluster, which keeps restoring the backups of another cluster.
         Some(_) if build::is_following(input.cluster) => "Following",
         Some(_) => "Running",
     }

@@ -49,8 +49,8 @@ fn command_line_reference_matches_the_binaries() -> anyhow::Result<()> {
     check_page("command-line.md", &page)
 }
 
-/// Adds rows for a command, its flags and its subcommands. A flag that an earlier command has listed gets no new row. `listed` maps
-/// each such flag, with its description, to whether it is global: a flag of the binary itself rather than of a subcommand.
+/// Adds rows for a command, its flags and its subcommands. A flag that an earlier command has listed gets no new row. `listed` has
+/// a key `(flag, description)` for each listed flag. The value is `true` for a *global* flag, which belongs to the binary itself.
 fn add_command_rows(
     page: &mut String,
     program: &str,
@@ -86,7 +86,7 @@ fn add_command_rows(
     }
     flags.retain(|(flag, _)| !flag.contains("--help") && !flag.contains("--version"));
     let (known, new): (Vec<_>, Vec<_>) = flags.into_iter().partition(|flag| listed.contains_key(flag));
-    // Name the repeated flags after "As above". Omit global flags, which apply to all subcommands anyway.
+    // The command's row lists the repeated flags as "As above: ...". Omit global flags, which apply to all subcommands anyway.
     let repeated = known.iter().filter(|flag| !listed[flag] && flag.0.starts_with("--"));
     let repeated: Vec<String> = repeated.map(|(flag, _)| format!("`{}`", flag_name(flag))).collect();
     let repeated = if repeated.is_empty() { String::new() } else { format!(". As above: {}", repeated.join(" ")) };
@@ -218,13 +218,13 @@ fn add_field_rows(page: &mut String, path: &str, schema: &Value, listed: &mut BT
         let default = field.get("default").filter(|default| !default.is_object() && path.starts_with("spec"));
         let default = default.map(|default| format!(" (`{}`)", default.to_string().trim_matches('"')));
         let _ = write!(page, "| `{path}` | {}{} | {description}", type_of(field), default.unwrap_or_default());
-        let inner = field["properties"].as_object().map(|_| field["properties"].to_string());
-        if let Some(earlier_path) = inner.as_ref().and_then(|inner| listed.get(inner)) {
+        let nested_schema = field["properties"].as_object().map(|_| field["properties"].to_string());
+        if let Some(earlier_path) = nested_schema.as_ref().and_then(|nested| listed.get(nested)) {
             let _ = writeln!(page, " It has the same fields as `{earlier_path}`. |");
             continue;
         }
         page.push_str(" |\n");
-        listed.extend(inner.map(|inner| (inner, path.clone())));
+        listed.extend(nested_schema.map(|nested| (nested, path.clone())));
         add_field_rows(page, &path, field, listed);
     }
 }
@@ -263,7 +263,7 @@ impl Node {
 
     fn start() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
-        // Use TLS credentials, because they add metrics.
+        // Give the node TLS credentials, because some metrics exist only with TLS.
         let (authority, now) = (Authority::create(Self::CLUSTER, UnixTime::now())?, UnixTime::now());
         let subject = Subject { role: Role::Node, dns_names: Vec::new(), addresses: Vec::new() };
         let bundle = Bundle::issue(&authority, &RingSigner::create()?, &subject, now, Duration::from_secs(3600))?;

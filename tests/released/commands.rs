@@ -1,5 +1,7 @@
 //! Checks that the commands and options that an earlier release accepted are still accepted. `accepted` produces a release's command
 //! list, and `check` replays it on the current version. The commands come from the test scripts that compare Annulus with Redis.
+//!
+//! A `Ring` is a running local cluster, and `ring.client(0)` connects to its first node.
 
 use super::ring::{Client, Ring};
 use anyhow::{Context, ensure};

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// The port of Kvrocks, or of node 0. Node i listens on `PORT + i`.
 const PORT: u16 = 17601;
 const CLIENTS: usize = 64;
-/// Clients that read so few keys that all of them stay cached.
+/// A read load on so few keys that every key stays cached.
 const CACHED_READS: Load = Load { clients: 4, keys: 2000, writes: false };
 
 /// Arguments of `large`.
@@ -126,7 +126,7 @@ impl Server<'_> {
             "random `GET`s per second, local disk",
             self.median_of_rounds(|| Ok(self.run_load(reads)?.rate()))?,
         );
-        record("server CPU for each, µs", self.median_of_rounds(|| self.cpu_micros_per_request(reads))?);
+        record("server CPU per `GET`, µs", self.median_of_rounds(|| self.cpu_micros_per_request(reads))?);
         drop(server);
         let _server = self.start(Disk::Network, with_sync)?;
         self.wait_until_idle()?;
@@ -212,7 +212,7 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     };
     let is_loaded = data.exists();
     let ring = start(Disk::Local)?;
-    // Load the keys into one node and then scale out, which is faster than writing three replicas.
+    // Load the keys into one node and then scale to three nodes, which is faster than writing three replicas.
     if !is_loaded {
         clients::fill(&address(0), arguments.keys)?;
     }
@@ -255,7 +255,7 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Appends the arguments that start an Annulus ring. A new ring has one node.
+/// Appends the arguments that start an Annulus ring. A new ring has one node. `command` runs `env`, so a variable comes first.
 fn add_ring_arguments(command: &mut Command, arguments: &Arguments, data: &Path) -> anyhow::Result<()> {
     command.arg(format!("ANNULUS_MEMORY_BYTES={}", arguments.memory_mib << 20)).arg(node_binary()?);
     command.args(["dev", "--replication-factor", "1", "--resp-port", &PORT.to_string(), "--dir"]).arg(data);

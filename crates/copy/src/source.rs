@@ -1,7 +1,7 @@
 //! The source of a live migration into Annulus: one Redis server, or all primaries of a Redis Cluster.
 //!
 //! Each server reports its changed keys through a [`ChangeFeed`]: its replication stream if possible, and otherwise keyspace
-//! notifications, which may miss changes. Values are read separately with `DUMP`, in *batches*: one call of [`Source::read`] each.
+//! notifications, which may miss changes. Values are read separately with `DUMP`. Each call of [`Source::read`] reads one *batch*.
 
 use super::changes::{ChangeFeed, ChangeQueue, StreamPosition, replication_info};
 use super::link::{Address, Link, Reply, Requests, SourceConfig, SourceError};
@@ -20,7 +20,7 @@ pub const BATCH_KEYS_MAX: usize = 512;
 const FIRST_BATCH_KEYS: usize = 32;
 /// Approximate maximum size of a batch, in bytes.
 const BATCH_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of keys in one pipeline of `DUMP` commands, which blocks the server's other clients.
+/// Maximum number of keys in one pipeline of `DUMP` commands. The server's other clients wait while it executes a pipeline.
 const PIPELINE_KEYS_MAX: usize = 64;
 /// Number of keys in the first pipeline, when their sizes are not known yet.
 const FIRST_PIPELINE_KEYS: usize = 8;
@@ -51,6 +51,7 @@ pub struct ResumeState {
 
 /// The result of reading keys from a server.
 struct ReadKeys {
+    /// The keys that were read, including those that turned out to be missing.
     found: Vec<(Key, SourceValue)>,
     /// Keys that were not read because `BATCH_BYTES_MAX` was reached.
     unread: Vec<Key>,
@@ -88,6 +89,7 @@ pub struct Cursor {
     server: usize,
     /// The server's remaining databases, with the current one last. `None` if they have not been queried yet.
     databases: Option<Vec<u64>>,
+    /// The `SCAN` cursor in the current database.
     cursor: Bytes,
 }
 
@@ -351,7 +353,8 @@ impl Server {
     }
 }
 
-/// Connects to the configured server. If that server is unreachable, tries the servers in `previous`.
+/// Connects to the configured server. If that server is unreachable, tries the servers in `previous`. Also returns the address of
+/// the server that was reached.
 async fn connect_to_any(config: &SourceConfig, previous: &ResumeState) -> Result<(Link, Address), SourceError> {
     let configured = Link::open(config, &config.address).await;
     let Err(SourceError::Transient(_)) = &configured else { return Ok((configured?, config.address.clone())) };
@@ -387,7 +390,7 @@ fn parse_time_ms(time: Reply) -> u64 {
 fn parse_value(ttl: &Reply, payload: &Reply, now_ms: u64) -> SourceValue {
     let (Reply::Number(ttl_ms), Reply::String(payload)) = (ttl, payload) else { return SourceValue::Missing };
     match rdb::restore_at(payload, now_ms) {
-        // `PTTL` returned -2: the key did not exist yet, and was created before `DUMP` ran.
+        // -2 means that the key did not exist when `PTTL` ran. It was created just before `DUMP`, so its expiry time is unknown.
         _ if *ttl_ms == -2 => SourceValue::Missing,
         Ok((value, _)) if value.is_empty_collection() => SourceValue::Missing,
         Ok((value, lost_expiries)) => {

@@ -9,11 +9,12 @@
 //!
 //! * *Balance.* Every member owns its fair share of partitions, rounded down or up. With equal weights, and with no zones or equal
 //!   zones, the share is the number of partitions divided by the number of members. In general, it is derived from the member's fair
-//!   share of *replicas*. That is proportional to weight, with two constraints: no member stores a partition twice, and every
-//!   preference list is spread over the zones (see [`crate::preference`]). Each member of a small zone therefore gets a larger share.
-//! * *Movement.* The number of partitions that change owner is the minimum for this balance: the total number that members lack to
-//!   reach their shares. Shares are rounded so as to minimise this total. A joining member takes its share from the existing
-//!   members, and no other partition changes owner. When a member leaves, only its partitions move.
+//!   share of *replicas*. The share of replicas is proportional to the member's weight, with two constraints: no member stores a
+//!   partition twice, and every preference list is spread over the zones (see [`crate::preference`]). Each member of a small zone
+//!   therefore gets a larger share.
+//! * *Movement.* The number of partitions that change owner is the minimum for this balance: the sum of the members' shortfalls from
+//!   their shares. Shares are rounded so as to minimise this sum. A joining member takes its share from the existing members, and no
+//!   other partition changes owner. When a member leaves, only its partitions move.
 //! * *Spacing.* Subject to balance and movement, any n consecutive partitions have n distinct owners, in as many zones as possible.
 //!   A preference list is then simply the next n owners, and replicas are as balanced as owners. The claim may find no such
 //!   arrangement, for example after a scale-in to n or n + 1 members. Some preference lists then have to skip owners, and the claim
@@ -87,7 +88,8 @@ pub fn claim(lists: &[Vec<MemberIndex>], members: &[Candidate], n: usize) -> Cla
     let first_seed = 0;
     let mut best = arrange(&problem, first_seed);
     for seed in 1..SEEDS {
-        // The cost is a weighted sum of defects, such as spacing violations. If no partition has to move, there is no choice to make.
+        // Stop if the arrangement is perfect: its cost, a weighted sum of defects such as spacing violations, is zero. Also stop if no
+        // partition has to change owner, because all seeds then give the same arrangement.
         if best.cost() == 0 || problem.owner_changes_min == 0 {
             break;
         }

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 /// Bits of the counter within a timestamp.
 const COUNTER_BITS: u32 = 16;
-/// Number of low counter bits that break ties between plain writes; the ten bits above them hold the microseconds. The values 0 to
-/// 31 identify the writing member. Plain writes never use 32 to 63, which leaves those timestamps for transactions.
+/// In the timestamp of a plain write, the counter holds the microseconds in its upper ten bits, and a tiebreak in these lower bits.
+/// Tiebreaks 0 to 31 identify the ring member that assigned the timestamp. Tiebreaks 32 to 63 are left for transactions.
 const TIEBREAK_BITS: u32 = 6;
 /// Largest number of milliseconds a timestamp can carry: the year 10889.
 const MILLIS_MAX: u64 = (1 << (64 - COUNTER_BITS)) - 1;
@@ -114,7 +114,7 @@ impl Clock {
     }
 
     /// Like [`next_after`](Clock::next_after), for a plain write on a ring member. It uses the wall time with microsecond
-    /// precision, because a write may be acknowledged and the next write may start within the same millisecond.
+    /// precision, because two consecutive writes may reach different nodes in the same millisecond, and must still be ordered.
     pub fn next_for_write(&mut self, wall: Duration, replaced: Hlc, member: u64) -> Hlc {
         let wall_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
         let wall_with_micros =
@@ -132,8 +132,8 @@ impl Clock {
 
     /// Advances the clock to another node's timestamp. Returns whether all future timestamps will be later than `remote`.
     ///
-    /// A timestamp that is ahead of the wall clock by more than the drift limit is ignored, and the result is `false`. Otherwise
-    /// one node whose clock jumped a day ahead would drag all other clocks along.
+    /// A timestamp that is ahead of the wall clock by more than the drift limit is ignored, and the result is `false`. Without this
+    /// limit, one node whose clock jumped a day ahead would drag all other clocks along.
     pub fn observe(&mut self, remote: Hlc, wall_ms: u64) -> bool {
         if remote <= self.last {
             return true;
@@ -254,6 +254,7 @@ mod tests {
                     }
                     _ => prop_assert!(clock.next_after(wall, remote) > remote.max(last)),
                 }
+                // Each of the `count` steps so far may also have incremented the counter.
                 let bound = Hlc::from_wall(latest_wall + Clock::DRIFT_MAX_MS).0 + count;
                 prop_assert!(clock.last.0 <= bound);
             }

@@ -20,7 +20,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// The size of the largest shard, divided by this number, is reserved for deletions, in addition to `node_reserve_bytes`.
+/// The space reserved for deletions is the size of the largest shard divided by this number.
 const DELETIONS_DIVISOR: u64 = 4;
 /// Time constant of the moving average of a tree's write rate.
 const RATE_WINDOW_SECONDS: f64 = 20.0;
@@ -29,7 +29,7 @@ const RATE_WINDOW_SECONDS: f64 = 20.0;
 #[derive(Default)]
 pub(super) struct Accounting {
     latest: Mutex<Measurement>,
-    /// Free bytes below which the node refuses writes.
+    /// A further reserve, which the node sets. The node rejects writes when `space_for_writes` reports fewer free bytes than this.
     pub(super) node_reserve_bytes: AtomicU64,
     /// The history of each tree, by tree ID.
     history: Mutex<HashMap<u64, TreeHistory>>,
@@ -43,7 +43,7 @@ pub(super) struct Measurement {
     pub(super) available_bytes: u64,
     /// Bytes that clients may still write before the node rejects writes.
     pub(super) writable_bytes: u64,
-    /// `available_bytes`, minus the space reserved for compactions and deletions. Includes `node_reserve_bytes`.
+    /// `available_bytes`, minus the space reserved for compactions and deletions. `node_reserve_bytes` is not subtracted.
     free_for_writes: u64,
     /// `available_bytes`, minus the space for the compactions that a deletion must not block. At least `free_for_writes`.
     free_for_deletions: u64,
@@ -54,7 +54,8 @@ pub(super) struct Measurement {
 /// Per-tree state that is carried from one measurement to the next.
 #[derive(Default)]
 struct TreeHistory {
-    /// Since when the tree has been *wasteful*: it has enough garbage to get a full compaction if that lasts for a while.
+    /// When the tree became *wasteful*, or `None` if it is not. A wasteful tree has enough garbage for a full compaction, but is
+    /// normally compacted only after it has stayed wasteful for a while.
     wasteful_since: Option<Instant>,
     /// The cached garbage estimate, as `((tree version, live data), garbage bytes)`. It is valid while the inner pair is unchanged.
     estimate: Option<((u64, Option<LiveData>), u64)>,
@@ -131,7 +132,8 @@ impl Accounting {
             leveled_bytes.max(running_reserved_bytes).max(next.map_or(0, |next| next.needed_bytes)),
         );
 
-        // Count the table files that compactions have replaced, but that snapshots still keep on disk.
+        // Count the table files that compactions have replaced, but that snapshots still keep on disk. Starting at table
+        // ID 0 includes all such files.
         let first_table_id = 0;
         let replaced_bytes: u64 = store
             .managed_trees()

@@ -4,6 +4,7 @@
 
 mod convert;
 
+// `report` and `removal_report` extract the parts of a node's status that decide rebalancing and the node's removal, respectively.
 pub use convert::{FieldError, removal_report, report, uuid_bytes, uuid_from};
 /// The Protocol Buffers library that encodes the messages.
 pub use prost;

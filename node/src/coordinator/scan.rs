@@ -48,6 +48,7 @@ impl Coordinator {
         after: Option<Bytes>,
         items_max: usize,
     ) -> Result<ScanPage, RequestError> {
+        // `installed` is the ring that this node currently uses. `installed.me` is this node's index among the members.
         let installed = self.installed()?;
         let Some(placement) = installed.view.placement(partition) else {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
@@ -129,6 +130,7 @@ impl Coordinator {
         };
         let page = sync::fetch_page(&self.parts.peers, member, request).await;
         let mut page = page.map_err(|error| error.to_string())?;
+        // A peer returns keys without their tokens.
         for (key, _) in &mut page.items {
             *key = storage_key(installed.view.token(key), key);
         }
@@ -136,8 +138,8 @@ impl Coordinator {
     }
 }
 
-/// Merges pages from several replicas. The result has at most `items_max` keys. It ends no later than any page that has `more`
-/// keys to come, because that page's replica has not reported the later keys yet.
+/// Merges pages from several replicas. The result has at most `items_max` keys. A page with `more` set is incomplete: its
+/// replica has not reported the keys beyond the page's last key. The result therefore stops at the lowest such last key.
 fn merge_pages(pages: Vec<Page>, items_max: usize) -> Result<ScanPage, CodecError> {
     let ends = pages.iter().filter(|page| page.more).filter_map(|page| page.items.last());
     let mut last_key = ends.map(|(key, _)| key.clone()).min();

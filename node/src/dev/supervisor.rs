@@ -43,7 +43,8 @@ struct Supervisor {
     /// Number of node restarts before the first ring was created.
     startup_restarts: u32,
     baseline: RebalanceBaseline,
-    /// Reconciling is skipped until this time, unless the requested size differs from the one stored here, or a process has exited.
+    /// While the cluster is stable: its requested size, and the time of the next poll. The nodes are polled earlier if another size is
+    /// requested, or if a process has exited.
     idle_until: Option<(RequestedSize, Instant)>,
 }
 
@@ -98,8 +99,8 @@ pub async fn run(directory: Directory, settings: Settings) -> anyhow::Result<()>
 }
 
 impl Supervisor {
-    /// Returns the delay before the next poll. Polling a large cluster keeps all nodes busy, so wait as long as the last poll took,
-    /// to leave them time for other work.
+    /// Returns the delay before the next poll. Within limits, the delay equals the duration of the last poll. This leaves the nodes of
+    /// a large cluster time for other work, because a poll keeps all of them busy.
     fn delay_after(&self, poll_duration: Duration) -> Duration {
         poll_duration.min(self.idle_interval()).max(RECONCILE_INTERVAL)
     }
@@ -122,6 +123,7 @@ impl Supervisor {
         }
         let statuses = self.query_statuses().await;
         let observed = self.observed(&desired, &statuses)?;
+        // `HashKey` is the secret for hashing keys onto the ring. The planner uses it only if it creates the first ring.
         let plan = annulus_planner::plan(&desired, &observed, HashKey(rand::random()));
         if let Some(action) = &plan.action {
             self.execute(&desired, action, &observed).await?;
@@ -211,6 +213,7 @@ impl Supervisor {
     /// Executes the planner's action. Processes are started and stopped by the next `reconcile_processes`.
     async fn execute(&mut self, desired: &Desired, action: &Action, observed: &Observed) -> anyhow::Result<()> {
         match action {
+            // The ring has a new target, so a new rebalance starts.
             Action::PublishRing { ring, change } if change.retargeted => {
                 let served = observed.served(observed.ring().unwrap_or(ring));
                 self.baseline = RebalanceBaseline { target_epoch: ring.epoch, served };

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a connection may take to send its first bytes.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of peer streams and still unidentified connections. A connection no longer counts once it is passed on to gRPC.
+/// Limit on the total of peer streams and connections whose protocol is not known yet. Connections passed on to gRPC do not count.
 const CONNECTIONS_MAX: usize = 4096;
 
 /// Serves the peer streams among the incoming connections until `stop` is cancelled, and returns the other connections for gRPC.

@@ -1,8 +1,9 @@
 //! Confirms that an unresponsive peer is really down, so that a fallback may substitute for it.
 //!
 //! Silence alone does not prove an outage. A node that was paused or partitioned finds all its peers silent, and may reconnect to
-//! a fallback before it reconnects to the replicas. A peer therefore counts as down only if it fails a fresh probe while this
-//! node is running and can reach other peers.
+//! a fallback before it reconnects to the replicas. If the node then read from the fallback, it could return stale values although
+//! all replicas are up. A peer therefore counts as down only if it fails a fresh probe, during which this node is not paused and can
+//! reach other peers.
 
 use super::Peers;
 use super::client::Peer;
@@ -24,7 +25,7 @@ const PROBE_MAX: Duration = Duration::from_millis(1500);
 
 impl Peers {
     /// Checks whether a peer is down. Unless the peer is known to be up, this probes it, which takes up to a second. A confirmed
-    /// outage is cached until the peer responds again.
+    /// outage is cached until the peer responds again. Returns `Isolated` if this node cannot reach any other peer either.
     pub async fn check_outage(&self, peer: &Arc<Peer>) -> Outage {
         if peer.is_up() {
             return Outage::Unconfirmed;
@@ -35,6 +36,7 @@ impl Peers {
         if peer.probe.is_confirmed.load(Relaxed) {
             return Outage::Confirmed;
         }
+        // A `Confirmed` result is out of date here: `is_confirmed` is false, so the peer has responded since that probe.
         if let Some((_, outage)) =
             last_probe.filter(|&(ended, outage)| ended > requested_at && outage != Outage::Confirmed)
         {

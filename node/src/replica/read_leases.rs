@@ -6,13 +6,15 @@
 //! that the grantor stored before the registration is therefore included in the comparison. For any later write, the grantor's reply
 //! names the holder, and the write's coordinator waits for the holder too.
 //!
-//! A holder has one lease per grantor, which covers all slots whose checksums matched. The lease expires earlier for the holder
-//! than for the grantor, so clocks may have any offset, and their rates may differ by 5%. A lease that is granted after the
-//! previous one has expired gets a new ID, which invalidates all earlier comparisons.
+//! A holder has one lease per grantor, which covers all slots whose checksums matched. Each side times the lease with its own
+//! clock: the holder relies on it for 300 ms, and the grantor honors it for 360 ms. Clocks may therefore have any offset, and their
+//! rates may differ by 5%. A lease that is granted after the previous one has expired gets a new ID, which invalidates all earlier
+//! comparisons.
 //!
 //! The holder is the first reachable replica. The grantor is the other replica that the holder would query in a quorum read. One
-//! lease covers thousands of slots, and the holder renews it every 200 ms while any of them is being read. If the holder delays writes
-//! to a slot, the grantor revokes the lease for that slot. If the holder does not confirm, the whole lease expires within 360 ms.
+//! lease covers thousands of slots, and the holder renews it every 200 ms while any of them is being read. If a write waits too long
+//! for the holder, the grantor revokes the lease for that write's slot. If the holder does not confirm the revocation, the whole lease
+//! expires within 360 ms.
 //!
 //! A node waits 360 ms after it starts before it serves requests, and 360 ms after it installs a ring before it reports that ring to
 //! the operator. As a result, no lease outlives the preference lists under which it was granted.
@@ -91,8 +93,8 @@ struct LeaseRequest {
 pub struct HolderState {
     /// The epoch (version) of the current ring.
     pub epoch: u64,
-    /// The number of commits that have failed in the storage engine. Another failure may roll back data that was part of the
-    /// comparison.
+    /// The number of commits that have failed in the storage engine. If this number grows, data that was part of the comparison may
+    /// have been rolled back.
     pub failed_commits: u64,
 }
 
@@ -196,8 +198,8 @@ impl ReadLeases {
     }
 
     /// Abandons the lease if it covers any slot outside `wanted_slots`, for example because that slot's first replica has recovered.
-    /// An abandoned lease is no longer used or renewed. Otherwise writes to the unwanted slot would keep waiting for this node.
-    /// Returns whether the lease was abandoned.
+    /// An abandoned lease is no longer used or renewed. It therefore expires, and writes to the unwanted slot stop waiting for this
+    /// node. Returns whether the lease was abandoned.
     pub fn abandon_if_covers_other_slots(&self, grantor: NodeId, wanted_slots: &[u16], now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.get_or_insert(grantor, now);

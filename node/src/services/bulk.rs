@@ -62,7 +62,7 @@ impl Peer for BulkService {
 
     type ExportStream = ReceiverStream<Result<PageReply, Status>>;
 
-    /// Streams this node's data in some hash slots to a backup.
+    /// Streams the data that this node stores for a range of hash slots, for a backup.
     async fn export(
         &self,
         requests: Request<Streaming<ExportRequest>>,

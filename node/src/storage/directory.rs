@@ -84,7 +84,7 @@ impl DataDirectory {
         let path = directory.join("incarnation");
         let incarnation = match read(&path)? {
             Some(text) => Uuid::parse_str(&text).map_err(|_| DirectoryError::Corrupt { path })?,
-            // Existing data must keep its incarnation, because its version vectors identify this node's writes by that UUID.
+            // Do not replace a lost incarnation: with a new one, the node would no longer be the member that the data belongs to.
             None if directory.join("data").exists() => return Err(DirectoryError::Corrupt { path }),
             None => new_incarnation(&path)?,
         };
@@ -94,13 +94,13 @@ impl DataDirectory {
 
     /// Discards the data and assigns a new incarnation. The data must not be open.
     ///
-    /// An interruption never leaves part of the data. If the data is still there afterwards, call this method again.
+    /// If this method is interrupted, either all of the data remains or none of it. If the data remains, call the method again.
     ///
     /// # Errors
     /// [`DirectoryError`]. The new incarnation may already have been stored.
     pub fn reset(&mut self) -> Result<(), DirectoryError> {
-        // Change the incarnation before removing the data. A crash in between leaves the old data with a new incarnation, which is
-        // safe. In the opposite order, other nodes would still rely on the old incarnation for data that it no longer has.
+        // Change the incarnation before removing the data. If the process crashes in between, it restarts as a new member, which
+        // is safe. In the opposite order, it would restart empty as the old member, and other nodes would still rely on its data.
         self.incarnation = new_incarnation(&self.directory.join("incarnation"))?;
         let (data, trash) = (self.data(), self.directory.join(TRASH_DIRECTORY));
         remove(&trash)?;
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!((directory.incarnation(), directory.cluster().unwrap()), (incarnation, Some(cluster)));
     }
 
-    /// A directory is renewed by `reset`.
+    /// A *renewed* directory is one on which `reset` has been called.
     #[test]
     fn renewed_directory_is_empty_and_has_a_new_incarnation() {
         let temp = tempfile::tempdir().unwrap();

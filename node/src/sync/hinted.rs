@@ -1,7 +1,8 @@
 //! Hinted handoff. Hints are delivered to their target member as soon as it is reachable. If a hint's partition has moved
-//! away from the target, the hint goes to the partition's current replicas instead.
+//! away from the target, the hint goes to the partition's current replicas instead. The members to which a hint goes are its
+//! *receivers*.
 //!
-//! A *pass* is one scan of all hints for one target, which is identified by its UUID (its *incarnation*).
+//! A *pass* is one scan of all hints for one target. A target is identified by its *incarnation*, the UUID of its data directory.
 
 mod backoff;
 
@@ -34,7 +35,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct HintedHandoff {
     /// Interval between checks for deliverable hints.
     pub interval: Duration,
-    /// The state that the tasks that copy data between nodes share. It provides the hints, the ring, the peers and the rate limit.
+    /// Provides the hints, the ring, the peers and the rate limit. It is shared with the other tasks that copy data between nodes.
     pub puller: Arc<Puller>,
 }
 
@@ -167,6 +168,7 @@ impl HintedHandoff {
     }
 }
 
+/// Returns the time of the latest write in the hint's object, in milliseconds since 1970.
 fn written_ms(hint: &StoredHint) -> Option<u64> {
     let object = Object::decode(hint.object.clone()).ok()?;
     object.max_timestamp().map(Hlc::millis)

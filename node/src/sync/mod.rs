@@ -6,6 +6,9 @@
 //!
 //! This module also delivers hints ([`HintedHandoff`]), serves client scans one page of keys at a time ([`serve_page`]), and streams
 //! a node's data to backups ([`serve_export`]).
+//!
+//! Among the submodules, `fill` copies partitions to new replicas, `limiter` limits the rate of copying, `packed` encodes a page of
+//! data as one buffer, and `span` defines the ranges of Merkle tree leaves that two nodes compare.
 
 mod anti_entropy;
 mod export;

@@ -1,9 +1,12 @@
-//! Cache mode: evicts keys while this node's live data is above the threshold of the ring's eviction policy.
+//! Cache mode: evicts keys while this node's live data is above the threshold of the ring's eviction policy. The amount above the
+//! threshold is the *excess*.
 //!
-//! A node reads its data in token order, in *samples* of consecutive keys. It ranks each sample by the policy (time of last write, or
-//! of expiry), and evicts the lowest-ranked eighth. Tokens are hashes, so each sample is representative, and all nodes evict keys of
-//! similar rank without coordination or an index. An eviction is a conditional delete on all replicas, so it frees their space too.
-//! If writers outrun eviction or compaction, their commands are delayed (`backpressure`), so that the disk does not fill.
+//! A node reads its data in token order, in *samples* of consecutive keys. Keys that may be evicted under the policy are
+//! *candidates*. The node ranks a sample's candidates by time of last write or of expiry, and evicts the lowest-ranked eighth. Tokens
+//! are hashes, so each sample is representative. All nodes therefore evict keys of similar rank, without coordination or an index.
+//!
+//! An eviction is a conditional delete on all replicas, so it frees their space too. If writers outrun eviction or compaction, their
+//! commands are delayed (`backpressure`), so that the disk does not fill.
 //!
 //! A large collection stores its elements in separate objects, its *pages*. After an eviction, a background *sweep* deletes them.
 
@@ -55,6 +58,7 @@ const DELAY_DIVISOR: u64 = 3;
 /// Evicts keys for one node.
 pub struct Evictor {
     replica: Arc<Replica>,
+    /// The free disk space below which the node rejects writes.
     reserve_bytes: u64,
     backpressure: Arc<Backpressure>,
     evicted: AtomicU64,
@@ -71,7 +75,8 @@ struct Candidate {
     slot: u16,
     /// The size of its object.
     bytes: usize,
-    /// The first page of a large collection, which is the last to be deleted.
+    /// The first page, if the key is a large collection. The sweep deletes this page last, so its absence shows that the sweep has
+    /// finished.
     first_page: Option<PageKey>,
 }
 
@@ -308,7 +313,8 @@ impl Evictor {
     }
 }
 
-/// Returns the active policy. A read-only cluster evicts nothing, because a standby must match the backups that it restores.
+/// Returns the active policy. A read-only cluster evicts nothing: it may be a standby, whose data must match the backups that it
+/// restores.
 fn policy(store: &dyn KeyValue) -> Option<Eviction> {
     let policy = store.policy();
     policy.eviction.filter(|_| !policy.read_only)

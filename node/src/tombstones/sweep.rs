@@ -3,7 +3,7 @@
 //! Collection sweeps delete expired hash fields and unused *pages*, the separately stored parts of a large collection. Transfer
 //! sweeps clean up after *transfers*, which move a value to another hash slot, as for `RENAME`.
 //!
-//! A sweep needs a quorum of its slot's replicas. Sweeps run concurrently, like the client commands that create their work.
+//! A sweep needs a quorum of its slot's replicas. Sweeps run concurrently, to keep up with the clients that create the garbage.
 
 use super::collector::Collector;
 use super::sweep_queue::{STEP_BYTES_MAX, STEP_PAGES_MAX, Sweep, SweepQueue};
@@ -97,16 +97,18 @@ impl Sweeper {
             // Delete the pages of a collection that no key references. Each step is one transaction.
             Sweep::Pages(orphans) => {
                 for (pages, bytes) in orphans.steps() {
-                    // The transaction also reads the collection's first page and its key. Declaring both saves two round trips.
+                    // The transaction also reads the collection's first page, and the key that the collection belonged to. Listing
+                    // both in `keys` saves two round trips.
                     let keys =
                         pages.iter().cloned().chain([orphans.first.stored_key()]).chain(orphans.key.clone());
                     self.transact(keys.collect(), sweep_program(pages), bytes + orphans.key_bytes).await?;
                 }
                 return Ok(if orphans.is_partial { FollowUp::Rescan } else { FollowUp::Nothing });
             }
-            // Delete the pages that a live collection no longer uses. The page `list` contains their numbers.
+            // Delete the pages that a live collection no longer uses. Their numbers are stored in the page with the key `list`.
             Sweep::Unused { list, pages, read_bytes } => {
-                // Large pages may need more steps than this. The new tombstones trigger another scan, which finds the rest.
+                // If the pages are large, these steps may not delete all of them. The tombstones of the deleted pages then trigger
+                // another scan, which finds the rest.
                 for _ in 0..pages.div_ceil(STEP_PAGES_MAX) {
                     self.transact(vec![list.clone()], sweep_program(vec![list.clone()]), *read_bytes).await?;
                 }

@@ -1,6 +1,6 @@
 //! Transactions over several hash slots on five nodes with default settings, in virtual time.
 //!
-//! The leader of one of the slots, the *home slot*, executes the transaction. Each other slot first stores its writes as an
+//! The leader of one of the slots, the *home slot*, executes the transaction. Each of the other slots first stores its writes as an
 //! *intent*: a Paxos proposal that takes effect only if the transaction commits. The home slot then commits by writing its *commit
 //! record*, a hidden key. An *actor* identifies a writer in version vectors and ballots.
 
@@ -91,7 +91,7 @@ async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
         assert_eq!(
             read_counters(&ring, victim, &keys).await,
             after,
-            "node {victim} has returned after {steps} steps"
+            "node {victim} reads other values after it reconnects; it was cut off after {steps} steps"
         );
     }
     assert!(unknown_and_committed > 0 && unknown_and_aborted > 0, "the steps do not span the commit");
@@ -172,7 +172,7 @@ async fn script_succeeds_if_only_its_speculative_execution_needs_an_unavailable_
     client.set::<_, _, ()>(&flag, 1).await.unwrap();
     ring.network.cut.send_replace((0..3).flat_map(|up| [[up, 3], [3, up], [up, 4], [4, up]]).collect());
     sleep(Duration::from_secs(3)).await;
-    // The first execution is speculative: it has not read `flag` yet and assumes that it is missing, so it accesses `unavailable`.
+    // The first execution is speculative: `flag` has not been fetched yet and appears missing, so the script accesses `unavailable`.
     let script = "if not redis.call('GET', ARGV[1]) then redis.call('INCR', ARGV[2]) end
         return redis.call('INCR', KEYS[1])";
     let mut eval = cmd("EVAL");
@@ -197,7 +197,7 @@ async fn large_exec_publishes_an_event_for_each_command() {
 }
 
 /// Stores an undecided intent on the replicas of `key`. The intent sets the key to 1 if the transaction in `condition` commits.
-/// It uses ballot 2, because the caller uses ballot 1 of the same slot for a transaction that has this slot as its home slot.
+/// The intent has ballot 2, because the caller uses ballot 1 of this slot, in the condition of the other slot's intent.
 fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
     let (actor_number, written_at_ms) = (2, 1);
     let ballot = BallotNumber { counter: 2, actor: Actor::for_transactions(PRELOAD_NODE_ID, actor_number) };
@@ -238,6 +238,7 @@ async fn two_slots_in_doubt_about_each_other_are_both_resolved() {
                 CommitCondition { home, ballot, counter: record_after_commit.counter_of(ballot.actor) },
             );
         }
+        // The commit record of `slots[1]` decides the first intent, which writes `keys[0]`. The second intent never commits.
         ring.preload(has_first_committed.then(|| commit_record(slots[1])), &record_after_commit);
         ring.start().await;
         assert_eq!(read_counters(&ring, 2, &keys).await, [u64::from(has_first_committed), 0]);

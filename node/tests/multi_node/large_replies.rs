@@ -50,7 +50,7 @@ async fn small_requests_overtake_a_burst_of_large_reads() {
         let before = ring.network.bytes.load(Relaxed);
         assert_eq!(query::<String>(&mut small_client, &line).await, reply);
         let transferred_mib = (ring.network.bytes.load(Relaxed) - before) >> 20;
-        assert!(transferred_mib <= 8, "{line} waited for {transferred_mib} MiB");
+        assert!(transferred_mib <= 8, "{transferred_mib} MiB were transferred before the reply to {line}");
     }
     assert!(!readers.is_finished());
     assert_eq!(readers.await.unwrap(), [MIB; CLIENTS]);

@@ -1,6 +1,6 @@
 //! The pod settings that users can customize. Ports, probes and the built-in volumes are not among them: the operator sets those.
 //!
-//! Unless it says "Kubernetes node", *node* means the Annulus server, which runs in the container named `node`.
+//! In this file, *node* means the Annulus server, which runs in the container named `node`. A host is called a "Kubernetes node".
 
 use k8s_openapi::api::core::v1::{
     Affinity, Container, EnvVar, HostAlias, LocalObjectReference, PodDNSConfig, PodSecurityContext,

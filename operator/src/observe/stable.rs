@@ -1,8 +1,8 @@
 //! Reads and caches the Kubernetes objects that rarely change: a cluster's Services, `PodDisruptionBudget`, `NetworkPolicy` and
 //! default user's Secret, and the zones of its hosts (Kubernetes Nodes).
 //!
-//! During an operation, the cluster is reconciled every second, and these objects would account for half of the API reads. They are
-//! therefore cached for a few seconds. At worst, a manual edit, for example of a Service, is reverted that much later.
+//! During an operation such as scaling, the cluster is reconciled every second. Without a cache, these objects would account for half
+//! of the API reads. They are cached for a few seconds, so the operator may take a few seconds longer to revert a manual edit.
 
 use super::{ObserveError, read_error};
 use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};

@@ -28,7 +28,7 @@ pub enum UserNotReady {
         /// Namespace of the user.
         namespace: String,
     },
-    /// A rule is not about keys, channels, databases or commands. For example, it sets a password.
+    /// An ACL rule in `spec.rules` is not about keys, channels, databases or commands. For example, it sets a password.
     #[error(
         "spec.rules must contain only rules for keys, channels, databases from 0 to 15, and commands; remove other rules, because the operator sets the password"
     )]
@@ -50,7 +50,7 @@ pub enum UserNotReady {
     Databases {
         /// The rule in `spec.rules`.
         rule: String,
-        /// The databases that the cluster allows, as a rule.
+        /// The databases that the cluster allows, in ACL syntax, such as `db=0,1`.
         allowed: String,
     },
     /// `spec.passwordFrom` refers to a missing Secret or key.
@@ -176,7 +176,7 @@ pub fn status(user: &KeyValueUser, not_ready: Option<&UserNotReady>, now: Timest
         not_ready,
         None | Some(UserNotReady::Pending | UserNotReady::RejectedByNodes(_) | UserNotReady::QuotaExceeded)
     );
-    // In these two states the Secret is not written, but an existing one remains valid.
+    // With `Paused` or `NoPassword`, the operator does not write the Secret, but an existing Secret remains valid.
     let has_secret = has_secret
         || (had_secret(user) && matches!(not_ready, Some(UserNotReady::Paused | UserNotReady::NoPassword { .. })));
     KeyValueUserStatus {

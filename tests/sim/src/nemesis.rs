@@ -154,7 +154,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Cuts the power of the nodes that the operator or a scripted scenario has selected.
+    /// Cuts the power of the nodes in `pending_power_losses`. The simulated operator and scripted scenarios add nodes to that set.
     fn inject_pending_power_losses(&mut self) {
         let pending_power_losses = std::mem::take(&mut *self.shared.pending_power_losses.lock());
         let up = if self.shared.phase() == Phase::Chaos { self.running_nodes() } else { Vec::new() };
@@ -322,7 +322,7 @@ impl Nemesis {
             Fault::FailedCommits => {
                 let (commits, are_written) = (self.rng.random_range(1..4), self.rng.random_bool(0.5));
                 self.shared.volume(node).disk.fail_commits(commits, are_written);
-                (None, format!("{name}: {commits}, written: {are_written}"))
+                (None, format!("{name}: {commits} commits fail, written anyway: {are_written}"))
             }
             _ => {
                 self.shared.volume(node).disk.set_free_bytes(0);
@@ -331,7 +331,7 @@ impl Nemesis {
         }
     }
 
-    /// Injects a fault into all links of a node, or into the link between two nodes.
+    /// Injects a fault into all links of `node`, or into its link to `peer`. `Fault::Pause` also freezes the node's process.
     fn inject_link_fault(&mut self, fault: Fault, id: FaultId, node: usize, peer: usize) -> Option<Recovery> {
         match fault {
             Fault::Pause => {
@@ -383,7 +383,7 @@ impl Nemesis {
             Recovery::Resume(node) => {
                 self.paused.remove(&node);
                 self.scheduler.set_frozen(node, false);
-                // Half of the time, hold the node's messages for one more time step, so that it handles its expired timers first.
+                // Half of the time, hold messages to the node one time step longer, so that the node handles its expired timers first.
                 if self.rng.random_bool(0.5) {
                     self.active_faults.insert((trace::now() + self.shared.scenario.tick, id), Recovery::Links);
                     return Ok(());

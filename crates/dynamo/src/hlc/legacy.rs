@@ -1,6 +1,6 @@
 //! Timestamps of plain writes below data level 5, where each retry of a write gets a new timestamp.
 //!
-//! Clusters created by version 0.5.0 or earlier need this until their data level is raised: see `docs/upgrade.md`.
+//! Clusters created by version 0.5.0 or earlier need this module until their data level is raised: see `docs/upgrade.md`.
 
 use super::{Clock, Hlc};
 
@@ -8,8 +8,9 @@ use super::{Clock, Hlc};
 ///
 /// An *attempt* is one request that asks a node to timestamp and store the write. A node that has not responded may still execute
 /// the attempt at any time, for example when the node resumes after a pause. Such a late attempt must not overwrite writes that were
-/// acknowledged in the meantime. Each attempt therefore carries an upper bound for its timestamp, and the next attempt uses a later
-/// span. If a node's timestamp would exceed the upper bound, the node writes nothing and replies with that timestamp.
+/// acknowledged in the meantime. Each attempt therefore carries an upper bound for its timestamp, and the next attempt's span starts
+/// after that bound. A node that would assign a timestamp above the bound *refuses* the attempt: it writes nothing, and replies with
+/// the timestamp that it would have assigned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Span {
     /// Exclusive lower bound.
@@ -23,7 +24,7 @@ impl Span {
     /// the result excludes the span's last `reserved_ms` milliseconds, which are left for the next attempt.
     #[must_use]
     pub fn for_attempt(self, now: Hlc, timeout_ms: u64, reserved_ms: u64) -> Self {
-        // Start from `after` if it is set, because it may come from another node's clock, and this node's `now` may be wrong.
+        // Prefer `after` to `now`, because this node's clock may be wrong. A refusal sets `after` from the refusing node's clock.
         let from = if self.after == Hlc::default() { now } else { self.after };
         // Stay well below `DRIFT_MAX_MS`, because `next_within` refuses a span that ends further ahead than that.
         let until = from.plus_ms(timeout_ms.min(Clock::DRIFT_MAX_MS / 2));
@@ -33,8 +34,8 @@ impl Span {
     /// Returns the remaining span after a node has refused an attempt. `assigned` is the timestamp that the node would have assigned.
     #[must_use]
     pub fn after_refusal(self, assigned: Hlc) -> Self {
-        // `after` may be the upper bound of an earlier attempt. If it is more than `DRIFT_MAX_MS` ahead of `assigned`, nodes refuse
-        // that attempt anyway, so `after` can be dropped.
+        // `after` may be the upper bound of an unanswered attempt, which the retry must follow. If that bound is more than
+        // `DRIFT_MAX_MS` ahead of `assigned`, nodes refuse the unanswered attempt, so the retry can ignore the bound.
         let is_plausible = self.after <= assigned.plus_ms(Clock::DRIFT_MAX_MS);
         Self { after: if is_plausible { self.after.max(assigned) } else { assigned }, ..self }
     }
@@ -108,7 +109,7 @@ mod tests {
         for wrong_ms in [NOON_MS - DAY_MS, NOON_MS + DAY_MS] {
             let now = Hlc::from_wall(wrong_ms);
             let sent = Span::default().for_attempt(now, TIMEOUT_MS, NO_RESERVE_MS);
-            // Two cases: the refused attempt is the first one, or it follows `sent`, to which another node never responded.
+            // A node with a correct clock refuses an attempt. That attempt is the write's first, or a retry after `sent` got no reply.
             for remaining in [Span::default(), Span { after: sent.until.unwrap(), ..Span::default() }] {
                 let mut correct_clock = Clock::default();
                 let assigned = correct_clock

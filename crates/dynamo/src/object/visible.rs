@@ -1,11 +1,14 @@
 //! The client's view of a key: a string, a set, a hash, another type, or nothing.
 //!
 //! A collection is stored as a *single value*: a string that starts with `MARKER` and a type byte. It is therefore written, merged
-//! and expired like a string: the later of two concurrent writes wins. Only transactions write collections, and they are serialized.
-//! If a client's string happens to start with the marker, it is escaped with another marker.
+//! and expired like a string: the later of two concurrent writes wins. No update is lost that way, because only transactions write
+//! collections, and the transactions on a key run one at a time. If a client's string happens to start with the marker, it is escaped
+//! with another marker.
 //!
-//! The value holds the root of a *tree* of *pages*: chunks of elements, which a large collection stores under hidden keys. Data
-//! level 1 has no trees. It *packs* a whole list, sorted set or stream into the value, and stores sets and hashes in
+//! A collection's elements are divided into *pages*, which form a *tree*. The single value holds the tree's root, and a large
+//! collection stores its other pages under hidden keys.
+//!
+//! Data level 1 has no trees. It *packs* a whole list, sorted set or stream into the value, and stores sets and hashes in
 //! [cells](super::legacy::cells), one CRDT for each element. Up to level 3, a counter is a base value plus *tallies* of increments.
 
 use super::legacy::cells::{Cell, CellKind};
@@ -241,7 +244,7 @@ impl FieldExpiry {
     }
 }
 
-/// Returns the type byte of a packed collection, or of an escaped string.
+/// Returns the type byte of a packed collection, or of an escaped string. Sets and hashes are never packed.
 fn type_byte(kind: Kind) -> u8 {
     match kind {
         Kind::List => b'l',
@@ -287,7 +290,7 @@ pub fn pack_expiring_hash(expiry: FieldExpiry, data: &[u8]) -> Bytes {
     with_marker(EXPIRING_HASH, &[times.as_flattened(), data].concat())
 }
 
-/// Whether a value is a tree of pages.
+/// Whether a value is a tree of pages. Only trees have an uppercase type byte.
 fn is_tree(value: &[u8]) -> bool {
     value.strip_prefix(&MARKER).and_then(<[u8]>::first).is_some_and(u8::is_ascii_uppercase)
 }

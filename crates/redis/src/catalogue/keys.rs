@@ -47,7 +47,7 @@ pub(crate) enum Extent {
     Counted,
     /// The first half of the arguments after the keyword STREAMS.
     Streams,
-    /// The key that follows an option such as STORE, if that option is present. The function finds the key in all the arguments.
+    /// The key that follows an option such as STORE, if that option is present. Given all arguments, the function finds that key.
     Option(fn(&[Bytes]) -> Option<&Bytes>),
 }
 
@@ -121,7 +121,7 @@ impl KeySpec {
 pub(super) fn georadius_destination(arguments: &[Bytes]) -> Option<&Bytes> {
     let is_store_option =
         |word: &Bytes| [&b"store"[..], b"storedist"].iter().any(|name| word.eq_ignore_ascii_case(name));
-    // The options of GEORADIUSBYMEMBER start here. In GEORADIUS, this argument is the unit, which precedes the options.
+    // Options start at index 5 in GEORADIUSBYMEMBER, and at 6 in GEORADIUS. The unit that GEORADIUS has at index 5 is skipped below.
     let first_option = 5;
     let (mut words, mut destination) = (arguments.get(first_option..)?.iter(), None);
     while let Some(word) = words.next() {
@@ -130,7 +130,7 @@ pub(super) fn georadius_destination(arguments: &[Bytes]) -> Option<&Bytes> {
     destination
 }
 
-/// Whether the arguments of this server's own command, ANNULUS, name a subcommand that takes a key.
+/// Whether this subcommand of ANNULUS takes a key. ANNULUS is this server's own command, which Redis does not have.
 pub(super) fn annulus_takes_key(arguments: &[Bytes]) -> bool {
     arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"where"))
 }

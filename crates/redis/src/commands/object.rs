@@ -32,6 +32,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     match (subcommand.as_slice(), &arguments[2..]) {
         (b"encoding", [key]) => {
             let found = store.read(key).await?;
+            // `visible` returns the value that clients see, or `None` if the key is missing, deleted or expired.
             let Some(visible) = found.visible() else { return Ok(Reply::Null) };
             let encoding = match visible.kind {
                 Kind::String => string_encoding(&visible.string()),
@@ -79,7 +80,8 @@ async fn collection_encoding(mut collection: Collection<'_>, kind: Kind) -> Resu
         return Ok(large_encoding);
     }
     let (mut list_bytes, mut longest_bytes, mut all_integers) = (0, 0, kind == Kind::Set);
-    // Returns whether to continue with the next element.
+    // `entry.key` contains a member or a field name, and `entry.value` is a list element or a field's value.
+    // `visit` returns whether to continue with the next element.
     let visit = |_, entry: Entry| {
         let name = if kind == Kind::SortedSet { sorted_set::decode_member(&entry).0 } else { name_of(&entry.key) };
         list_bytes += entry.value.len() + 1;

@@ -64,7 +64,7 @@ impl Value {
     }
 
     /// Whether the values are equivalent for clients. Ignores the order of members and fields. For streams, also ignores the
-    /// counters, the highest deleted ID, and when entries were delivered and consumers were last seen.
+    /// counts of entries added and read, the highest deleted ID, and when entries were delivered and consumers were last seen.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         fn sorted<T: Ord>(all: &[T]) -> Vec<&T> {
@@ -100,8 +100,8 @@ impl Value {
     /// Applies expiry times to individual elements, and removes the elements that have expired by `now_ms`. `expiring` lists hash
     /// fields or members of a set or sorted set, each with its expiry time in milliseconds since 1970.
     ///
-    /// Annulus stores expiry times only for hash fields, so the remaining members become permanent. Returns how many members lose
-    /// their expiry time in this way.
+    /// Annulus stores expiry times only for hash fields. A member of a set or sorted set that has not expired yet therefore loses its
+    /// expiry time. Returns the number of such members.
     pub(crate) fn expire(&mut self, expiring: Vec<(Bytes, u64)>, now_ms: u64) -> u64 {
         let expiring: HashMap<_, _> = expiring.into_iter().collect();
         let is_unexpired = |member: &Bytes| expiring.get(member).is_none_or(|&at_ms| at_ms > now_ms);
@@ -173,7 +173,7 @@ pub struct Group {
     /// The group's consumers.
     #[prost(message, repeated, tag = "4")]
     pub consumers: Vec<Consumer>,
-    /// The entries-read counter: how many of all entries ever added were delivered to the group. 0 means not yet known.
+    /// The entries-read counter: how many entries the group has read since the stream began. 0 means not yet known.
     #[prost(uint64, tag = "5")]
     pub read: u64,
 }

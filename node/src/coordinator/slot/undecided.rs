@@ -2,7 +2,8 @@
 //! value. A leader that crashes or is partitioned may leave its last batch undecided. Rebalancing also uses recovery, to decide a
 //! slot's last batch again before the slot's preference lists change.
 //!
-//! A slot's *placement epoch* is the version of the ring in which its preference lists last changed.
+//! A slot has one preference list, and a second one while it moves to other nodes. The slot's *placement epoch* is the version of
+//! the ring in which these lists last changed.
 
 use super::leader::Leader;
 use super::{back_off, preference_list};
@@ -21,8 +22,8 @@ const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 pub(in crate::coordinator) const RECOVERY_CONCURRENCY: usize = 64;
 
 impl Coordinator {
-    /// Recovers a slot: if it has ever had a batch, ensures that the preference lists of `placement_epoch` have decided one. That
-    /// also settles any earlier undecided batch. Takes over as the slot's leader if necessary.
+    /// Recovers a slot: ensures that its last batch has been decided by the preference lists of `placement_epoch`. Takes over as the
+    /// slot's leader if necessary. Does nothing if this node has never accepted a batch for the slot.
     pub(in crate::coordinator) async fn recover_slot(
         &self,
         slot: u16,
@@ -41,15 +42,16 @@ impl Coordinator {
             let placement =
                 self.placement_if_serving(slot)?.filter(|placement| placement.placement_epoch == placement_epoch);
             let placement = placement.ok_or(AttemptError::Retry)?;
-            // Force a takeover by discarding the current ballot. Passing any ballot to fence makes the takeover decide a batch.
+            // Force a takeover by discarding the current ballot. A takeover always decides a batch if it has to *fence* a ballot, that
+            // is, settle that ballot's batches. Any ballot has this effect, so pass the lowest.
             guard.leadership.proposer = None;
             let ballot_to_fence = Some(BallotNumber::default());
             let taken_over = Leader::begin(self, &placement, &mut guard.leadership, ballot_to_fence).await;
             let Err(error) = taken_over.map(Leader::keep_ballot) else { break };
-            // This releases the lock. Only an injected bug keeps it.
+            // `then_some` drops `guard` and so releases the slot's lock, unless a test has enabled this deliberate bug.
             let _held_guard = fault_injection::is_enabled("outcome-queried-under-lock").then_some(guard);
             match error {
-                // The slot has prepared writes of a cross-slot transaction. Ask its home slot whether it has committed.
+                // The slot has prepared writes of a cross-slot transaction. Ask the transaction's home slot for the outcome.
                 BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,
                 BallotError::Preempted | BallotError::CopiesDiffer | BallotError::Blocked(_) => {
                     preemptions += 1;
@@ -77,7 +79,7 @@ impl Coordinator {
 /// Decides batches that remain undecided on this node for longer than a healthy leader takes. The leader may have crashed, or its
 /// decision may not have reached this node.
 pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
-    // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that have seen both.
+    // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that found them unchanged.
     let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
     loop {
         tokio::time::sleep(RECOVERY_INTERVAL).await;
@@ -94,7 +96,8 @@ pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
             if rank.is_some_and(|rank| checks > 2 * rank + 1) {
                 overdue.push(slot);
             } else if rank.is_none() {
-                // This node no longer serves the slot. Remove its Paxos state, unless the node is in another list of the slot.
+                // This node no longer serves the slot, so remove the slot's Paxos state. The call does nothing if the node is in the
+                // second list of a moving slot.
                 let _ = coordinator.parts.replica.remove_transaction_record(slot).await;
             }
             current.insert(slot, (state, checks));

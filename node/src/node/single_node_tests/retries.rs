@@ -51,7 +51,7 @@ async fn retry_on_the_next_node_has_the_same_timestamp() {
     let (written, requests) = forward_write(Causality::Overwrite, DATA_LEVEL_SINGLE_TIMESTAMP).await;
     assert_eq!(written.unwrap().timestamp, WRITTEN);
     let [first, second] = requests.as_slice() else { panic!("{requests:?}") };
-    // `is_final` forbids the replica to reject the timestamp, even if it has a later value.
+    // With `is_final`, a replica must not reject the timestamp, even if the key already has a value with a later timestamp.
     assert!(Hlc(first.timestamp).millis() == NOW_MS && !first.is_final, "{first:?}");
     assert!(second.timestamp == first.timestamp && second.is_final, "{second:?}");
 }
@@ -93,7 +93,9 @@ async fn retry_is_timestamped_after_the_window_of_the_earlier_attempt() {
 async fn write_with_a_rejected_timestamp_is_not_applied() {
     let (node, response_permits) = with_gated_peers().await;
     response_permits.add_permits(10_000);
+    // A key in a hash slot that this node leads.
     let key = node.led_key();
+    // Sends `SET key 9` with a window that ends at `until_ms`. A window that ends before `NOW_MS` must be rejected.
     let set_to_9_until = |until_ms| {
         let message = Coordinate {
             value: Some(Bytes::from_static(b"9")),
@@ -114,15 +116,16 @@ async fn write_with_a_rejected_timestamp_is_not_applied() {
     assert_eq!(increment(1).await.unwrap(), dynamo::object::Outcome::Number(10));
 }
 
-/// While this node was down, a retried write advanced the other replicas' logical clocks. Those replicas then acknowledged a write to
-/// the key with a timestamp in the future. This node must repeat its own write with a later timestamp, or its write would be lost.
+/// The fake replicas report that the key has a future timestamp, which this node has not seen. That can happen if a retried write
+/// advanced their logical clocks while this node was down. This node must repeat its write with a timestamp above the reported one.
+/// Otherwise the write would lose to the key's existing value.
 #[tokio::test]
 async fn node_that_missed_a_future_timestamp_repeats_its_write() {
     let (ahead, stores) = (Hlc::from_wall(NOW_MS + 2000), Arc::new(Mutex::new(0)));
     let counter = stores.clone();
     let node = with_responder(Arc::new(move |_, _| {
         *counter.lock() += 1;
-        // Other clients keep writing, so the key's timestamp keeps increasing.
+        // Simulate other clients that keep writing: the key's timestamp grows by 1 ms with every third request.
         let future_timestamp = ahead.plus_ms(*counter.lock() / 3).0;
         Box::pin(async move { reply::Result::Stored(Stored { future_timestamp, ..Stored::default() }) })
     }))
@@ -169,9 +172,9 @@ async fn replica_reports_only_timestamps_that_were_in_the_future() {
         }
     };
     let (first_writer, second_writer) = (8, 9);
-    // One millisecond is within the tolerated clock skew.
+    // A timestamp that is 1 ms ahead is within the tolerated clock skew, so it does not count as being in the future.
     store("a", first_writer, NOW_MS + 1).await;
-    assert_eq!(store("a", second_writer, NOW_MS).await, 0, "the writes were concurrent");
+    assert_eq!(store("a", second_writer, NOW_MS).await, 0, "expected no future timestamp");
     store("b", first_writer, NOW_MS + 2000).await;
     assert_eq!(store("b", second_writer, NOW_MS).await, NOW_MS + 2000);
 }

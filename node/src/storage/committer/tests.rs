@@ -222,6 +222,7 @@ async fn full_disk_rejects_data_but_accepts_removals_and_recovers_automatically(
     // Two writes are admitted while there is space. The free space then drops below `disk_reserve_bytes`.
     let early = committer.reserve(10).await.unwrap();
     let late = committer.reserve(10).await.unwrap();
+    // Their commits must leave 750 bytes free. The first write has one byte and fits, and the second has two bytes and does not.
     set_free_bytes(751);
     let full = StorageError::DiskFull { bytes_free: 751, bytes_reserved: 1000 };
     assert_eq!(

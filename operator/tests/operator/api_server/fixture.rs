@@ -38,7 +38,7 @@ impl Fixture {
         let client = Client::try_default().await.unwrap();
         let clusters: Api<KeyValueCluster> = Api::namespaced(client.clone(), NAMESPACE);
         let _ = clusters.delete(NAME, &DeleteParams::default()).await;
-        // If an operator crashed early, the PVCs have no owner and are not garbage-collected with the cluster.
+        // Delete the PVCs explicitly. They are garbage-collected with the cluster only if an operator has set their owner.
         let cluster_selector = ListParams::default().labels(&format!("annulus.dev/cluster={NAME}"));
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), NAMESPACE);
         let _ = claims.delete_collection(&DeleteParams::default(), &cluster_selector).await;
@@ -93,7 +93,8 @@ impl Fixture {
         operator.namespaces = [NAMESPACE.to_owned()].into();
         operator.resync_interval = Duration::from_secs(2);
         operator.requeue_interval = requeue_interval;
-        self.operators.push(tokio::spawn(Arc::new(operator).run(std::future::pending())));
+        let never_stop = std::future::pending();
+        self.operators.push(tokio::spawn(Arc::new(operator).run(never_stop)));
     }
 
     /// Aborts all operators immediately.

@@ -83,13 +83,13 @@ pub(super) async fn run_commands(
         return Err(RequestError::NoRing.into());
     }
     let is_atomic = server.is_atomic_across_slots();
-    // Choose the first key. Its slot is the home slot, whose leader executes the program.
+    // Decide which key comes first in `keys`. That key's slot is the *home slot*, whose leader executes the program.
     match commands {
-        // For a blocking command, restore the argument order: the client's wait queue is at the leader of the source key's slot.
+        // `keys` is sorted. Put a blocking command's keys back in argument order, because its client waits at the source key's leader.
         [blocked @ Command { plan: Plan::Blocking, .. }] if watched.is_empty() => {
             keys = blocked.declared_stored_keys().unwrap_or_default();
         }
-        // `choose` moves a key of the busiest slot to the front.
+        // `choose` prefers the slot that this node's multi-slot transactions have used most in the current second.
         _ if is_atomic && !are_in_same_slot(&keys) => server.home_slots.choose(&mut keys, server.store.now_ms()),
         _ => {}
     }
@@ -101,15 +101,16 @@ pub(super) async fn run_commands(
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(caller_acl_line).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());
-    // PUBLISH is deferred until after the commit, because its reply is the number of receivers. If there is a script, PUBLISH is part
-    // of the program instead, to keep its order with the script's messages. It then replies 1, as it does in a script.
+    // A program's messages are sent only after the commit, so a PUBLISH inside a program cannot count its receivers, and replies 1.
+    // PUBLISH is therefore deferred until after the commit. The exception is a program with a script: PUBLISH stays in the program,
+    // so that its message and the script's messages are sent in order.
     let has_script = script.is_some();
     let is_deferred_publish =
         |command: &Command| !has_script && matches!(command.spec.id, Id::Publish | Id::Spublish);
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
         if loads_code(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config) {
-            // These commands touch no key of the transaction, so `run_per_key` executes them outside it. They run now, so that a
-            // later command can use a script that they load.
+            // These commands touch no key of the transaction, so `run_per_key` executes them outside it. They run before the
+            // program, so that the program's commands can use a script that SCRIPT or FUNCTION loads.
             command.outcome = Some(run_per_key(server, command).await);
             continue;
         }
@@ -133,6 +134,7 @@ pub(super) async fn run_commands(
     if !(program.commands.is_empty() && program.watched.is_empty()) {
         let mut result =
             run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only).await?;
+        // Publish the program's keyspace events and messages.
         result.publish(&*server.store).await;
         if result.watched_changed {
             return Ok(false);
@@ -223,7 +225,7 @@ async fn run_program(
             match server.runner.run(&encoded, &snapshot) {
                 ProgramOutcome::Done { reply, .. } => ProgramResult::parse(reply)?,
                 ProgramOutcome::NeedsKeys(needed) => {
-                    // Only the first key is certain to be needed. The others are a guess.
+                    // Only the first key is certain to be needed. The others are guesses at what the program will need next.
                     keys.extend(needed.into_iter().take(1));
                     continue;
                 }
