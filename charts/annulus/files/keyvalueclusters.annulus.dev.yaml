@@ -95,8 +95,8 @@ spec:
                       properties:
                         databases:
                           description: |-
-                            The databases to which its users are limited, for applications that cannot prefix their keys. They may not run administrative
-                            commands, `FLUSHALL`, `FUNCTION` and `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
+                            Limits the namespace's users to these databases, for applications that cannot prefix their keys. Such users may not run administrative
+                            commands, `FLUSHALL`, `FUNCTION` or `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
                           items:
                             format: int32
                             maximum: 15.0
@@ -138,7 +138,9 @@ spec:
                     nullable: true
                     type: string
                   secretTemplate:
-                    description: Additions to the Secret `NAME-user`, which exists unless `secretName` is set.
+                    description: >-
+                      Extra labels, annotations and keys for the Secret `NAME-user`, which exists
+                      unless `secretName` is set.
                     nullable: true
                     properties:
                       annotations:
@@ -272,9 +274,10 @@ spec:
               dataLevel:
                 description: |-
                   Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
-                  Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 adds records of in-flight
-                  cross-slot commands, and bounded metadata for each key. Level 5 adds sharded storage, which can reclaim space on a full disk, as well as
-                  eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
+                  Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 completes interrupted
+                  cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds sharded storage, which can reclaim space
+                  on a full disk, as well as eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an
+                  upgraded cluster keeps its level.
                 format: int32
                 maximum: 5.0
                 minimum: 1.0
@@ -401,8 +404,8 @@ spec:
               partitions:
                 default: 1024
                 description: >-
-                  Number of ring partitions, a power of two. Can be increased online, which
-                  moves no data. Cannot be decreased.
+                  Number of ring partitions, a power of two. Can be increased online, which moves
+                  no data. Cannot be decreased.
                 format: int32
                 type: integer
                 x-kubernetes-validations:
@@ -3292,8 +3295,8 @@ spec:
                 properties:
                   crossSlotTransactions:
                     description: |-
-                      How `EXEC` handles keys in several hash slots. `Atomic` executes it atomically, and requires data level 5. `Batch` executes it
-                      slot by slot, except that it is atomic after `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
+                      How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic, and requires data level 5. `Batch` executes
+                      the transaction slot by slot, unless it follows a `WATCH` at level 5. `Refuse` returns a `CROSSSLOT` error as Redis Cluster does,
                       also for scripts and commands such as `RENAME`. Default: `Atomic` if the cluster was created at level 5, otherwise `Batch`.
                     enum:
                     - Atomic
@@ -3380,7 +3383,7 @@ spec:
                       Source of the data: a backup directory, its `latest` alias, a single backup (`s3://BUCKET/PREFIX/NAME`), or a Redis
                       `dump.rdb`, with the same URL schemes as `spec.backup.to`. It can also be a running Redis server: `redis://HOST:PORT`, or
                       `rediss://HOST:PORT` for TLS. Annulus copies the server's data, and then keeps copying its changes. To finish the
-    /// migration, set the key `annulus:switch` on the Redis server.
+                      migration, set the key `annulus:switch` on the Redis server.
                     maxLength: 1024
                     minLength: 1
                     type: string
@@ -3723,7 +3726,7 @@ spec:
                       takenOver:
                         description: >-
                           The standby that has been promoted to replace this cluster, if this backup
-                          found its failover marker.
+                          found a record of the promotion.
                         nullable: true
                         type: string
                     type: object
@@ -3792,7 +3795,7 @@ spec:
                       takenOver:
                         description: >-
                           The standby that has been promoted to replace this cluster, if this backup
-                          found its failover marker.
+                          found a record of the promotion.
                         nullable: true
                         type: string
                     type: object
@@ -3865,7 +3868,7 @@ spec:
                       takenOver:
                         description: >-
                           The standby that has been promoted to replace this cluster, if this backup
-                          found its failover marker.
+                          found a record of the promotion.
                         nullable: true
                         type: string
                     type: object
@@ -3941,9 +3944,9 @@ spec:
                 nullable: true
                 type: string
               disks:
-                description: >-
-                  The disk use of each node, from its latest report. Updated when a value changes
-                  by 1% of the capacity, or by both 25% and 1 MiB.
+                description: |-
+                  The disk use of each node, from its latest report. A value is updated when it changes by 1% of the capacity, or by 25% of
+                  its previous value and at least 1 MiB.
                 items:
                   description: The disk use of a node.
                   properties:
@@ -4102,7 +4105,7 @@ spec:
                       takenOver:
                         description: >-
                           The standby that has been promoted to replace this cluster, if this backup
-                          found its failover marker.
+                          found a record of the promotion.
                         nullable: true
                         type: string
                     type: object
@@ -4305,7 +4308,7 @@ spec:
                       takenOver:
                         description: >-
                           The standby that has been promoted to replace this cluster, if this backup
-                          found its failover marker.
+                          found a record of the promotion.
                         nullable: true
                         type: string
                     type: object
@@ -4391,14 +4394,14 @@ spec:
                       takenOver:
                         description: >-
                           The standby that has been promoted to replace this cluster, if this backup
-                          found its failover marker.
+                          found a record of the promotion.
                         nullable: true
                         type: string
                     type: object
                   unobserved:
                     description: |-
                       Whether the standby's pod ran while the operator could not read its progress. The cluster may then contain newer backups than
-                      `upTo` indicates, or parts of two.
+                      `upTo` indicates, or a mix of keys from two backups.
                     type: boolean
                   upTo:
                     description: |-

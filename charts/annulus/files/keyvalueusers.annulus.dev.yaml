@@ -98,7 +98,7 @@ spec:
                     (self + '
                     ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=[0-9,]+))\s+)+$')
               secretTemplate:
-                description: Additions to the Secret `NAME-kvuser`.
+                description: Extra labels, annotations and keys for the Secret `NAME-kvuser`.
                 nullable: true
                 properties:
                   annotations:
