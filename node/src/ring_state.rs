@@ -35,8 +35,8 @@ const EPOCH_STEP_MAX: u64 = 1 << 32;
 /// How long a request waits for this node to receive a newer ring that another node already has.
 const RING_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Key of an empty record in the metadata keyspace that marks the node as retired: it has reported that it can be removed, and
-/// its data must not be used after the process exits. See [`RingState::retire`].
+/// Key of an empty record in the metadata keyspace that marks the node as retired. A retired node reports that it can be removed,
+/// and its data must not be used after the process exits. See [`RingState::retire`].
 const RETIRED_KEY: &[u8] = b"retired";
 
 /// Returns whether the node that used this engine has retired. If so, the data must be deleted, and the next node that starts
@@ -89,7 +89,7 @@ pub struct InstalledRing {
 }
 
 impl InstalledRing {
-    /// Derives the data needed for serving from a document.
+    /// Derives the data needed to serve requests. `ring` is the parsed `document`. Returns `None` if its partitions are invalid.
     fn new(ring: Ring, document: SignedRing, incarnation: Uuid) -> Option<Self> {
         let me = ring.member_by_incarnation(incarnation).map(|member| member.index);
         let shared = me.map(|me| shared_partitions(&ring, me)).unwrap_or_default();
@@ -265,8 +265,8 @@ impl RingState {
         self.epoch.subscribe()
     }
 
-    /// Waits up to `RING_WAIT_MAX` for a ring of at least `epoch`, which another node already has. Returns whether such a
-    /// ring has arrived.
+    /// Waits up to `RING_WAIT_MAX` until this node has caught up with `epoch`, which another node has already installed. Returns
+    /// whether this node has caught up.
     pub async fn wait_for_epoch(&self, epoch: u64) -> bool {
         let mut watch = self.epoch.subscribe();
         tokio::time::timeout(RING_WAIT_MAX, watch.wait_for(|installed| *installed >= epoch)).await.is_ok()
@@ -319,7 +319,8 @@ impl RingState {
             self.retired.store(false, Ordering::Release);
         }
         {
-            // Update the ring and its time under one lock, so that no task sees the new ring with the installation time of the previous one.
+            // Update `installed` and `installed_at` under one lock, so that no task sees the new ring with the previous ring's
+            // installation time.
             let mut installed_at = self.installed_at.lock();
             self.installed.store(Some(Arc::new(installed)));
             *installed_at = Some(Instant::now());
@@ -380,8 +381,8 @@ mod tests {
     use dynamo::ring::{PendingReplicas, Phase};
     use dynamo::token::{HashKey, PartitionCount};
 
-    /// Returns a ring with seven members and three replicas, in which every third partition is moving. In some, the new
-    /// replicas are still copying the data (`Filling`). In the others, the old replicas are about to be dropped (`Retiring`).
+    /// Returns a ring with seven members and three replicas, in which every third partition is moving. In some moving partitions,
+    /// the new replicas are still copying the data (`Filling`). In the others, the old replicas are about to be dropped (`Retiring`).
     fn ring() -> Ring {
         let members = (0..7).map(|number: u128| DesiredMember {
             incarnation: Uuid::from_u128(number + 1),

@@ -14,8 +14,8 @@ use kube::{Client, ResourceExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// How long tokens from the previous issuer are still accepted. Tokens last an hour, but the token that a pod received at
-/// startup may last longer.
+/// How long tokens from the previous issuer are still accepted. This is far more than a token's usual lifetime of an hour, because
+/// the token that a pod received at startup may last longer.
 const PREVIOUS_ISSUER_SECONDS: i64 = 24 * 3600;
 
 /// The fields of the discovery document that the operator uses.
@@ -79,6 +79,7 @@ mod tests {
     #[test]
     fn previous_issuer_is_accepted_for_a_day() {
         let at = |time: &str| -> Timestamp { time.parse().unwrap() };
+        // The file's issuer is always `new`. Passing `newest` to `previous_issuer` simulates a change of the API server's issuer.
         let file = |previous_issuer: Option<Value>| {
             let mut file = json!({"issuer": "new", "keys": []});
             file.as_object_mut()

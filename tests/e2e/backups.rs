@@ -43,6 +43,7 @@ async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::
     }
     client.set::<_, _, ()>("cart:1", "three pears").await?;
     let started = Instant::now();
+    // Setting `now` requests a backup with that name.
     kvc.patch(r#"{"spec": {"backup": {"now": "under-load"}}}"#).await?;
     kvc.wait_until("backed up", WAIT_TIMEOUT, |cluster| is_backed_up(cluster, "under-load")).await?;
     println!("backed up under load after {:.0} s", started.elapsed().as_secs_f64());
@@ -72,13 +73,13 @@ async fn backup_under_load_restores_into_a_cluster_of_another_size() -> anyhow::
     kvc.wait_until("restoring", WAIT_TIMEOUT, is_restoring).await?;
     kvc.wait_until_settled(5, WAIT_TIMEOUT).await?;
     println!("restored after {:.0} s", started.elapsed().as_secs_f64());
-    // Without an explicit address, this is the address of the cluster's Service.
+    // `None` selects the address of the cluster's Service.
     let addresses = vec![kvc.address_with_credentials(None).await?];
     let mut client = connect(&addresses[0]).await?;
     let tally = workload::verify(&addresses, &ledger).await?;
     ensure!(tally.acknowledged > 0 && tally.lost == 0 && tally.wrong == 0, "{tally:?}");
     ensure!(execute(&mut client, "DBSIZE").await? == key_count, "the number of keys differs");
-    ensure!(read_typed_keys(&mut client).await? == typed_values, "items of other types differ");
+    ensure!(read_typed_keys(&mut client).await? == typed_values, "the values of TYPED_KEYS differ");
 
     let restore = ["restore", "kv", "--from", "under-load", "--keys", "cart:*"];
     println!("{}", run_plugin(&kvc, &restore).await?);
@@ -105,7 +106,7 @@ async fn lost_data_is_restored_from_the_last_backup_before_the_loss() -> anyhow:
     println!("{}", run_plugin(&kvc, &["backup", "kv", "--name", "whole"]).await?);
     let everything = ["-n", &kvc.namespace, "delete", "--wait=false", "pvc,pod", "-l", "annulus.dev/cluster=kv"];
     kubectl_ok(&everything, "").await?;
-    // The one message in `waiting` reports the loss, and contains the commands for recovery.
+    // Wait until `status.waiting` has only one message left. It reports the loss, and contains the commands for recovery.
     let is_serving = |status: &KeyValueClusterStatus| {
         status.ready_replicas == 3 && status.lost_data.is_some() && status.waiting.len() == 1
     };

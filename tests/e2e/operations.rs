@@ -45,6 +45,7 @@ struct Row {
 
 /// The sources of measurements.
 struct Observer {
+    /// The workload's request counts and latencies.
     counters: Arc<Counters>,
     probe: Probe,
 }
@@ -160,7 +161,8 @@ async fn measure_operation(
     })
 }
 
-/// Measures an idle period. Polling also loads the machine, so the cluster is polled as often as during an operation.
+/// Measures an idle period. Instead of sleeping, this polls the cluster as often as during an operation, because polling also loads
+/// the machine.
 async fn measure_idle(kvc: &Kvc, observer: &Observer) -> anyhow::Result<Period> {
     // Discard earlier samples.
     drop((observer.counters.take_latencies(), observer.probe.take()));
@@ -215,11 +217,13 @@ async fn check_zone_spread(kvc: &Kvc) -> anyhow::Result<()> {
             "partition {partition} is in the zones {replica_zones:?} of {zones:?}"
         );
     }
-    println!("replicas of each item are in {expected} zones");
+    println!("the replicas of each partition are in {expected} zones");
     Ok(())
 }
 
-/// Prints a table with the 99th percentiles of each period in milliseconds, for the requests and for the machine's baseline.
+/// Prints a table with the 99th percentiles of each period in milliseconds, for the requests and for the machine's baseline:
+/// disk sync (`sync`) and thread wake-up (`wake`).
+///
 /// The idle period after each operation is the next row's `before`, or `last_idle` for the last row.
 fn print(rows: &[Row], last_idle: &Period) {
     println!(

@@ -26,8 +26,8 @@ fn subscriber_counts(connections: &mut [Connection]) -> anyhow::Result<Vec<u64>>
     connections.iter_mut().map(count).collect()
 }
 
-/// A standalone client queries one node, so it gets the total for the cluster. A cluster-aware client queries every node and sums
-/// the counts, so each node must report only its own subscribers.
+/// A standalone client queries one node, so that node must report the total for the cluster. A cluster-aware client queries every
+/// node and sums the counts, so each node must report only its own subscribers.
 #[test]
 fn subscribers_are_counted_once_whether_one_node_or_all_are_queried() -> anyhow::Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string()])?;

@@ -32,7 +32,7 @@ impl Source {
 
 impl RestoreMarker {
     /// Returns whether this marker, which records the progress of a restore, refers to `source`. Only then can the restore be resumed
-    /// from `source`. Markers of earlier releases have an empty `version`.
+    /// from `source`. Markers of earlier releases have an empty `version`, so only their name is compared.
     pub(crate) fn refers_to(&self, source: &Source) -> bool {
         self.name == source.name() && (self.version.is_empty() || self.version == source.version())
     }
@@ -48,7 +48,8 @@ pub(crate) fn backup_directory(directory: &Location) -> Location {
 /// Finds the source at `location`, which is an RDB file, a backup, or a directory of backups.
 ///
 /// In a directory of backups, chooses the backup named `resumed_name`, from which an interrupted restore was reading. If
-/// `resumed_name` is empty, chooses the latest backup, and prefers one that was not taken after a data loss.
+/// `resumed_name` is empty, chooses the latest backup. Backups that are dated in the future or were taken after a data loss are
+/// chosen only as a last resort.
 pub(crate) async fn find(location: &Location, resumed_name: &str, now_ms: u64) -> Result<Source, Error> {
     let missing = |kind| Error::Invalid(format!("there is no {kind} at {}", location.path()));
     if location.name().ends_with(".rdb") {

@@ -4,8 +4,9 @@
 //! There are two symptoms of failure. A *silent* member sends nothing, not even heartbeats. A *stalled* member still sends
 //! heartbeats, but responds to none of its outstanding requests.
 //!
-//! An idle connection may carry very few heartbeats. So while requests are outstanding, silence is measured from the last message or
-//! from when the connection stopped being idle, whichever is later.
+//! An idle connection may carry very few heartbeats, so even a healthy member may have been quiet for a long time when a request is
+//! sent. While requests are outstanding, silence is therefore measured from the last message or from the end of the idle period,
+//! whichever is later.
 //!
 //! All times are relative to an origin that the observer chooses.
 

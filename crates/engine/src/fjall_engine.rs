@@ -1,8 +1,8 @@
 //! The on-disk engine, built on fjall, a log-structured merge tree (LSM tree).
 //!
-//! A store has one LSM tree for each [`Keyspace`]. User data starts in a single *unsharded* tree. Once the node allows it, the *split*
-//! moves that data, in the background, into `SHARDS` trees by token range: the *shards*. Versions before 0.6.0 cannot read a split
-//! store.
+//! A store has one LSM tree for each [`Keyspace`]. User data starts in a single *unsharded* tree. At data level 5, a background task
+//! called the *split* divides that data by token range among `SHARDS` trees, the *shards*. Versions before 0.6.0 cannot read a store
+//! that has been split.
 
 use crate::accounting::Accounting;
 use crate::compaction::{self, Compactions};
@@ -93,6 +93,7 @@ impl FjallEngine {
     pub fn open(directory: &Path, options: &FjallOptions) -> Result<Self, EngineError> {
         Self::try_open(directory, options).map_err(|error| match error {
             OpenError::Corrupt(description) => {
+                // A marker file keeps the corruption known after a restart.
                 corruption::write_marker(directory, &description);
                 EngineError::Corrupt(description)
             }
@@ -120,6 +121,7 @@ impl FjallEngine {
         let write_buffer_bytes = match read_only_below_bytes {
             Some(needed) => {
                 tracing::warn!(free, needed, "no disk space for compaction: the data is read-only");
+                // A read-only store does not flush, so commits must never stall on full memtables.
                 u64::MAX
             }
             None => options.write_buffer_bytes.max(WRITE_BUFFER_BYTES_MIN),
@@ -142,11 +144,13 @@ impl FjallEngine {
         Ok(engine)
     }
 
-    /// Starts the background threads. A read-only store gets no compaction threads, and is never split.
+    /// Starts the background threads. `read_only_below_bytes` is `Some` for a read-only store, and is the free space that the store
+    /// needs to become writable. A read-only store gets no compaction threads, and is never split.
     fn start(&self, options: &FjallOptions, read_only_below_bytes: Option<u64>) -> Result<(), fjall::Error> {
         let (store, compactions) = (&self.store, self.compactions.clone());
         self.accounting.measure(store, &compactions)?;
         if read_only_below_bytes.is_none() {
+            // The split can start only if there is a callback, so set one that does nothing.
             *self.before_split.lock() = Some(Box::new(|| Ok(())));
             for _ in 0..compaction::THREADS {
                 let (thread_store, compactions) = (store.clone(), compactions.clone());

@@ -37,7 +37,7 @@ impl Coordinator {
             && preference_list.len() <= 3
             && installed.me.is_some()
             && preference_list.iter().find(is_reachable) == installed.me.as_ref()
-            // While this node's disk is full, writes for it are stored as hints that it cannot accept, so its copy stays stale.
+            // While this node's disk is full, its copy stays stale: it misses writes, and cannot accept the hints for them.
             && self.parts.replica.committer().has_disk_space()
     }
 
@@ -66,8 +66,8 @@ impl Coordinator {
         }
     }
 
-    /// Requests a lease on all hash slots whose reads this node would send to the grantor. The grantor compares checksums for the
-    /// slots that are not leased yet.
+    /// Requests or renews a lease on the hash slots whose reads this node would send to the grantor. The grantor compares checksums
+    /// for the slots that are not leased yet.
     fn request_lease(&self, grantor: Arc<Peer>) {
         // Version 0.4.0 and earlier do not understand this request. `hello` returns the capabilities from a peer's handshake.
         let Some(peers_up) =
@@ -78,7 +78,7 @@ impl Coordinator {
         let coordinator = self.clone();
         tokio::spawn(async move {
             let replica = &coordinator.parts.replica;
-            // Record the number of failed commits before anything is compared.
+            // Read the number of failed commits before the checksums, so that any later failure invalidates the lease.
             let failed_commits = replica.wait_for_rollbacks().await;
             let Some(installed) = coordinator.parts.ring.load() else { return };
             let (now, leases, grantor_id) = (Instant::now(), &replica.read_leases, grantor.node_id());
@@ -165,8 +165,8 @@ impl Coordinator {
         // Writes wait for registered lease holders, so do not register the holder for slots that already differ.
         let (same, different): (Vec<_>, Vec<_>) =
             slots.into_iter().zip(checksums.iter().copied()).partition(is_same);
-        // Register the lease, and only then compare the slots a second time, below. That comparison covers all earlier writes. For
-        // any later write, this node's reply tells the write's coordinator to wait for the holder.
+        // A write may have arrived since the comparison above, so the slots are compared again below, after the lease is registered.
+        // For any write after the registration, this node's reply tells the write's coordinator to wait for the holder.
         let id = replica.read_leases.grant(*holder, same.iter().map(|(slot, _)| *slot), Instant::now)?;
         // Check the epoch only after registering. If a new ring arrives later, this node lets the lease expire before it reports
         // that ring to the operator, so the lease cannot outlive the current preference lists.

@@ -18,14 +18,16 @@ pub struct Settings {
     /// RESP port of node 0. All other ports are derived from it.
     pub resp_port: u16,
     pub partitions: u32,
-    /// Initial replication factor. `r` and `w` are the read and write quorums.
+    /// Initial replication factor.
     pub n: u8,
+    /// Read quorum.
     pub r: u8,
+    /// Write quorum.
     pub w: u8,
     /// Rate limit for copying data between nodes, for each node and direction.
     #[serde(skip)]
     pub copy_bytes_per_second: u64,
-    /// Redis ACL file with the users as which clients can log in.
+    /// Redis ACL file that defines the users.
     #[serde(default)]
     pub acl_file: Option<PathBuf>,
     /// Whether TLS is disabled.
@@ -51,6 +53,7 @@ pub struct RequestedSize {
 /// The latest status that the supervisor has published.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
+    /// The supervisor's process ID.
     pub pid: u32,
     /// Whether the ring has reached the requested size and replication factor, and rebalancing has finished.
     pub settled: bool,
@@ -77,9 +80,11 @@ pub struct Status {
 pub struct NodeSummary {
     pub name: String,
     pub pid: Option<u32>,
-    /// The address of the RESP port. `grpc` and `http` are the addresses of those ports.
+    /// The node's RESP address.
     pub resp: String,
+    /// The node's gRPC address.
     pub grpc: String,
+    /// The node's HTTP address.
     pub http: String,
     #[serde(rename = "answers")]
     pub is_responding: bool,

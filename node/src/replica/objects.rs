@@ -141,8 +141,8 @@ impl Shard {
         pending.or_else(|| self.cache.get(key).map(|cached| Some(cached.hash)))
     }
 
-    /// Returns whether a change is the newest pending one of its key, by comparing pointers: each write has its own allocation
-    /// for its value, and each removal for its key.
+    /// Returns whether a change is the newest pending change of its key. Pointers identify a change: each write has its own allocation
+    /// for its value, and each removal has its own allocation for its key.
     fn is_newest(&self, key: &Bytes, value: Option<&Bytes>) -> bool {
         let is_same = |left: &Bytes, right: &Bytes| left.as_ptr_range() == right.as_ptr_range();
         match (self.pending.get_key_value(key), value) {
@@ -152,9 +152,11 @@ impl Shard {
         }
     }
 
-    /// Caches a committed value. For a large value, only the hash is cached, because hashing the value takes longer than reading
-    /// it from the engine. A smaller value is cached without copying, but only if it is [`in_one_allocation`] with its key. Otherwise
-    /// it may be a slice of a larger buffer, such as a batch of objects from another node, and would retain that buffer.
+    /// Caches a committed value. If the value is too large for the cache, its hash is still cached, because hashing the value takes
+    /// longer than reading it from the engine.
+    ///
+    /// A smaller value is cached without copying, but only if it is [`in_one_allocation`] with its key. Any other value may be a slice
+    /// of a larger buffer, such as a batch of objects from another node, and caching it would retain that buffer.
     fn cache(&mut self, key: Bytes, Hashed { value, hash }: Hashed) {
         if charged_bytes(&key, &value) > self.cached_bytes_max {
             self.cache.insert(Bytes::copy_from_slice(&key), Cached { value: None, hash });
@@ -174,7 +176,8 @@ impl Overlay {
         Arc::new(Self { space, shards, rollback_callback: OnceLock::new() })
     }
 
-    /// Registers the callback for rolled-back writes, which corrects the owner's counters. Only the first call has an effect.
+    /// Registers the callback for rolled-back writes, which corrects state that is derived from the objects, such as counters.
+    /// Only the first call has an effect.
     pub fn on_rollback(&self, callback: RollbackCallback) {
         let _ = self.rollback_callback.set(callback);
     }
@@ -283,6 +286,7 @@ impl Objects {
         // Whether the key is certain not to have changed since the lock was released above.
         let is_unchanged =
             |shard: &Shard| shard.finished_changes == finished_before && !shard.pending.contains_key(key);
+        // For a large value, the cache may have had the hash. It is valid for `value` only if the key has not changed.
         if let Some(hash) = hash.filter(|_| is_unchanged(&shard.lock())) {
             return Ok(Some(Hashed { value, hash }));
         }
@@ -304,19 +308,19 @@ impl Objects {
         self.overlay.shard(key).lock().get(key).is_some()
     }
 
-    /// If reads are currently slow, reads the keys on other threads to cache their objects. For missing and very large objects,
-    /// this warms only the block cache and the page cache. Errors are ignored; the caller's own read will report them.
+    /// If reads are currently slow, reads the keys on other threads to cache their objects. For nonexistent keys and very large
+    /// objects, this warms only the block cache and the page cache. Errors are ignored; the caller's own read will report them.
     pub fn prefetch(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
         if !self.reader.is_slow() {
             return None.into();
         }
-        let missing: Vec<Bytes> = keys.into_iter().filter(|key| !self.is_cached(key)).collect();
-        if missing.is_empty() {
+        let uncached: Vec<Bytes> = keys.into_iter().filter(|key| !self.is_cached(key)).collect();
+        if uncached.is_empty() {
             return None.into();
         }
         let objects = self.clone();
         let fetch_all = async move {
-            let fetches = missing.chunks(missing.len().div_ceil(PREFETCH_THREADS_MAX)).map(|keys| {
+            let fetches = uncached.chunks(uncached.len().div_ceil(PREFETCH_THREADS_MAX)).map(|keys| {
                 let (handle, keys) = (objects.clone(), keys.to_vec());
                 objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| drop(handle.read(key))))
             });
@@ -425,7 +429,7 @@ mod tests {
         (Objects::new(Reader::new(engine.clone(), cache_bytes).unwrap(), committer, overlay), engine)
     }
 
-    /// Queues a write. Awaiting the result as well waits until the write is durable.
+    /// Queues a write. Returns a second future, which resolves when the write is durable.
     async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted {
         let reservation = objects.committer.reserve(100).await.unwrap();
         let decide = |_| Ok::<_, EngineError>((Some(Bytes::from_static(value)), ()));

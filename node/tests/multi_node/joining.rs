@@ -88,7 +88,8 @@ async fn large_partitions_are_copied_completely() {
 }
 
 /// The old replicas that had the data are lost, but one other node had already copied it. That node is either a future replica
-/// (node 3), or a node that was to become a replica before the ring changed again (node 6).
+/// (node 3), or a node that was to become a replica before the ring changed again (node 6). Where only two nodes are lost, the third
+/// old replica survives, but has no data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_is_recovered_from_an_earlier_copy_after_the_old_replicas_are_lost() {
     for (lost_nodes, source) in [(3, 3), (3, 6), (2, 6)] {
@@ -135,6 +136,7 @@ async fn replace_all_replicas(lost_nodes: usize, source: usize) {
 async fn copying_respects_the_rate_limit_of_the_ring() {
     let bytes = u64::from(KEYS) / 10 * VALUE_BYTES as u64;
     let started = Instant::now();
+    // At this rate, copying takes about two seconds.
     let bytes_per_second = bytes / 2;
     join_and_verify(KEYS / 10, bytes_per_second).await;
     assert!(started.elapsed() >= Duration::from_millis(1500), "{bytes} bytes in {:?}", started.elapsed());

@@ -61,7 +61,7 @@ pub fn dns_names(cluster: &KeyValueCluster) -> Vec<String> {
         names.push(format!("*.{name}-nodes.{domain}"));
     }
     names.extend(cluster.spec.service.iter().flat_map(|service| service.names.iter().cloned()));
-    // A namespace can be all digits, which is invalid as the last label of a DNS name.
+    // Drop invalid names. For example, a namespace can be all digits, but the last label of a DNS name cannot.
     names.retain(|name| DnsName::try_from(name.trim_start_matches("*.")).is_ok());
     names
 }
@@ -76,7 +76,7 @@ pub fn authority_secret(cluster: &KeyValueCluster, authority: &Authority, signer
 
 /// Builds the file that nodes use to verify `ServiceAccount` tokens: the issuer, its public keys, and the audience. The audience
 /// is the cluster's address, so that a token for one cluster is not valid for another. `keys` is the API server's JWKS document.
-/// `previous_issuer` is set if the issuer changed recently, so that nodes still accept its tokens.
+/// `previous_issuer` is set if the issuer changed recently, so that nodes still accept the previous issuer's tokens.
 #[must_use]
 pub fn token_keys(
     cluster: &KeyValueCluster,

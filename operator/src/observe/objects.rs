@@ -38,11 +38,13 @@ pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     let decommissioned = annotations.get(PROVEN_ANNOTATION).map(String::as_str).unwrap_or_default();
     Workload {
         replicas: u32::try_from(replicas).unwrap_or(0),
+        // The count that the operator last wrote. It differs from `replicas` if someone else has scaled the `StatefulSet`.
         replicas_written: annotations.get(REPLICAS_ANNOTATION).and_then(|text| text.parse().ok()),
         revision: revision.unwrap_or_default(),
         decommissioned: decommissioned.split(',').filter_map(|text| Uuid::parse_str(text).ok()).collect(),
         resource_version: stateful_set.resource_version().unwrap_or_default(),
         refused: None,
+        // Time since the operator last made Kubernetes retry the creation of pods.
         retried_seconds: annotations
             .get(RETRIED_ANNOTATION)
             .and_then(|at| at.parse().ok())
@@ -58,6 +60,7 @@ pub(super) fn orphaned_workload(stateful_set: &StatefulSet, claims: &[Persistent
         .as_ref()
         .and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref()?.when_deleted.clone());
     let is_owned = |claim: &PersistentVolumeClaim| claim.owner_references().iter().any(|owner| owner.uid == uid);
+    // Terminating PVCs count too, because only the `StatefulSet`'s pods keep them from disappearing.
     let owned = claims.iter().filter(|claim| is_owned(claim) || claim.metadata.deletion_timestamp.is_some());
     OrphanedWorkload {
         deletes_claims: policy.is_some_and(|policy| policy == "Delete"),
@@ -182,8 +185,8 @@ fn capacity(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
 }
 
 /// Returns a reason to wait if a volume is still smaller than its PVC requests. A request above `size_max`, the largest size that
-/// the cluster's spec allows, counts as `size_max`. Such a request can remain after the spec's size was lowered, because Kubernetes
-/// does not allow lowering a request back to the volume's capacity.
+/// the cluster's spec allows, counts as `size_max`. Such a request can be left over from an earlier, larger size in the spec, because
+/// Kubernetes does not allow lowering a request back to the volume's capacity.
 pub(super) fn expansion_reason(claim: &PersistentVolumeClaim, size_max: &str) -> Option<Reason> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     let (actual, requested) = (capacity(claim)?, requests.get("storage")?);

@@ -1,5 +1,5 @@
 //! Client handling that the RESP and gRPC front ends share: the connection limit ([`connection_limiter`]), the [`memory`] limit,
-//! eviction of the clients that hold the most memory, the [`audit`] log and [`metrics`].
+//! eviction of the clients that hold the most memory, the [`audit`] log, [`metrics`], and per-command [`statistics`] for `INFO`.
 
 pub mod audit;
 pub mod connection_limiter;
@@ -19,7 +19,7 @@ pub trait ClientIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// detect this.
     fn is_read_closed(&self) -> bool;
 
-    /// Whether the client is the sidecar proxy of an application, which can move the application's connection to another node. The
+    /// Whether the client is an application's sidecar proxy. A sidecar can move the application's connection to another node. The
     /// result is valid only after the first read.
     fn is_sidecar(&self) -> bool {
         false

@@ -1,7 +1,7 @@
 //! Chooses the home slot, whose leader executes a transaction over several hash slots.
 //!
-//! Any of the transaction's slots would be correct, but the busiest slot is the fastest. A leader executes concurrent transactions of
-//! its slot together, in one consensus round, whereas transactions with different home slots compete for locks.
+//! Any of the transaction's slots would be correct, but choosing the busiest one gives concurrent transactions the same home slot.
+//! That slot's leader executes them together, in one consensus round. With different home slots, they would compete for locks.
 
 use bytes::Bytes;
 use dynamo::token::slot;

@@ -1,4 +1,8 @@
 //! Tests of the Redis front end through real sockets. The module `memory` provides the in-memory store that they run against.
+//!
+//! `differential` compares replies with those of a real Redis server, and `newer_commands` covers commands that cannot be compared.
+//! `raw` checks the exact bytes on the wire. `libraries` covers behavior that client libraries depend on. `pressure` covers a node
+//! whose memory for clients runs out. `transfers` covers commands such as `RENAME` across hash slots below data level 5.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

@@ -1,7 +1,8 @@
 //! A node uses bounded memory, even if clients do not read replies, announce huge requests or repeat arguments.
 //!
 //! `connect` starts a server on an in-memory store, and returns it with one connection. `exchange` sends a request, and asserts
-//! the next bytes received. If those are only the start of a reply, a `read_u8` loop discards the rest of the line.
+//! the next bytes received. An empty request only reads. Where a test asserts only the start of a reply, a `read_u8` loop discards
+//! the rest of the line. `store.delay_ms` slows down the store's reads and writes, so that they overlap.
 
 use crate::memory::{acl_file, connect, exchange};
 use annulus_redis::config::Limits;
@@ -33,7 +34,7 @@ async fn reads_are_rejected_when_memory_is_full_but_every_request_gets_a_reply()
         stalled.write_all(&b"GET a\r\n".repeat(50)).await.unwrap();
         stalled_clients.push(stalled);
     }
-    // The clients fill their socket buffers, and then the client memory.
+    // Wait while the unread replies fill the socket buffers, and then the server's memory for clients (`client_bytes_max`).
     tokio::time::sleep(Duration::from_millis(500)).await;
     exchange(&mut first, b"PING\r\n", "+PONG\r\n").await;
     let mut refused = 0;
@@ -46,7 +47,7 @@ async fn reads_are_rejected_when_memory_is_full_but_every_request_gets_a_reply()
         assert!(values + refusals == 50 && text.ends_with("+OK\r\n"), "{values} values, {refusals} refusals");
         refused += refusals;
     }
-    assert!((1..1000).contains(&refused), "{refused}");
+    assert!((1..1000).contains(&refused), "expected some but not all reads to be refused, got {refused} of 1000");
     exchange(&mut first, b"STRLEN a\r\n", ":1048576\r\n").await;
 }
 
@@ -68,7 +69,7 @@ async fn read_waits_for_memory_even_after_the_previous_one_was_rejected() {
     exchange(&mut client, b"", "$1\r\n1\r\n").await;
 }
 
-/// Otherwise, hundreds of clients with long pipelines would leave a node no time to serve other nodes.
+/// If a pipeline did not yield, hundreds of clients with long pipelines would leave a node no time to serve other nodes.
 #[tokio::test]
 async fn long_pipeline_yields_to_other_connections() {
     for (command, field) in [("GET a\r\n", "cmdstat_get:calls="), ("ECHO a\r\n", "cmdstat_echo:calls=")] {
@@ -98,7 +99,8 @@ async fn small_node_serves_many_new_clients_that_read_concurrently() {
     let large = format!("${}\r\n{}\r\n", 1 << 20, "x".repeat(1 << 20));
     exchange(&mut first, format!("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n{large}").as_bytes(), "+OK\r\n").await;
     exchange(&mut first, b"SET a 1\r\n", "+OK\r\n").await;
-    // Run twice: the large read at the end of the first iteration raises the reply size that the server expects of new clients.
+    // The server reserves memory for a new client's first reply, based on the size of recent replies. Run twice, so that the
+    // second iteration follows a large reply.
     for _ in 0..2 {
         let mut clients = Vec::new();
         for _ in 0..200 {
@@ -318,7 +320,7 @@ async fn sorted_set_inputs_may_exceed_the_maximum_reply_size() {
     exchange(&mut connection, request.as_bytes(), ":100\r\n:100\r\n$3\r\n100\r\n").await;
 }
 
-/// Each script would take hours or gigabytes if only Lua's own instructions and memory were counted.
+/// Most of these scripts would take hours or gigabytes if only Lua's own instructions and memory were counted.
 #[tokio::test]
 async fn script_limits_also_cover_library_functions() {
     let (_server, mut connection) = connect(Limits::default()).await;
@@ -326,8 +328,8 @@ async fn script_limits_also_cover_library_functions() {
     let (too_large, too_slow) = ("-ERR the result would exceed", "-ERR the script was stopped");
     for (script, expected) in [
         (format!("{many_strings}return t"), "-ERR reply too large"),
-        // Each string fits into the result, but `t[1]` and `t[2]` together do not. `t[1]` is short so that the script fails
-        // early: on a busy machine, encoding megabytes can exceed the script time limit.
+        // `t[1]` and `t[2]` each fit into the result, but together they do not. `t[1]` is short, so that little is encoded before
+        // the script fails. On a busy machine, encoding megabytes could exceed the script time limit first.
         (
             format!("{many_strings}t[1], t[2] = s:sub(1, 99), string.rep('x', 2^24 - 50) return cjson.encode(t)"),
             too_large,

@@ -20,8 +20,8 @@ pub(super) async fn fill_disk(node: &TestNode) {
     }
 }
 
-/// The first replica of a key maintains the queue of clients that are blocked on the key, for example in `BLPOP`. While its disk
-/// is full, it forwards their `Wait` requests to the next replica.
+/// The first replica of a key maintains the queue of clients that are blocked on the key, for example in `BLPOP`. While that
+/// replica's disk is full, it forwards the clients' `Wait` requests to the next replica.
 #[tokio::test]
 async fn next_replica_takes_over_the_wait_queues() {
     let forwarded_keys: Arc<Mutex<Vec<Bytes>>> = Arc::default();
@@ -34,11 +34,12 @@ async fn next_replica_takes_over_the_wait_queues() {
         Box::pin(async { result })
     });
     let node = with_responder(responder).await;
+    // The node is the first replica of this key.
     let key = Bytes::from_static(node.led_key().as_bytes());
     let keys = vec![wait::Key { key: key.clone(), condition: Bytes::new() }];
     let client_node_id = Bytes::from_static(&[7; 16]);
     let wait = Operation::Wait(Wait { keys, node: client_node_id, ..Wait::default() });
-    // Only the second of these two requests must be forwarded.
+    // The node must handle the first request itself, and forward the second.
     node.request(wait.clone()).await;
     fill_disk(&node).await;
     node.request(wait).await;
@@ -51,8 +52,8 @@ async fn next_replica_takes_over_the_wait_queues() {
     assert_eq!(*forwarded_keys.lock(), [key]);
 }
 
-/// A *batch* is the set of writes in one Paxos proposal. Reads of its keys wait until it is applied. If a full disk prevented
-/// that, this node could not read those keys until space was freed.
+/// A *batch* is the set of writes in one Paxos proposal. Once a node has accepted a batch, reads of the batch's keys wait until
+/// the node has applied it. If a full disk prevented applying the batch, those keys would be unreadable until space was freed.
 #[tokio::test]
 async fn batch_accepted_before_the_disk_filled_is_applied() {
     let node = with_responder(Arc::new(|request, peer| {

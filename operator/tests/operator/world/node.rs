@@ -48,8 +48,8 @@ impl FakeNode {
         Self { incarnation, cluster, ..Self::default() }
     }
 
-    /// Returns the reason why the node is in *quarantine*: it cannot use its data in `cluster`, and responds only to the operator.
-    /// Returns `None` if the node can serve.
+    /// Returns the reason why the node is in *quarantine*, or `None` if it can serve. A quarantined node cannot use its data, and
+    /// responds only to the operator. `cluster` is the UID of the cluster in which the node runs.
     pub fn quarantine(&self, cluster: Uuid) -> Option<quarantine::Reason> {
         // A node that never had a ring has no data, so it can join any cluster.
         match (self.corrupt, self.cluster == cluster || self.ring.is_none()) {
@@ -59,14 +59,15 @@ impl FakeNode {
         }
     }
 
-    /// Initializes a member of a new cluster's first ring. Its partitions are empty, so it has all of them without copying.
+    /// Initializes a member of a new cluster's first ring. The cluster is empty, so the node has its partitions without copying.
     pub fn init_first_ring(&mut self, first: &Ring) {
         self.stored_parts =
             listed_partitions(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
     }
 
-    /// Installs `ring` if it is newer than the node's ring. Returns the node's epoch afterwards, or 0 if the node rejects `ring`.
-    /// A node with another cluster's data accepts `ring` only if the hash key is the same, and then joins the new cluster.
+    /// Installs `ring` if it is newer than the node's ring. Returns the node's *epoch* (ring version) afterwards, or 0 if the node
+    /// rejects `ring`. A node with another cluster's data accepts `ring` only if both clusters hash keys alike (`hash_key`). The node
+    /// then joins the new cluster.
     pub fn install(&mut self, ring: &Ring) -> u64 {
         if self.corrupt {
             return 0;
@@ -179,6 +180,7 @@ impl FakeNode {
             {
                 self.stored_parts.extend(parts(&ring, partition));
                 self.copied += parts(&ring, partition).count() as u64;
+                // `target_epoch` identifies a rebalance. The count of moved bytes restarts with each rebalance.
                 let target_epoch = ring.target.as_ref().map_or(0, |target| target.epoch);
                 let moved_bytes =
                     self.moved.filter(|moved| moved.target_epoch == target_epoch).map_or(0, |moved| moved.bytes);

@@ -63,6 +63,7 @@ fn legal_histories_pass() {
 
 #[test]
 fn anomalies_are_found() {
+    // The name of the check that searches for dependency cycles.
     const CYCLE: &str = "strictly-serializable";
     for (anomaly, check_name, history) in [
         ("write cycle", CYCLE, "1-4 ok a0 a1; 1-4 ok a0 a1; 5-6 ok r0=0,1; 5-6 ok r1=1,0"),
@@ -97,6 +98,7 @@ fn anomalies_are_found() {
 fn a_cycle_is_described_step_by_step() {
     let history = parse("1-2 ok a0; 3-4 ok a1; 1-5 ok r0= r1=1");
     let (_, message) = check(&history.iter().collect::<Vec<_>>()).unwrap_err();
+    // The message chains three dependencies: 0 -> 1, 1 -> 2 and 2 -> 0. Each ID ends one clause and starts the next.
     let cycle = "0 ends before the start of 1 is seen in list 1 by 2 reads list 0 before the append of 0: ";
     assert!(message.starts_with(cycle), "{message}");
 }
@@ -135,8 +137,8 @@ fn random_history(rng: &mut StdRng) -> Vec<Transaction> {
     history
 }
 
-/// Whether the `remaining` transactions have a valid serial order that starts from `lists`, by exhaustive search. Unacknowledged
-/// transactions may be left out.
+/// Whether the `remaining` transactions have a valid serial order that starts from `lists`, by exhaustive search. The order may
+/// omit transactions whose outcome is not `Committed`.
 fn has_serial_order(remaining: &[&Transaction], lists: &[Vec<Id>; LISTS]) -> bool {
     let acknowledged = || remaining.iter().filter(|txn| txn.outcome == Outcome::Committed);
     let may_be_next = |next: &&Transaction| {

@@ -2,7 +2,8 @@
 //!
 //! A stream is stored as a *head*, which has its metadata, and several *trees*: sorted maps whose items are `collections::Entry`
 //! key-value pairs. One tree has the stream's entries. Each consumer group has one tree for its pending entries and, from data
-//! level 4, another for its consumers. The types in `value` represent a complete stream in memory.
+//! level 4, another for its consumers. The module `value` has the in-memory form of a complete stream. Its `Entry`, which this file
+//! imports, is a stream entry.
 
 use crate::collections;
 use crate::protocol::error::CommandError;
