@@ -129,11 +129,14 @@ pub fn plan(
         desired.cron_job.as_ref().map(|cron_job| cron_job.annotations().get(FINGERPRINT_ANNOTATION).cloned());
     let delete = observed.jobs.iter().filter(should_delete).map(|job| (job.name.clone(), job.uid.clone()));
     JobPlan {
-        cron_job: desired.cron_job.clone().filter(|_| is_resync_due || fingerprint != observed.cron_job),
-        remove_cron_job: desired.cron_job.is_none() && observed.cron_job.is_some(),
+        cron_job: desired
+            .cron_job
+            .clone()
+            .filter(|_| is_resync_due || fingerprint != observed.cron_job_fingerprint),
+        remove_cron_job: desired.cron_job.is_none() && observed.cron_job_fingerprint.is_some(),
         network_policy: is_resync_due.then(|| desired.network_policy.clone()),
         create: create.map(|(_, job)| job.clone()).collect(),
-        delete: delete.chain(observed.leftover.iter().cloned()).collect(),
+        delete: delete.chain(observed.jobs_of_earlier_cluster.iter().cloned()).collect(),
     }
 }
 
@@ -144,7 +147,7 @@ fn previous_restore_job<'a>(desired: &DesiredJobs, observed: &'a ObservedJobs) -
     let is_in_progress =
         |job: &&ObservedJob| job.is_from_spec && job.task == "restore" && !job.status.phase.is_final();
     let in_progress = observed.jobs.iter().filter(is_in_progress).map(|job| &job.name);
-    observed.restoring.iter().chain(in_progress).find(|job| Some(*job) != name.as_ref())
+    observed.restores_with_live_pods.iter().chain(in_progress).find(|job| Some(*job) != name.as_ref())
 }
 
 /// Returns whether the restore for `spec.restore` has succeeded.
@@ -261,7 +264,7 @@ fn backup_status(
     let previous = cluster.status.as_ref().and_then(|status| status.backup.clone());
     let Some(spec) = &cluster.spec.backup else {
         // Keep the status until the `CronJob` is deleted, so that `may_have_jobs` stays true.
-        return previous.filter(|_| observed.cron_job.is_some());
+        return previous.filter(|_| observed.cron_job_fingerprint.is_some());
     };
     let previous = previous.unwrap_or_default();
     let backups: Vec<JobStatus> = observed

@@ -59,7 +59,7 @@ impl Deferred {
     pub(crate) fn defer(&mut self, stored_key: Bytes, object: Object) -> Option<(Bytes, Object)> {
         if let Some(key) = PageKey::from_stored(&stored_key) {
             let (bytes, buffered) = (object.encoded_len(), self.buffer(object));
-            self.pages.entry(key.tree).or_default().push(Page { key, bytes, buffered });
+            self.pages.entry(key.collection_id).or_default().push(Page { key, bytes, buffered });
             return None;
         }
         let has_pages = referenced_collections(&object).next().is_some();

@@ -12,7 +12,7 @@ use crate::store::{Causality, Consistency, KeyValue, RequestError, Write, Writte
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::object::{
-    Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, escape_string, packed,
+    Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, pack_string, packed,
 };
 use dynamo::ring::DATA_LEVEL_1;
 use std::net::IpAddr;
@@ -125,7 +125,7 @@ impl<'a> Store<'a> {
         expires_at_ms: Option<u64>,
     ) -> Result<Written, RequestError> {
         // A string is escaped if it starts with the marker that identifies a stored collection.
-        self.write_value(&key, escape_string(value), expires_at_ms).await
+        self.write_value(&key, pack_string(value), expires_at_ms).await
     }
 
     /// Writes a collection as a single value, and preserves the key's expiry time. Must be called in a transaction, because
@@ -158,7 +158,7 @@ impl<'a> Store<'a> {
         expires_at_ms: Option<u64>,
     ) -> Vec<Result<Written, RequestError>> {
         let write = |(key, value): (Bytes, Option<Bytes>)| {
-            let payload = value.map(escape_string).map_or(Payload::Tombstone, Payload::Bytes);
+            let payload = value.map(pack_string).map_or(Payload::Tombstone, Payload::Bytes);
             (self.stored_key(&key), Write { payload, expires_at_ms, causality: Causality::Overwrite })
         };
         let writes = values.into_iter().map(write).collect();

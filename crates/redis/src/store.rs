@@ -213,7 +213,10 @@ impl AwaitedKey {
     /// Returns the `AwaitedKey` with which a client waits for the lock of a hash slot.
     pub(crate) fn slot_lock(slot: u16) -> Self {
         // The key only names the queue. `PageKey` provides a key in this slot that is invisible to clients.
-        Self { key: PageKey { slot, tree: 0, number: 0 }.stored_key(), condition: Bytes::from_static(SLOT_LOCK) }
+        Self {
+            key: PageKey { slot, collection_id: 0, number: 0 }.stored_key(),
+            condition: Bytes::from_static(SLOT_LOCK),
+        }
     }
 
     /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory: it does not stop

@@ -13,7 +13,7 @@ use super::attempt::AttemptError;
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
 use crate::peers::{Outage, Peer, PeerError, PeerResult};
-use crate::replica::{Hashed, HolderState, NodeId, OperationGuard, ReplicaError};
+use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReplicaError};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Read, failure, found, read, reply, request::Operation};
 use bytes::Bytes;
@@ -64,7 +64,7 @@ struct QuorumRead {
     sloppy: bool,
     started: Instant,
     /// The local copy of each key, if this node is a replica. The other replicas send only the copies that differ.
-    local_objects: Option<Vec<Hashed>>,
+    local_objects: Option<Vec<HashedValue>>,
     state: Mutex<State>,
     /// Held until read repair has finished. It delays the removal of tombstones, so that read repair cannot resurrect a value.
     operation: OperationGuard,

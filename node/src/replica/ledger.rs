@@ -15,7 +15,7 @@
 
 use super::counters::Delta;
 use super::flushed::FlushTimes;
-use super::{Counters, Hashed, Leaves, ObjectStats, token_and_key};
+use super::{Counters, HashedValue, Leaves, ObjectStats, token_and_key};
 use annulus_redis::collections::is_page;
 use bytes::{Buf, BufMut};
 use dynamo::anti_entropy::{leaf, leaf_tokens};
@@ -41,8 +41,8 @@ impl Ledger {
     pub(super) fn record(
         &self,
         storage_key: &[u8],
-        before: Option<&Hashed>,
-        after: Option<&Hashed>,
+        before: Option<&HashedValue>,
+        after: Option<&HashedValue>,
         log: &mut Vec<u8>,
     ) {
         let Some((token, key)) = token_and_key(storage_key) else { return };

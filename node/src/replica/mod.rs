@@ -42,7 +42,7 @@ pub use future_timestamps::SKEW_TOLERANCE_MS;
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HintPage, Hints, StoredHint};
 pub use leaves::Leaves;
-pub use objects::{Hashed, Objects, Overlay, Prefetch, RecordChange};
+pub use objects::{HashedValue, Objects, Overlay, Prefetch, RecordChange};
 pub use pause::Pauses;
 pub use read_leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
@@ -387,7 +387,7 @@ impl Replica {
         token: Token,
         key: &[u8],
         placement_epoch: u64,
-    ) -> Result<Option<Hashed>, ReplicaError> {
+    ) -> Result<Option<HashedValue>, ReplicaError> {
         self.admit(token, placement_epoch)?;
         Ok(with_storage_key(token, key, |key| self.objects.read(key))?)
     }

@@ -51,7 +51,7 @@ pub type RollbackCallback = Box<dyn Fn(&Bytes, Option<&Bytes>) + Send + Sync>;
 /// the ring, which is already a keyed hash.
 struct Shard {
     /// The newest uncommitted value of each key. `None` is a removal.
-    pending: HashMap<Bytes, Option<Hashed>, FxBuildHasher>,
+    pending: HashMap<Bytes, Option<HashedValue>, FxBuildHasher>,
     /// Committed values. An entry is valid only while its key has no pending write.
     cache: Cache<Bytes, Cached, ByteWeighter, FxBuildHasher>,
     /// Maximum size of an object whose value is cached, in bytes.
@@ -63,14 +63,14 @@ struct Shard {
 /// A value with its precomputed hash, so that comparing replicas and updating anti-entropy checksums need not read the value,
 /// which may not be in the CPU cache.
 #[derive(Clone, Debug, Default)]
-pub struct Hashed {
+pub struct HashedValue {
     /// The value.
     pub value: Bytes,
     /// The [`item_hash`] of the key and the value.
     pub hash: u64,
 }
 
-impl Hashed {
+impl HashedValue {
     fn new(key: &[u8], value: Bytes) -> Self {
         Self { hash: item_hash(key, &value), value }
     }
@@ -127,10 +127,10 @@ impl Shard {
     }
 
     /// Returns the newest value of a key. `None` means that the engine must be read, and `Some(None)` that a removal is pending.
-    fn get(&self, key: &[u8]) -> Option<Option<Hashed>> {
+    fn get(&self, key: &[u8]) -> Option<Option<HashedValue>> {
         let cached = || {
             let Cached { value, hash } = self.cache.get(key)?;
-            Some(Some(Hashed { value: value.clone()?, hash: *hash }))
+            Some(Some(HashedValue { value: value.clone()?, hash: *hash }))
         };
         self.pending.get(key).cloned().or_else(cached)
     }
@@ -157,7 +157,7 @@ impl Shard {
     ///
     /// A smaller value is cached without copying, but only if it is [`in_one_allocation`] with its key. Any other value may be a slice
     /// of a larger buffer, such as a batch of objects from another node, and caching it would retain that buffer.
-    fn cache(&mut self, key: Bytes, Hashed { value, hash }: Hashed) {
+    fn cache(&mut self, key: Bytes, HashedValue { value, hash }: HashedValue) {
         if charged_bytes(&key, &value) > self.cached_bytes_max {
             self.cache.insert(Bytes::copy_from_slice(&key), Cached { value: None, hash });
         } else if are_contiguous(&key, &value) {
@@ -263,7 +263,7 @@ impl Objects {
     }
 
     /// Reports a change to the ledger, if any. The ledger appends a crash recovery entry to `log`, to be committed with the change.
-    fn account(&self, key: &[u8], before: Option<&Hashed>, after: Option<&Hashed>, log: &mut Vec<u8>) {
+    fn account(&self, key: &[u8], before: Option<&HashedValue>, after: Option<&HashedValue>, log: &mut Vec<u8>) {
         if let Some(ledger) = &self.ledger {
             ledger.record(key, before, after, log);
         }
@@ -273,7 +273,7 @@ impl Objects {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn read(&self, key: &[u8]) -> Result<Option<Hashed>, EngineError> {
+    pub fn read(&self, key: &[u8]) -> Result<Option<HashedValue>, EngineError> {
         let shard = self.overlay.shard(key);
         let (finished_before, hash, cached_bytes_max) = {
             let shard = shard.lock();
@@ -288,13 +288,13 @@ impl Objects {
             |shard: &Shard| shard.finished_changes == finished_before && !shard.pending.contains_key(key);
         // For a large value, the cache may have had the hash. It is valid for `value` only if the key has not changed.
         if let Some(hash) = hash.filter(|_| is_unchanged(&shard.lock())) {
-            return Ok(Some(Hashed { value, hash }));
+            return Ok(Some(HashedValue { value, hash }));
         }
         let (key, value) = match charged_bytes(key, &value) > cached_bytes_max {
             true => (Bytes::copy_from_slice(key), value),
             false => in_one_allocation(key, &value),
         };
-        let found = Hashed::new(&key, value);
+        let found = HashedValue::new(&key, value);
         let mut shard = shard.lock();
         if is_unchanged(&shard) {
             shard.cache(key, found.clone());
@@ -342,13 +342,13 @@ impl Objects {
     }
 
     /// Returns the newest value of a key whose shard is locked.
-    fn current(&self, shard: &MutexGuard<'_, Shard>, key: &[u8]) -> Result<Option<Hashed>, EngineError> {
+    fn current(&self, shard: &MutexGuard<'_, Shard>, key: &[u8]) -> Result<Option<HashedValue>, EngineError> {
         if let Some(hashed) = shard.get(key) {
             return Ok(hashed);
         }
         let hashed = |value| match shard.hash(key).flatten() {
-            Some(hash) => Hashed { value, hash },
-            None => Hashed::new(key, value),
+            Some(hash) => HashedValue { value, hash },
+            None => HashedValue::new(key, value),
         };
         Ok(self.reader.get(self.overlay.space, key)?.map(hashed))
     }
@@ -508,7 +508,7 @@ mod tests {
         let mut shard = Shard::new(10_000);
         let mut cache = |number, bytes| {
             let (key, value) = in_one_allocation(&key(number), &vec![0; bytes]);
-            shard.cache(key, Hashed { value, hash: 0 });
+            shard.cache(key, HashedValue { value, hash: 0 });
         };
         (0..100).for_each(|number| cache(number, 1000));
         cache(99, 9000);

@@ -337,7 +337,11 @@ impl Sample {
         };
         let Some(rank) = rank.filter(|_| Database::of_key(&item.key).is_client_database()) else { return };
         let version = Version::of(item.owned_key(), &item.object, now_ms);
-        let first_page = referenced_collections(&item.object).next().map(|tree| PageKey { slot, tree, number: 0 });
+        let first_page = referenced_collections(&item.object).next().map(|collection_id| PageKey {
+            slot,
+            collection_id,
+            number: 0,
+        });
         self.candidates.push(Candidate { rank, version, slot, bytes: item.bytes(), first_page });
     }
 }

@@ -114,10 +114,10 @@ impl Pages {
         let is_live_page = is_page(&item.key) && item.object.visible_ignoring_expiry().is_some();
         let Some(page) = is_live_page.then(|| PageKey::from_stored(&item.key)).flatten() else { return Ok(()) };
         self.bytes += item.bytes();
-        if !self.live.contains_key(&page.tree) && !self.orphans.contains_key(&page.tree) {
+        if !self.live.contains_key(&page.collection_id) && !self.orphans.contains_key(&page.collection_id) {
             self.classify(replica, view, page)?;
         }
-        if self.live.get(&page.tree) == Some(&true) {
+        if self.live.get(&page.collection_id) == Some(&true) {
             self.moved_bytes += item.bytes();
         }
         let has_memory = self.found_bytes < FOUND_BYTES_MAX;
@@ -127,7 +127,7 @@ impl Pages {
                 self.found_bytes += SWEEP_OVERHEAD_BYTES;
                 self.free_lists.push((item.owned_key(), item.bytes() / size_of::<u64>()));
             }
-        } else if let Some(orphans) = self.orphans.get_mut(&page.tree) {
+        } else if let Some(orphans) = self.orphans.get_mut(&page.collection_id) {
             // Include at least one page of each collection, so that every scan makes progress.
             if has_memory || orphans.pages.is_empty() {
                 self.found_bytes += size_of::<(u64, usize)>();
@@ -165,17 +165,20 @@ impl Pages {
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
         // An expired collection still counts as live. Its pages are swept only after its key has been garbage-collected, which
         // happens once the key has expired according to the clocks of all replicas.
-        if object.visible_ignoring_expiry().is_some() && referenced_collections(&object).any(|id| id == page.tree)
+        if object.visible_ignoring_expiry().is_some()
+            && referenced_collections(&object).any(|id| id == page.collection_id)
         {
             if self.live.len() >= LIVE_MAX {
                 self.live.clear();
             }
-            self.live.insert(page.tree, key.is_some_and(|key| MovedValues::is_moved_value(&key)));
+            self.live.insert(page.collection_id, key.is_some_and(|key| MovedValues::is_moved_value(&key)));
         } else if self.found_bytes < FOUND_BYTES_MAX {
             self.found_bytes += SWEEP_OVERHEAD_BYTES + key.as_ref().map_or(0, Bytes::len);
             let key_bytes = object.encoded_len();
-            self.orphans
-                .insert(page.tree, Orphans { first, key, key_bytes, pages: Vec::new(), is_partial: false });
+            self.orphans.insert(
+                page.collection_id,
+                Orphans { first, key, key_bytes, pages: Vec::new(), is_partial: false },
+            );
         } else {
             self.is_partial = true;
         }

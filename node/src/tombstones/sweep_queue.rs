@@ -188,7 +188,7 @@ mod tests {
 
     fn orphans(collection_id: u64, page_count: u64, page_bytes: usize) -> Orphans {
         let (first, pages) = (
-            PageKey { slot: SLOT, tree: collection_id, number: 0 },
+            PageKey { slot: SLOT, collection_id, number: 0 },
             (0..page_count).map(|number| (number, page_bytes)).collect(),
         );
         Orphans { first, key: None, key_bytes: 0, pages, is_partial: false }

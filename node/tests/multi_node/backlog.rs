@@ -153,7 +153,7 @@ async fn pages_are_removed_even_if_a_slot_overflows_the_collectors_queue() {
     let mut ring = VirtualRing::new();
     // Preload one orphaned page for each of 17,000 deleted collections. The collector's queue cannot hold that many collections.
     // `tree` is the collection's ID.
-    let pages = (1..=17_000).map(|tree| PageKey { slot: 1, tree, number: 1 }.stored_key());
+    let pages = (1..=17_000).map(|collection_id| PageKey { slot: 1, collection_id, number: 1 }.stored_key());
     ring.preload(pages, &with_value(&Object::default(), PRELOAD_WRITER, PRELOAD_TIME_MS, b"page"));
     ring.start().await;
     sleep(15 * SECOND).await;

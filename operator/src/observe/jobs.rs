@@ -70,12 +70,12 @@ pub struct ObservedJobs {
     /// The Jobs.
     pub jobs: Vec<ObservedJob>,
     /// Names of the restore Jobs whose pods may still write to the cluster. Includes deleted Jobs.
-    pub restoring: Vec<String>,
+    pub restores_with_live_pods: Vec<String>,
     /// `Some` if the backup `CronJob` exists. The inner value is its fingerprint annotation, if any, with which the operator detects
     /// that the `CronJob` is out of date.
-    pub cron_job: Option<Option<String>>,
+    pub cron_job_fingerprint: Option<Option<String>>,
     /// Jobs that an earlier cluster with the same name left behind, by name and UID.
-    pub leftover: Vec<(String, String)>,
+    pub jobs_of_earlier_cluster: Vec<(String, String)>,
 }
 
 /// Reads a cluster's Jobs, and queries the progress of each running pod with `timeout`.
@@ -144,7 +144,12 @@ pub async fn jobs(
     let restoring = restoring.collect();
     let fingerprint = |found: &ObjectMeta| found.annotations.as_ref()?.get(FINGERPRINT_ANNOTATION).cloned();
     let cron_job = cron_job.map(|found| fingerprint(&found.metadata));
-    Ok(ObservedJobs { jobs: join_all(observed).await, restoring, cron_job, leftover })
+    Ok(ObservedJobs {
+        jobs: join_all(observed).await,
+        restores_with_live_pods: restoring,
+        cron_job_fingerprint: cron_job,
+        jobs_of_earlier_cluster: leftover,
+    })
 }
 
 fn newest_pod<'a>(job: &Job, pods: &'a [Pod]) -> Option<&'a Pod> {

@@ -97,12 +97,13 @@ impl JobsWorld {
             });
         }
         if let Some(cron_job) = &plan.cron_job {
-            self.observed.cron_job = Some(cron_job.annotations().get("annulus.dev/built-from").cloned());
+            self.observed.cron_job_fingerprint =
+                Some(cron_job.annotations().get("annulus.dev/built-from").cloned());
         }
         let job_report = report(&self.cluster, &desired, &self.observed, at(self.second));
         self.observed.jobs.retain(|job| !plan.delete.iter().any(|(name, _)| *name == job.name));
         if plan.remove_cron_job {
-            self.observed.cron_job = None;
+            self.observed.cron_job_fingerprint = None;
         }
         let JobReport { backup, restore, request } = job_report;
         let status = self.status();
@@ -293,8 +294,8 @@ fn restore_waits_for_the_pod_of_the_previous_restore() {
     world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
     world.reconcile();
-    // `restoring` lists the Jobs, even deleted ones, whose pods may still write to the cluster.
-    world.observed.restoring = world.names();
+    // `restores_with_live_pods` lists the Jobs, even deleted ones, whose pods may still write to the cluster.
+    world.observed.restores_with_live_pods = world.names();
     assert_eq!(world.reconcile().delete.len(), 0, "a restore is not blocked by its own pod");
     world.cluster.spec.restore.as_mut().unwrap().from = "s3://backups/demo/good".to_owned();
     let plan = world.reconcile();
@@ -302,7 +303,7 @@ fn restore_waits_for_the_pod_of_the_previous_restore() {
     assert_eq!(world.reconcile().create.len(), 0);
     let message = world.status().restore.clone().unwrap().job.message.unwrap();
     assert!(message.contains("earlier restore"), "{message}");
-    world.observed.restoring.clear();
+    world.observed.restores_with_live_pods.clear();
     assert_eq!(world.reconcile().create.len(), 1);
 }
 

@@ -183,7 +183,7 @@ async fn back_up(server: &ApiServer) {
     let delete = applied.created.into_iter().map(|name| (name, "given-by-the-server".to_owned())).collect();
     executor.apply_jobs(&JobPlan { delete, remove_cron_job: true, ..JobPlan::default() }).await.unwrap();
     let remaining = jobs(&client, &cluster, Duration::from_millis(100)).await.unwrap();
-    assert!(remaining.cron_job.is_none());
+    assert!(remaining.cron_job_fingerprint.is_none());
 }
 
 /// Adds two pods that make the operator read cluster-scoped objects. `demo-0` is unschedulable, so the operator reads its volume.

@@ -5,7 +5,7 @@
 //! then admits clients.
 //!
 //! `JobsWorld` simulates a cluster's Jobs, and `reconcile` returns the Jobs to create and delete. A restore starts only once the
-//! status has a ring. `observed.restoring` names the Jobs whose pods may still write, and `names()` returns the names of all Jobs.
+//! status has a ring. `names()` returns the names of all Jobs.
 //!
 //! `is_awaiting_restore` means that the client Service selects no pods. `is_closed_to_clients` means that clients that bypass the
 //! Service are blocked too.
@@ -61,10 +61,10 @@ fn standby_admits_clients_only_after_promotion() {
 
     // Promote the standby.
     world.cluster.spec.restore.as_mut().unwrap().follow = false;
-    world.observed.restoring = world.names();
+    world.observed.restores_with_live_pods = world.names();
     let plan = world.reconcile();
     assert_eq!((plan.create.len(), plan.delete.len()), (0, 1), "the old Job must stop before the next starts");
-    world.observed.restoring.clear();
+    world.observed.restores_with_live_pods.clear();
     let final_restore = world.reconcile().create.remove(0);
     assert!(!arguments(&final_restore.spec.unwrap().template).contains(&"--follow".to_owned()));
     assert!(
@@ -85,13 +85,13 @@ fn clients_stay_blocked_while_the_pod_of_a_cancelled_restore_runs() {
     world.reconcile();
     world.status().ring = Some(RingStatus { epoch: 1, partitions: 16, members: 3 });
     world.reconcile();
-    world.observed.restoring = world.names();
+    world.observed.restores_with_live_pods = world.names();
     world.cluster.spec.restore = None;
     for _ in 0..3 {
         world.reconcile();
         assert!(is_awaiting_restore(&world.cluster));
     }
-    world.observed.restoring.clear();
+    world.observed.restores_with_live_pods.clear();
     world.reconcile();
     assert!(!is_awaiting_restore(&world.cluster) && !may_have_jobs(&world.cluster));
 }

@@ -116,8 +116,7 @@ pub struct Cluster {
     /// The requested data level. With `None`, a new cluster uses the newest level.
     pub level: Option<u32>,
     /// The planner's substitute for Kubernetes objects in a ring of local processes: the published ring and the number of nodes.
-    /// That number includes nodes that
-    /// a fault has stopped.
+    /// That number includes nodes that a fault has stopped.
     processes: Processes,
 }
 

@@ -7,7 +7,7 @@
 
 use super::legacy::cells::CellKind;
 use super::siblings::{CollectionExpiry, Object};
-use super::visible::{Kind, Visible, escape_string, parse_decimal};
+use super::visible::{Kind, Visible, pack_string, parse_decimal};
 use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
 use crate::ring::DATA_LEVEL_4;
@@ -310,7 +310,7 @@ impl Object {
         let expires_at_ms = self.visible(write.now_ms).and_then(|visible| visible.expires_at_ms);
         let bytes = Bytes::from(bytes);
         let new_length = length(&bytes);
-        let payload = Payload::Bytes(escape_string(bytes));
+        let payload = Payload::Bytes(pack_string(bytes));
         let value = Value { timestamp: write.timestamp, expires_at_ms, payload };
         Ok((Some(self.overwrite(write.actor, value)), Outcome::Number(new_length)))
     }
@@ -462,7 +462,7 @@ impl Object {
             Some(bytes) => Value {
                 timestamp: write.timestamp,
                 expires_at_ms,
-                payload: Payload::Bytes(escape_string(bytes.clone())),
+                payload: Payload::Bytes(pack_string(bytes.clone())),
             },
             None => Value { timestamp: write.timestamp, expires_at_ms: None, payload: Payload::Tombstone },
         };

@@ -33,7 +33,7 @@ pub(crate) use codec::{Reader, VERSION, put_actor, put_bytes, put_varint};
 pub use context::{Context, ContextError};
 pub use siblings::Object;
 pub use visible::{
-    FieldExpiry, Kind, Visible, escape_string, pack_expiring_hash, pack_tree, packed, strip_marker, unpack_tree,
+    FieldExpiry, Kind, Visible, pack_expiring_hash, pack_string, pack_tree, packed, strip_marker, unpack_tree,
 };
 
 use crate::hlc::Hlc;

@@ -131,7 +131,7 @@ impl<'a> Visible<'a> {
 
     /// Returns the content of a collection that is stored as a [tree](pack_tree).
     #[must_use]
-    pub fn tree(&self) -> Option<Bytes> {
+    pub fn encoded_head(&self) -> Option<Bytes> {
         self.encoded_collection().and_then(unpack_tree)
     }
 
@@ -304,7 +304,7 @@ pub fn unpack_tree(value: &Bytes) -> Option<Bytes> {
 
 /// Returns the stored value for a client's string, escaping it if it starts with the marker.
 #[must_use]
-pub fn escape_string(string: Bytes) -> Bytes {
+pub fn pack_string(string: Bytes) -> Bytes {
     if string.starts_with(&MARKER) { packed(Kind::String, &string) } else { string }
 }
 

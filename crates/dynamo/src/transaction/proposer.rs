@@ -374,7 +374,8 @@ impl Proposer {
                 // If the batch was computed from local copies, another replica must accept it before the leader: see `accept_locally`.
                 let may_vote =
                     |member| local.as_ref().is_none_or(|local| local.is_sent_to_leader || local.leader != member);
-                let recipients = quorum.missing().into_iter().filter(|&member| may_vote(member));
+                let recipients =
+                    quorum.members_without_copy_or_hint().into_iter().filter(|&member| may_vote(member));
                 recipients.map(|member| (member, self.accept_request(member, proposal, local.as_ref()))).collect()
             }
             Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Vec::new(),

@@ -29,7 +29,7 @@ pub struct PageKey {
     /// The hash slot of the collection.
     pub slot: u16,
     /// The ID of the collection's tree of pages, which is never reused within the slot.
-    pub tree: u64,
+    pub collection_id: u64,
     /// The page number. Page 0 is special: its content is the stored key of the collection that owns the tree.
     pub number: u64,
 }
@@ -38,7 +38,7 @@ impl PageKey {
     /// Returns the key under which the page is stored.
     #[must_use]
     pub fn stored_key(self) -> Bytes {
-        let name = [self.tree, self.number].map(u64::to_be_bytes);
+        let name = [self.collection_id, self.number].map(u64::to_be_bytes);
         Database::PAGES.stored_key(&key_in_slot(self.slot, name.as_flattened()))
     }
 
@@ -70,7 +70,7 @@ impl PageKey {
             return None;
         }
         key.advance(TAG_BYTES);
-        Some(Self { slot: slot(stored), tree: key.get_u64(), number: key.get_u64() })
+        Some(Self { slot: slot(stored), collection_id: key.get_u64(), number: key.get_u64() })
     }
 }
 
@@ -99,7 +99,7 @@ mod tests {
         // These bytes in the tree ID must not be mistaken for part of the hash tag.
         let braces = u64::from(u16::from_be_bytes(*b"}{"));
         for page_slot in 0..SLOTS {
-            let page = PageKey { slot: page_slot, tree: u64::from(page_slot) << 40 | braces, number: 7 };
+            let page = PageKey { slot: page_slot, collection_id: u64::from(page_slot) << 40 | braces, number: 7 };
             let stored = page.stored_key();
             assert_eq!(slot(&stored), page_slot);
             assert!(is_page(&stored));
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn client_keys_are_never_page_keys() {
-        let page = PageKey { slot: 1, tree: 2, number: 3 }.stored_key();
+        let page = PageKey { slot: 1, collection_id: 2, number: 3 }.stored_key();
         for database in (0..Database::COUNT).filter_map(Database::from_number) {
             for key in [&b"foo"[..], &page, &page[..5]] {
                 assert!(!is_page(&database.stored_key(&Bytes::copy_from_slice(key))));

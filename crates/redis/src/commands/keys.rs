@@ -90,7 +90,7 @@ pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     };
     let found = store.read(key).await?;
     let Some(visible) = found.visible() else { return Ok(Reply::Null) };
-    let page_bytes = match visible.tree() {
+    let page_bytes = match visible.encoded_head() {
         Some(_) => Collection::from_read(store, key, visible.kind, &found)?.estimate_page_bytes().await?,
         None => 0,
     };

@@ -54,7 +54,8 @@ pub(crate) async fn overwrite_keeping_ttl(
 pub(crate) async fn hincrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, field) = (&arguments[1], &arguments[2]);
     let by = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
-    if !store.supports_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.tree().is_none()) {
+    if !store.supports_trees() && store.read(key).await?.visible().is_none_or(|hash| hash.encoded_head().is_none())
+    {
         // At data level 1, collections are not written as B-trees, and this hash is not one. Use an increment that replicas can
         // merge, so that a concurrent increment by a node that supports only level 1 is not lost.
         return Ok(Reply::Integer(

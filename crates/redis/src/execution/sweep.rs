@@ -51,7 +51,7 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
     let now_ms = snapshot.write_context.now_ms;
     if let Some(key) = objects.pop().and_then(|page_zero| Some(page_zero.visible(now_ms)?.string())) {
         let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
-        let is_referenced = referenced_collections(&object).any(|tree| tree == page.tree);
+        let is_referenced = referenced_collections(&object).any(|tree| tree == page.collection_id);
         // One node's clock must not decide that the key has expired, so an expired key keeps its pages until the key is deleted.
         let key_exists = object.visible_ignoring_expiry().is_some();
         match (key_exists, is_referenced) {
@@ -171,7 +171,7 @@ mod tests {
     /// the key's object afterwards.
     fn sweep_page(key_object: Object) -> (bool, Object) {
         let (name, page_key) =
-            (Bytes::from_static(b"key"), |number| PageKey { slot: 1, tree: TREE, number }.stored_key());
+            (Bytes::from_static(b"key"), |number| PageKey { slot: 1, collection_id: TREE, number }.stored_key());
         let page = written_at(1, Payload::Bytes(Bytes::from_static(b"\0")), None);
         let page_zero = written_at(1, Payload::Bytes(name.clone()), None);
         let mut objects = HashMap::from([(page_key(0), page_zero), (page_key(3), page)]);

@@ -24,7 +24,7 @@ use crate::transaction::messages::{ObjectWrite, Program, ProgramResult, WatchedK
 use crate::transaction::watch::state_hash;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, Object, Payload, Value, escape_string};
+use dynamo::object::{Actor, Object, Payload, Value, pack_string};
 use futures::future::try_join_all;
 use prost::Message;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ fn marker_key(command: &[Bytes]) -> Bytes {
 
 /// Builds a transaction's write of a string, or a deletion if `text` is `None`.
 fn string_write(key: Bytes, text: Option<Bytes>, now_ms: u64, expires_at_ms: Option<u64>) -> ObjectWrite {
-    let payload = text.map_or(Payload::Tombstone, |text| Payload::Bytes(escape_string(text)));
+    let payload = text.map_or(Payload::Tombstone, |text| Payload::Bytes(pack_string(text)));
     let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms, payload };
     // A placeholder for the writer's ID in the version vector. The transaction takes only the value from this object.
     let actor = Actor { incarnation: 0, birth: 0 };
@@ -439,7 +439,7 @@ mod tests {
             let value = Value {
                 timestamp: Hlc(1),
                 expires_at_ms: None,
-                payload: Payload::Bytes(escape_string(string.clone())),
+                payload: Payload::Bytes(pack_string(string.clone())),
             };
             Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value)
         };

@@ -15,7 +15,7 @@ use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use crate::store::{Causality, Consistency, Write};
 use bytes::Bytes;
-use dynamo::object::{Context, FieldExpiry, Kind, Payload, Visible, escape_string, pack_expiring_hash, pack_tree};
+use dynamo::object::{Context, FieldExpiry, Kind, Payload, Visible, pack_expiring_hash, pack_string, pack_tree};
 use dynamo::token::slot;
 use prost::Message;
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ pub(crate) async fn copy_to(
     let mut collection = Collection::from_read(from, source, visible.kind, found)?;
     let reuses_pages = is_moved && slot(&collection.stored_key()) == slot(&to.stored_key(key));
     // `tree()` is `None` for the format of data level 1. `head.id` is 0 if the collection has only root pages.
-    if visible.tree().is_some() && (collection.head.id == 0 || reuses_pages) {
+    if visible.encoded_head().is_some() && (collection.head.id == 0 || reuses_pages) {
         (collection.store, collection.key) = (to, key);
         if collection.head.id > 0 {
             collection.put_owner(Causality::Overwrite).await?;
@@ -98,7 +98,7 @@ fn new_head(metadata: Bytes) -> Head {
 
 /// Decodes a collection's trees and head from `visible`, the value of its key. The result has at least one tree.
 pub(crate) fn decode(visible: Visible<'_>) -> Result<(Vec<Tree>, Head), CommandError> {
-    let Some(tree) = visible.tree() else {
+    let Some(tree) = visible.encoded_head() else {
         let (trees, metadata) = legacy::read(visible)?;
         return Ok((trees.into_iter().map(Tree::flat).collect(), new_head(metadata)));
     };
@@ -337,7 +337,7 @@ impl<'a> Collection<'a> {
     }
 
     fn page(&self, number: u64) -> PageKey {
-        PageKey { slot: slot(&self.stored_key()), tree: self.head.id, number }
+        PageKey { slot: slot(&self.stored_key()), collection_id: self.head.id, number }
     }
 
     fn page_key(&self, number: u64) -> Bytes {
@@ -516,7 +516,7 @@ impl<'a> Collection<'a> {
 
     /// Writes the collection's key to `OWNER_PAGE`. The garbage collector reads that key to check whether the pages are still in use.
     async fn put_owner(&self, causality: Causality) -> Result<(), CommandError> {
-        let key = Payload::Bytes(escape_string(self.stored_key()));
+        let key = Payload::Bytes(pack_string(self.stored_key()));
         self.put(self.page_key(OWNER_PAGE), key, causality, NO_EXPIRY).await
     }
 

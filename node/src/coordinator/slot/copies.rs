@@ -193,7 +193,7 @@ mod tests {
         let context = WriteContext { level: DATA_LEVEL_MAX, ..context };
         let home = 1;
         let objects = Arc::new(WorkingCopies::new(replica, home));
-        let page = |number| PageKey { slot: home, tree: 7, number }.stored_key();
+        let page = |number| PageKey { slot: home, collection_id: 7, number }.stored_key();
         let snapshot = Snapshot { objects, slot: Some(home), write_context: context };
         let outcome = Runner::new(Arc::default()).run(&sweep_program(vec![page(3)]), &snapshot);
         assert_eq!(outcome, ProgramOutcome::NeedsKeys(vec![page(3), page(0)]));

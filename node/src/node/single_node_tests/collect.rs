@@ -158,7 +158,7 @@ async fn unused_pages_are_found_after_their_partition_has_moved() {
     let node = TestNode::start(net::tcp_connector()).await;
     let NodeParts { replica, collector, ring, .. } = &*node.parts;
     let (led_slot, collection_id) = (slot(node.led_key().as_bytes()), 7);
-    let page = PageKey { slot: led_slot, tree: collection_id, number: 1 }.stored_key();
+    let page = PageKey { slot: led_slot, collection_id, number: 1 }.stored_key();
     replica.store(node.view.token(&page), &page, object(&["page"]), node.view.epoch()).await.unwrap();
     let collecting = tokio::spawn(collector.clone().run());
     let mut moved = node.view.ring().clone();

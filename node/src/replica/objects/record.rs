@@ -4,9 +4,9 @@
 //! Paxos state of its hash slot. For a plain write, the record is the written object, and there are no other objects.
 //!
 //! Each keyspace has an *overlay*: an in-memory map of *pending* values, which are queued but not committed yet. The overlay is
-//! divided into *shards*, and a key's lock is the mutex of its shard. A `Hashed` is a value together with its precomputed hash.
+//! divided into *shards*, and a key's lock is the mutex of its shard. A `HashedValue` is a value together with its precomputed hash.
 
-use super::{Hashed, Objects, in_one_allocation};
+use super::{HashedValue, Objects, in_one_allocation};
 use crate::storage::{Change, EngineError, Reservation, Submitted};
 use bytes::Bytes;
 
@@ -70,7 +70,7 @@ impl Objects {
             let old_object = object_space.current(&object_shards[position(&key)], &key)?;
             if let Some(value) = merge(&key, old_object.as_ref().map(|hashed| hashed.value.clone()), object)? {
                 let (key, value) = in_one_allocation(&key, &value);
-                merged.push((old_object, Hashed::new(&key, value), key));
+                merged.push((old_object, HashedValue::new(&key, value), key));
             }
         }
         // `account` updates the counters and the anti-entropy checksums. It also appends an entry to `log`, which is used to
@@ -87,7 +87,7 @@ impl Objects {
         }
         let record = record.map(|record| {
             let (key, value) = in_one_allocation(&key, &record);
-            let hashed = Hashed::new(&key, value);
+            let hashed = HashedValue::new(&key, value);
             self.account(&key, old_record.as_ref(), Some(&hashed), &mut log);
             (hashed, key)
         });

@@ -1,13 +1,13 @@
 //! Conversions between gRPC messages and the store's types.
 //!
 //! As in Dynamo, concurrent values of a key are *siblings*, and a write replaces the siblings that its causal *context* covers.
-//! A stored value may start with a marker that gives its type. If a client's string starts with the same bytes, `escape_string`
+//! A stored value may start with a marker that gives its type. If a client's string starts with the same bytes, `pack_string`
 //! prepends the marker for strings. `strip_marker` removes that marker again.
 
 use annulus_proto::v1::{DeleteRequest, GetResponse, PutRequest, Quorum, ScanItem, Sibling};
 use annulus_redis::store::{Causality, Consistency, Write};
 use bytes::Bytes;
-use dynamo::object::{Context, Kind, Object, Payload, escape_string, strip_marker};
+use dynamo::object::{Context, Kind, Object, Payload, pack_string, strip_marker};
 use tonic::Status;
 
 /// Converts a request's quorum to consistency options.
@@ -33,7 +33,7 @@ pub(super) fn put_write(request: &PutRequest, now_ms: u64) -> Result<Write, Stat
         0 => None,
         ttl_ms => Some(now_ms.checked_add(ttl_ms).ok_or_else(|| Status::invalid_argument("ttl_ms is too large"))?),
     };
-    Ok(Write { payload: Payload::Bytes(escape_string(request.value.clone())), expires_at_ms, causality })
+    Ok(Write { payload: Payload::Bytes(pack_string(request.value.clone())), expires_at_ms, causality })
 }
 
 /// Converts a delete request to a write.

@@ -23,7 +23,7 @@ use crate::store::{Consistency, KeyValue, READ_SET_BYTES_MAX, RequestError, plac
 use crate::transaction::messages::{ObjectWrite, Program, ProgramResult, Step, Transfer};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Object, Payload, Value, escape_string};
+use dynamo::object::{Object, Payload, Value, pack_string};
 use dynamo::ring::DATA_LEVEL_4;
 use dynamo::token::slot;
 use prost::Message;
@@ -259,7 +259,7 @@ async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), Comma
             let name =
                 [&backup_number.to_be_bytes()[..], &transfer.id.to_be_bytes(), &[HiddenKey::Retained as u8]]
                     .concat();
-            let payload = Payload::Bytes(escape_string(transfer.encode_to_vec().into()));
+            let payload = Payload::Bytes(pack_string(transfer.encode_to_vec().into()));
             let intent = Value { timestamp: Hlc::from_wall(store.now_ms()), expires_at_ms: None, payload };
             let key = Database::TRANSFERS.stored_key(&key_in_slot(slot(&source), &name));
             ObjectWrite::new(&key, &Object::default().overwrite(placeholder_actor(), intent))
