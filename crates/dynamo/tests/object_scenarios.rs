@@ -171,7 +171,7 @@ fn hash_expires_with_its_last_field() {
         let end = effective_expiry_ms.unwrap_or(u64::MAX);
         let visible = object.visible(end - 1).unwrap();
         assert_eq!((visible.kind, visible.expires_at_ms), (Kind::Hash, expires_at_ms));
-        assert_eq!(visible.tree().unwrap(), "tree");
+        assert_eq!(visible.encoded_head().unwrap(), "tree");
         assert_eq!(object.visible(end).is_some(), effective_expiry_ms.is_none());
         assert_eq!(object.is_live_at(end), effective_expiry_ms.is_none());
     }

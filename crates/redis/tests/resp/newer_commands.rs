@@ -101,14 +101,23 @@ async fn commands_of_newer_redis_versions_are_supported() {
         ("HGETDEL h FIELDS 2 b", "-ERR The `numfields` parameter must match the number of arguments"),
         ("HGETDEL h FIELDS 0 b", "-ERR Number of fields must be a positive integer"),
         ("HGETDEL h BLAH 1 b", "-ERR Mandatory argument FIELDS is missing or not at the right position"),
+        ("SET e 1", "+OK"),
+        ("DELIFEQ e 2", ":0"),
+        ("DELIFEQ e 1", ":1"),
+        ("COMMAND GETKEYS MSETEX 2 a 1 b 2", "*2\r\n$1\r\na\r\n$1\r\nb"),
+        ("COMMAND GETKEYSANDFLAGS DELEX a", "*1\r\n*2\r\n$1\r\na\r\n*2\r\n+RW\r\n+delete"),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn stream_commands_of_newer_redis_versions_are_supported() {
+    check(&[
         ("XADD s 5-1 a b", "$3\r\n5-1"),
         ("XADD s 6-1 a b", "$3\r\n6-1"),
         ("XDEL s 6-1", ":1"),
         ("XSETID s 6-0", "-ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"),
         ("XSETID s 6-1", "+OK"),
-        ("SET e 1", "+OK"),
-        ("DELIFEQ e 2", ":0"),
-        ("DELIFEQ e 1", ":1"),
         ("XGROUP CREATE s g 0", "+OK"),
         ("XADD s 7-1 a b", "$3\r\n7-1"),
         (
@@ -134,8 +143,6 @@ async fn commands_of_newer_redis_versions_are_supported() {
         ("XDEL x 2-1", ":1"),
         ("XREAD STREAMS x +", "*1\r\n*2\r\n$1\r\nx\r\n*1\r\n*2\r\n$3\r\n1-1\r\n*2\r\n$1\r\na\r\n$1\r\nb"),
         ("XREAD BLOCK 9 STREAMS x +", "*1\r\n*2\r\n$1\r\nx\r\n*1\r\n*2\r\n$3\r\n1-1\r\n*2\r\n$1\r\na\r\n$1\r\nb"),
-        ("COMMAND GETKEYS MSETEX 2 a 1 b 2", "*2\r\n$1\r\na\r\n$1\r\nb"),
-        ("COMMAND GETKEYSANDFLAGS DELEX a", "*1\r\n*2\r\n$1\r\na\r\n*2\r\n+RW\r\n+delete"),
     ])
     .await;
 }
