@@ -99,7 +99,7 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
     // Partitions that have this node (`me`) in their preference list or, while they move, in their pending list.
     let listed = installed
         .as_ref()
-        .map_or(0, |installed| installed.me.map_or(0, |me| installed.view.ring().listed_partitions(me)));
+        .map_or(0, |installed| installed.me.map_or(0, |me| installed.view.ring().assigned_partitions(me)));
     // Partitions that no longer list this node, but whose data it must still hand over.
     let leftover = installed
         .as_ref()
@@ -111,7 +111,7 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         // The incarnation is the ID of the node's data directory.
         incarnation: uuid_bytes(service.ring.incarnation()),
         epoch: installed.as_ref().map_or(0, |installed| installed.view.epoch()),
-        listed_partitions: saturating_u32(listed),
+        assigned_partitions: saturating_u32(listed),
         hints: overview.hints,
         hint_bytes: overview.hint_bytes,
         hint_oldest_ms: service.replica.hints.oldest_ms().unwrap_or(0),

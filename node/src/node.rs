@@ -380,7 +380,7 @@ async fn drain_clients(
     let has_left = parts.ring.load().is_some_and(|installed| {
         let ring = installed.view.ring();
         // `me` is this node's index in the ring, or `None` if it is not a member.
-        installed.me.is_none_or(|me| ring.listed_partitions(me) == 0)
+        installed.me.is_none_or(|me| ring.assigned_partitions(me) == 0)
     });
     if has_left {
         let all_disconnected = async {

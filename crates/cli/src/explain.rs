@@ -165,7 +165,7 @@ fn append_members(text: &mut String, ring: &Ring) {
             MemberState::Leaving => "is leaving",
         };
         if member.state != MemberState::Active || incoming + outgoing > 0 {
-            let stored = ring.listed_partitions(member.index);
+            let stored = ring.assigned_partitions(member.index);
             let _ = write!(
                 text,
                 "\n  {} {state}: stores {stored} partitions, with {incoming} moving in and {outgoing} moving out",

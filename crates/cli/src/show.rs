@@ -76,7 +76,7 @@ pub fn ring(ring: &Ring) -> String {
             MemberState::Leaving => "leaving",
         };
         let owns = owners.iter().filter(|&&owner| owner == member.index).count();
-        let (zone, holds) = (member.zone.as_deref().unwrap_or("-"), ring.listed_partitions(member.index));
+        let (zone, holds) = (member.zone.as_deref().unwrap_or("-"), ring.assigned_partitions(member.index));
         let (name, address) = (&member.name, &member.client_address);
         let _ = write!(text, "\n{name:<24} {state:<8} {zone:<12} {owns:>6} {holds:>6}  {address}");
     }

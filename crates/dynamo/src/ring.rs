@@ -357,7 +357,7 @@ impl Ring {
 
     /// Returns the number of partitions that have this member in either list.
     #[must_use]
-    pub fn listed_partitions(&self, index: MemberIndex) -> usize {
+    pub fn assigned_partitions(&self, index: MemberIndex) -> usize {
         self.partitions.iter().filter(|placement| placement.contains(index)).count()
     }
 
@@ -365,7 +365,7 @@ impl Ring {
     #[must_use]
     pub fn is_released(&self, index: MemberIndex) -> bool {
         self.member(index).is_some_and(|member| member.state == MemberState::Leaving)
-            && self.listed_partitions(index) == 0
+            && self.assigned_partitions(index) == 0
     }
 
     /// The zone of a member as a small number, equal for equal zone names; `None` when it has none.

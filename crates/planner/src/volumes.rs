@@ -26,7 +26,7 @@ pub(super) fn delete_unused(
             member.state == MemberState::Leaving && workload.decommissioned.contains(&member.incarnation);
         let ordinal = desired.ordinal(&member.name).filter(|ordinal| *ordinal >= workload.replicas);
         // Skip the member if any partition still lists it as a replica.
-        let (true, Some(ordinal)) = (is_removed && ring.listed_partitions(member.index) == 0, ordinal) else {
+        let (true, Some(ordinal)) = (is_removed && ring.assigned_partitions(member.index) == 0, ordinal) else {
             continue;
         };
         if observed.pod(ordinal).is_some() {

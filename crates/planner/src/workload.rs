@@ -124,7 +124,7 @@ fn check_removal(
     let mut proof = None;
     for member in ring.members.iter().filter(|member| member.name == name) {
         // A member in `gone` needs no proof once no partition lists it as a replica.
-        if gone.contains(&member.incarnation) && ring.listed_partitions(member.index) == 0 {
+        if gone.contains(&member.incarnation) && ring.assigned_partitions(member.index) == 0 {
             continue;
         }
         let result = prove_removable(ring, member, node);

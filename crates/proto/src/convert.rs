@@ -54,7 +54,7 @@ pub fn report(status: &v1::NodeStatus) -> Report {
     }
 }
 
-/// Extracts the part of a node's status that shows whether the node can be removed without losing data. `listed_partitions`
+/// Extracts the part of a node's status that shows whether the node can be removed without losing data. `assigned_partitions`
 /// counts the partitions that have the node as a replica. `leftover_partitions` counts the others whose data it must still hand off.
 ///
 /// # Errors
@@ -65,7 +65,7 @@ pub fn removal_report(status: &v1::NodeStatus) -> Result<RemovalReport, FieldErr
         cluster: uuid_from("cluster", &status.cluster)?,
         incarnation: uuid_from("incarnation", &status.incarnation)?,
         epoch: status.epoch,
-        listed_partitions: status.listed_partitions,
+        assigned_partitions: status.assigned_partitions,
         hints: status.hints,
         leftover_partitions: status.leftover_partitions,
     })

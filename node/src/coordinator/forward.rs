@@ -52,7 +52,7 @@ impl Coordinator {
             may_have_executed |= is_uncertain;
             match repeatable {
                 // The outcome is known, so this attempt cannot take effect at some later time.
-                Some(timestamps) if !is_uncertain => timestamps.record_not_applied(),
+                Some(timestamps) if !is_uncertain => timestamps.record_attempt_ended(),
                 None if is_uncertain => {
                     let reason = match response {
                         Ok(reply::Result::Failure(failure)) => failure.message,

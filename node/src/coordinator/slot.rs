@@ -138,7 +138,7 @@ impl Coordinator {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
-        // A `QueuePosition` adds this node's ID to the `WaitPosition`. That ID is the *incarnation*, the UUID of the data directory.
+        // Client numbers are unique only within a node, so add this node's ID (its *incarnation*, the UUID of its data directory).
         let to_queue_position =
             |WaitPosition { since_ms, number: client }| (since_ms, (self.parts.ring.incarnation(), client));
         let transaction = Transaction {
@@ -204,7 +204,7 @@ impl Coordinator {
             let outcome = self.transact_as_leader(&installed, keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
                 // This attempt has definitely succeeded or failed, so record that it cannot take effect later.
-                repeatable.inspect(|timestamps| timestamps.record_not_applied());
+                repeatable.inspect(|timestamps| timestamps.record_attempt_ended());
             }
             return outcome;
         }
@@ -349,7 +349,7 @@ fn uncertain(reason: impl Display) -> RequestError {
     RequestError::Uncertain(format!("{reason}; the transaction may have been committed"))
 }
 
-/// Returns the error for a transaction that has not committed. The field `missing` is the free text in the error message.
+/// Returns the error for a transaction that has not committed. Its message ends with `reason`.
 fn unavailable(reason: &str) -> RequestError {
     RequestError::Unavailable { got: 0, need: 1, missing: reason.to_owned() }
 }

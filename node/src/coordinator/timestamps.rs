@@ -95,7 +95,7 @@ impl Timestamps {
     }
 
     /// Returns the timestamp constraints for an attempt whose outcome may remain unknown. The attempt counts as in flight until
-    /// [`Timestamps::record_not_applied`] is called.
+    /// [`Timestamps::record_attempt_ended`] is called.
     pub(super) fn start_attempt(&self, replica: &Replica, limits: &Limits) -> TimestampMode {
         match &mut *self.0.lock() {
             State::Single(single) => {
@@ -113,10 +113,10 @@ impl Timestamps {
     }
 
     /// Records that the in-flight attempt has ended, and will not be executed later.
-    pub(super) fn record_not_applied(&self) {
+    pub(super) fn record_attempt_ended(&self) {
         match &mut *self.0.lock() {
             State::Single(single) => single.is_in_flight = false,
-            State::Spans(spans) => spans.record_not_applied(),
+            State::Spans(spans) => spans.record_attempt_ended(),
         }
     }
 

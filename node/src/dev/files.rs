@@ -94,7 +94,8 @@ pub struct NodeSummary {
     pub bytes: u64,
     pub hints: u64,
     /// Number of partitions for which this node is a replica, including those that are moving to or from it.
-    pub listed_partitions: u32,
+    #[serde(rename = "listed_partitions")]
+    pub assigned_partitions: u32,
 }
 
 /// Ports of one node.

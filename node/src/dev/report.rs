@@ -80,7 +80,7 @@ pub fn status(directory: &Directory, json: bool) -> anyhow::Result<()> {
             node.keys,
             node.bytes,
             node.hints,
-            node.listed_partitions
+            node.assigned_partitions
         )?;
     }
     Ok(())

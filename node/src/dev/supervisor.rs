@@ -314,7 +314,7 @@ fn summarize(node: &Node, status: Option<&NodeStatus>) -> NodeSummary {
         keys: status.keys,
         bytes: status.bytes,
         hints: status.hints,
-        listed_partitions: status.listed_partitions,
+        assigned_partitions: status.assigned_partitions,
         ..base
     }
 }

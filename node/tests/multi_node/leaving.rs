@@ -1,7 +1,7 @@
 //! A node that leaves the ring first hands over the data that the remaining replicas lack. It then *retires*: it marks its data
 //! directory as obsolete, instead of deleting each key. A later ring that needs the node again cancels the retirement.
 //!
-//! In a node's status, `listed_partitions` counts the partitions that the ring assigns to the node. `leftover_partitions` counts
+//! In a node's status, `assigned_partitions` counts the partitions that the ring assigns to the node. `leftover_partitions` counts
 //! the other partitions that the node still stores, and drops to zero when the node retires.
 //!
 //! `Cluster` runs nodes in this process. They start with the ring in `cluster.view`. `preload` and `stored` access a node's
@@ -70,7 +70,7 @@ async fn leaving_node_hands_over_its_data_and_retires_unless_it_is_needed_again(
     }
     wait_until("the node has handed over its data", TIMEOUT, async || {
         let status = status(&cluster, LEAVER).await;
-        status.epoch == leaving.epoch && status.listed_partitions + status.leftover_partitions == 0
+        status.epoch == leaving.epoch && status.assigned_partitions + status.leftover_partitions == 0
     })
     .await;
     assert!(

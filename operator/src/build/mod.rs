@@ -1,4 +1,4 @@
-//! Builds the Kubernetes objects of a cluster. Each one is a pure function of the `KeyValueCluster` and the operator's defaults.
+//! Builds the Kubernetes objects of a cluster. Performs no I/O.
 //!
 //! `jobs` builds the Jobs for backups and restores, and `guest` builds their pods.
 
@@ -55,7 +55,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
-/// The label with the cluster's name. All objects of the cluster have this label.
+/// The label with the cluster's name. Most objects of the cluster have this label.
 pub const CLUSTER_LABEL: &str = "annulus.dev/cluster";
 /// The PVC label with the UID of the cluster for which the PVC was created.
 pub const CLUSTER_UID_LABEL: &str = "annulus.dev/cluster-uid";

@@ -55,7 +55,7 @@ pub enum UserNotReady {
     },
     /// `spec.passwordFrom` refers to a missing Secret or key.
     #[error(
-        "Secret {secret} does not exist, or has no text under the key {key}; correct it or spec.passwordFrom. Until then, the previous password, if any, remains valid"
+        "Secret {secret} does not exist, or has no text under the key {key}; correct it or spec.passwordFrom. Until then, the current password, if any, remains valid"
     )]
     NoPassword {
         /// Name of the Secret.
@@ -97,7 +97,7 @@ pub enum UserNotReady {
     Terminating,
     /// Nodes have not loaded the user yet.
     #[error(
-        "nodes will accept the user within two minutes, once all of them run a release that supports KeyValueUsers"
+        "waiting for the nodes to load the user; if this takes more than two minutes, check that all nodes run a release that supports KeyValueUsers"
     )]
     Pending,
 }
@@ -176,9 +176,12 @@ pub fn status(user: &KeyValueUser, not_ready: Option<&UserNotReady>, now: Timest
         not_ready,
         None | Some(UserNotReady::Pending | UserNotReady::RejectedByNodes(_) | UserNotReady::QuotaExceeded)
     );
-    // With `Paused` or `NoPassword`, the operator does not write the Secret, but an existing Secret remains valid.
-    let has_secret = has_secret
-        || (had_secret(user) && matches!(not_ready, Some(UserNotReady::Paused | UserNotReady::NoPassword { .. })));
+    // In these cases, the operator has not written the Secret, but an existing Secret remains valid.
+    let keeps_secret = matches!(
+        not_ready,
+        Some(UserNotReady::Paused | UserNotReady::NoPassword { .. } | UserNotReady::Failed { .. })
+    );
+    let has_secret = has_secret || (keeps_secret && had_secret(user));
     KeyValueUserStatus {
         conditions: vec![Condition {
             type_: "Ready".to_owned(),
@@ -197,4 +200,21 @@ pub fn status(user: &KeyValueUser, not_ready: Option<&UserNotReady>, now: Timest
 /// over from a deleted user of the same name. The password in that line must not stay valid.
 pub(super) fn had_secret(user: &KeyValueUser) -> bool {
     user.status.as_ref().is_some_and(|status| status.secret_name.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Without the Secret's name in the status, the next reconciliation would revoke passwords that must stay valid.
+    #[test]
+    fn status_keeps_the_secret_after_a_transient_api_error() {
+        let user = json!({"metadata": {"name": "app", "namespace": "shop"}, "spec": {"cluster": {"name": "demo"}, "rules": "+@all"}});
+        let mut user: KeyValueUser = serde_json::from_value(user).unwrap();
+        let failed = UserNotReady::Failed { secret: String::from("app-kvuser"), message: String::from("timeout") };
+        assert_eq!(status(&user, Some(&failed), Timestamp::UNIX_EPOCH).secret_name, None);
+        user.status = Some(status(&user, None, Timestamp::UNIX_EPOCH));
+        assert!(status(&user, Some(&failed), Timestamp::UNIX_EPOCH).secret_name.is_some());
+    }
 }

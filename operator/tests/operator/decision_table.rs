@@ -410,7 +410,7 @@ fn scale_in_rows() -> Vec<(&'static str, Situation)> {
         ),
         (
             "a leaving member reports that it is in a preference list",
-            with_observed(&world, |observed| serving_node(observed, 4).status.listed_partitions = 1),
+            with_observed(&world, |observed| serving_node(observed, 4).status.assigned_partitions = 1),
         ),
         (
             "a leaving member has not handed off all partitions yet",

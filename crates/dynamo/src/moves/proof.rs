@@ -16,7 +16,7 @@ pub struct RemovalReport {
     pub epoch: u64,
     /// Number of partitions that *list* the node at that epoch. A partition lists its replicas and, while it moves, both its old and
     /// its new replicas.
-    pub listed_partitions: u32,
+    pub assigned_partitions: u32,
     /// Number of hints that the node stores for other members.
     pub hints: u64,
     /// Number of partitions that do not list the node, but whose data it must still hand off.
@@ -77,8 +77,9 @@ pub fn check_removable(ring: &Ring, incarnation: Uuid, report: &RemovalReport) -
     if report.epoch != ring.epoch {
         return Err(RemovalBlocker::Behind { installed: report.epoch, current: ring.epoch });
     }
-    let listed = ring.member_by_incarnation(incarnation).map_or(0, |member| ring.listed_partitions(member.index));
-    let partitions = listed.max(report.listed_partitions as usize);
+    let listed =
+        ring.member_by_incarnation(incarnation).map_or(0, |member| ring.assigned_partitions(member.index));
+    let partitions = listed.max(report.assigned_partitions as usize);
     if partitions > 0 {
         return Err(RemovalBlocker::StillAssigned { partitions });
     }

@@ -5,7 +5,7 @@
 //!
 //! `new_ring(3)` has the members 0 to 2, `desired(0..5)` requests the members 0 to 4, and `incarnation(3)` is the UUID of member 3.
 //! `publish_members` publishes the document that adds the new members. `start_moves` publishes that document and the next, which
-//! starts the moves. `settle` publishes documents until the ring is as desired. A member's *listed* partitions are those whose current
+//! starts the moves. `settle` publishes documents until the ring is as desired. A member's *assigned* partitions are those whose current
 //! or pending list contains it.
 
 use super::nodes::{
@@ -305,7 +305,7 @@ fn node_is_removable_only_if_its_own_current_report_shows_no_data() {
         cluster,
         incarnation: incarnation(3),
         epoch,
-        listed_partitions: 0,
+        assigned_partitions: 0,
         hints: 0,
         leftover_partitions: 0,
     };
@@ -316,7 +316,7 @@ fn node_is_removable_only_if_its_own_current_report_shows_no_data() {
     let behind = RemovalBlocker::Behind { installed: epoch - 1, current: epoch };
     assert_eq!(refused(RemovalReport { epoch: epoch - 1, ..report }), behind);
     assert_eq!(
-        refused(RemovalReport { listed_partitions: 2, ..report }),
+        refused(RemovalReport { assigned_partitions: 2, ..report }),
         RemovalBlocker::StillAssigned { partitions: 2 }
     );
     assert_eq!(refused(RemovalReport { hints: 1, ..report }), RemovalBlocker::Hints { hints: 1 });

@@ -13,7 +13,7 @@ const LONGITUDE_MAX: f64 = 180.0;
 const LATITUDE_MAX: f64 = 85.051_128_78;
 /// The latitude of the north pole.
 const POLE_LATITUDE: f64 = 90.0;
-/// The mean radius for WGS 84, in metres.
+/// The earth's radius in metres, as in Redis.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 /// Half the width of the Mercator map, in metres.
 const MERCATOR_MAX: f64 = 20_037_726.37;
@@ -225,7 +225,7 @@ impl Area {
             centre.latitude - north_south,
             centre.latitude + north_south,
         );
-        // Find the finest grid in which a block of 3 × 3 cells covers the bounding box.
+        // Start from an estimate, and coarsen the grid until a block of 3 × 3 cells covers the bounding box.
         let mut steps = steps_for_radius(outer_radius);
         while steps > 1 && !neighbours_cover(centre.cell(steps, LATITUDE_MAX), bounds) {
             steps -= 1;
@@ -251,10 +251,10 @@ fn longitude_span(metres: f64, latitude: f64) -> f64 {
     2.0 * half.min(1.0).asin().to_degrees()
 }
 
-/// Returns the number of steps of the finest grid whose cells, at the equator, are at least twice as wide as a radius of `metres`.
+/// Finds the finest grid whose cells are at least `2 * radius` metres wide at the equator, and returns its number of steps.
 /// The result is clamped to `1..=STEPS_MAX`.
-fn steps_for_radius(metres: f64) -> u32 {
-    let halvings = (MERCATOR_MAX / metres.max(f64::MIN_POSITIVE)).log2().floor();
+fn steps_for_radius(radius: f64) -> u32 {
+    let halvings = (MERCATOR_MAX / radius.max(f64::MIN_POSITIVE)).log2().floor();
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,

@@ -67,8 +67,8 @@ pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
 
 /// `MEMORY USAGE key [SAMPLES count]`: the size in bytes of the key and its stored record on one replica.
 ///
-/// A large collection is stored as a tree of *pages*, and the key's record holds only the root. The size of the other pages is
-/// estimated and added.
+/// A large collection is stored as a tree of *pages*, and the key's record holds only the *head*, which contains the root page.
+/// Other values have no head. The size of the remaining pages is estimated and added.
 pub(crate) async fn memory(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     if arguments[1].eq_ignore_ascii_case(b"help") {
         return help::or_unknown("MEMORY", arguments);

@@ -10,7 +10,7 @@ pub(crate) mod unsupported;
 
 pub use request::{encode_request, write_request};
 
-/// A node's last reply on a connection that `CLIENT KILL` closes, if the client is a sidecar (the proxy in an application's pod).
+/// When `CLIENT KILL` closes a connection from a sidecar (the proxy in an application's pod), the node sends this reply last.
 /// The reply tells the sidecar not to fail over to another node.
 pub const KILLED: &[u8] = b"-KILLED\r\n";
 

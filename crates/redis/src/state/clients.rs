@@ -207,8 +207,8 @@ impl Clients {
         clients
     }
 
-    /// Makes each connection close once all its requests are answered. For a client that does not pipeline, the connection closes
-    /// between two requests.
+    /// Makes each connection close as soon as it has no unanswered or partly received request. Unlike `stop_all`, this lets connections
+    /// keep reading, so a client that pipelines continuously may stay connected.
     pub(crate) fn close_all_after_reply(&self) {
         self.all().iter().for_each(|client| client.closes_after_reply.store(true, SeqCst));
     }

@@ -40,7 +40,7 @@ impl Spans {
     }
 
     /// Records that the in-flight attempt has ended, and will not be executed later.
-    pub(super) fn record_not_applied(&mut self) {
+    pub(super) fn record_attempt_ended(&mut self) {
         self.in_flight_until = None;
     }
 

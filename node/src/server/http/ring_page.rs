@@ -88,7 +88,7 @@ pub(super) fn describe(view: Option<&RingView>, overview: &Overview, stats: &[No
         },
         reachable: !overview.unreachable.contains(&member.name),
         owned: owners.iter().filter(|&&owner| owner == member.index).count(),
-        stored: ring.listed_partitions(member.index),
+        stored: ring.assigned_partitions(member.index),
         stats: stats
             .iter()
             .find(|stats| stats.incarnation.as_ref() == member.incarnation.as_bytes())

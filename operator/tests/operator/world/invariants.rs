@@ -116,7 +116,7 @@ impl World {
                 continue;
             }
             assert_eq!(member.state, MemberState::Leaving);
-            assert_eq!(ring.listed_partitions(member.index), 0, "a member in a preference list is removed");
+            assert_eq!(ring.assigned_partitions(member.index), 0, "a member in a preference list is removed");
             assert!(!self.pods[&ordinal].silent, "an unresponsive member is removed");
             let node = &self.volumes[&ordinal].node;
             assert!(node.stored_parts.is_empty() && node.hints == 0, "a member with data is removed");

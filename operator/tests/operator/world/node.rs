@@ -62,7 +62,7 @@ impl FakeNode {
     /// Initializes a member of a new cluster's first ring. The cluster is empty, so the node has its partitions without copying.
     pub fn init_first_ring(&mut self, first: &Ring) {
         self.stored_parts =
-            listed_partitions(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
+            assigned_partitions(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
     }
 
     /// Installs `ring` if it is newer than the node's ring. Returns the node's *epoch* (ring version) afterwards, or 0 if the node
@@ -107,12 +107,12 @@ impl FakeNode {
             };
         }
         let listed: BTreeSet<u32> =
-            self.ring.iter().flat_map(|r| listed_partitions(r, self.incarnation)).collect();
+            self.ring.iter().flat_map(|r| assigned_partitions(r, self.incarnation)).collect();
         NodeStatus {
             cluster: cluster.as_bytes().to_vec().into(),
             incarnation: self.incarnation.as_bytes().to_vec().into(),
             epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
-            listed_partitions: u32::try_from(listed.len()).unwrap(),
+            assigned_partitions: u32::try_from(listed.len()).unwrap(),
             hints: self.hints,
             synced: self.synced(),
             moved: self.moved,
@@ -188,7 +188,8 @@ impl FakeNode {
             }
         }
         if rng.random_bool(0.5) {
-            let listed = listed_partitions(&ring, self.incarnation).flat_map(|partition| parts(&ring, partition));
+            let listed =
+                assigned_partitions(&ring, self.incarnation).flat_map(|partition| parts(&ring, partition));
             let listed: BTreeSet<u32> = listed.collect();
             self.stored_parts.retain(|part| listed.contains(part));
         }
@@ -211,7 +212,7 @@ fn epoch_to_fill(placement: &Placement, me: MemberIndex) -> Option<u64> {
     placement.must_sync(me).then_some(placement.epoch)
 }
 
-fn listed_partitions(ring: &Ring, incarnation: Uuid) -> impl Iterator<Item = u32> {
+fn assigned_partitions(ring: &Ring, incarnation: Uuid) -> impl Iterator<Item = u32> {
     let me = ring.member_by_incarnation(incarnation).map(|member| member.index);
     (0..)
         .zip(&ring.partitions)
