@@ -7,7 +7,7 @@ use crate::keys::KeySpace;
 use crate::systems::{self, RespTarget, WaitMode};
 use redis::{Connection, Pipeline, Value};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
@@ -18,6 +18,9 @@ const RELEASE_SCRIPT: &str =
 const LOCK_TTL_MS: usize = 2000;
 /// Timeout for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Numbers the clients of all measurements, so that a client never finds an unexpired lock from an earlier measurement.
+static NEXT_CLIENT_ID: AtomicUsize = AtomicUsize::new(0);
 
 /// Connects all clients and starts them.
 pub(super) fn start(
@@ -35,7 +38,8 @@ pub(super) fn start(
     let start = |(client, connections)| {
         let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, Some(target));
         let (shared, target) = (shared.clone(), target.clone());
-        tokio::task::spawn_blocking(move || run_client(&shared, &target, client, generator, connections))
+        let client_id = NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed);
+        tokio::task::spawn_blocking(move || run_client(&shared, &target, client_id, generator, connections))
     };
     Ok(connections.into_iter().enumerate().map(start).collect())
 }
@@ -44,7 +48,7 @@ pub(super) fn start(
 fn run_client(
     shared: &Shared,
     target: &RespTarget,
-    client: usize,
+    client_id: usize,
     mut generator: RequestGenerator,
     mut connections: Vec<Connection>,
 ) -> anyhow::Result<()> {
@@ -55,7 +59,7 @@ fn run_client(
         let node = target.node_by_key.get(key_numbers[0] as usize).copied().unwrap_or(0);
         let connection = &mut connections[usize::from(node)];
         // A unique key in the same hash slot as the chosen key.
-        let unique_key = format!("{{{}}}:{client}:{number}", KeySpace::key(key_numbers[0]));
+        let unique_key = format!("{{{}}}:{client_id}:{number}", KeySpace::key(key_numbers[0]));
         let sent_at = Instant::now();
         let result = match shared.workload.mix {
             Mix::WriteCommand(command) => {
