@@ -1,13 +1,13 @@
 # The operator's image.
 image:
   repository: ghcr.io/annulus-dev/annulus-operator
-  tag: "0.6.0"
+  tag: "0.7.0"
   pullPolicy: IfNotPresent
 
 # The default node image, for KeyValueClusters that do not set spec.image.
 nodeImage:
   repository: ghcr.io/annulus-dev/annulus-node
-  tag: "0.6.0"
+  tag: "0.7.0"
 
 imagePullSecrets: []
 

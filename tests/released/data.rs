@@ -34,6 +34,7 @@ const V0_2_0: &str = "5a736ee";
 const V0_3_0: &str = "f66ac0f";
 const V0_4_0: &str = "192beb9";
 const V0_5_0: &str = "4ae61ed2";
+const V0_6_0: &str = "796adca0";
 
 /// Returns the directory of a release.
 fn release_directory(release: &str) -> PathBuf {
@@ -253,6 +254,11 @@ fn data_of_version_0_4_0_is_intact() -> anyhow::Result<()> {
 #[test]
 fn data_of_version_0_5_0_is_intact() -> anyhow::Result<()> {
     check_archive(V0_5_0)
+}
+
+#[test]
+fn data_of_version_0_6_0_is_intact() -> anyhow::Result<()> {
+    check_archive(V0_6_0)
 }
 
 #[test]

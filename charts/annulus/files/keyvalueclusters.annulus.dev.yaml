@@ -279,7 +279,7 @@ spec:
                   on a full disk, as well as eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an
                   upgraded cluster keeps its level.
                 format: int32
-                maximum: 5.0
+                maximum: 6.0
                 minimum: 1.0
                 nullable: true
                 type: integer

@@ -32,7 +32,7 @@ pub const DATA_LEVEL_3: u32 = 3;
 /// new kinds of internal keys that earlier releases would misread, such as the state of a `RENAME` across hash slots.
 pub const DATA_LEVEL_4: u32 = 4;
 
-/// The data level from which nodes split their stores into shards. This level is unreleased, so new formats may still be added.
+/// The data level from which nodes split their stores into shards.
 pub const DATA_LEVEL_5: u32 = 5;
 
 /// The data level from which a plain write keeps [one timestamp](crate::timestamping) across all retries. Earlier releases would assign
@@ -48,8 +48,11 @@ pub const DATA_LEVEL_POLICY: u32 = DATA_LEVEL_5;
 /// The level from which small hashes record the insertion order of their fields. Earlier releases would not update that order.
 pub const DATA_LEVEL_FIELD_ORDER: u32 = DATA_LEVEL_5;
 
+/// The newest data level. It is unreleased, so new formats may still be added.
+pub const DATA_LEVEL_6: u32 = 6;
+
 /// The highest data level that this release can read.
-pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_5;
+pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 
 /// One version of the placement of a cluster's partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -79,7 +79,7 @@ pub struct KeyValueClusterSpec {
     /// on a full disk, as well as eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an
     /// upgraded cluster keeps its level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 5))]
+    #[schemars(range(min = 1, max = 6))]
     pub data_level: Option<i32>,
     /// Default read and write quorums, for requests that do not specify their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
