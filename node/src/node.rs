@@ -340,6 +340,7 @@ async fn serve(
     let mut peer_server = tokio::spawn(peer_server);
     let web = server::http::serve(http, store.clone(), acl.clone(), metrics.clone(), clients_done.clone());
     let web = tokio::spawn(web);
+    peer_streams.wait_for_peers().await;
     let stop_clients = CancellationToken::new();
     tokio::spawn(drain_clients(parts.clone(), client_metrics.clone(), shutdown.clone(), stop_clients.clone()));
     let grpc_server = server::grpc::serve(grpc, store.clone(), acl.clone(), metrics, stop_clients.clone());

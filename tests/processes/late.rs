@@ -2,12 +2,14 @@
 //! during the pause. Meanwhile, those requests have been retried on other nodes, and newer writes have followed. The node must neither
 //! overwrite the newer writes nor return stale values.
 
+use annulus_tests::capacity::eventually;
 use annulus_tests::ring::{Ring, signal};
 use anyhow::{Context, ensure};
+use dynamo::ring::DATA_LEVEL_RECEIPTS;
 use dynamo::token::slot;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
-use redis::{Connection, Value, cmd, pipe};
-use std::time::{Duration, Instant};
+use redis::{Cmd, Connection, RedisResult, Value, cmd, pipe};
+use std::time::Duration;
 
 const NODES: u16 = 4;
 /// The node that is paused.
@@ -61,6 +63,13 @@ fn is_healthy(ring: &Ring) -> anyhow::Result<bool> {
     Ok(nodes_are_healthy && !cluster_nodes.contains("disconnected"))
 }
 
+fn wait_until_healthy(ring: &Ring) -> anyhow::Result<()> {
+    eventually(WAIT_TIMEOUT, || {
+        ensure!(is_healthy(ring)?, "the node is not back: {}", ring.status()?);
+        Ok(())
+    })
+}
+
 #[test]
 fn delayed_write_does_not_overwrite_a_later_one() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", &NODES.to_string()])?;
@@ -85,11 +94,7 @@ fn delayed_write_does_not_overwrite_a_later_one() -> anyhow::Result<()> {
     let count: (i64,) = pipe().set(&counter_key, 200).ignore().incr(&counter_key, 1).query(&mut counter_client)?;
     ensure!(count == (201,), "{count:?}");
     signal(paused_pid, SIGCONT)?;
-    let resumed_at = Instant::now();
-    while !is_healthy(&ring)? {
-        ensure!(resumed_at.elapsed() < WAIT_TIMEOUT, "the node is not back: {}", ring.status()?);
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    wait_until_healthy(&ring)?;
     for node in 0..NODES {
         let mut client = connect(&ring, node)?;
         let read: Vec<Option<String>> =
@@ -98,6 +103,54 @@ fn delayed_write_does_not_overwrite_a_later_one() -> anyhow::Result<()> {
         ensure!(read == expected, "node {node} reads {read:?}");
     }
     ring.stop()
+}
+
+/// Sends transactions to a paused leader, and checks that they do not execute when it resumes. Returns their results.
+fn transact_during_pause(level: u32) -> anyhow::Result<[RedisResult<Value>; 3]> {
+    let mut ring = Ring::start(&["--nodes", "3", "--data-level", &level.to_string()])?;
+    let [hash, lock, counter] = ["hash", "lock", "counter"].map(|prefix| find_key(&ring, prefix, |_| true));
+    let ((hash, _), (lock, _), (counter, _)) = (hash?, lock?, counter?);
+    let mut client = connect(&ring, PAUSED_NODE + 1)?;
+    let paused_pid = ring.pid_of(usize::from(PAUSED_NODE))?;
+    let requests = [Cmd::hset(&hash, "field", "old"), Cmd::set_nx(&lock, "held"), Cmd::incr(&counter, 1)];
+    let mut connections = Vec::new();
+    for _ in &requests {
+        connections.push(connect(&ring, PAUSED_NODE + 1)?);
+    }
+    signal(paused_pid, SIGSTOP)?;
+    for (connection, request) in connections.iter_mut().zip(&requests) {
+        connection.send_packed_command(&request.get_packed_command())?;
+    }
+    let results = [0, 1, 2].map(|at| connections[at].recv_response().and_then(Value::extract_error));
+    pipe().hset(&hash, "field", "new").del(&lock).exec(&mut client)?;
+    // After an error, read the counter to find out whether to repeat the increment.
+    if Cmd::get(&counter).query::<Option<i64>>(&mut client)?.is_none() {
+        Cmd::incr(&counter, 1).exec(&mut client)?;
+    }
+    signal(paused_pid, SIGCONT)?;
+    wait_until_healthy(&ring)?;
+    // These are transactions, so on the resumed node they queue behind any earlier ones.
+    let mut reads = pipe();
+    reads.cmd("EVAL").arg("return redis.call('hget', KEYS[1], 'field')").arg(1).arg(&hash);
+    let read: (String, Option<String>, i64) =
+        reads.get_del(&lock).incr(&counter, 0).query(&mut connect(&ring, PAUSED_NODE)?)?;
+    ensure!(read == (String::from("new"), None, 1), "the node reads {read:?} after {results:?}");
+    ring.stop()?;
+    Ok(results)
+}
+
+#[test]
+fn transactions_for_a_paused_leader_execute_once_on_the_next() -> anyhow::Result<()> {
+    let results = transact_during_pause(DATA_LEVEL_RECEIPTS)?;
+    ensure!(results.iter().all(|result| matches!(result, Ok(Value::Int(1)))), "{results:?}");
+    Ok(())
+}
+
+#[test]
+fn failed_transactions_do_not_execute_when_the_leader_resumes() -> anyhow::Result<()> {
+    let results = transact_during_pause(DATA_LEVEL_RECEIPTS - 1)?;
+    ensure!(results.iter().any(|result| result.as_ref().is_err_and(|error| error.code() == Some("UNCERTAIN"))));
+    Ok(())
 }
 
 /// A node holds the read lease for a key, and is then paused while another node writes the key.

@@ -11,7 +11,8 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::{
-    AcceptQuorum, Answer, BallotNumber, Item, LocalCopy, Message, Proposer, Record, Rejection, ReplicaLists, Step,
+    AcceptQuorum, Answer, BallotNumber, Item, LocalCopy, Message, NewBatch, Proposer, Record, Rejection,
+    ReplicaLists, Step,
 };
 
 #[derive(Default)]
@@ -28,9 +29,8 @@ impl Replica {
         let decided_writes = match message {
             Message::Prepare(ballot) => match self.record.promise(ballot) {
                 Ok(()) => {
-                    return Answer::Promised(
-                        self.record.last_accepted(|_| Ok::<_, ()>(self.object.encode())).unwrap_or_default(),
-                    );
+                    let accepted = self.record.last_accepted(|_| Ok::<_, ()>(self.object.encode()));
+                    return Answer::Promised(accepted.unwrap_or_default().map(Box::new));
                 }
                 Err(promised) => return Answer::Refused(promised),
             },
@@ -96,7 +96,8 @@ pub fn main() {
     let written = current.overwrite(ballot.actor, value);
     // There is no previous batch, and no acknowledgements are required beyond the quorum.
     let (previous_writes, required_acks) = (Vec::new(), 0);
-    leader.propose(vec![Item { key, object: written.encode() }], previous_writes, required_acks);
+    let items = vec![Item { key, object: written.encode() }];
+    leader.propose(NewBatch { items, previous_writes, ..NewBatch::default() }, required_acks);
     let Step::Decided(batch, _) = run_round("accept", &mut leader, &mut replicas) else {
         unreachable!("all accept")
     };

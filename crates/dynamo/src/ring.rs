@@ -51,6 +51,9 @@ pub const DATA_LEVEL_FIELD_ORDER: u32 = DATA_LEVEL_5;
 /// The newest data level. It is unreleased, so new formats may still be added.
 pub const DATA_LEVEL_6: u32 = 6;
 
+/// The level from which batches store [receipts](crate::transaction::Receipts), so that forwarded transactions can be resent.
+pub const DATA_LEVEL_RECEIPTS: u32 = DATA_LEVEL_6;
+
 /// The highest data level that this release can read.
 pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 

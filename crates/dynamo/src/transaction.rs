@@ -24,6 +24,9 @@
 //! however many batches have followed, because garbage collection waits for running transactions before it prunes a version vector.
 //! A batch that was not applied by then never will be, so the leader executes its transactions again.
 //!
+//! If the leader itself fails, the node that forwarded a transaction sends it to the next leader. [`Receipts`] show that leader whether
+//! the transaction has already executed.
+//!
 //! A replica that has missed messages may still hold an accepted batch B when it receives a proposal that is neither B nor the
 //! successor of B. Either B was never decided, and no longer can be. Or B was decided, and a quorum has merged B into the stored keys
 //! on accepting B's successor. The replica cannot distinguish these cases, so it [reads](Proposer::for_catch_up) the keys of B from a
@@ -54,10 +57,16 @@
 //! messages and partition moves.
 
 mod codec;
+mod lists;
 mod proposer;
+mod receipts;
 mod record;
 
-pub use proposer::{AcceptQuorum, LocalCopy, Proposer, ReplicaLists, Step};
+pub use lists::{AcceptQuorum, ReplicaLists};
+pub use proposer::{LocalCopy, NewBatch, Proposer, Step};
+pub use receipts::{
+    Receipt, Receipts, Retention, STORED_REPLIES_BYTES_MAX, STORED_REPLY_BYTES_MAX, TransactionId,
+};
 pub use record::{Record, Rejection};
 
 use crate::object::{Actor, Object};
@@ -151,6 +160,8 @@ pub struct Proposal {
     pub previous_writes: Vec<Item>,
     /// If set, the batch is an intent: acceptance by a quorum does not decide it.
     pub condition: Option<CommitCondition>,
+    /// All [`Receipts`] of the slot, encoded. Only leaders decode them. An intent adds none, so they hold even if it aborts.
+    pub receipts: Bytes,
 }
 
 /// A request from a leader to a replica.
@@ -179,7 +190,7 @@ pub enum Message {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// Response to [`Message::Prepare`]: the last accepted proposal.
-    Promised(Option<Proposal>),
+    Promised(Option<Box<Proposal>>),
     /// Response to [`Message::Read`]: the objects, in the order of the keys. `None` means that the copy matches the leader's.
     Objects(Vec<Option<Bytes>>),
     /// Response to [`Message::Accept`] and [`Message::Decided`].

@@ -257,6 +257,10 @@ fn random_proposal(rng: &mut FuzzRng) -> Proposal {
         items: items(rng),
         previous_batch: rng.one_in(2).then(|| id(rng)),
         previous_writes: items(rng),
+        receipts: {
+            let length = rng.below(3) * 20;
+            rng.bytes(length).into()
+        },
         condition: rng.one_in(2).then(|| dynamo::transaction::CommitCondition {
             home: 7,
             ballot: ballot(rng),
@@ -280,14 +284,14 @@ fn decoders_of_transactions_survive_anything() {
             Message::Accept(proposal.clone()).encode(),
             Message::AcceptIfCopiesMatch(proposal.clone(), keys).encode(),
             Message::Decided(proposal.id).encode(),
-            Answer::Promised(Some(proposal.clone())).encode(),
+            Answer::Promised(Some(proposal.clone().into())).encode(),
             Answer::Objects(vec![None, Some(rng.bytes(5).into())]).encode(),
             Answer::Refused(proposal.ballot).encode(),
         ];
         let (encoded_record, encoded_accept, encoded_promise) = (&good[0], &good[3], &good[6]);
         assert_eq!(Record::decode(encoded_record.clone()), Ok(record));
         assert_eq!(Message::decode(encoded_accept.clone()), Ok(Message::Accept(proposal.clone())));
-        assert_eq!(Answer::decode(encoded_promise.clone()), Ok(Answer::Promised(Some(proposal))));
+        assert_eq!(Answer::decode(encoded_promise.clone()), Ok(Answer::Promised(Some(proposal.into()))));
         for bytes in &good {
             let corrupted = Bytes::from(mutate(rng, bytes, encoded_accept));
             for bytes in [bytes, &corrupted] {

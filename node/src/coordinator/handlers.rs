@@ -12,11 +12,11 @@ mod legacy;
 
 use super::attempt::AttemptError;
 use super::forward::failure_code;
-use super::slot::{Body, RECOVERY_CONCURRENCY, Transaction, preference_list};
+use super::slot::{Body, Delivery, RECOVERY_CONCURRENCY, Transaction, id_from_message, preference_list};
 use super::timestamps::{TimestampFields, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
 use crate::fault_injection;
-use crate::peers::{Handled, failure_reply, invalid_request};
+use crate::peers::{Caller, Handled, failure_reply, invalid_request};
 use crate::replica::ReplicaError;
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
@@ -252,9 +252,13 @@ impl Coordinator {
 
     /// Executes one step of the two-phase commit of a cross-slot transaction, as a participant. Each try to commit the transaction
     /// is an *attempt* with its own locks.
-    pub(crate) async fn handle_attempt(&self, attempt: Attempt) -> Result<reply::Result, reply::Result> {
+    pub(crate) async fn handle_attempt(
+        &self,
+        attempt: Attempt,
+        caller: &Caller,
+    ) -> Result<reply::Result, reply::Result> {
         let released = |_| failure_reply(failure::Code::Unavailable, "the locks of the attempt were released");
-        self.participate(attempt).await.map(reply::Result::Attempt).map_err(released)
+        self.participate(attempt, caller).await.map(reply::Result::Attempt).map_err(released)
     }
 
     /// Reports whether the cross-slot transaction that `condition` identifies has committed. This node leads the home slot.
@@ -291,9 +295,21 @@ impl Coordinator {
         &self,
         installed: &Arc<InstalledRing>,
         message: Transact,
+        caller: Caller,
     ) -> Result<reply::Result, reply::Result> {
-        let Transact { keys, program, change, required_acks, after, until, queue_position, timestamp, is_final } =
-            message;
+        let Transact {
+            keys,
+            program,
+            change,
+            required_acks,
+            after,
+            until,
+            queue_position,
+            timestamp,
+            is_final,
+            ..
+        } = message;
+        self.acknowledge(installed, message.acknowledged);
         let is_replica_of =
             |key: &Bytes| installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me));
         if !keys.first().is_some_and(is_replica_of) {
@@ -309,9 +325,11 @@ impl Coordinator {
             Some((since_ms, (uuid_from("node", &node).ok()?, number)))
         });
         let timestamp_mode = TimestampFields { after, until, timestamp, is_final }.into();
+        let (id, deadline) = (message.id.map(id_from_message), caller.local_deadline(message.deadline_us));
         let transaction = Transaction {
             timestamp_mode,
             queue_position,
+            delivery: Delivery { id, is_resent: message.is_resent, deadline, caller },
             ..Transaction::new(body, decode_required_acks(required_acks))
         };
         match self.transact_as_leader(installed, keys, transaction).await {

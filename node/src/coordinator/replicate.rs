@@ -292,6 +292,10 @@ impl Replication {
                     self.send(&mut state, member, placement_epoch);
                 }
             }
+            // Stop following the ring at some point, because garbage collection waits for this replication.
+            Event::RingChanged { member, .. } if self.has_timed_out() => {
+                self.record_failure(&mut state, member, String::from("it has a newer ring"));
+            }
             Event::RingChanged { member, epoch } => {
                 state.sent.retain(|sent| *sent != member);
                 self.wait_for_ring(&mut state, epoch);
@@ -329,7 +333,7 @@ impl Replication {
         let (is_local, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
         self.spawn(state, async move {
             let mut has_waited = false;
-            while replication.started.elapsed() < parts.limits.request_timeout {
+            while !replication.has_timed_out() {
                 tokio::time::sleep(LEASE_HOLDER_TIMEOUT).await;
                 let is_blocked = {
                     let quorum = &replication.state.lock().quorum;
@@ -361,6 +365,10 @@ impl Replication {
             }
             Event::NothingToCount
         });
+    }
+
+    fn has_timed_out(&self) -> bool {
+        self.started.elapsed() >= self.coordinator.parts.limits.request_timeout
     }
 
     fn record_failure(self: &Arc<Self>, state: &mut State, member: MemberIndex, reason: String) {

@@ -2,7 +2,8 @@
 //!
 //! Each hash slot has a leader, the first reachable replica in its preference list. Other nodes forward their transactions to the
 //! leader. Transactions wait in a [queue] and execute as a [batch]: sequentially in memory, with all their writes decided together.
-//! The [leader] proposes the writes to the other [replicas], which recover any batch that the leader leaves [undecided].
+//! The [leader] proposes the writes to the other [replicas], which recover any batch that the leader leaves [undecided]. If
+//! the leader fails, a forwarded transaction is resent to the next one, and executes [exactly once](exactly_once).
 //!
 //! A batch that needs keys in other slots [locks](lock) those slots, and uses two-phase commit: its own slot is the [home] slot,
 //! and the leader of each other slot is a [participant]. A participant prepares its writes as an *intent*, which takes effect only
@@ -13,6 +14,7 @@
 
 mod batch;
 mod copies;
+mod exactly_once;
 mod home;
 mod leader;
 mod lock;
@@ -22,8 +24,10 @@ mod queue;
 mod read_only;
 mod replicas;
 mod request;
+mod run;
 mod undecided;
 
+pub(super) use exactly_once::{Delivery, id_from_message};
 pub(super) use undecided::RECOVERY_CONCURRENCY;
 pub(crate) use undecided::recover_pending_transactions;
 
@@ -41,16 +45,17 @@ use annulus_redis::store::{READ_SET_BYTES_MAX, WaitPosition, read_set_too_large}
 use bytes::Bytes;
 use dynamo::object::{Change, Outcome};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::DATA_LEVEL_ATOMIC;
+use dynamo::ring::{DATA_LEVEL_ATOMIC, DATA_LEVEL_RECEIPTS};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::{SLOTS, slot};
+use exactly_once::{Sender, id_to_message};
 use outcome::Outcomes;
 use participant::Participants;
 use prometheus_client::metrics::counter::Counter;
 use queue::Slot;
 use std::fmt::Display;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of keys in a transaction.
 const KEYS_MAX: usize = 100_000;
@@ -73,6 +78,7 @@ pub(super) struct Transaction {
     pub(super) timestamp_mode: TimestampMode,
     /// The client's position in the wait queue, if it was blocked (for example in `BLPOP`) and has been woken.
     pub(super) queue_position: Option<QueuePosition>,
+    pub(super) delivery: Delivery,
 }
 
 /// The operation that a transaction executes.
@@ -92,13 +98,18 @@ pub(crate) struct Slots {
     participants: Participants,
     /// A cache of whether recent cross-slot batches have committed.
     outcomes: Outcomes,
+    /// The state of this node as a sender of transactions to other leaders.
+    sender: Sender,
+    started: Instant,
     statistics: Statistics,
 }
 
-/// Counters for cross-slot batches.
+/// Counters for transactions.
 #[derive(Default)]
 pub(crate) struct Statistics {
-    /// Batches that this node has committed as the leader of their home slot.
+    /// Transactions that this node has resent because their outcome was unknown.
+    pub(crate) resent: Counter,
+    /// Cross-slot batches that this node has committed as the leader of their home slot.
     pub(crate) commits: Counter,
     /// Number of times that another slot has blocked the execution of a batch.
     pub(crate) retries: Counter,
@@ -112,6 +123,8 @@ impl Default for Slots {
             all: (0..SLOTS).map(|_| Slot::default()).collect(),
             participants: Participants::default(),
             outcomes: Outcomes::default(),
+            sender: Sender::default(),
+            started: Instant::now(),
             statistics: Statistics::default(),
         }
     }
@@ -148,7 +161,7 @@ impl Coordinator {
         self.run_transaction(keys, transaction).await
     }
 
-    /// Returns the counters for cross-slot batches.
+    /// Returns the counters for transactions.
     pub(crate) fn slot_statistics(&self) -> &Statistics {
         &self.parts.slots.statistics
     }
@@ -178,12 +191,14 @@ impl Coordinator {
     pub(super) async fn run_transaction(
         &self,
         keys: Vec<Bytes>,
-        transaction: Transaction,
+        mut transaction: Transaction,
     ) -> Result<Bytes, RequestError> {
         self.check_transaction(&keys)?;
         let time_limit = transaction.timeout_max(&self.parts);
+        let deadline = Instant::now() + time_limit;
+        transaction.delivery.deadline = Some(deadline);
         let attempts = self.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
-        timeout(time_limit, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(time_limit))))
+        timeout_at(deadline, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(time_limit))))
     }
 
     /// Makes one attempt on the slot's leader. `repeatable` is set if the transaction executes a plain write, which is safe to
@@ -211,6 +226,9 @@ impl Coordinator {
         // Used only by an injected bug, which resends transactions that are not repeatable.
         let unconstrained = Timestamps::received(TimestampMode::default());
         let repeatable = repeatable.or(fault_injection::is_enabled("increment-resent").then_some(&unconstrained));
+        if repeatable.is_none() && installed.view.ring().level >= DATA_LEVEL_RECEIPTS {
+            return self.forward_exactly_once(&installed, leader, keys, transaction).await;
+        }
         self.forward_transaction(&installed, leader, keys, transaction, repeatable).await
     }
 
@@ -222,7 +240,8 @@ impl Coordinator {
         transaction: &Transaction,
         repeatable: Option<&Timestamps>,
     ) -> Result<Bytes, AttemptError> {
-        let (request, time_limit) = (transaction.to_message(keys), transaction.timeout_max(&self.parts));
+        let request = transaction.to_message(keys, leader, &self.parts);
+        let time_limit = transaction.timeout_max(&self.parts);
         let coordinated = self.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await?;
         // If the leader disconnected before the request was sent, retry with the next leader.
         coordinated.map(|coordinated| coordinated.outcome).ok_or(AttemptError::Retry)
@@ -285,7 +304,8 @@ impl Coordinator {
 
 impl Transaction {
     pub(super) fn new(body: Body, required_acks: Option<u8>) -> Self {
-        Self { body, required_acks, timestamp_mode: TimestampMode::default(), queue_position: None }
+        let (timestamp_mode, delivery) = (TimestampMode::default(), Delivery::default());
+        Self { body, required_acks, timestamp_mode, queue_position: None, delivery }
     }
 
     pub(super) fn program(program: Bytes, options: Consistency) -> Self {
@@ -305,7 +325,8 @@ impl Transaction {
         parts.limits.request_timeout + extra_timeout(slots)
     }
 
-    fn to_message(&self, keys: &[Bytes]) -> Operation {
+    /// Returns the request for `leader`, which also acknowledges that leader's earlier replies.
+    fn to_message(&self, keys: &[Bytes], leader: MemberIndex, parts: &CoordinatorParts) -> Operation {
         let (program, change) = match &self.body {
             Body::Program(program) => (program.clone(), None),
             Body::Change(change) => (Bytes::new(), Some(change.encode())),
@@ -329,6 +350,10 @@ impl Transaction {
             until,
             timestamp,
             is_final,
+            deadline_us: self.delivery.deadline.map_or(0, |deadline| parts.peers.clock.reading_at(deadline)),
+            id: self.delivery.id.map(|id| id_to_message(id, slot(&keys[0]))),
+            is_resent: self.delivery.is_resent,
+            acknowledged: parts.slots.sender.take_acknowledgements(leader),
         })
     }
 }

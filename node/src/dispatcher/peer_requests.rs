@@ -3,7 +3,7 @@
 
 use super::Dispatcher;
 use crate::fault_injection;
-use crate::peers::{Handled, RequestHandler, failure_reply, invalid_request};
+use crate::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
 use crate::storage::StorageError;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{Request, Stored, failure, reply, request::Operation};
@@ -11,8 +11,8 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 
 impl RequestHandler for Dispatcher {
-    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Handled> {
-        Box::pin(async move { self.execute(request).await.unwrap_or_else(Handled::Done) })
+    fn handle(self: Arc<Self>, request: Request, caller: Caller) -> BoxFuture<'static, Handled> {
+        Box::pin(async move { self.execute(request, caller).await.unwrap_or_else(Handled::Done) })
     }
 
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result {
@@ -29,7 +29,7 @@ impl RequestHandler for Dispatcher {
 
 impl Dispatcher {
     /// Executes a request. `Err` holds the error reply for the peer: `reply::Result` is the Protobuf body of a reply, not a `Result`.
-    async fn execute(&self, request: Request) -> Result<Handled, reply::Result> {
+    async fn execute(&self, request: Request, caller: Caller) -> Result<Handled, reply::Result> {
         // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
         let (coordinator, ring) = (&self.coordinator, self.parts.ring.load());
@@ -68,9 +68,9 @@ impl Dispatcher {
             Some(Operation::Coordinate(message)) => {
                 Box::pin(coordinator.handle_coordinate(ring, &key, message)).await
             }
-            Some(Operation::Transact(message)) => Box::pin(coordinator.handle_transact(ring, message)).await,
+            Some(Operation::Transact(body)) => Box::pin(coordinator.handle_transact(ring, body, caller)).await,
             // One step of a cross-slot transaction, in which this node participates.
-            Some(Operation::Attempt(attempt)) => coordinator.handle_attempt(attempt).await,
+            Some(Operation::Attempt(attempt)) => coordinator.handle_attempt(attempt, &caller).await,
             // Asks whether a cross-slot transaction has committed.
             Some(Operation::Outcome(condition)) => Box::pin(coordinator.handle_outcome(condition)).await,
             Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(&message)),

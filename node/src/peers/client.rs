@@ -6,6 +6,7 @@
 //! its data directory. The ring's *epoch* is its version number.
 
 use super::Peers;
+use super::caller::PeerClock;
 use super::frames::{FrameError, FrameReader, FrameWriter, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
 use super::pending::{OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply};
@@ -88,6 +89,7 @@ pub struct Peer {
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
     leaving: AtomicBool,
     pub(super) health: PeerHealth,
+    clock: PeerClock,
     /// While no stream is open, requests wait for one until this time.
     connect_deadline: parking_lot::Mutex<Instant>,
     /// State shared with the probes that confirm an outage of the peer. A probe can request an immediate reconnect.
@@ -119,6 +121,7 @@ impl Peer {
             hello: parking_lot::Mutex::default(),
             leaving: AtomicBool::new(false),
             health: PeerHealth::new(),
+            clock: PeerClock::default(),
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
             closed,
@@ -309,7 +312,7 @@ fn request_bytes(request: &Request) -> usize {
         Some(Operation::Expired(expired)) => expired.keys.iter().map(|expired| expired.key.len() + 16).sum(),
         Some(Operation::Transact(transact)) => {
             let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
-            keys + transact.program.len() + bytes(&transact.change)
+            keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
         }
         Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
         Some(Operation::Paxos(paxos)) => paxos.message.len(),
@@ -344,9 +347,7 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mp
             tracing::debug!(peer = peer.name, address = peer.address, %error, "cannot connect to peer");
         }
         // Add jitter, so that nodes that disconnected together do not all reconnect at the same moment.
-        let _ =
-            tokio::time::timeout(backoff.mul_f64(rand::random_range(0.5..1.0)), peer.probe.reconnect_requested())
-                .await;
+        peer.probe.back_off(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
@@ -436,6 +437,7 @@ async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, St
     outgoing.flush().await?;
     // Check the peer's incarnation against the ring. A node with a different data directory does not have the member's data.
     let first = incoming.next().await?.ok_or(StreamError::Ended)?;
+    peer.clock.restart(&first);
     let hello = first.hello.ok_or(StreamError::NoHello)?;
     let incarnation = uuid_from("incarnation", &hello.incarnation).map_err(|_| StreamError::NoHello)?;
     if incarnation != peer.incarnation {
@@ -476,6 +478,7 @@ async fn send_frames<W: AsyncWrite + Unpin>(
                 // Drop requests that have already failed. That can happen if they were queued while the previous stream was closing.
                 peer.pending.retain_waiting(&mut batch);
                 frame.requests = std::mem::take(&mut batch);
+                peer.clock.stamp(&mut frame, peers.clock);
             }
             // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.
             Ok(()) = epochs.changed() => {}
@@ -505,6 +508,7 @@ async fn receive_frames<R: AsyncRead + Unpin>(
         };
         idle_timeout.record_message();
         peer.health.record_message();
+        peer.clock.observe(&frame);
         if frame.ring_wanted {
             // If the channel is full, the ring is already about to be sent.
             let _ = ring_wanted.try_send(());

@@ -4,10 +4,11 @@
 //! loses its volume. An *epoch* is a version of the ring. A request's *placement epoch* is the epoch in which the replicas of its
 //! key last changed, so this node needs a ring at least that new to execute the request.
 
-use super::Peers;
+use super::caller::{Caller, Inbound};
 use super::client::BATCH_BYTES_MAX;
 use super::frames::{FrameReader, FrameWriter, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, SILENCE_MAX};
+use super::{Peer, Peers};
 use crate::net::BoxedIo;
 use crate::replica::OperationGuard;
 use crate::storage::{StorageError, Submitted};
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::io::AsyncRead;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
@@ -33,11 +35,14 @@ use uuid::Uuid;
 const FRAMES_IN_FLIGHT_MAX: usize = 64;
 /// Maximum number of reply frames that are queued for writing.
 const REPLY_FRAMES_MAX: usize = 8;
+/// How long a node that has just started waits for its peers to connect, and the interval at which it checks.
+const PEERS_WAIT_MAX: Duration = Duration::from_secs(1);
+const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Executes requests from peers.
 pub trait RequestHandler: Send + Sync + 'static {
     /// Executes one request. The returned futures are first polled in the order of the requests in their frame.
-    fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Handled>;
+    fn handle(self: Arc<Self>, request: Request, caller: Caller) -> BoxFuture<'static, Handled>;
 
     /// Returns the reply to a write once its commit has finished: `ack` on success, and otherwise an error.
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result;
@@ -78,7 +83,8 @@ impl PeerService {
             Err(reason) => return tracing::debug!(%reason, "peer stream refused"),
         };
         let (replies, outgoing) = mpsc::channel::<Frame>(REPLY_FRAMES_MAX);
-        let _ = replies.try_send(handshake_frame(&self.peers.ring, sender));
+        let clock_us = self.peers.clock.reading_at(Instant::now());
+        let _ = replies.try_send(Frame { clock_us, ..handshake_frame(&self.peers.ring, sender) });
         if !is_intended_recipient {
             // The sender expected another incarnation at this address. Send only the handshake, which identifies this node. Do not
             // register the stream: that would close any stream that the sender has opened to this node's real incarnation.
@@ -97,7 +103,7 @@ impl PeerService {
             replies,
             peer_epoch: AtomicU64::new(handshake.epoch),
             sent_ring_epoch: AtomicU64::new(0),
-            closed: closed.clone(),
+            inbound: Inbound::new(self.peers.clock, closed.child_token()),
         };
         let _close_on_return = closed.drop_guard();
         // Spawn these futures instead of selecting on them, so that a write error cannot cancel `run` halfway through a frame.
@@ -139,7 +145,26 @@ impl PeerService {
         if let Some(previous) = streams.insert(sender, closed.clone()) {
             previous.cancel();
         }
+        if let Some(peer) = self.peers.by_incarnation(sender).filter(|peer| !peer.is_connected()) {
+            peer.probe.peer_connected.notify_one();
+        }
         closed
+    }
+
+    /// Waits briefly until each other member has connected to this node, or has been found to be down. A node calls this before it
+    /// serves clients. A member that is not connected yet still leads the hash slots of this node, and two leaders preempt each other.
+    pub async fn wait_for_peers(&self) {
+        let Some(installed) = self.peers.ring.load() else { return };
+        let is_settled = |incarnation: Uuid| {
+            let is_down = |peer: Arc<Peer>| !peer.is_connected() && peer.probe.failed_attempt.lock().is_some();
+            incarnation == self.peers.ring.incarnation()
+                || self.streams.lock().contains_key(&incarnation)
+                || self.peers.by_incarnation(incarnation).is_some_and(is_down)
+        };
+        let (members, deadline) = (&installed.view.ring().members, Instant::now() + PEERS_WAIT_MAX);
+        while Instant::now() < deadline && !members.iter().all(|member| is_settled(member.incarnation)) {
+            tokio::time::sleep(PEERS_POLL_INTERVAL).await;
+        }
     }
 
     /// Waits until all currently open streams have closed.
@@ -160,8 +185,8 @@ struct Session {
     peer_epoch: AtomicU64,
     /// The newest epoch whose ring was sent on this stream.
     sent_ring_epoch: AtomicU64,
-    /// Cancelled when the sender opens a newer stream, or when this one closes.
-    closed: CancellationToken,
+    /// Its token is cancelled when the sender opens a newer stream, or when this one closes.
+    inbound: Arc<Inbound>,
 }
 
 impl Session {
@@ -172,7 +197,7 @@ impl Session {
         idle_mode: IdleMode,
         writes_tx: mpsc::Sender<PendingWrites>,
     ) {
-        let session = self;
+        let (_close_on_return, session) = (self.inbound.closed.clone().drop_guard(), self);
         // Each frame with unfinished requests holds a clone of `outstanding`.
         let (frame_permits, outstanding) = (Arc::new(Semaphore::new(FRAMES_IN_FLIGHT_MAX)), Arc::new(()));
         let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
@@ -206,7 +231,7 @@ impl Session {
                 // `expired` asks since when a reply has been outstanding, and counts silence from that time or from the last
                 // message, whichever is later. Every request arrives in a message, so `stream_started` can stand in for that time.
                 () = idle_timeout.expired(|| has_outstanding().then_some(stream_started)) => return,
-                () = session.closed.cancelled() => return,
+                () = session.inbound.closed.cancelled() => return,
             };
             session.sync_ring(&mut frame).await;
             if frame.requests.is_empty() {
@@ -224,13 +249,14 @@ impl Session {
             let grace_period_guard = session.peers.replica.grace_period_guard();
             // The guard delays the garbage collection of tombstones, because the frame may carry older values of deleted keys.
             // Check `closed` only after taking the guard. Then either the collector waits for this frame, or the frame is dropped.
-            if session.closed.is_cancelled() {
+            if session.inbound.closed.is_cancelled() {
                 return;
             }
+            let caller = session.inbound.caller_of(&frame);
             let (requests, need_new_ring) = split_by_epoch(frame.requests, session.peers.ring.epoch());
             let requests_guard =
                 Arc::new(RequestsGuard { _grace_period: grace_period_guard, _outstanding: outstanding.clone() });
-            let frame_guard = FrameGuard { _permit: Arc::new(permit), requests_guard };
+            let frame_guard = FrameGuard { _permit: Arc::new(permit), requests_guard, caller };
             session.start_requests(requests, &writes_tx, &frame_guard).await;
             if !need_new_ring.is_empty() {
                 tokio::spawn(session.clone().start_after_new_ring(need_new_ring, writes_tx.clone(), frame_guard));
@@ -249,14 +275,16 @@ impl Session {
     async fn send_heartbeats(&self, heartbeats: &mut Ticks) {
         loop {
             tokio::select! {
-                () = self.closed.cancelled() => return,
+                () = self.inbound.closed.cancelled() => return,
                 () = heartbeats.next(|| true) => self.send_heartbeat(),
             }
         }
     }
 
+    /// Returns a frame that the caller is about to send.
     fn empty_frame(&self) -> Frame {
-        Frame { epoch: self.peers.ring.epoch(), leaving: self.peers.is_leaving(), ..Frame::default() }
+        let (epoch, leaving) = (self.peers.ring.epoch(), self.peers.is_leaving());
+        Frame { epoch, leaving, clock_us: self.inbound.record_sent(), ..Frame::default() }
     }
 
     /// Installs or requests the sender's ring, if it is newer.
@@ -305,7 +333,7 @@ impl Session {
         let (mut committing, mut waiting_writes, mut waiting_non_writes) = (Vec::new(), Vec::new(), Vec::new());
         for request in requests {
             let (id, is_write) = (request.id, is_write(&request));
-            let mut handled = self.handler.clone().handle(request);
+            let mut handled = self.handler.clone().handle(request, frame_guard.caller.clone());
             match (&mut handled).now_or_never() {
                 Some(Handled::Done(result)) => {
                     done_bytes += match &result {
@@ -431,6 +459,7 @@ struct PendingWrites {
 struct FrameGuard {
     _permit: Arc<OwnedSemaphorePermit>,
     requests_guard: Arc<RequestsGuard>,
+    caller: Caller,
 }
 
 /// Held until all requests of a frame have completed.

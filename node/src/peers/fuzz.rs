@@ -6,7 +6,8 @@ use super::frames::{FrameError, FrameReader, FrameWriter};
 use annulus_fuzz::{FuzzRng, fuzz, mutate, with_memory_limit};
 use annulus_proto::v1::{
     Coordinate, Coordinated, Failure, Found, Frame, Hello, Hint, PaxosMessage, Read, ReadHint, Reply, Request,
-    SignedRing, StaleEpoch, Stored, Transact, Wait, coordinate, found, read, reply, request::Operation,
+    SignedRing, StaleEpoch, Stored, Transact, TransactionId, Wait, coordinate, found, read, reply,
+    request::Operation,
 };
 use bytes::Bytes;
 use futures::FutureExt;
@@ -70,6 +71,10 @@ fn random_request(rng: &mut FuzzRng) -> Request {
             until: rng.number(),
             timestamp: rng.number(),
             is_final: rng.one_in(2),
+            deadline_us: rng.number(),
+            id: rng.one_in(2).then(|| TransactionId { sender: rng.any(), sequence: rng.number(), slot: 1 }),
+            is_resent: rng.one_in(2),
+            acknowledged: vec![TransactionId::default(); rng.below(3)],
             queue_position: rng.one_in(2).then(|| Wait {
                 number: rng.number(),
                 node: random_bytes(rng),
@@ -156,6 +161,8 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
         ring: Some(SignedRing { document: random_bytes(rng), signature: random_bytes(rng) }),
         ring_wanted: rng.one_in(2),
         leaving: rng.one_in(2),
+        clock_us: rng.number(),
+        receiver_clock_us: rng.number(),
         flushed: (0..rng.below(3)).map(|_| rng.number()).collect(),
     }
 }

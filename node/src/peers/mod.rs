@@ -5,8 +5,9 @@
 //! ring.
 //!
 //! `client` is the side of a stream that sends requests, and `exchange` is the side that answers them. `outage` and `probe` confirm
-//! that a silent peer is really down.
+//! that a silent peer is really down. `caller` detects requests whose sender no longer waits.
 
+mod caller;
 mod client;
 mod exchange;
 mod frames;
@@ -18,6 +19,7 @@ mod outage;
 mod pending;
 mod probe;
 
+pub use caller::{Caller, Clock};
 pub use client::{Peer, PeerError};
 pub use exchange::{Handled, PeerService, RequestHandler};
 pub use frames::FRAME_BYTES_MAX;
@@ -61,6 +63,8 @@ pub struct Peers {
     limits: Arc<Limits>,
     /// Aligns the heartbeats of all streams to the same instants.
     ticker: Ticker,
+    /// The clock on which this node states the deadlines of its requests.
+    pub(crate) clock: Clock,
     /// Total size of the outstanding requests to all peers.
     outstanding_bytes: Arc<AtomicUsize>,
     /// When a peer was last asked for its ring, and this node's epoch at that time.
@@ -135,6 +139,7 @@ impl Peers {
             connector,
             limits,
             ticker,
+            clock: Clock::start(),
             outstanding_bytes: Arc::default(),
             last_ring_request: Mutex::default(),
             leaving: CancellationToken::new(),

@@ -3,6 +3,7 @@
 //! [`outage`](super::outage) runs the probes. It shares this state with the task that maintains the connection to the peer.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -28,6 +29,8 @@ pub(super) struct Probe {
     /// Notified when a probe needs a new connection attempt. A probe cannot rely on an attempt that is already in progress: that
     /// attempt may fail only because this node itself was cut off from the network when the attempt started.
     pub(super) reconnect: Notify,
+    /// Notified when the peer connects to this node, which suggests that a connection attempt would now succeed.
+    pub(super) peer_connected: Notify,
     /// The start time of the last failed connection attempt.
     pub(super) failed_attempt: parking_lot::Mutex<Option<Instant>>,
 }
@@ -38,9 +41,14 @@ impl Probe {
         self.is_confirmed.store(false, Relaxed);
     }
 
-    /// Completes when a probe requests a new connection attempt.
-    pub(super) async fn reconnect_requested(&self) {
-        self.reconnect.notified().await;
+    /// Waits before the next connection attempt: for `backoff`, or until a probe requests an attempt or the peer connects.
+    pub(super) async fn back_off(&self, backoff: Duration) {
+        tokio::select! {
+            biased;
+            () = self.reconnect.notified() => {}
+            () = self.peer_connected.notified() => {}
+            () = tokio::time::sleep(backoff) => {}
+        }
     }
 
     /// Runs a connection attempt, and restarts it whenever a probe requests a new one.
@@ -52,7 +60,7 @@ impl Probe {
             let started = Instant::now();
             tokio::select! {
                 biased;
-                () = self.reconnect_requested() => {}
+                () = self.reconnect.notified() => {}
                 connected = connect() => return connected.inspect_err(|_| *self.failed_attempt.lock() = Some(started)),
             }
         }

@@ -30,6 +30,7 @@ mod read_leases;
 mod recount;
 mod removal;
 mod storage_key;
+mod stored_replies;
 mod timestamps;
 mod transaction;
 mod unreplicated;

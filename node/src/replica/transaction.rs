@@ -18,6 +18,8 @@ use dynamo::transaction::{
     Answer, BallotNumber, BatchId, CommitCondition, Item, LocalCopy, Message, Proposal, Record, Rejection,
 };
 use futures::future::try_join_all;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
@@ -29,6 +31,8 @@ use tokio::time::{Instant, timeout_at};
 const NOTIFIERS: usize = 256;
 /// Approximate size of a record, excluding the keys and objects of its batch.
 const RECORD_BYTES: usize = 256;
+/// Receipts up to this size stay in the record of an idle slot. Larger ones [lose their replies](Replica::drop_stored_replies).
+const IDLE_RECEIPTS_BYTES_MAX: usize = 256;
 
 /// The transaction records of all hash slots.
 pub(super) struct Records {
@@ -38,21 +42,26 @@ pub(super) struct Records {
     undecided: Arc<Vec<AtomicBool>>,
     /// Notified when a batch is decided or replaced. See [`NOTIFIERS`].
     decided: Vec<Notify>,
+    /// The slots whose receipts exceed [`IDLE_RECEIPTS_BYTES_MAX`], each with the time at which its record last changed.
+    pub(super) large_receipts: Mutex<BTreeMap<u16, Instant>>,
 }
 
 impl Records {
     pub(super) fn open(objects: Objects) -> Result<Self, EngineError> {
         let undecided: Arc<Vec<_>> = Arc::new((0..SLOTS).map(|_| AtomicBool::new(false)).collect());
         let mark = |undecided: &[AtomicBool], key: &[u8]| {
-            let slot = key.first_chunk().map(|slot| usize::from(u16::from_be_bytes(*slot)));
-            if let Some(slot) = slot.and_then(|slot| undecided.get(slot)) {
+            if let Some(slot) = slot_of_key(key).and_then(|slot| undecided.get(usize::from(slot))) {
                 slot.store(true, Ordering::Release);
             }
         };
+        let mut large_receipts = BTreeMap::new();
         objects.reader.engine().visit(Keyspace::Slots, &ScanRange::everything(), &mut |key, record| {
-            let record = Record::decode(Bytes::copy_from_slice(record));
-            if record.is_ok_and(|record| record.undecided().is_some()) {
+            let record = Record::decode(Bytes::copy_from_slice(record)).unwrap_or_default();
+            if record.undecided().is_some() {
                 mark(&undecided, key);
+            }
+            if record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX {
+                large_receipts.extend(slot_of_key(key).map(|slot| (slot, Instant::now())));
             }
             ControlFlow::Continue(())
         })?;
@@ -62,7 +71,7 @@ impl Records {
             Box::new(move |key, _| mark(&undecided, key))
         });
         let decided = (0..NOTIFIERS).map(|_| Notify::new()).collect();
-        Ok(Self { objects, undecided, decided })
+        Ok(Self { objects, undecided, decided, large_receipts: Mutex::new(large_receipts) })
     }
 
     pub(super) fn may_be_undecided(&self, slot: u16) -> bool {
@@ -122,7 +131,7 @@ impl Replica {
                 let promise = |record: &mut Record| match record.promise(ballot) {
                     Ok(()) => {
                         let accepted = record.last_accepted(|key| Ok(self.local_copy(key)?.item.object));
-                        accepted.map(|accepted| (Vec::new(), Answer::Promised(accepted)))
+                        accepted.map(|accepted| (Vec::new(), Answer::Promised(accepted.map(Box::new))))
                     }
                     Err(promised) => Ok((Vec::new(), Answer::Refused(promised))),
                 };
@@ -256,7 +265,7 @@ impl Replica {
 
     /// Updates a slot's record with `change`, and merges the items that `change` returns into the local data, in one commit.
     /// `bytes` is the size of the batch's writes. `placement_epoch` must match this node's, unless it is `None`.
-    async fn update_record<R>(
+    pub(super) async fn update_record<R>(
         &self,
         slot: u16,
         placement_epoch: Option<u64>,
@@ -269,8 +278,8 @@ impl Replica {
             true => self.committer().reserve_maintenance().await,
             false => self.committer().reserve_for(purpose, bytes + RECORD_BYTES).await?,
         };
-        // Only `apply` passes no epoch. Its commit can be deferred, because the batch is already durable in the records of a
-        // quorum.
+        // Changes without an epoch need not be durable, so their commit can be deferred. A batch that is applied is already durable
+        // in the records of a quorum.
         let reservation = if placement_epoch.is_none() { reservation.deferred() } else { reservation };
         let (mut incoming_objects, mut is_decided, mut is_wait_over) = (Vec::new(), false, false);
         let mut keys = Vec::new();
@@ -285,9 +294,13 @@ impl Replica {
             if !is_decided {
                 self.records.undecided[usize::from(slot)].store(true, Ordering::Release);
             }
+            let has_changed = record != before;
+            if has_changed && record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX {
+                self.records.large_receipts.lock().insert(slot, Instant::now());
+            }
             let items = items.into_iter().filter(|item| !item.object.is_empty());
             Ok(RecordChange {
-                record: (record != before).then(|| record.encode()),
+                record: has_changed.then(|| record.encode()),
                 objects: items
                     .map(|item| (storage_key(self.token_of(&item.key), &item.key), item.object))
                     .collect(),
@@ -503,6 +516,10 @@ impl Replica {
 
 pub(super) fn slot_key(slot: u16) -> Bytes {
     Bytes::copy_from_slice(&slot.to_be_bytes())
+}
+
+fn slot_of_key(key: &[u8]) -> Option<u16> {
+    key.first_chunk().copied().map(u16::from_be_bytes)
 }
 
 /// Returns a token in the slot, for looking up the slot's preference lists.

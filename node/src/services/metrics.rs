@@ -48,7 +48,6 @@ impl fmt::Debug for NodeMetrics {
 
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        // `slots` has the counters of transactions that span several hash slots.
         let (node, slots) = (self.statistics.overview(), self.coordinator.slot_statistics());
         let (replica, repair, gc) = (&self.replica, self.anti_entropy.stats(), self.tombstone_collector.stats());
         let oldest_hint_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
@@ -105,6 +104,11 @@ impl Collector for NodeMetrics {
                 "annulus_intents_resolved",
                 "Prepared writes resolved after an abort or a change of leader",
                 slots.resolved_intents.get(),
+            ),
+            (
+                "annulus_transactions_resent",
+                "Transactions that this node sent again because the leader of their hash slot did not reply",
+                slots.resent.get(),
             ),
         ];
         for (name, help, value) in counters {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{PendingReplicas, Phase, RingView};
+use dynamo::ring::{DATA_LEVEL_RECEIPTS, PendingReplicas, Phase, Ring, RingView};
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Item, Proposal, Record};
 use futures::StreamExt;
@@ -64,8 +64,21 @@ async fn read_counters(ring: &VirtualRing, node: usize, keys: &[String]) -> Vec<
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
+    let (committed, aborted) = cut_off_leaders_at_each_step(DATA_LEVEL_RECEIPTS - 1).await;
+    assert!(committed > 0 && aborted > 0, "the steps do not span the commit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_commits_once_if_a_leader_is_cut_off_at_any_step() {
+    assert_eq!(cut_off_leaders_at_each_step(DATA_LEVEL_RECEIPTS).await, (0, 0));
+}
+
+/// Returns how many of the transactions that ended in `UNCERTAIN` have committed, and how many have aborted.
+async fn cut_off_leaders_at_each_step(level: u32) -> (u32, u32) {
     const LATENCY_MS: u64 = 10;
-    let ring = start_ring().await;
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
+    ring.view = RingView::new(Ring { level, created_at_level: Some(level), ..ring.view.ring().clone() }).unwrap();
+    ring.start().await;
     let keys = vec![key_led_by(&ring, 0), key_led_by(&ring, 1)];
     ring.network.latency_ms.store(LATENCY_MS, Relaxed);
     let (mut unknown_and_committed, mut unknown_and_aborted) = (0, 0);
@@ -94,7 +107,7 @@ async fn a_leader_that_is_cut_off_at_any_step_leaves_all_writes_or_none() {
             "node {victim} reads other values after it reconnects; it was cut off after {steps} steps"
         );
     }
-    assert!(unknown_and_committed > 0 && unknown_and_aborted > 0, "the steps do not span the commit");
+    (unknown_and_committed, unknown_and_aborted)
 }
 
 #[tokio::test(start_paused = true)]
@@ -211,6 +224,7 @@ fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
         items: vec![item],
         previous_batch: None,
         previous_writes: Vec::new(),
+        receipts: Bytes::new(),
         condition: Some(condition),
     };
     let mut record = Record::default();

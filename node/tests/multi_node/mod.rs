@@ -27,6 +27,7 @@ mod contention;
 mod converge;
 mod events;
 mod evicting;
+mod exactly_once;
 mod flushed;
 mod garbage_collection;
 mod guarantees;

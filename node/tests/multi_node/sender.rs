@@ -22,16 +22,26 @@ impl Sender {
     pub async fn new(cluster: &Cluster, ring: &Ring, receiver: Uuid) -> Self {
         Self::over(TcpStream::connect(cluster.peer_address(0)).await.unwrap(), ring, receiver).await
     }
+
+    /// Connects to node 0 as the node with the incarnation `sender`.
+    pub async fn posing_as(cluster: &Cluster, sender: Uuid) -> Self {
+        let stream = TcpStream::connect(cluster.peer_address(0)).await.unwrap();
+        Self::greet(stream, cluster.view.ring(), sender, incarnation(0)).await
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
     /// Like `new`, but uses an existing connection.
-    pub async fn over(mut stream: S, ring: &Ring, receiver: Uuid) -> Self {
+    pub async fn over(stream: S, ring: &Ring, receiver: Uuid) -> Self {
+        Self::greet(stream, ring, incarnation(1), receiver).await
+    }
+
+    async fn greet(mut stream: S, ring: &Ring, sender: Uuid, receiver: Uuid) -> Self {
         stream.write_all(PREFACE).await.unwrap();
         let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
         let hello = Hello {
             cluster: bytes(ring.cluster),
-            incarnation: bytes(incarnation(1)),
+            incarnation: bytes(sender),
             receiver: bytes(receiver),
             ..Hello::default()
         };

@@ -96,6 +96,7 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
         items: vec![Item { key: key.clone(), object }],
         previous_batch: None,
         previous_writes: Vec::new(),
+        receipts: Bytes::new(),
         condition: None,
     };
     let accept = PaxosMessage { slot: slot(&key).into(), message: Message::Accept(proposal).encode(), now: 0 };

@@ -210,6 +210,10 @@ impl<B: Buf> Reader<B> {
         }
     }
 
+    pub(crate) fn is_at_end(&self) -> bool {
+        !self.rest.has_remaining()
+    }
+
     /// Checks that no input remains.
     pub(crate) fn end(self) -> Result<(), CodecError> {
         match self.rest.remaining() {

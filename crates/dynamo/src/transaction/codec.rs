@@ -15,8 +15,9 @@
 //! ballot    = counter:varint (≤ 2^62)  actor
 //! actor     = incarnation:u64  birth:varint                   a node ID, and a number that the node never reuses
 //! batch_id  = ballot  number:varint
-//! proposal  = ballot  number:varint  placement_epoch:varint  id:batch_id  items  [CONDITION_TAG condition]
-//!             previous_batch:optional batch_id  previous_writes:items
+//! proposal  = ballot  number:varint  placement_epoch:varint  id:batch_id  items  [RECEIPTS_TAG receipts]
+//!             [CONDITION_TAG condition]  previous_batch:optional batch_id  previous_writes:items
+//! receipts  = bytes                                           from data level 6; not empty
 //! condition = home:varint (< 16384)  ballot  counter:varint   from data level 5; the transaction has committed once the home slot's
 //!                                                             commit record has this version-vector counter for the ballot's actor
 //! items     = count:varint  (key:bytes  object:bytes)*
@@ -31,6 +32,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 /// The byte before an intent's condition. Earlier releases reject it, because they expect the 0 or 1 that starts `previous_batch`.
 const CONDITION_TAG: u8 = 2;
+/// The byte before the receipts, if there are any.
+const RECEIPTS_TAG: u8 = 3;
 /// Minimum encoded size of an optional value: its flag.
 const OPTIONAL_BYTES_MIN: usize = 1;
 /// Minimum encoded size of a key with the hash of its object: the length of the key, and eight bytes of hash.
@@ -133,7 +136,7 @@ impl Answer {
         match self {
             Self::Promised(last_accepted) => {
                 out.put_u8(0);
-                put_optional(&mut out, last_accepted.as_ref(), put_proposal);
+                put_optional(&mut out, last_accepted.as_deref(), put_proposal);
             }
             Self::Objects(objects) => {
                 out.put_u8(1);
@@ -158,7 +161,7 @@ impl Answer {
     /// Fails with [`CodecError`] for any other input.
     pub fn decode(encoded: Bytes) -> Result<Self, CodecError> {
         decode_all(encoded, |reader| match reader.byte()? {
-            0 => Ok(Self::Promised(read_optional(reader, read_proposal)?)),
+            0 => Ok(Self::Promised(read_optional(reader, read_proposal)?.map(Box::new))),
             1 => Ok(Self::Objects(
                 reader.read_vec(OPTIONAL_BYTES_MIN, |reader| read_optional(reader, Input::bytes))?,
             )),
@@ -197,7 +200,7 @@ fn new_buffer(size_hint: usize) -> BytesMut {
 /// Estimates the encoded size of a proposal.
 fn size_hint(proposal: &Proposal) -> usize {
     let items = proposal.items.iter().chain(&proposal.previous_writes);
-    items.map(|item| item.key.len() + item.object.len() + 8).sum::<usize>() + 64
+    items.map(|item| item.key.len() + item.object.len() + 8).sum::<usize>() + proposal.receipts.len() + 64
 }
 
 /// Checks the version, calls `read`, and rejects any trailing bytes.
@@ -239,6 +242,10 @@ fn put_proposal(out: &mut BytesMut, proposal: &Proposal) {
     put_varint(out, proposal.placement_epoch);
     put_batch_id(out, &proposal.id);
     put_items(out, &proposal.items);
+    if !proposal.receipts.is_empty() {
+        out.put_u8(RECEIPTS_TAG);
+        put_bytes(out, &proposal.receipts);
+    }
     if let Some(condition) = &proposal.condition {
         out.put_u8(CONDITION_TAG);
         put_condition(out, condition);
@@ -250,7 +257,14 @@ fn put_proposal(out: &mut BytesMut, proposal: &Proposal) {
 fn read_proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
     let (ballot, number, placement_epoch) = (read_ballot(reader)?, reader.varint()?, reader.varint()?);
     let (id, items) = (read_batch_id(reader)?, read_items(reader)?);
-    let (condition, previous_batch) = match reader.byte()? {
+    let (receipts, tag) = match reader.byte()? {
+        RECEIPTS_TAG => {
+            let receipts = Some(reader.bytes()?).filter(|receipts| !receipts.is_empty());
+            (receipts.ok_or(CodecError::NotCanonical)?, reader.byte()?)
+        }
+        tag => (Bytes::new(), tag),
+    };
+    let (condition, previous_batch) = match tag {
         0 => (None, None),
         1 => (None, Some(read_batch_id(reader)?)),
         CONDITION_TAG => (Some(read_condition(reader)?), read_optional(reader, read_batch_id)?),
@@ -265,6 +279,7 @@ fn read_proposal(reader: &mut Input) -> Result<Proposal, CodecError> {
         previous_batch,
         previous_writes: read_items(reader)?,
         condition,
+        receipts,
     })
 }
 

@@ -5,90 +5,15 @@
 //! commit `condition`, and acceptance by a quorum does not decide it: the transaction's home slot does. A *list* is a preference
 //! list of replicas. A slot normally has one list, but has two while its partition (a range of slots) moves to other nodes.
 
-use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal};
+use super::{AcceptQuorum, Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, ReplicaLists};
 use crate::object::Object;
 use crate::preference::MemberIndex;
 use crate::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum};
-use crate::ring::{Placement, Ring};
 use bytes::Bytes;
 use std::cmp::Ordering;
 
 /// The value of `required_acks` that requires no more than the usual quorum.
 const QUORUM_ONLY: usize = 0;
-
-/// The replicas of a slot and their quorum sizes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplicaLists {
-    /// The ring's epoch (version) in which the lists last changed.
-    pub placement_epoch: u64,
-    /// The list that serves reads of the slot, and its read quorum.
-    pub reading: (Vec<MemberIndex>, usize),
-    /// All lists, each of which must accept a batch.
-    pub accepting: Vec<AcceptQuorum>,
-}
-
-/// A list that must accept a batch, with its quorum sizes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AcceptQuorum {
-    /// The members of the list.
-    pub list: Vec<MemberIndex>,
-    /// Minimum number of members that must accept.
-    pub required: usize,
-    /// Number of members to wait for, as long as that many are reachable.
-    pub preferred: usize,
-}
-
-impl ReplicaLists {
-    /// Returns the lists and quorums of a partition.
-    ///
-    /// Every quorum is at least a majority, so that any two intersect. If `r + w > n`, the read quorum also intersects the
-    /// quorums of plain writes. The leader waits for w members to accept a batch, so that plain reads see the batch. With sloppy
-    /// quorums, the leader settles for a majority if the other members are unreachable.
-    ///
-    /// Members that are *gone* (their data is destroyed) do not vote. If too few members survive for a quorum, the quorum consists
-    /// of all survivors.
-    #[must_use]
-    pub fn of(ring: &Ring, placement: &Placement) -> Self {
-        let quorum = |list: &[MemberIndex], at_least: usize| {
-            let surviving = list.iter().filter(|&&member| !ring.is_gone(member)).count();
-            at_least.max(list.len() / 2 + 1).min(surviving).max(1)
-        };
-        let accepting = |list: &Vec<MemberIndex>| {
-            let (_, w) = ring.quorums.for_list(list.len());
-            let preferred = quorum(list, w);
-            let required = if ring.quorums.sloppy { quorum(list, 0) } else { preferred };
-            AcceptQuorum { list: list.clone(), required, preferred }
-        };
-        let serving = &placement.preference;
-        let (r, w) = ring.quorums.for_list(serving.len());
-        // `n + 1 - w` replicas are enough to intersect every write quorum, even if r is larger.
-        let reading = (serving.clone(), quorum(serving, r.min((serving.len() + 1).saturating_sub(w))));
-        let pending = placement.pending.iter().map(|pending| &pending.list);
-        let accepting = std::iter::once(serving).chain(pending).map(accepting);
-        Self { placement_epoch: placement.epoch, reading, accepting: accepting.collect() }
-    }
-
-    /// Returns whether the leader may skip the quorum read, and compute a batch from its local copies. A replica accepts such a
-    /// batch only if its own copies match the leader's.
-    ///
-    /// This requires a single list of three with quorums of two. The next leader may recover a batch that only one replica has
-    /// accepted, so a match between that replica and this leader must prove that the copies are current. Two of three replicas
-    /// prove it, because they intersect every write quorum. Two of five do not.
-    #[must_use]
-    pub fn allows_local_copies(&self) -> bool {
-        let [AcceptQuorum { list, required: 2, preferred: 2 }] = self.accepting.as_slice() else { return false };
-        self.reading.1 == 2 && list.len() == 3
-    }
-
-    /// Returns each list with the number of its members that must accept a batch, which is at least `required_acks`.
-    fn accept_quorums(
-        &self,
-        required_acks: usize,
-        quorum_size: impl Fn(&AcceptQuorum) -> usize,
-    ) -> Vec<(&[MemberIndex], usize)> {
-        self.accepting.iter().map(|list| (list.list.as_slice(), required_acks.max(quorum_size(list)))).collect()
-    }
-}
 
 /// The leader's local copy of a key. A read sends its hash, and a replica returns its own copy only if that differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,6 +22,17 @@ pub struct LocalCopy {
     pub item: Item,
     /// The object's hash, computed in the same way on all replicas.
     pub hash: u64,
+}
+
+/// The content of the next proposal.
+#[derive(Clone, Debug, Default)]
+pub struct NewBatch {
+    /// See [`Proposal::items`].
+    pub items: Vec<Item>,
+    /// The current objects of the previous batch's [keys](Proposer::previous_keys).
+    pub previous_writes: Vec<Item>,
+    /// See [`Proposal::receipts`].
+    pub receipts: Bytes,
 }
 
 /// The result of processing a response, which tells the caller what to do next.
@@ -111,7 +47,7 @@ pub enum Step {
     /// The merged objects from a quorum read.
     Read(Vec<(Bytes, Object)>),
     /// The leader may now accept its own batch: deliver this message locally.
-    AcceptLocally(MemberIndex, Message),
+    AcceptLocally(MemberIndex, Box<Message>),
     /// The batch is decided: merge it into the local data, and notify the other replicas.
     Decided(BatchId, Vec<Item>),
     /// A quorum has accepted the intent. The leader must [commit](Proposer::commit) it or abandon its ballot.
@@ -144,6 +80,8 @@ pub struct Proposer {
     last_decided: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
     /// Positions, in the last read, of the keys whose copies differed.
     differing: Vec<usize>,
+    /// The receipts of the proposal that the takeover has found, until the caller takes them.
+    found_receipts: Bytes,
     round: u64,
     phase: Phase,
 }
@@ -191,7 +129,13 @@ impl Proposer {
     pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, must_fence: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
         let phase = Phase::TakingOver { quorum, found: None, accepted_by: Vec::new(), must_fence };
-        Self { lists, ballot, proposal_count: 0, last_decided: None, differing: Vec::new(), round: 0, phase }
+        let (differing, found_receipts) = (Vec::new(), Bytes::new());
+        Self { lists, ballot, proposal_count: 0, last_decided: None, differing, found_receipts, round: 0, phase }
+    }
+
+    /// Removes and returns the slot's [receipts](Proposal::receipts) as the takeover has found them.
+    pub fn take_found_receipts(&mut self) -> Bytes {
+        std::mem::take(&mut self.found_receipts)
     }
 
     /// Creates a proposer that only reads. A replica uses it to fetch the keys that it [lacks](super::Record::missing_keys) before
@@ -259,21 +203,14 @@ impl Proposer {
 
     /// Starts proposing a batch, and returns its ID. An empty batch only ensures that all earlier batches are applied.
     ///
-    /// `previous_writes` has the current objects of the previous batch's [keys](Proposer::previous_keys). `required_acks` is the
-    /// number of members of each list that must accept, if that is more than a quorum.
-    pub fn propose(&mut self, items: Vec<Item>, previous_writes: Vec<Item>, required_acks: usize) -> BatchId {
-        self.propose_batch(self.next_batch(items, previous_writes), required_acks, None)
+    /// `required_acks` is the number of members of each list that must accept, if that is more than a quorum.
+    pub fn propose(&mut self, batch: NewBatch, required_acks: usize) -> BatchId {
+        self.propose_batch(self.next_batch(batch), required_acks, None)
     }
 
     /// Like [`propose`](Proposer::propose), for an intent. It ends with [`Step::Prepared`].
-    pub fn prepare(
-        &mut self,
-        items: Vec<Item>,
-        previous_writes: Vec<Item>,
-        required_acks: usize,
-        condition: CommitCondition,
-    ) {
-        let intent = Proposal { condition: Some(condition), ..self.next_batch(items, previous_writes) };
+    pub fn prepare(&mut self, batch: NewBatch, required_acks: usize, condition: CommitCondition) {
+        let intent = Proposal { condition: Some(condition), ..self.next_batch(batch) };
         self.propose_batch(intent, required_acks, None);
     }
 
@@ -303,10 +240,11 @@ impl Proposer {
             }
             // Replace the aborted intent with an empty batch that has a new ID. If the ID were reused, replicas that have the intent
             // would apply the intent when they learn that the ID is decided.
-            Some(false) => Proposal {
-                previous_batch: intent.previous_batch,
-                ..self.next_batch(Vec::new(), intent.previous_writes)
-            },
+            Some(false) => {
+                let Proposal { previous_batch, previous_writes, receipts, .. } = intent;
+                let empty = NewBatch { items: Vec::new(), previous_writes, receipts };
+                Proposal { previous_batch, ..self.next_batch(empty) }
+            }
             None => intent,
         };
         self.propose_batch(batch, QUORUM_ONLY, None);
@@ -319,21 +257,30 @@ impl Proposer {
         &mut self,
         leader: MemberIndex,
         key_hashes: Vec<(Bytes, u64)>,
-        items: Vec<Item>,
-        previous_writes: Vec<Item>,
+        batch: NewBatch,
     ) -> BatchId {
         self.propose_batch(
-            self.next_batch(items, previous_writes),
+            self.next_batch(batch),
             QUORUM_ONLY,
             Some(LocalBatch { leader, key_hashes, is_sent_to_leader: false, differs: false }),
         )
     }
 
     /// Builds the batch that follows the last decided one.
-    fn next_batch(&self, items: Vec<Item>, previous_writes: Vec<Item>) -> Proposal {
+    fn next_batch(&self, NewBatch { items, previous_writes, receipts }: NewBatch) -> Proposal {
         let (ballot, number, placement_epoch) = (self.ballot, self.proposal_count + 1, self.lists.placement_epoch);
         let (id, previous_batch) = (BatchId { ballot, number }, self.last_decided_id());
-        Proposal { ballot, number, placement_epoch, id, items, previous_batch, previous_writes, condition: None }
+        Proposal {
+            ballot,
+            number,
+            placement_epoch,
+            id,
+            items,
+            previous_batch,
+            previous_writes,
+            condition: None,
+            receipts,
+        }
     }
 
     /// Returns whether a replica has rejected the current proposal because its copies differ from the leader's.
@@ -406,11 +353,11 @@ impl Proposer {
         let progress = match &mut self.phase {
             Phase::TakingOver { quorum, found, accepted_by, .. } => match answer {
                 Some(Answer::Promised(theirs)) => {
-                    let rank = theirs.as_ref().map(Proposal::rank);
+                    let rank = theirs.as_deref().map(Proposal::rank);
                     match rank.cmp(&found.as_ref().map(Proposal::rank)) {
                         Ordering::Less => {}
                         Ordering::Equal => accepted_by.push(from),
-                        Ordering::Greater => (*found, *accepted_by) = (theirs, vec![from]),
+                        Ordering::Greater => (*found, *accepted_by) = (theirs.map(|theirs| *theirs), vec![from]),
                     }
                     quorum.add_response(from)
                 }
@@ -453,7 +400,7 @@ impl Proposer {
         }
         local.is_sent_to_leader = true;
         let Phase::Proposing { proposal, local: Some(local), .. } = &self.phase else { return None };
-        Some(Step::AcceptLocally(local.leader, self.accept_request(local.leader, proposal, Some(local))))
+        Some(Step::AcceptLocally(local.leader, self.accept_request(local.leader, proposal, Some(local)).into()))
     }
 
     /// Returns the positions, in the last [`Step::Read`], of the keys whose copies differed among the responding replicas.
@@ -475,16 +422,15 @@ impl Proposer {
         self.round += 1;
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::TakingOver { found: None, must_fence: false, .. } => Step::TookOver,
-            Phase::TakingOver { found: Some(found), accepted_by, must_fence, .. } => match found.condition {
-                Some(condition) => {
-                    self.phase = Phase::InDoubt { intent: found, accepted_by, must_fence };
-                    Step::InDoubt(condition)
-                }
-                None => self.recover(found, accepted_by, must_fence),
-            },
+            Phase::TakingOver { found: Some(found), accepted_by, must_fence, .. } => {
+                self.found_receipts = found.receipts.clone();
+                let Some(condition) = found.condition else { return self.recover(found, accepted_by, must_fence) };
+                self.phase = Phase::InDoubt { intent: found, accepted_by, must_fence };
+                Step::InDoubt(condition)
+            }
             // There is nothing to recover, so fence earlier ballots with an empty batch.
             Phase::TakingOver { found: None, .. } => {
-                self.propose(Vec::new(), Vec::new(), QUORUM_ONLY);
+                self.propose(NewBatch::default(), QUORUM_ONLY);
                 Step::Send
             }
             Phase::Reading { local_copies, versions, .. } => {

@@ -8,7 +8,7 @@
 //! A proposal's `previous_writes` let a lagging replica catch up. They are the keys of the previous decided batch, with their current
 //! objects if the replica may lack them. Before accepting, a replica adds the keys of a displaced batch whose outcome it does not know.
 
-use super::{BallotNumber, BatchId, CommitCondition, Item, Proposal};
+use super::{BallotNumber, BatchId, CommitCondition, Item, Proposal, receipts};
 use bytes::Bytes;
 
 /// The reason why a batch was not accepted. Nothing was changed.
@@ -148,6 +148,21 @@ impl Record {
             item.object = load_object(&item.key)?;
         }
         Ok(Some(found))
+    }
+
+    /// Returns the size of the [receipts](Proposal::receipts) in the record.
+    #[must_use]
+    pub fn receipts_bytes(&self) -> usize {
+        self.accepted.as_ref().map_or(0, |accepted| accepted.receipts.len())
+    }
+
+    /// Drops the replies from the receipts, and keeps their IDs. A replica may do this at any time.
+    pub fn drop_replies(&mut self) {
+        if let Some(accepted) = &mut self.accepted
+            && let Ok(receipts) = receipts::without_replies(accepted.receipts.clone())
+        {
+            accepted.receipts = receipts;
+        }
     }
 
     /// Returns the accepted batch if it is not known to be decided. Ignores a batch without writes, unless it is an intent.

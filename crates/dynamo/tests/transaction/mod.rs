@@ -84,6 +84,7 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
             items: vec![],
             previous_batch: None,
             previous_writes: vec![],
+            receipts: Bytes::new(),
             condition: None,
         })
     };
@@ -92,7 +93,7 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
         let mut proposer = Proposer::take_over(lists.clone(), BallotNumber::above(ballot, actor), must_fence);
         let answers = answers.into_iter().enumerate();
         let steps = answers.map(|(member, found)| {
-            let answer = Some(Answer::Promised(found));
+            let answer = Some(Answer::Promised(Option::map(found, Box::new)));
             proposer.on_reply(proposer.round(), MemberIndex(member as u16), answer)
         });
         steps.last().unwrap()

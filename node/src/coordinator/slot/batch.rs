@@ -10,27 +10,27 @@
 //! key, the *commit record*.
 
 use super::copies::WorkingCopies;
+use super::exactly_once::reply_without_executing;
 use super::home::Locks;
 use super::leader::{Leader, Leadership};
 use super::replicas::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
-use super::{Body, unavailable, uncertain};
+use super::run::{ReadFrom, Run};
+use super::{Body, uncertain};
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
 use crate::fault_injection;
-use crate::replica::{Replica, ReplicaError};
+use crate::replica::ReplicaError;
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
-use annulus_redis::store::{
-    Objects, ProgramOutcome, RequestError, Snapshot, WRITTEN_BYTES_MAX, commit_record, read_set_too_large,
-};
+use annulus_redis::store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large};
 use bytes::Bytes;
-use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::{Actor, Change, Object, Payload, Value, WriteContext};
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Change, Object, WriteContext};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
-use dynamo::transaction::{BallotNumber, CommitCondition, Item};
-use std::collections::{BTreeMap, BTreeSet};
+use dynamo::transaction::{BallotNumber, Item};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -65,31 +65,6 @@ pub(super) struct PendingProposal {
     replies: Vec<Reply>,
     /// Whether the client asked for acknowledgements from more replicas than a Paxos decision requires.
     needs_more_than_quorum: bool,
-}
-
-/// Where a leader reads the keys of a batch.
-#[derive(Clone, Copy, PartialEq)]
-enum ReadFrom {
-    /// The local copies. This saves a round trip. Other replicas accept the batch only if their copies match.
-    LocalCopies,
-    Quorum,
-}
-
-/// One in-memory execution of a batch, and its results.
-struct Run {
-    /// The objects that were read, updated with the writes so far.
-    copies: Arc<WorkingCopies>,
-    /// Hashes of the local copies that were read, for other replicas to compare. `None` if the keys were read from a quorum.
-    local_hashes: Option<Vec<(Bytes, u64)>>,
-    written: BTreeSet<Bytes>,
-    /// Issues the timestamps of the writes. It is a copy of the node's clock, stopped before anything was read. `FLUSHDB` hides all
-    /// values with timestamps below its own. If a concurrent flush hides the values that were read, it therefore hides the writes too.
-    clock: Clock,
-    /// The newest timestamp of any written object.
-    newest_timestamp: Option<Hlc>,
-    replies: Vec<Reply>,
-    /// Size of all writes and replies.
-    bytes: usize,
 }
 
 impl Coordinator {
@@ -134,7 +109,7 @@ impl Coordinator {
             }
             run => run?,
         };
-        if run.written.is_empty() {
+        if run.written.is_empty() && run.receipts.is_empty() {
             leader.keep_ballot();
             return Ok(run.replies);
         }
@@ -143,7 +118,7 @@ impl Coordinator {
 
     /// Has the other slots store their intents, and then decides the batch's writes in the home slot. Any error ends the ballot.
     /// That aborts the intents, because they can commit only in this ballot. `flush_version` is the value of
-    /// [`Replica::flush_version`] before the batch read its keys.
+    /// `Replica::flush_version` before the batch read its keys.
     async fn commit(
         &self,
         leader: Leader<'_>,
@@ -153,8 +128,10 @@ impl Coordinator {
         flush_version: u64,
     ) -> Result<Vec<Reply>, BallotError> {
         let (ballot, required_acks) = (leader.ballot(), batch.requests[0].transaction.required_acks);
-        let condition = if locks.is_empty() { None } else { Some(run.write_commit_record(ballot)?) };
-        let Run { copies, local_hashes, written, newest_timestamp, replies, .. } = run;
+        // A batch that stores only receipts has already confirmed its reads, and needs no intents.
+        let has_intents = !locks.is_empty() && !run.written.is_empty();
+        let condition = if has_intents { Some(run.write_commit_record(ballot)?) } else { None };
+        let Run { copies, local_hashes, written, newest_timestamp, replies, receipts, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
         newest_timestamp.into_iter().for_each(|newest| self.parts.replica.observe(newest));
         // The writes may have been computed from keys that a flush has removed meanwhile. `CopiesDiffer` makes the batch run again.
@@ -192,9 +169,8 @@ impl Coordinator {
         // `locks.outcome` is what the leaders of the other slots will be told.
         locks.outcome = Outcome::Unknown;
         // A count of 0 acknowledgements means that a quorum is enough.
-        let decided = leader
-            .decide(home_writes.into_iter().map(to_item).collect(), local_hashes, required_acks.unwrap_or(0))
-            .await;
+        let items = home_writes.into_iter().map(to_item).collect();
+        let decided = leader.decide(items, receipts, local_hashes, required_acks.unwrap_or(0)).await;
         if let Err(BallotError::DiskFull { is_accepted: false, .. }) = decided {
             // No replica has accepted the proposal, so it will never be decided.
             batch.proposed = None;
@@ -254,8 +230,15 @@ impl Coordinator {
         locks.read_bytes = 0;
         run.read(leader, locks, batch.keys().cloned().collect()).await?;
         let started = Instant::now();
+        let needs_more_than_quorum =
+            leader.acks_above_quorum(batch.requests[0].transaction.required_acks).is_some();
         for request in &mut batch.requests {
-            let reply = self.run_one(leader, locks, &mut run, request, batch.deadline).await?;
+            let known =
+                reply_without_executing(request, &leader.receipts(), &run.receipts, needs_more_than_quorum);
+            let reply = match known {
+                Some(reply) => reply,
+                None => self.run_one(leader, locks, &mut run, request, batch.deadline).await?,
+            };
             run.bytes += reply.as_ref().map_or(0, Bytes::len);
             run.replies.push(reply);
             let delays_other_slots =
@@ -300,7 +283,7 @@ impl Coordinator {
             };
             let mut missing = match outcome {
                 ProgramOutcome::Done { reply, writes } => {
-                    return Ok(run.write(writes).map(|()| reply).map_err(Into::into));
+                    return Ok(run.complete(&request.transaction.delivery, reply, writes).map_err(Into::into));
                 }
                 ProgramOutcome::NeedsKeys(_) if Instant::now() >= deadline.max(locks.deadline()) => {
                     let reason = String::from("the script keeps accessing additional keys");
@@ -414,111 +397,12 @@ impl Batch {
 
 impl PendingProposal {
     /// Whether the objects from a quorum read include this proposal's writes. Later writes cannot hide the answer, because they
-    /// never decrease an actor's progress in an object.
+    /// never decrease an actor's progress in an object. A batch without writes counts as undecided: running it again finds any
+    /// receipts that it has stored.
     fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
         let includes = |(key, object): &(Bytes, Object)| {
             self.written.get(key).is_none_or(|progress| object.progress_of(self.ballot.actor) >= *progress)
         };
-        objects.iter().all(includes)
-    }
-}
-
-impl Run {
-    fn new(replica: Arc<Replica>, home: u16, from: ReadFrom) -> Self {
-        let local_hashes = (from == ReadFrom::LocalCopies).then(Vec::new);
-        let (clock, written, replies) = (replica.stopped_clock(), BTreeSet::new(), Vec::new());
-        let copies = Arc::new(WorkingCopies::new(replica, home));
-        Self { copies, local_hashes, written, clock, newest_timestamp: None, replies, bytes: 0 }
-    }
-
-    /// Reads keys in any slots.
-    async fn read(
-        &mut self,
-        leader: &mut Leader<'_>,
-        locks: &mut Locks<'_>,
-        keys: BTreeSet<Bytes>,
-    ) -> Result<(), BallotError> {
-        let (replica, home) = (self.copies.replica.clone(), self.copies.home);
-        replica.announced_flushes().wait(keys.iter()).await;
-        // `locks` may still hold locks from an earlier run of the batch. The commit record is then needed even if all keys are in
-        // the home slot.
-        if locks.is_empty() && keys.iter().all(|key| slot(key) == home) {
-            return self.read_home(leader, keys).await;
-        }
-        let (mut home_keys, other_keys): (BTreeSet<_>, BTreeSet<_>) =
-            keys.into_iter().partition(|key| slot(key) == home);
-        let record = commit_record(home);
-        if !self.copies.objects.lock().contains_key(&record) {
-            replica.prefetch([&record]).await;
-            home_keys.insert(record);
-        }
-        let (home_read, locked) =
-            Box::pin(futures::future::join(self.read_home(leader, home_keys), locks.read(other_keys))).await;
-        let locked = home_read.and(locked.map_err(BallotError::Blocked))?;
-        // Catch up with the clocks of the other slots' leaders, because the batch writes under their actors. An actor's counter in a
-        // new object starts at the write's timestamp. If that timestamp were too old, the actor could reuse a counter from before the
-        // key was deleted and garbage-collected.
-        //
-        // Although the stopped clock advances here, a later `FLUSHDB` still hides the batch's writes, because the replicas that were
-        // read have seen `locked.clock`.
-        replica.observe(locked.clock);
-        self.clock.advance_to(locked.clock.min(replica.now()));
-        self.copies.actors.lock().extend(locked.actors);
-        self.copies.add(locked.objects);
-        Ok(())
-    }
-
-    /// Reads keys in the home slot, from a quorum or locally.
-    async fn read_home(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
-        let objects = match &mut self.local_hashes {
-            None => leader.read(keys).await?,
-            Some(hashes) => {
-                let copies = keys.iter().map(|key| self.copies.read_local(key));
-                let copies = copies.collect::<Result<Vec<_>, _>>()?;
-                hashes.extend(copies.iter().map(|(local, _)| (local.item.key.clone(), local.hash)));
-                copies.into_iter().map(|(local, object)| (local.item.key, object)).collect()
-            }
-        };
-        self.copies.add(objects);
-        Ok(())
-    }
-
-    /// Whether a quorum read returns the same objects as the local reads did.
-    async fn is_confirmed_by_quorum(&self, leader: &mut Leader<'_>) -> Result<bool, BallotError> {
-        let found = leader.read(self.local_hashes.iter().flatten().map(|(key, _)| key.clone()).collect()).await?;
-        let is_same = |(key, object): (Bytes, Object)| {
-            Some(&self.copies.replica.without_flushed(&key, object)) == self.copies.objects.lock().get(&key)
-        };
-        Ok(found.into_iter().all(is_same))
-    }
-
-    /// Adds a write of the home slot's commit record. Returns the condition under which the intents take effect. The condition holds
-    /// once this write is decided.
-    fn write_commit_record(&mut self, ballot: BallotNumber) -> Result<CommitCondition, RequestError> {
-        let (home, key) = (self.copies.home, commit_record(self.copies.home));
-        let before = self.copies.get(&key).ok_or_else(|| unavailable("the commit record was not read"))?;
-        // A wall time of 0 keeps the clock stopped.
-        let wall_ms = 0;
-        let timestamp = self.clock.next_after(wall_ms, before.max_timestamp().unwrap_or_default());
-        let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
-        let record = before.overwrite(ballot.actor, value);
-        let counter = record.counter_of(ballot.actor);
-        self.write(vec![(key, record)])?;
-        Ok(CommitCondition { home, ballot, counter })
-    }
-
-    /// Records a transaction's writes. Fails, and records nothing, if they are too large.
-    fn write(&mut self, writes: Vec<(Bytes, Object)>) -> Result<(), RequestError> {
-        let bytes: usize = writes.iter().map(|(key, object)| key.len() + object.encoded_len()).sum();
-        if bytes > WRITTEN_BYTES_MAX {
-            let reason = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
-            return Err(RequestError::Invalid(reason));
-        }
-        self.bytes += bytes;
-        self.newest_timestamp =
-            writes.iter().filter_map(|(_, object)| object.max_timestamp()).max().max(self.newest_timestamp);
-        self.written.extend(writes.iter().map(|(key, _)| key.clone()));
-        self.copies.objects.lock().extend(writes);
-        Ok(())
+        !self.written.is_empty() && objects.iter().all(includes)
     }
 }

@@ -13,7 +13,7 @@ use crate::coordinator::attempt::Blocked;
 use crate::coordinator::forward::error_from_failure;
 use crate::coordinator::get::{decode_error, decode_object};
 use crate::fault_injection;
-use crate::peers::PeerError;
+use crate::peers::{Caller, PeerError};
 use annulus_proto::v1::attempt::{Confirm, Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::{Refusal, slot::Found};
 use annulus_proto::v1::{Attempt, AttemptReply, KeyObject, reply, request::Operation};
@@ -280,7 +280,7 @@ impl<'a> Locks<'a> {
     /// retries, because a repeated request could reacquire locks that were lost in between.
     async fn call(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
         if self.coordinator.is_me(member) {
-            return self.coordinator.participate(self.build_request(step)).await.ok();
+            return self.coordinator.participate(self.build_request(step), &Caller::default()).await.ok();
         }
         let peer = self.coordinator.parts.peers.by_index(member)?;
         match peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Attempt(self.build_request(step))).await {
@@ -292,7 +292,7 @@ impl<'a> Locks<'a> {
     /// Sends a request without waiting for the reply, and resends it once if the connection breaks.
     fn send(&self, member: MemberIndex, step: Step) {
         if self.coordinator.is_me(member) {
-            return drop(self.coordinator.participate(self.build_request(step)));
+            return drop(self.coordinator.participate(self.build_request(step), &Caller::default()));
         }
         let Some(peer) = self.coordinator.parts.peers.by_index(member) else { return };
         // This guard makes a shutdown of this node wait for the reply.

@@ -10,10 +10,12 @@
 //! `placement.installed` is the ring that the leader uses, and `me` is this node's index in it. Each `fault_injection` check guards a
 //! deliberate bug, which tests enable to prove that they detect it.
 
+use super::exactly_once::retention;
 use super::replicas::SlotPlacement;
 use super::unavailable;
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::BallotError;
+use crate::coordinator::get::decode_error;
 use crate::coordinator::replicate::Replication;
 use crate::fault_injection;
 use crate::peers::Peer;
@@ -21,9 +23,12 @@ use crate::replica::ReplicaError;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::ring::DATA_LEVEL_1;
-use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Item, Message, Proposer, Step};
+use dynamo::transaction::{
+    BallotNumber, BatchId, CommitCondition, Item, Message, NewBatch, Proposer, Receipts, Step, TransactionId,
+};
 use futures::FutureExt;
-use std::collections::BTreeSet;
+use parking_lot::MutexGuard;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -127,7 +132,9 @@ impl<'a> Leader<'a> {
             && promised <= proposer.ballot()
             && fence.is_none_or(|fence| proposer.has_fenced(fence))
         {
-            return Ok((Self { coordinator, placement, leadership, proposer }, None));
+            let leader = Self { coordinator, placement, leadership, proposer };
+            leader.expire_receipts();
+            return Ok((leader, None));
         }
         leadership.failed_commits = failed_commits;
         let highest = leadership.highest.max(promised).max(fence.unwrap_or_default());
@@ -136,6 +143,7 @@ impl<'a> Leader<'a> {
         let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, must_fence));
         let mut leader = Self { coordinator, placement, leadership, proposer };
         let mut step = leader.run_proposer().await?;
+        leader.adopt_receipts()?;
         if let Step::InDoubt(condition) = step {
             let Some(is_committed) = coordinator.known_outcome(condition).await else {
                 return Ok((leader, Some(condition)));
@@ -155,6 +163,27 @@ impl<'a> Leader<'a> {
             _ => return Err(unexpected_step()),
         }
         Ok((leader, None))
+    }
+
+    /// Replaces this node's copy of the slot's receipts with those that the takeover has found.
+    fn adopt_receipts(&mut self) -> Result<(), BallotError> {
+        let mut found = self.proposer.take_found_receipts();
+        if fault_injection::is_enabled("receipts-lost-in-takeover") {
+            found.clear();
+        }
+        self.receipts().take_over(found, self.coordinator.parts.slots.now_ms()).map_err(decode_error)?;
+        self.expire_receipts();
+        Ok(())
+    }
+
+    fn expire_receipts(&self) {
+        let parts = &self.coordinator.parts;
+        self.receipts().expire(parts.slots.now_ms(), retention(&parts.limits));
+    }
+
+    /// Returns the receipts of the transactions that this ballot and earlier ones have executed.
+    pub(super) fn receipts(&self) -> MutexGuard<'a, Receipts> {
+        self.coordinator.slot(self.placement.slot).receipts.lock()
     }
 
     /// Keeps the ballot for the next batch.
@@ -215,20 +244,21 @@ impl<'a> Leader<'a> {
         self.run_proposer().await.map(drop)
     }
 
-    /// Proposes a batch with the writes `items`, and applies it once a quorum has accepted it.
+    /// Proposes a batch with the writes `items` and with receipts for `replies`, and applies it once a quorum has accepted it.
     ///
     /// If the batch was computed from local copies, `local_hashes` has the hash of each copy. Replicas check that their copies match.
     /// `required_acks` is the number of replicas that must accept the batch, or 0 if a quorum is enough.
     pub(super) async fn decide(
         mut self,
         items: Vec<Item>,
+        replies: BTreeMap<TransactionId, Bytes>,
         local_hashes: Option<Vec<(Bytes, u64)>>,
         required_acks: usize,
     ) -> Result<(), BallotError> {
-        let previous_writes = self.previous_writes(&items).await?;
+        let batch = self.new_batch(items, replies).await?;
         match local_hashes.zip(self.placement.installed.me) {
-            Some((keys, me)) => self.proposer.propose_from_local(me, keys, items, previous_writes),
-            None => self.proposer.propose(items, previous_writes, required_acks),
+            Some((keys, me)) => self.proposer.propose_from_local(me, keys, batch),
+            None => self.proposer.propose(batch, required_acks),
         };
         let step = self.run_proposer().await?;
         self.finish(step).await
@@ -242,8 +272,8 @@ impl<'a> Leader<'a> {
         condition: CommitCondition,
         required_acks: usize,
     ) -> Result<Prepared, BallotError> {
-        let previous_writes = self.previous_writes(&items).await?;
-        self.proposer.prepare(items, previous_writes, required_acks, condition);
+        let batch = self.new_batch(items, BTreeMap::new()).await?;
+        self.proposer.prepare(batch, required_acks, condition);
         let Step::Prepared(intent) = self.run_proposer().await? else { return Err(unexpected_step()) };
         let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
         // The transaction may commit from now on. Reads under a lease wait only for intents that this node has stored, so drop the
@@ -270,11 +300,24 @@ impl<'a> Leader<'a> {
     /// Applies a batch that has just been decided, and keeps the ballot.
     async fn finish(self, step: Step) -> Result<(), BallotError> {
         let Step::Decided(batch, items) = step else { return Err(unexpected_step()) };
+        self.receipts().mark_decided();
         // End the ballot if applying fails, because the local copies are then not a valid base for another batch.
         if self.apply(batch, items).await.is_ok() {
             self.keep_ballot();
         }
         Ok(())
+    }
+
+    /// Returns the content of the next proposal. The ballot must end unless it is decided, because the new receipts would be false.
+    async fn new_batch(
+        &self,
+        items: Vec<Item>,
+        replies: BTreeMap<TransactionId, Bytes>,
+    ) -> Result<NewBatch, BallotError> {
+        let previous_writes = self.previous_writes(&items).await?;
+        let (mut receipts, now_ms) = (self.receipts(), self.coordinator.parts.slots.now_ms());
+        replies.into_iter().for_each(|(id, reply)| receipts.add(id, &reply, now_ms));
+        Ok(NewBatch { items, previous_writes, receipts: receipts.propose(now_ms) })
     }
 
     /// Returns the current objects of the keys that the previous batch wrote. The next proposal carries them, for replicas that have

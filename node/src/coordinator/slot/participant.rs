@@ -4,8 +4,9 @@
 //! that it leads, and then *prepares* them: a quorum accepts each slot's writes as an *intent*, which takes effect only if the attempt
 //! commits. Each intent names its attempt with a `CommitCondition`. The home node requests each *step*, such as `Lock` or `Prepare`.
 //!
-//! One task serves each attempt and owns its locks. The task exits when the outcome arrives, on the first failure, or when the
-//! home node is down. A timeout never decides an outcome: a leftover intent is resolved by asking the home slot (`outcome.rs`).
+//! One task serves each attempt and owns its locks. The task exits when the outcome arrives, on the first failure, when the
+//! stream that requested the locks closes, or when the home node is down. A timeout never decides an outcome: a leftover intent is
+//! resolved by asking the home slot (`outcome.rs`).
 
 use super::leader::{Leader, Prepared};
 use super::lock::{Age, SlotGuard};
@@ -15,6 +16,7 @@ use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
 use crate::coordinator::forward::failure_code;
 use crate::coordinator::get::encode_object;
 use crate::fault_injection;
+use crate::peers::Caller;
 use crate::replica::NodeId;
 use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
@@ -48,7 +50,7 @@ pub(super) struct Participants(Mutex<HashMap<u64, Inbox>>);
 struct Inbox {
     /// Has capacity for two steps: the current one, and `End`. `End` carries the outcome, and may arrive at any time.
     requests: mpsc::Sender<Request>,
-    /// Interrupts the wait for a lock when the outcome arrives.
+    /// Cancelled when the outcome arrives, or when the stream closes and may have lost the outcome. Interrupts the wait for a lock.
     ended: CancellationToken,
 }
 
@@ -79,7 +81,11 @@ struct HeldSlot<'a> {
 impl Coordinator {
     /// Passes one step of an attempt to its participant task, which the first `Lock` step starts. Returns a channel for the reply.
     /// If there is no such task, the attempt holds no locks here, and the channel closes without a reply.
-    pub(in crate::coordinator) fn participate(&self, attempt: Attempt) -> oneshot::Receiver<AttemptReply> {
+    pub(in crate::coordinator) fn participate(
+        &self,
+        attempt: Attempt,
+        caller: &Caller,
+    ) -> oneshot::Receiver<AttemptReply> {
         let (Attempt { id, now, step }, (reply_tx, reply)) = (attempt, oneshot::channel());
         let Some(step) = step else { return reply };
         // Advance the hybrid logical clock past the home node's time.
@@ -90,17 +96,20 @@ impl Coordinator {
             && (lock.is_first
                 || (fault_injection::is_enabled("lost-lock-reacquired") && !participants.contains_key(&id)))
             && participants.len() < ATTEMPTS_MAX
+            && !caller.has_given_up()
         {
-            let ((requests, inbox), ended) = (mpsc::channel(2), CancellationToken::new());
+            let ((requests, inbox), ended) = (mpsc::channel(2), caller.child_token());
             let age = Age { since_ms: lock.since_ms, home: u16::try_from(lock.home).unwrap_or_default() };
             tokio::spawn(self.clone().serve_attempt(id, lock.home_node, age, inbox, ended.clone()));
             participants.insert(id, Inbox { requests, ended });
         }
         if let Some(inbox) = participants.get(&id) {
-            if matches!(step, Step::End(_)) {
+            let is_end = matches!(step, Step::End(_));
+            let _ = inbox.requests.try_send((step, reply_tx));
+            // Cancel only now, so that the task finds the outcome when it wakes.
+            if is_end {
                 inbox.ended.cancel();
             }
-            let _ = inbox.requests.try_send((step, reply_tx));
         }
         reply
     }
@@ -117,7 +126,7 @@ impl Coordinator {
         let grace_period_guard = self.parts.replica.grace_period_guard();
         let (slots, in_doubt) = (BTreeMap::new(), Vec::new());
         let mut participant = Participant { coordinator: &self, age, ended, slots, condition: None, in_doubt };
-        while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node).await {
+        while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node, &participant.ended).await {
             let is_end = matches!(step, Step::End(_));
             let reply = participant.execute(step).await.unwrap_or_else(refusal_reply);
             let is_finished = is_end || reply.refusal.is_some();
@@ -141,10 +150,15 @@ impl Coordinator {
         }
     }
 
-    /// Waits for the next request of an attempt. Returns `None` if the home node is down, if this node is shutting down, or after
-    /// the request timeout.
-    async fn next_request(&self, requests: &mut mpsc::Receiver<Request>, home_node: NodeId) -> Option<Request> {
-        let peers = &self.parts.peers;
+    /// Waits for the next request of an attempt. Returns `None` if the attempt's stream has closed, if the home node is down, if this
+    /// node is shutting down, or after the request timeout.
+    async fn next_request(
+        &self,
+        requests: &mut mpsc::Receiver<Request>,
+        home_node: NodeId,
+        ended: &CancellationToken,
+    ) -> Option<Request> {
+        let (peers, may_give_up) = (&self.parts.peers, !fault_injection::is_enabled("lock-outlives-home-node"));
         let home_node_down = async {
             loop {
                 sleep(CHECK_INTERVAL).await;
@@ -161,7 +175,8 @@ impl Coordinator {
         tokio::select! {
             biased;
             request = requests.recv() => request,
-            _ = timeout(self.parts.limits.request_timeout, home_node_down), if !fault_injection::is_enabled("lock-outlives-home-node") => None,
+            () = ended.cancelled(), if may_give_up => requests.try_recv().ok(),
+            _ = timeout(self.parts.limits.request_timeout, home_node_down), if may_give_up => None,
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::fault_injection;
 use annulus_redis::store::read_set_too_large;
 use bytes::Bytes;
 use dynamo::token::slot;
+use dynamo::transaction::Receipts;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::pin::pin;
@@ -34,6 +35,8 @@ pub(super) struct Slot {
     queue: Mutex<Queue>,
     /// Held while a batch of this slot executes, or while a batch of another slot uses this slot.
     pub(super) lock: SlotLock,
+    /// The slot's receipts, which are valid only during a ballot. Acknowledgements remove receipts without waiting for `lock`.
+    pub(super) receipts: Mutex<Receipts>,
 }
 
 #[derive(Default)]

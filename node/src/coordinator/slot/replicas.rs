@@ -125,7 +125,9 @@ impl Coordinator {
                     Step::Waiting => {}
                     // A `DiskFull` error must say whether any replica has accepted the batch, so wait for the remaining responses.
                     Step::Failed { .. } if disk_full.is_some() && !answers.is_empty() => {}
-                    Step::AcceptLocally(me, message) => answers.push(self.send_to_replica(placement, me, message)),
+                    Step::AcceptLocally(me, message) => {
+                        answers.push(self.send_to_replica(placement, me, *message))
+                    }
                     step => break step,
                 }
             };

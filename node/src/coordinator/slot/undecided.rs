@@ -5,6 +5,7 @@
 //! A slot has one preference list, and a second one while it moves to other nodes. The slot's *placement epoch* is the version of
 //! the ring in which these lists last changed.
 
+use super::exactly_once::reply_retention;
 use super::leader::Leader;
 use super::{back_off, preference_list};
 use crate::coordinator::attempt::{AttemptError, BallotError};
@@ -77,7 +78,7 @@ impl Coordinator {
 }
 
 /// Decides batches that remain undecided on this node for longer than a healthy leader takes. The leader may have crashed, or its
-/// decision may not have reached this node.
+/// decision may not have reached this node. Also drops the stored replies of slots that have become idle.
 pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
     // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that found them unchanged.
     let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
@@ -104,5 +105,6 @@ pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
         }
         coordinator.recover_slots(overdue).await;
         previous = current;
+        coordinator.parts.replica.drop_stored_replies(reply_retention(&coordinator.parts.limits)).await;
     }
 }

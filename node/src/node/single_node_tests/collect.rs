@@ -98,6 +98,7 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
             items: Vec::new(),
             previous_batch: None,
             previous_writes: Vec::new(),
+            receipts: Bytes::new(),
             condition: Some(CommitCondition { home, ballot: BallotNumber { counter: 1, actor }, counter }),
         };
         node.parts.replica.handle_message(intent_slot, Message::Accept(intent), node.view.epoch()).await.unwrap();

@@ -8,7 +8,9 @@
 
 use super::{TIMEOUT, TestNode, is_stored, object};
 use crate::net::{BoxedIo, Connector};
-use annulus_proto::v1::{Failure, Found, Frame, Hello, Reply, Request, Stored, found, reply, request::Operation};
+use annulus_proto::v1::{
+    Failure, Found, Frame, Hello, Reply, Request, StaleEpoch, Stored, found, reply, request::Operation,
+};
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Mailbox, Subscription};
 use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
@@ -189,6 +191,20 @@ async fn write_is_in_flight_until_the_last_replica_has_responded() {
     let written = node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default());
     timeout(TIMEOUT, written).await.unwrap().unwrap();
     assert_waits_for_last_response(&node, &response_permits).await;
+}
+
+/// Peer 3 reports a newer ring, which never arrives.
+#[tokio::test]
+async fn write_does_not_stay_in_flight_while_a_newer_ring_is_missing() {
+    let responder = |request: Request, peer| {
+        let stale = reply::Result::StaleEpoch(StaleEpoch { epoch: u64::MAX });
+        let response = if peer == 3 { stale } else { default_response(&request, peer) };
+        Box::pin(async { response }) as BoxFuture<'static, _>
+    };
+    let node = with_responder(Arc::new(responder)).await;
+    let write = Write { payload: Payload::Tombstone, expires_at_ms: None, causality: Causality::Overwrite };
+    node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default()).await.unwrap();
+    timeout(Duration::from_secs(30), node.parts.replica.grace_period().wait_for_in_flight()).await.unwrap();
 }
 
 /// A node announces two subscriptions, one after the other. A peer that receives the announcements in reverse order must still

@@ -20,7 +20,7 @@ use super::{Identity, NodeParts, Resources, assemble};
 use crate::config::Limits;
 use crate::dispatcher::Dispatcher;
 use crate::net::Connector;
-use crate::peers::{Handled, RequestHandler};
+use crate::peers::{Caller, Handled, RequestHandler};
 use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange};
 use annulus_proto::v1::{PaxosMessage, Read, Request, SignedRing, found, read, reply, request::Operation};
 use bytes::Bytes;
@@ -230,7 +230,7 @@ impl TestNode {
     fn send(&self, request: Request) -> impl Future<Output = reply::Result> + Unpin + use<> {
         let dispatcher = self.dispatcher.clone();
         Box::pin(async move {
-            match dispatcher.clone().handle(request).await {
+            match dispatcher.clone().handle(request, Caller::default()).await {
                 Handled::Done(result) => result,
                 Handled::Storing(submitted, response) => dispatcher.reply_to_write(submitted.await, response),
             }
@@ -256,6 +256,7 @@ impl TestNode {
             items: keys.iter().map(item).collect(),
             previous_batch: None,
             previous_writes: Vec::new(),
+            receipts: Bytes::new(),
             condition: None,
         };
         assert!(is_stored(&self.request(paxos_request(keys[0], &Message::Accept(proposal))).await));

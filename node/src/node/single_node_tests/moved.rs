@@ -51,7 +51,7 @@ impl MockPeers {
             operation => panic!("{operation:?}"),
         };
         let response = match message {
-            Message::Prepare(_) => Answer::Promised(self.accepted.lock().clone()),
+            Message::Prepare(_) => Answer::Promised(self.accepted.lock().clone().map(Box::new)),
             Message::Read { keys, .. } => {
                 let accepted = self.accepted.lock();
                 let items = accepted.iter().flat_map(|accepted| &accepted.items);

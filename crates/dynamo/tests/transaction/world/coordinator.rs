@@ -10,7 +10,7 @@ use crate::transaction::check::{KEYS, Reads, Transaction};
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::preference::MemberIndex;
-use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, Proposer, ReplicaLists, Step};
+use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, NewBatch, Proposer, ReplicaLists, Step};
 
 impl World {
     /// Queues a random transaction, either at the slot's first replica or at `node`.
@@ -150,7 +150,7 @@ impl World {
             }
             Step::Waiting | Step::Failed { .. } => {}
             Step::Send => self.send_requests(node),
-            Step::AcceptLocally(me, message) => self.send(node, me, message),
+            Step::AcceptLocally(me, message) => self.send(node, me, *message),
             Step::Preempted(promised) => {
                 coordinator.highest = coordinator.highest.max(promised);
                 self.end_ballot(node);
@@ -201,7 +201,8 @@ impl World {
             proposer.previous_keys().iter().map(|key| item(key_index(key), &state.data[key_index(key)])).collect();
         // 0 means that a quorum is enough.
         let required_acks = 0;
-        let id = proposer.propose(written.clone(), previous_writes, required_acks);
+        let batch = NewBatch { items: written.clone(), previous_writes, ..NewBatch::default() };
+        let id = proposer.propose(batch, required_acks);
         self.check.proposed.insert(id, (transaction, reads.clone()));
         state.coordinator.activity = Activity::Proposing(Proposed { actor, written, reads });
         self.send_requests(node);
@@ -221,7 +222,8 @@ impl World {
         let written = replica::written(&transaction, &objects, actor);
         let previous_writes =
             proposer.previous_keys().iter().map(|key| item(key_index(key), &state.data[key_index(key)])).collect();
-        let id = proposer.propose_from_local(MemberIndex(node), hashes, written.clone(), previous_writes);
+        let batch = NewBatch { items: written.clone(), previous_writes, ..NewBatch::default() };
+        let id = proposer.propose_from_local(MemberIndex(node), hashes, batch);
         let reads: Reads = objects.iter().map(|(key, object)| (key_index(key), write_ids(object))).collect();
         let votes_first = self.bug == Some(Bug::OwnVoteFirst);
         let own_vote = votes_first.then(|| proposer.messages().into_iter().next()).flatten();

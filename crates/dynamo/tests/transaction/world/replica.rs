@@ -41,7 +41,7 @@ impl Node {
                 }
                 let load_object =
                     |key: &Bytes| Ok::<_, ()>(item(key_index(key), &self.data[key_index(key)]).object);
-                Answer::Promised(self.record.last_accepted(load_object).unwrap())
+                Answer::Promised(self.record.last_accepted(load_object).unwrap().map(Box::new))
             }
             Message::Read { ballot, decided, keys } => {
                 if let Err(promised) = self.record.check_promise(ballot) {

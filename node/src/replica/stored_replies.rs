@@ -1,0 +1,31 @@
+//! Drops the replies that are stored in the transaction records of idle hash slots.
+//!
+//! A batch stores the replies of forwarded transactions (`dynamo::transaction::Receipts`), and a later batch of the slot removes them.
+//! If no batch follows, large replies would occupy the disk indefinitely. Each replica therefore drops them on its own.
+
+use super::Replica;
+use crate::storage::Purpose;
+use dynamo::transaction::Record;
+use std::time::Duration;
+
+impl Replica {
+    /// Drops the large replies in the records that have not changed for `idle_time`.
+    pub async fn drop_stored_replies(&self, idle_time: Duration) {
+        let large = &self.records.large_receipts;
+        let idle: Vec<_> = large.lock().extract_if(.., |_, changed| changed.elapsed() >= idle_time).collect();
+        for (slot, changed) in idle {
+            self.prefetch_record(slot).await;
+            let drop_replies = |record: &mut Record| {
+                // If the slot is listed again, a new batch has arrived meanwhile.
+                if !large.lock().contains_key(&slot) {
+                    record.drop_replies();
+                }
+                Ok((Vec::new(), ()))
+            };
+            let (any_epoch, batch_bytes) = (None, 0);
+            if self.update_record(slot, any_epoch, (Purpose::NewData, batch_bytes), drop_replies).await.is_err() {
+                large.lock().entry(slot).or_insert(changed);
+            }
+        }
+    }
+}
