@@ -263,3 +263,14 @@ COMMIT
 		t.Errorf("got\n%s", got)
 	}
 }
+
+func TestExactCountNeedsEachNumberOnce(t *testing.T) {
+	if !isExactCount(3, []int64{2, 3, 1}) {
+		t.Error("replies in another order were rejected")
+	}
+	for name, replies := range map[string][]int64{"an unacknowledged": {1, 2}, "a repeated": {1, 3}, "a lost": {1, 2, 2, 3}} {
+		if isExactCount(3, replies) {
+			t.Errorf("%s increment was not noticed", name)
+		}
+	}
+}

@@ -50,9 +50,12 @@ func parseFlags(arguments []string) (options, error) {
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
 	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")
-	scenarioNames := flags.String("scenarios", "redis,weak,annulus", "scenarios to run")
+	scenarioNames := flags.String("scenarios", "redis,weak,annulus,failover", "scenarios to run")
 	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair,append,bank", "workloads of the scenario annulus")
-	faultNames := flags.String("faults", "pause,kill,partition,scale", "faults of the scenario annulus")
+	faultNames := flags.String("faults", "pause,long-pause,kill,restart,partition,scale", "faults of the scenarios annulus and failover")
+	failovers := flags.Int("failovers", 1, "number of times that the scenario failover injects each kind of fault")
+	failoverNodes := flags.Int("failover-nodes", 3, "number of nodes in the scenario failover")
+	stallMax := flags.Duration("stall-max", 0, "fail the scenario failover if a request takes longer than this; for a quiet machine")
 	anomalyNames := flags.String("tolerate", "torn-mget", "anomalies that are counted, but do not fail the run; may be empty")
 	_ = flags.Parse(arguments) // It exits after an error.
 
@@ -61,6 +64,7 @@ func parseFlags(arguments []string) (options, error) {
 	faults, faultError := choose(*faultNames, requiredFaults, func(f fault) string { return string(f) })
 	// A torn MGET returns the values of different MSETs, which is allowed while one of the MSETs is unacknowledged.
 	tolerated, anomalyError := choose(*anomalyNames, []anomaly{tornMGET}, func(a anomaly) string { return string(a) })
+	nodeFaults := slices.DeleteFunc([]fault{kill, pause, longPause, restart}, func(f fault) bool { return !slices.Contains(faults, f) })
 	strict, lenient := checker{timeout: checkTimeout}, checker{tolerated, checkTimeout}
 	scenarios, scenarioError := choose(*scenarioNames, []scenario{
 		// A control: a single Redis server must pass, with no anomaly tolerated.
@@ -70,15 +74,20 @@ func parseFlags(arguments []string) (options, error) {
 		},
 		// A control: with r = w = 1, the checker must find a violation in the first workload, "register".
 		{
-			name: "weak", system: &ring{program: *node}, workloads: workloads[:1], faults: []fault{partition},
+			name: "weak", system: &ring{program: *node, nodes: ringSize}, workloads: workloads[:1], faults: []fault{partition},
 			duration: 2 * time.Minute, rate: 200, checker: lenient, consistency: "1 1 STRICT", expectsViolation: true,
 		},
 		// The actual test.
 		{
-			name: "annulus", system: &ring{program: *node}, workloads: chosenWorkloads, faults: faults,
+			name: "annulus", system: &ring{program: *node, nodes: ringSize}, workloads: chosenWorkloads, faults: faults,
 			duration: time.Duration(*minutes * float64(time.Minute)), rate: *rate, checker: lenient, consistency: *consistency,
 		},
+		{
+			name: "failover", system: &ring{program: *node, nodes: *failoverNodes},
+			faults: slices.Repeat(nodeFaults, max(*failovers, 1)), failover: &failover{stallMax: *stallMax},
+		},
 	}, func(s scenario) string { return s.name })
+	scenarios = slices.DeleteFunc(scenarios, func(s scenario) bool { return len(s.faults) == 0 })
 	err := errors.Join(workloadError, faultError, anomalyError, scenarioError)
 	switch {
 	case err != nil:
@@ -86,6 +95,8 @@ func parseFlags(arguments []string) (options, error) {
 		err = fmt.Errorf("unexpected argument %q", flags.Arg(0))
 	case len(scenarios) == 0 || len(chosenWorkloads) == 0 || len(faults) == 0:
 		err = errors.New("a run needs at least one scenario, one workload and one fault")
+	case *failoverNodes < 3:
+		err = errors.New("-failover-nodes must be at least 3")
 	case !(1 <= *rate && *rate <= 100_000):
 		err = errors.New("-rate must be between 1 and 100000")
 	}

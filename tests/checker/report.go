@@ -170,6 +170,9 @@ func (r *report) total(finding string) int {
 }
 
 func (r *report) print(s scenario) {
+	if len(s.workloads) == 0 {
+		return
+	}
 	// tornMGET is the anomaly in which an MGET sees only part of an MSET.
 	const row = "%-9v %7v %8v %8v %8v %8v %10v %13v %10v\n"
 	fmt.Printf(row, "workload", "keys", "reads", "writes", "unknown", "refused", tornMGET, inconclusive, violation)

@@ -16,6 +16,7 @@ const (
 	// requests, so a fault that starts soon afterwards hits requests in flight.
 	faultDelayMax    = 15 * time.Millisecond
 	progressInterval = time.Minute
+	timeFormat       = "2006-01-02T15:04:05.000000Z"
 )
 
 // scenario is one test run: the servers under test (system), the clients' workloads, and the faults to inject.
@@ -33,6 +34,8 @@ type scenario struct {
 	checker     checker
 	// expectsViolation marks a negative control, which tests the checker: it stops and passes at the first linearizability violation.
 	expectsViolation bool
+	// failover, if set, replaces the workloads.
+	failover *failover
 }
 
 func (s scenario) client(node int) *client {
@@ -69,6 +72,9 @@ func (s scenario) runLoadAndFaults(ctx context.Context, r *report) error {
 	if err := s.system.awaitHealthy(ctx); err != nil {
 		return err
 	}
+	if s.failover != nil {
+		return s.failover.run(ctx, s, r)
+	}
 	first := s.client(0)
 	if err := first.connect(); err != nil {
 		return fmt.Errorf("connecting to node-0: %w", err)
@@ -77,7 +83,7 @@ func (s scenario) runLoadAndFaults(ctx context.Context, r *report) error {
 	loadContext, stopLoad := context.WithCancel(ctx)
 	defer stopLoad()
 	l := startLoad(loadContext, s, r)
-	fmt.Println("time 0 is", l.start.UTC().Format("2006-01-02T15:04:05.000000Z"))
+	fmt.Println("time 0 is", l.start.UTC().Format(timeFormat))
 	err := s.injectFaults(ctx, l, r)
 	stopLoad()
 	l.clients.Wait()
@@ -102,7 +108,7 @@ func (s scenario) injectFaults(ctx context.Context, l *load, r *report) error {
 			return ctx.Err()
 		}
 		start := l.now()
-		description, err := inject(ctx, f, s.system, l.now)
+		description, err := inject(ctx, f, s.system, rand.IntN(s.system.size()), l.now)
 		r.addFault(f, event{description, start, l.now()})
 		if err != nil {
 			return err

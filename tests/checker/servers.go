@@ -77,7 +77,7 @@ func (r *redisServer) awaitHealthy(ctx context.Context) error {
 	return await(ctx, "redis-server", func() bool { return c.connect() == nil })
 }
 
-// ringSize is the initial number of nodes.
+// ringSize is the initial number of nodes in the scenarios that check histories.
 const ringSize = 5
 
 // ring is `annulus-node dev` with default settings. Its process, the supervisor, starts the nodes and scales the ring.
@@ -106,7 +106,7 @@ func (r *ring) start(directory string) error {
 	if err := execute(noStdin, "cp", "--", r.program, program); err != nil {
 		return err
 	}
-	r.program, r.directory, r.nodes = program, directory, ringSize
+	r.program, r.directory = program, directory
 	return r.spawn(filepath.Join(directory, "supervisor.log"), r.program,
 		"dev", "--nodes", strconv.Itoa(r.nodes), "--resp-port", strconv.Itoa(respPort), "--dir", directory)
 }
