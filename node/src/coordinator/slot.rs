@@ -187,6 +187,14 @@ impl Coordinator {
         leader.copied().ok_or_else(|| unreachable_error(&installed, replicas))
     }
 
+    /// Returns the node to which this node sends its own transactions: the slot's leader, unless that is this node and
+    /// [its disk is full](Coordinator::leader_while_disk_full).
+    fn acting_leader_of(&self, installed: &InstalledRing, slot: u16) -> Result<MemberIndex, RequestError> {
+        let leader = self.leader_of(slot)?;
+        let substitute = || self.leader_while_disk_full(installed, slot);
+        Ok(if installed.me == Some(leader) { substitute().unwrap_or(leader) } else { leader })
+    }
+
     /// Executes a transaction on the leader of its home slot, which is the slot of the first key.
     pub(super) async fn run_transaction(
         &self,
@@ -210,13 +218,13 @@ impl Coordinator {
         repeatable: Option<&Timestamps>,
     ) -> Result<Bytes, AttemptError> {
         let installed = self.installed()?;
-        let leader = self.leader_of(slot(&keys[0]))?;
+        let leader = self.acting_leader_of(&installed, slot(&keys[0]))?;
         if installed.me == Some(leader) {
             let mut transaction = transaction.clone();
             if let Some(timestamps) = repeatable {
                 transaction.timestamp_mode = timestamps.start_attempt(&self.parts.replica, &self.parts.limits);
             }
-            let outcome = self.transact_as_leader(&installed, keys.to_vec(), transaction).await;
+            let outcome = self.transact_locally(keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
                 // This attempt has definitely succeeded or failed, so record that it cannot take effect later.
                 repeatable.inspect(|timestamps| timestamps.record_attempt_ended());
@@ -287,7 +295,7 @@ impl Coordinator {
         replicas.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
 
-    /// Executes a transaction as the leader of its home slot, or forwards it
+    /// Executes another node's transaction as the leader of its home slot, or forwards it
     /// [if the disk is full](Coordinator::leader_while_disk_full).
     pub(super) async fn transact_as_leader(
         &self,
@@ -296,6 +304,10 @@ impl Coordinator {
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
         if let Some(next) = self.leader_while_disk_full(installed, slot(&keys[0])) {
+            // The next leader sees only this node as the sender.
+            if transaction.delivery.caller.has_given_up() {
+                return Err(AttemptError::Retry);
+            }
             return self.forward_transaction(installed, next, &keys, &transaction, NOT_REPEATABLE).await;
         }
         self.transact_locally(keys, transaction).await

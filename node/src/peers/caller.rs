@@ -4,8 +4,8 @@
 //! clients. Such a request must not execute, because it could undo a later write. The node notices this in three ways: the stream has
 //! closed, this node has been silent for so long that the sender must have closed it, or the request's deadline has passed.
 //!
-//! None of this uses wall clocks. Every frame has a reading of its sender's monotonic clock. From the readings in the replies, the
-//! requesting node computes a lower bound on the other node's clock, and sends that with its requests.
+//! None of this uses wall clocks. Replies and heartbeats have a reading of the responding node's monotonic clock. From these, the
+//! requesting node computes a lower bound on that clock, and sends it with its requests.
 
 use super::health::SILENCE_MAX;
 use annulus_proto::v1::Frame;
@@ -54,12 +54,13 @@ impl PeerClock {
         }
     }
 
-    /// Adds this node's reading to a frame of requests, and a reading that the peer's clock has certainly reached.
-    pub(super) fn stamp(&self, frame: &mut Frame, own: Clock) {
-        let now = Instant::now();
+    /// Adds the moment from which this node counts the peer's silence to a frame of requests: as this node's reading, and as a reading
+    /// that the peer's clock had certainly reached. `outstanding_since` is the time since which replies have been outstanding.
+    pub(super) fn stamp(&self, frame: &mut Frame, own: Clock, outstanding_since: Option<Instant>) {
         if let Some((reading, arrived)) = *self.0.lock() {
-            frame.clock_us = own.reading_at(now);
-            frame.receiver_clock_us = reading.saturating_add(microseconds(on_slower_clock(now - arrived)));
+            let since = outstanding_since.unwrap_or_else(Instant::now).max(arrived);
+            frame.clock_us = own.reading_at(since);
+            frame.receiver_clock_us = reading.saturating_add(microseconds(on_slower_clock(since - arrived)));
         }
     }
 }
@@ -77,7 +78,7 @@ pub(super) struct Inbound {
 #[derive(Debug)]
 struct Silence {
     last_sent: Instant,
-    /// The last period that lasted `SILENCE_MAX` or longer, and has ended.
+    /// The last period that [was too long](is_too_long), and has ended.
     last_long: Range<Instant>,
 }
 
@@ -91,7 +92,7 @@ impl Inbound {
     pub(super) fn record_sent(&self) -> u64 {
         let mut silence = self.silence.lock();
         let now = Instant::now();
-        if now - silence.last_sent >= SILENCE_MAX {
+        if is_too_long(now - silence.last_sent) {
             silence.last_long = silence.last_sent..now;
         }
         silence.last_sent = now;
@@ -118,9 +119,9 @@ pub struct Caller(Option<Sent>);
 #[derive(Clone, Debug)]
 struct Sent {
     stream: Arc<Inbound>,
-    /// The earliest time at which the request may have been sent. If the peer sends no readings, the time of its arrival.
+    /// The earliest time from which the peer may count this node's silence. If the peer sends no readings, the request's arrival.
     at: Instant,
-    /// The peer's reading when it sent the request.
+    /// The peer's reading at that time.
     sender_reading: u64,
 }
 
@@ -129,7 +130,7 @@ impl Caller {
     #[must_use]
     pub fn has_given_up(&self) -> bool {
         let Some(Sent { stream, at, .. }) = &self.0 else { return false };
-        let waited_too_long = |silent: &Range<Instant>| silent.end - silent.start.max(*at) >= SILENCE_MAX;
+        let waited_too_long = |silent: &Range<Instant>| is_too_long(silent.end - silent.start.max(*at));
         let silence = stream.silence.lock();
         waited_too_long(&silence.last_long)
             || waited_too_long(&(silence.last_sent..Instant::now()))
@@ -148,6 +149,11 @@ impl Caller {
     pub fn child_token(&self) -> CancellationToken {
         self.0.as_ref().map_or_else(CancellationToken::new, |sent| sent.stream.closed.child_token())
     }
+}
+
+/// Whether a peer that waits for a reply may have closed the stream after this much silence.
+fn is_too_long(silence: Duration) -> bool {
+    silence >= on_slower_clock(SILENCE_MAX)
 }
 
 /// Returns the least time that passes on any node's clock while `elapsed` passes on another's. Clock rates differ by at most 5%.
@@ -189,7 +195,7 @@ mod tests {
 
         fn request(&self) -> Frame {
             let mut frame = Frame::default();
-            self.estimate.stamp(&mut frame, self.sender);
+            self.estimate.stamp(&mut frame, self.sender, None);
             frame
         }
     }
@@ -204,6 +210,16 @@ mod tests {
         ends.heartbeat();
         assert!(queued.has_given_up() && ends.receiver.caller_of(&in_socket).has_given_up());
         assert!(!ends.receiver.caller_of(&ends.request()).has_given_up());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_is_abandoned_together_with_an_earlier_one() {
+        let (ends, mut frame) = (Ends::connect().await, Frame::default());
+        let earlier_sent = Instant::now();
+        sleep(SECOND * 7 / 10).await;
+        ends.estimate.stamp(&mut frame, ends.sender, Some(earlier_sent));
+        sleep(SECOND * 3 / 10).await;
+        assert!(ends.receiver.caller_of(&frame).has_given_up());
     }
 
     #[tokio::test(start_paused = true)]

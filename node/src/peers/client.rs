@@ -229,6 +229,20 @@ impl Peer {
         reply.await.unwrap_or(Err(PeerError::Lost))
     }
 
+    /// Sends a request that names no key, and waits for its reply. Stops waiting as soon as the peer is suspected, which is before the
+    /// stream is closed.
+    ///
+    /// # Errors
+    /// Fails as [`request`](Self::request) does.
+    pub async fn request_until_suspected(self: &Arc<Self>, operation: Operation) -> PeerResult {
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        tokio::select! {
+            biased;
+            response = self.request(no_key, no_placement_epoch, operation) => response,
+            () = self.health.wait_until_suspected() => Err(PeerError::Lost),
+        }
+    }
+
     /// Sends a request without waiting. `on_reply` is called with the reply, or with an error if the stream closes first. The
     /// callback must be fast.
     ///
@@ -478,7 +492,7 @@ async fn send_frames<W: AsyncWrite + Unpin>(
                 // Drop requests that have already failed. That can happen if they were queued while the previous stream was closing.
                 peer.pending.retain_waiting(&mut batch);
                 frame.requests = std::mem::take(&mut batch);
-                peer.clock.stamp(&mut frame, peers.clock);
+                peer.clock.stamp(&mut frame, peers.clock, peer.health.outstanding_since());
             }
             // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.
             Ok(()) = epochs.changed() => {}

@@ -117,6 +117,17 @@ impl PeerHealth {
         silent < SUSPECTED_AFTER && detector.stalled_for(now) < STALL_MAX
     }
 
+    /// Completes once the peer has been silent for `SUSPECTED_AFTER` while a reply is outstanding.
+    pub(super) async fn wait_until_suspected(&self) {
+        loop {
+            let silent = self.state.lock().0.silent_while_outstanding(self.started.elapsed());
+            if silent >= SUSPECTED_AFTER {
+                return;
+            }
+            tokio::time::sleep(SUSPECTED_AFTER - silent).await;
+        }
+    }
+
     /// Returns how long the peer has gone without replying to requests that it should answer quickly, or zero if none is waiting.
     #[must_use]
     pub fn stalled_for(&self) -> Duration {

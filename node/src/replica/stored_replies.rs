@@ -4,6 +4,7 @@
 //! If no batch follows, large replies would occupy the disk indefinitely. Each replica therefore drops them on its own.
 
 use super::Replica;
+use super::transaction::IDLE_RECEIPTS_BYTES_MAX;
 use crate::storage::Purpose;
 use dynamo::transaction::Record;
 use std::time::Duration;
@@ -16,8 +17,8 @@ impl Replica {
         for (slot, changed) in idle {
             self.prefetch_record(slot).await;
             let drop_replies = |record: &mut Record| {
-                // If the slot is listed again, a new batch has arrived meanwhile.
-                if !large.lock().contains_key(&slot) {
+                // A newer batch has either small receipts, or has put the slot on the list again.
+                if record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX && !large.lock().contains_key(&slot) {
                     record.drop_replies();
                 }
                 Ok((Vec::new(), ()))

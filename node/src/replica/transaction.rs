@@ -32,7 +32,7 @@ const NOTIFIERS: usize = 256;
 /// Approximate size of a record, excluding the keys and objects of its batch.
 const RECORD_BYTES: usize = 256;
 /// Receipts up to this size stay in the record of an idle slot. Larger ones [lose their replies](Replica::drop_stored_replies).
-const IDLE_RECEIPTS_BYTES_MAX: usize = 256;
+pub(super) const IDLE_RECEIPTS_BYTES_MAX: usize = 256;
 
 /// The transaction records of all hash slots.
 pub(super) struct Records {
@@ -197,7 +197,9 @@ impl Replica {
         keys: &[(Bytes, u64)],
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
-        let bytes = proposal.items.iter().chain(&proposal.previous_writes).map(bytes_of).sum();
+        let bytes: usize = proposal.items.iter().chain(&proposal.previous_writes).map(bytes_of).sum();
+        // A batch without writes counts as empty despite its receipts, so that a full disk does not prevent a takeover.
+        let bytes = if bytes == 0 { 0 } else { bytes + proposal.receipts.len() };
         // The purpose determines whether the write is allowed while the disk is full.
         let purpose = self.purpose_of_proposal(&proposal)?;
         let accept = |record: &mut Record| {

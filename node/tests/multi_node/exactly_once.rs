@@ -65,6 +65,39 @@ async fn client_gets_the_stored_reply_if_the_first_reply_is_lost() {
     ring.stop().await;
 }
 
+/// The next leader has no request outstanding to the failed node, so it still considers that node to be up.
+#[tokio::test(start_paused = true)]
+async fn script_on_two_slots_of_a_failed_leader_takes_less_than_two_seconds_on_an_idle_ring() {
+    let (mut ring, mut client, [_, leader]) = start().await;
+    let leader_of = |key: &str| {
+        ring.view.placement(ring.view.partition(ring.view.token(key.as_bytes()))).unwrap().preference[0]
+    };
+    let other = (0..1000).map(|number| format!("other-{number}")).find(|key| leader_of(key) == leader_of(KEY));
+    let script =
+        format!("EVAL redis.call('incr',KEYS[2]);return(redis.call('incr',KEYS[1])) 2 {KEY} {}", other.unwrap());
+    assert_eq!(query::<i64>(&mut client, &script).await, 1);
+    sleep(SECOND).await;
+    ring.isolated.send_replace(Some(leader));
+    assert_eq!(timeout(SECOND * 19 / 10, query::<i64>(&mut client, &script)).await, Ok(2));
+    ring.isolated.send_replace(None);
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn recent_reply_is_not_dropped_together_with_an_old_one() {
+    let (mut ring, mut client, _) = start().await;
+    query::<()>(&mut client, &format!("SET {KEY} {}", "x".repeat(20_000))).await;
+    query::<()>(&mut client, &format!("GETDEL {KEY}")).await;
+    sleep(9 * SECOND).await;
+    query::<()>(&mut client, &format!("INCR {KEY}")).await;
+    sleep(SECOND / 2).await;
+    let stored = stored_receipts_bytes(&ring);
+    sleep(2 * SECOND).await;
+    let recent = |sizes: Vec<usize>| sizes.into_iter().filter(|bytes| (1..100).contains(bytes)).max();
+    assert_eq!(recent(stored_receipts_bytes(&ring)), Some(recent(stored).unwrap()));
+    ring.stop().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn request_that_reaches_the_first_leader_late_does_not_execute() {
     let (mut ring, mut client, [client_node, leader]) = start().await;

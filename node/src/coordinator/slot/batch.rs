@@ -10,7 +10,7 @@
 //! key, the *commit record*.
 
 use super::copies::WorkingCopies;
-use super::exactly_once::reply_without_executing;
+use super::exactly_once::{is_abandoned, reply_without_executing};
 use super::home::Locks;
 use super::leader::{Leader, Leadership};
 use super::replicas::SlotPlacement;
@@ -160,6 +160,10 @@ impl Coordinator {
             }
             None if other_writes.is_empty() => {}
             None => return Err(RequestError::Invalid(String::from("a key was written without its lock")).into()),
+        }
+        // This node may have been paused since the transactions executed. `CopiesDiffer` makes the batch run again.
+        if batch.requests.iter().zip(&replies).any(is_abandoned) {
+            return Err(BallotError::CopiesDiffer);
         }
         let written =
             home_writes.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();

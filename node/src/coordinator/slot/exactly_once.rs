@@ -113,9 +113,10 @@ impl Coordinator {
         let mut unknown_outcomes = 0;
         while Instant::now() < until && unknown_outcomes < UNKNOWN_OUTCOMES_MAX {
             let attempt = async {
-                let (installed, leader) = (self.installed()?, self.leader_of(slot(&keys[0]))?);
+                let installed = self.installed()?;
+                let leader = self.acting_leader_of(&installed, slot(&keys[0]))?;
                 match installed.me == Some(leader) {
-                    true => self.transact_as_leader(&installed, keys.to_vec(), transaction.clone()).await,
+                    true => self.transact_locally(keys.to_vec(), transaction.clone()).await,
                     false => self.forward_transaction(&installed, leader, keys, transaction, None).await,
                 }
             };
@@ -146,6 +147,12 @@ impl Slots {
     /// Returns the time on the clock that measures the age of receipts.
     pub(super) fn now_ms(&self) -> i64 {
         milliseconds(self.started.elapsed())
+    }
+
+    /// Removes the expired receipts and replies of some slots. Each batch does so for its own slot, but a slot may stay idle.
+    pub(super) fn expire_receipts(&self, slots: impl Iterator<Item = u16>, limits: &Limits) {
+        let (now_ms, retention) = (self.now_ms(), retention(limits));
+        slots.for_each(|slot| self.all[usize::from(slot)].receipts.lock().expire(now_ms, retention));
     }
 }
 
@@ -187,13 +194,19 @@ pub(super) fn reply_without_executing(
     (is_late || caller.has_given_up() || request.reply_tx.is_closed()).then_some(Err(AttemptError::Retry))
 }
 
+/// Whether a transaction has executed in memory, but its sender has since reported an error. A sender that resends does not do that.
+pub(super) fn is_abandoned((request, reply): (&QueuedTransaction, &Reply)) -> bool {
+    let Delivery { id, caller, .. } = &request.transaction.delivery;
+    id.is_none() && reply.is_ok() && caller.has_given_up()
+}
+
 /// Returns how long a replica retains the reply of an unacknowledged transaction.
 pub(super) fn reply_retention(limits: &Limits) -> Duration {
     limits.request_timeout * 2
 }
 
 /// Returns how long a leader retains an unacknowledged receipt: longer than any request lives, even if clock rates differ.
-pub(super) fn retention(limits: &Limits) -> Retention {
+fn retention(limits: &Limits) -> Retention {
     let lifetime_max = limits.request_timeout + extra_timeout(SLOTS.into());
     Retention { reply_ms: milliseconds(reply_retention(limits)), receipt_ms: milliseconds(lifetime_max * 5 / 4) }
 }

@@ -283,7 +283,7 @@ impl<'a> Locks<'a> {
             return self.coordinator.participate(self.build_request(step), &Caller::default()).await.ok();
         }
         let peer = self.coordinator.parts.peers.by_index(member)?;
-        match peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Attempt(self.build_request(step))).await {
+        match peer.request_until_suspected(Operation::Attempt(self.build_request(step))).await {
             Ok(reply::Result::Attempt(reply)) => Some(reply),
             _ => None,
         }

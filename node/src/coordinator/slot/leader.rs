@@ -10,7 +10,6 @@
 //! `placement.installed` is the ring that the leader uses, and `me` is this node's index in it. Each `fault_injection` check guards a
 //! deliberate bug, which tests enable to prove that they detect it.
 
-use super::exactly_once::retention;
 use super::replicas::SlotPlacement;
 use super::unavailable;
 use crate::coordinator::Coordinator;
@@ -178,7 +177,7 @@ impl<'a> Leader<'a> {
 
     fn expire_receipts(&self) {
         let parts = &self.coordinator.parts;
-        self.receipts().expire(parts.slots.now_ms(), retention(&parts.limits));
+        parts.slots.expire_receipts(std::iter::once(self.placement.slot), &parts.limits);
     }
 
     /// Returns the receipts of the transactions that this ballot and earlier ones have executed.

@@ -15,7 +15,6 @@ use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use annulus_proto::v1::{failure, reply, request::Operation};
 use annulus_redis::store::commit_record;
-use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::CommitCondition;
 use parking_lot::Mutex;
@@ -86,8 +85,7 @@ impl Coordinator {
         condition: CommitCondition,
     ) -> Result<bool, AttemptError> {
         let peer = self.parts.peers.by_index(member).ok_or(AttemptError::Retry)?;
-        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
-        match peer.request(no_key, no_placement_epoch, Operation::Outcome(condition.encode())).await {
+        match peer.request_until_suspected(Operation::Outcome(condition.encode())).await {
             Ok(reply::Result::IsCommitted(is_committed)) => Ok(is_committed),
             Ok(reply::Result::Failure(failure)) if failure.code() != failure::Code::NotAReplica => {
                 Err(error_from_failure(failure).into())

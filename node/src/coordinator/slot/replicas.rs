@@ -22,7 +22,12 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+
+/// How long a leader waits for the other replica after one has reported different copies. That replica may be down, and a quorum read
+/// does not need it.
+const MISMATCH_WAIT: Duration = Duration::from_millis(100);
 
 /// The ring, and therefore the preference lists, that a leader uses for a slot.
 pub(super) struct SlotPlacement {
@@ -84,7 +89,7 @@ impl Coordinator {
         let (mut newer_epoch, mut failures) = (None, Vec::new());
         loop {
             // Each round of messages gets its own timeout, because both the prepare and the accept phase may wait for slow disks.
-            let deadline = Instant::now() + self.parts.limits.replica_timeout * 2;
+            let mut deadline = Instant::now() + self.parts.limits.replica_timeout * 2;
             let round = proposer.round();
             let requests = proposer
                 .messages()
@@ -122,6 +127,9 @@ impl Coordinator {
                 // acceptance may be enough for a later leader to find the batch and decide it.
                 is_accepted |= answer.is_ok();
                 match proposer.on_reply(round, member, answer.ok()) {
+                    Step::Waiting if proposer.has_mismatch() => {
+                        deadline = deadline.min(Instant::now() + MISMATCH_WAIT)
+                    }
                     Step::Waiting => {}
                     // A `DiskFull` error must say whether any replica has accepted the batch, so wait for the remaining responses.
                     Step::Failed { .. } if disk_full.is_some() && !answers.is_empty() => {}

@@ -12,6 +12,7 @@ use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use crate::replica::slot_token;
+use dynamo::token::SLOTS;
 use dynamo::transaction::{BallotNumber, BatchId};
 use futures::StreamExt;
 use std::collections::HashMap;
@@ -19,6 +20,8 @@ use std::time::Duration;
 
 /// Interval between checks for undecided batches.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of checks over which the receipts of all slots are examined once.
+const EXPIRY_ROUNDS: u16 = 32;
 /// Maximum number of slots that are [recovered](Coordinator::recover_slot) concurrently.
 pub(in crate::coordinator) const RECOVERY_CONCURRENCY: usize = 64;
 
@@ -82,7 +85,7 @@ impl Coordinator {
 pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
     // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that found them unchanged.
     let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
-    loop {
+    for round in (0..EXPIRY_ROUNDS).cycle() {
         tokio::time::sleep(RECOVERY_INTERVAL).await;
         let Some(installed) = coordinator.parts.ring.load() else { continue };
         let (mut current, mut overdue) = (HashMap::new(), Vec::new());
@@ -105,6 +108,8 @@ pub(crate) async fn recover_pending_transactions(coordinator: Coordinator) {
         }
         coordinator.recover_slots(overdue).await;
         previous = current;
-        coordinator.parts.replica.drop_stored_replies(reply_retention(&coordinator.parts.limits)).await;
+        let parts = &coordinator.parts;
+        parts.slots.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()), &parts.limits);
+        parts.replica.drop_stored_replies(reply_retention(&parts.limits)).await;
     }
 }
