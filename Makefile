@@ -18,7 +18,7 @@ TEST := cargo test --workspace --locked
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check
+TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short outage linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/rustc.sh
 # CI builds once, so it needs neither incremental compilation nor debug information. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -190,6 +190,11 @@ faults-planted: ## Check that power loss, hangs and rollbacks expose the data lo
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' dots-rolled-back --planted dot-reuse-after-volume-loss \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 
+.PHONY: outage
+outage: ## Keep a node of a cache and of a session store down under load, in rings of three and five: MINUTES=20, ONLY=cache
+	$(BUILD) -q --bin annulus-node
+	OUTAGE_MINUTES=$(MINUTES) $(TEST) -q --test processes -- full_disk::outage::$(ONLY) --include-ignored --nocapture --test-threads=4
+
 # A node binary to check instead of this checkout's, and flags for the checker: see tests/checker/README.md.
 NODE_PROGRAM ?=
 CHECKER_FLAGS ?=
@@ -278,6 +283,8 @@ bench-short: ## Smoke-test the benchmarks with the debug binaries; does not meas
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' isolation --seconds 1 --rounds 1 --timeouts 2000 --strict
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' moves --keys 2000 --seconds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' sessions --seconds 6 --expiry-seconds 2
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' expiry --keys 2000 --expiry-seconds 7 --rounds 1
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' eviction --volume-megabytes 400 --value-bytes 20000 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' large --keys 20000 --seconds 0.5 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' large --keys 20000 --seconds 0.5 --scale
 

@@ -22,6 +22,9 @@ run queues
 run isolation --seconds 3 --timeouts 34000
 run moves
 run sessions --svg docs/sessions.svg
+run expiry
+run expiry --persistent-keys 6000000
+run eviction
 run large --keep "$data/large"
 run large --keep "$data/large" --scale
 

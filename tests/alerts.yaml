@@ -128,3 +128,42 @@ tests:
             exp_annotations:
               summary: "shop/demo has lost all replicas of some data, and is serving the rest. `kubectl annulus explain demo -n shop` names the backup to restore"
               runbook_url: "runbook#annulusdatalost"
+  # Garbage collection is blocked from minute 10 on. The clock of demo-1 is two seconds behind.
+  - interval: 1m
+    input_series:
+      - series: 'annulus_collect_blocked_seconds{namespace="shop",pod="demo-0"}'
+        values: "0x9 0+60x100"
+      - series: 'annulus_collect_seconds_until_full{namespace="shop",pod="demo-0"}'
+        values: "1e9x9 7200x100"
+      - series: 'annulus_clock_skew_seconds{namespace="shop",pod="demo-0"}'
+        values: "0.01x110"
+      - series: 'annulus_clock_skew_seconds{namespace="shop",pod="demo-1"}'
+        values: "-2x110"
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: AnnulusDiskFullSoon
+        exp_alerts: []
+      - eval_time: 25m
+        alertname: AnnulusDiskFullSoon
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: shop, pod: demo-0}
+            exp_annotations:
+              summary: "shop/demo-0 cannot remove deleted and expired keys, and its disk will be full in 2h 0m 0s. Bring back or replace the unreachable node"
+              runbook_url: "runbook#annulusdiskfullsoon"
+      - eval_time: 60m
+        alertname: AnnulusCollectionBlocked
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: AnnulusCollectionBlocked
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, pod: demo-0}
+            exp_annotations:
+              summary: "shop/demo-0 has not been able to remove deleted and expired keys for 1h 10m 0s. Bring back or replace the unreachable node"
+              runbook_url: "runbook#annuluscollectionblocked"
+      - eval_time: 15m
+        alertname: AnnulusClockSkew
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, pod: demo-1}
+            exp_annotations:
+              summary: "shop/demo-1: the clock differs from the other nodes by 2s. Check the time synchronization of its host"
+              runbook_url: "runbook#annulusclockskew"

@@ -3,8 +3,9 @@
 //! Annulus and the baseline run alternately on one machine, so that a noisy neighbour or a throttled disk affects both.
 //! Compare the ratios: the absolute numbers depend on the machine.
 //!
-//! Each variant of `Benchmark` is implemented by the module of the same name. The other modules are helpers.
+//! Each variant of `Benchmark` is implemented by the module of the same name, or by `cache`. The other modules are helpers.
 
+mod cache;
 mod commands;
 mod compare;
 mod isolation;
@@ -54,6 +55,10 @@ enum Benchmark {
     Moves(moves::Arguments),
     /// Compare disk use with the size of the live data, while expiring keys are written at full speed.
     Sessions(sessions::Arguments),
+    /// Compare the CPU time of removing an expired key with that of writing it.
+    Expiry(cache::ExpiryArguments),
+    /// Compare the CPU time of a SET with and without an eviction, and the hit rate with that of Redis. Needs root.
+    Eviction(cache::EvictionArguments),
     /// Compare with Kvrocks on data larger than memory, on a local disk and on a slow one. Needs root.
     Large(large::Arguments),
 }
@@ -74,6 +79,8 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Commands(arguments) => commands::run(&arguments),
         Benchmark::Moves(arguments) => moves::run(&arguments),
         Benchmark::Sessions(arguments) => sessions::run(&arguments),
+        Benchmark::Expiry(arguments) => cache::run_expiry(&arguments),
+        Benchmark::Eviction(arguments) => cache::run_eviction(&arguments),
         Benchmark::Isolation(arguments) => isolation::run(&arguments),
         Benchmark::Large(arguments) => large::run(&arguments),
         Benchmark::Transactions(arguments) => transactions::run(&arguments),

@@ -140,6 +140,7 @@ pub fn overlays(limits: &Limits) -> Overlays {
         data: Overlay::new(Keyspace::Data, object_cache_bytes_max),
         hints: Overlay::new(Keyspace::Hints, /* cache_bytes */ 0),
         slots: Overlay::new(Keyspace::Slots, (object_cache_bytes_max / 8).min(SLOT_CACHE_BYTES_MAX)),
+        index: Arc::default(),
     }
 }
 
@@ -220,8 +221,13 @@ pub(crate) fn assemble(
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
         name: identity.name,
         started: Instant::now(),
-        evictor: Evictor::new(replica.clone(), Backpressure::new(peers.clone(), limits.request_timeout), &limits),
+        evictor: Evictor::new(
+            collector.clone(),
+            Backpressure::new(peers.clone(), limits.request_timeout),
+            &limits,
+        ),
         broker: Arc::default(),
+        clock_skew: Arc::default(),
         coordinator: Coordinator::new(
             limits.clone(),
             ring.clone(),
@@ -256,6 +262,8 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     // The engine needs the size of the live data to decide when to reclaim space.
     start(dispatcher.parts.replica.clone().run_live_data_reporter(limits.disk_reserve_bytes).boxed());
     start(dispatcher.parts.replica.clone().run_checkpointer(limits.disk_reserve_bytes).boxed());
+    start(dispatcher.parts.replica.clone().rebuild_index().boxed());
+    start(dispatcher.parts.clock_skew.clone().run(peers.clone()).boxed());
     start(copier.clone().run().boxed());
     start(anti_entropy.clone().run().boxed());
     // Hands over the data of key ranges that this node no longer replicates.

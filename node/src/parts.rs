@@ -2,7 +2,7 @@
 
 use crate::config::Limits;
 use crate::coordinator::Coordinator;
-use crate::peers::Peers;
+use crate::peers::{ClockSkew, Peers};
 use crate::replica::Replica;
 use crate::ring_state::RingState;
 use crate::sync::{AntiEntropy, PartitionCopier, Puller, Snapshots};
@@ -27,6 +27,8 @@ pub(crate) struct NodeParts {
     pub replica: Arc<Replica>,
     /// Connections to the other members of the ring.
     pub peers: Arc<Peers>,
+    /// How far this node's wall clock differs from those of the other members.
+    pub clock_skew: Arc<ClockSkew>,
     /// Pulls data from other members, and serves their pulls.
     pub puller: Arc<Puller>,
     /// Snapshots that backups read.

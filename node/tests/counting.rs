@@ -29,7 +29,7 @@ const NO_CACHE: usize = 0;
 /// Returns an encoded object. Objects with different `writer` numbers have concurrent versions.
 fn object(writer: u64) -> Bytes {
     let payload = Payload::Bytes(Bytes::from_static(b"value"));
-    let value = Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload };
+    let value = Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload, is_overwrite: false };
     Object::default().overwrite(Actor { incarnation: 1, birth: writer }, value).encode()
 }
 
@@ -48,7 +48,7 @@ fn open_hints() -> (Arc<MemoryEngine>, Hints) {
 
 /// Stores a hint, and returns whether it became durable.
 async fn store_hint(hints: &Hints, object: Bytes) -> bool {
-    let commit = hints.store(TARGET, Token(7), b"key", object).await.unwrap();
+    let commit = hints.store(TARGET, Token(7), b"key", object, /* is_optional */ false).await.unwrap();
     commit.unwrap().await.is_ok()
 }
 

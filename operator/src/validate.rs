@@ -13,8 +13,8 @@ use crate::quantity;
 use crate::schedule::{self, ScheduleError};
 use annulus_planner::Desired;
 use dynamo::ring::{
-    COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX, DATA_LEVEL_POLICY, Eviction,
-    EvictionOrder, Policy, Quorums, Ring,
+    COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_LRU, DATA_LEVEL_MAX, DATA_LEVEL_POLICY,
+    Eviction, EvictionOrder, Policy, Quorums, Ring,
 };
 use dynamo::token::PartitionCount;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -115,6 +115,11 @@ pub enum SpecError {
         "spec.eviction needs data level {DATA_LEVEL_POLICY}, and nothing is evicted until then; set spec.dataLevel"
     )]
     EvictionLevel,
+    /// An LRU policy needs a higher data level than the cluster has. Contains the name of the policy that is used instead.
+    #[error(
+        "spec.eviction.policy needs data level {DATA_LEVEL_LRU}, and {0} is used until then; set spec.dataLevel"
+    )]
+    LruLevel(&'static str),
     /// `spec.replaceAfter` is malformed or too short.
     #[error(
         "spec.replaceAfter must be a duration of at least {REPLACE_AFTER_SECONDS_MIN} s, such as 30m, and is {0:?}"
@@ -248,10 +253,6 @@ fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, SpecError> {
 
 fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Eviction>, SpecError> {
     let Some(requested) = cluster.spec.eviction else { return Ok(None) };
-    let order = match requested.policy {
-        EvictionPolicy::VolatileTtl => EvictionOrder::VolatileTtl,
-        EvictionPolicy::AllkeysLrm => EvictionOrder::AllkeysLrm,
-    };
     let percent = requested.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT.into());
     let percent = check_range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
     let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT);
@@ -259,18 +260,34 @@ fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Evic
     // `spec.storage.maxSize`, which enables that growth, has since been removed.
     let actual_bytes = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
     let volume_bytes = u64::try_from(volume_bytes.max(actual_bytes.unwrap_or(0))).ok();
-    Ok(Some(Eviction { order, threshold_percent, volume_bytes }))
+    Ok(Some(Eviction { order: eviction_order(requested.policy), threshold_percent, volume_bytes }))
+}
+
+fn eviction_order(policy: EvictionPolicy) -> EvictionOrder {
+    match policy {
+        EvictionPolicy::VolatileTtl => EvictionOrder::VolatileTtl,
+        EvictionPolicy::AllkeysLrm => EvictionOrder::AllkeysLrm,
+        EvictionPolicy::VolatileLru | EvictionPolicy::VolatileLfu => EvictionOrder::VolatileLru,
+        EvictionPolicy::AllkeysLru | EvictionPolicy::AllkeysLfu => EvictionOrder::AllkeysLru,
+    }
 }
 
 /// Checks that the data level supports the eviction policy. An error here does not prevent the rest of the spec from being
 /// applied.
 ///
 /// # Errors
-/// [`SpecError::EvictionLevel`].
+/// [`SpecError::EvictionLevel`] and [`SpecError::LruLevel`].
 pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<(), SpecError> {
     let requested = cluster.spec.data_level.and_then(|level| u32::try_from(level).ok());
-    let is_too_low = ring.map(|ring| ring.level).max(requested).is_some_and(|level| level < DATA_LEVEL_POLICY);
-    if cluster.spec.eviction.is_some() && is_too_low { Err(SpecError::EvictionLevel) } else { Ok(()) }
+    let (Some(eviction), Some(level)) = (cluster.spec.eviction, ring.map(|ring| ring.level).max(requested)) else {
+        return Ok(());
+    };
+    let order = eviction_order(eviction.policy);
+    match order.at_level(level) {
+        _ if level < DATA_LEVEL_POLICY => Err(SpecError::EvictionLevel),
+        supported if supported != order => Err(SpecError::LruLevel(supported.name())),
+        _ => Ok(()),
+    }
 }
 
 fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, SpecError> {

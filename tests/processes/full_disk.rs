@@ -1,6 +1,8 @@
 //! Rings whose disks are all full: scaling out, deleting, flushing and expiry each free space, so that writes resume.
 //! In cache mode, nodes instead evict keys before their disks fill.
 
+mod outage;
+
 use annulus_tests::capacity::{Filler, Metrics, disk_use, eventually};
 use annulus_tests::ring::{Ring, free_ports, supervise};
 use anyhow::ensure;

@@ -5,6 +5,7 @@ mod architecture;
 mod atomic; // Transactions and scripts across hash slots.
 mod backup;
 mod dev; // The `annulus-node dev` command, which runs a local ring.
+mod expiry;
 mod follow; // A standby cluster, which continuously restores another cluster's backups.
 mod from_redis; // Migration from a Redis server.
 mod full_disk;

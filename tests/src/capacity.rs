@@ -194,7 +194,7 @@ impl Filler {
     }
 }
 
-/// A node's integer-valued metrics, by name.
+/// A node's finite metrics by name, rounded up.
 #[derive(Debug)]
 pub struct Metrics(BTreeMap<String, u64>);
 
@@ -209,7 +209,10 @@ impl Metrics {
         connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
         connection.read_to_string(&mut response)?;
         let samples = response.lines().filter_map(|line| line.split_once(' '));
-        Ok(Self(samples.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect()))
+        let finite = |value: &str| value.parse::<f64>().ok().filter(|value| value.is_finite());
+        Ok(Self(
+            samples.filter_map(|(name, value)| Some((name.to_owned(), finite(value)?.ceil() as u64))).collect(),
+        ))
     }
 
     /// Returns the value of a metric.

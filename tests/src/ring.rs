@@ -1,12 +1,12 @@
 //! Runs a ring of real node processes on loopback, for tests. The nodes are children of `annulus-node dev`, the *supervisor*.
-//! [`sibling_binary`] finds that executable in the target directory of the running test.
+//! That executable is in the target directory of the running test, unless the environment variable `ANNULUS_NODE` names another.
 
 use crate::kvc::sibling_binary;
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::Signal;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -51,9 +51,7 @@ impl Ring {
     /// Fails if `dev scale` fails.
     pub fn scale(&self, nodes: usize) -> anyhow::Result<()> {
         let (nodes, dir) = (nodes.to_string(), self.dir.path().display().to_string());
-        let status = Command::new(sibling_binary("annulus-node")?)
-            .args(["dev", "scale", &nodes, "--dir", &dir])
-            .status()?;
+        let status = Command::new(node_binary()?).args(["dev", "scale", &nodes, "--dir", &dir]).status()?;
         ensure!(status.success(), "dev scale failed");
         Ok(())
     }
@@ -64,9 +62,7 @@ impl Ring {
     /// Fails if the output is not JSON.
     pub fn status(&self) -> anyhow::Result<serde_json::Value> {
         let dir = self.dir.path().display().to_string();
-        let output = Command::new(sibling_binary("annulus-node")?)
-            .args(["dev", "status", "--json", "--dir", &dir])
-            .output()?;
+        let output = Command::new(node_binary()?).args(["dev", "status", "--json", "--dir", &dir]).output()?;
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
@@ -131,7 +127,7 @@ pub fn supervise(
     environment: &[(&str, &str)],
     flags: &[&str],
 ) -> anyhow::Result<Child> {
-    let mut supervisor = Command::new(sibling_binary("annulus-node")?)
+    let mut supervisor = Command::new(node_binary()?)
         .args(["dev", "--resp-port", &resp_port.to_string(), "--dir", &dir.display().to_string()])
         .args(flags)
         .env("RUST_LOG", "info,annulus_node::ring_state=debug")
@@ -145,6 +141,10 @@ pub fn supervise(
     // Keep draining the output, so that the pipe never fills up.
     std::thread::spawn(move || lines.for_each(drop));
     Ok(supervisor)
+}
+
+fn node_binary() -> anyhow::Result<PathBuf> {
+    std::env::var_os("ANNULUS_NODE").map_or_else(|| sibling_binary("annulus-node"), |program| Ok(program.into()))
 }
 
 /// Sends a signal to a process.

@@ -30,6 +30,21 @@ alerts:
     for: 1m
     severity: critical
     summary: "{{ $labels.namespace }}/{{ $labels.pod }} refuses writes because its disk is full"
+  - alert: AnnulusCollectionBlocked
+    expr: annulus_collect_blocked_seconds > 3600
+    for: 0m
+    severity: warning
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }} has not been able to remove deleted and expired keys for {{ $value | humanizeDuration }}. Bring back or replace the unreachable node"
+  - alert: AnnulusDiskFullSoon
+    expr: annulus_collect_seconds_until_full < 12 * 3600
+    for: 10m
+    severity: critical
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }} cannot remove deleted and expired keys, and its disk will be full in {{ $value | humanizeDuration }}. Bring back or replace the unreachable node"
+  - alert: AnnulusClockSkew
+    expr: abs(annulus_clock_skew_seconds) > 0.05
+    for: 10m
+    severity: warning
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }}: the clock differs from the other nodes by {{ $value | humanizeDuration }}. Check the time synchronization of its host"
   - alert: AnnulusCertificateExpiring
     expr: annulus_certificate_expiring > 0
     for: 1h

@@ -276,8 +276,8 @@ spec:
                   Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
                   Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 completes interrupted
                   cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds sharded storage, which can reclaim space
-                  on a full disk, as well as eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an
-                  upgraded cluster keeps its level.
+                  on a full disk, as well as eviction, read-only standbys and ordered hash fields. Level 6 frees the space of expired keys while
+                  a node is down, and adds `lru` eviction. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
                 format: int32
                 maximum: 6.0
                 minimum: 1.0
@@ -291,11 +291,15 @@ spec:
                 properties:
                   policy:
                     description: |-
-                      `volatile-ttl` evicts only keys with an expiry, those that expire soonest first. `allkeys-lrm` evicts any key, the least recently
-                      modified first.
+                      Evicts any key (`allkeys`), or only keys with an expiry (`volatile`). The order is least recently used (`lru`), least recently
+                      modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it.
                     enum:
                     - volatile-ttl
                     - allkeys-lrm
+                    - volatile-lru
+                    - allkeys-lru
+                    - volatile-lfu
+                    - allkeys-lfu
                     type: string
                   thresholdPercent:
                     description: |-

@@ -91,7 +91,7 @@ pub fn main() {
 
     let now_ms = 1;
     let payload = Payload::Bytes(Bytes::from_static(b"hello"));
-    let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms: None, payload };
+    let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms: None, payload, is_overwrite: false };
     let (_, current) = &found[0];
     let written = current.overwrite(ballot.actor, value);
     // There is no previous batch, and no acknowledgements are required beyond the quorum.

@@ -23,10 +23,21 @@
 //! copy has replaced those values, and the stages ensure that no older copy can still arrive.
 //!
 //! While any member is down, even one that is not a replica of the key, nothing is collected: that member may have a hint or an
-//! old copy.
+//! old copy. Expired values are then [shrunk](crate::object::Object::shrunk) to tombstones instead, which needs no proof, because
+//! the object keeps its dots. But a tombstone wins on every replica, so one wrong clock must not decide that a value has expired:
+//! see [`majority_time_ms`].
 
 use crate::preference::MemberIndex;
 use std::collections::BTreeSet;
+
+/// Returns the latest time that the wall clocks of a majority of a preference list have reached, or `None` if too few are known.
+/// `clock_ms` returns a member's clock, in milliseconds since 1970.
+#[must_use]
+pub fn majority_time_ms(list: &[MemberIndex], clock_ms: impl Fn(MemberIndex) -> Option<u64>) -> Option<u64> {
+    let mut clocks: Vec<u64> = list.iter().copied().filter_map(clock_ms).collect();
+    clocks.sort_unstable();
+    clocks.into_iter().nth_back(list.len() / 2)
+}
 
 /// A stage of the protocol, which all members execute before the next one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,6 +129,19 @@ impl GcAttempt {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn minority_of_clocks_cannot_advance_the_time() {
+        let time = |clocks: &[Option<u64>]| {
+            let list: Vec<MemberIndex> = (0..).take(clocks.len()).map(MemberIndex).collect();
+            majority_time_ms(&list, |member| clocks[usize::from(member.0)])
+        };
+        assert_eq!(time(&[Some(900), Some(10), Some(11)]), Some(11));
+        assert_eq!(time(&[Some(900), None, Some(11)]), Some(11));
+        assert_eq!(time(&[Some(900), None, None]), None);
+        assert_eq!(time(&[Some(900), Some(900), Some(11), None]), Some(11));
+        assert_eq!(time(&[Some(7)]), Some(7));
+    }
 
     #[test]
     fn object_is_not_removed_if_any_member_refuses() {

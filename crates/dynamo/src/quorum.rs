@@ -190,6 +190,13 @@ impl WriteQuorum {
         members
     }
 
+    /// Returns whether the write can succeed only with hints, because too many members of some list have failed.
+    #[must_use]
+    pub fn needs_hints(&self) -> bool {
+        let may_store = |member: &&MemberIndex| self.stored.contains(member) || !self.failed.contains(member);
+        self.sloppy && self.lists.iter().any(|list| list.members.iter().filter(may_store).count() < list.need)
+    }
+
     /// Returns whether it is safe to count hints. A list may depend on hints only if so many of its members are known to be `down`
     /// that the rest cannot form a quorum. Otherwise a read could reach a quorum of members that lack the write. A list that needs
     /// only one copy is exempt, because it guarantees nothing to reads.

@@ -54,6 +54,15 @@ pub const DATA_LEVEL_6: u32 = 6;
 /// The level from which batches store [receipts](crate::transaction::Receipts), so that forwarded transactions can be resent.
 pub const DATA_LEVEL_RECEIPTS: u32 = DATA_LEVEL_6;
 
+/// The level from which values record whether they are [overwrites](crate::object::Value::is_overwrite).
+pub const DATA_LEVEL_MARKED_OVERWRITES: u32 = DATA_LEVEL_6;
+
+/// The level from which values are [shrunk](crate::object::Object::shrunk). Earlier releases would restore them in a merge.
+pub const DATA_LEVEL_SHRINKING: u32 = DATA_LEVEL_6;
+
+/// The level from which an [`EvictionOrder`] may depend on reads. Earlier releases reject a document with such an order.
+pub const DATA_LEVEL_LRU: u32 = DATA_LEVEL_6;
+
 /// The highest data level that this release can read.
 pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 
@@ -131,13 +140,19 @@ pub enum EvictionOrder {
     VolatileTtl,
     /// Any key may be evicted, starting with the least recently modified.
     AllkeysLrm,
+    /// Only keys with an expiry are evicted, starting with the least recently read or modified.
+    VolatileLru,
+    /// Any key may be evicted, starting with the least recently read or modified.
+    AllkeysLru,
 }
 
 impl Policy {
-    /// Returns the parts of the policy that a document of this level supports.
+    /// Returns the closest policy that a document of this level supports.
     #[must_use]
     pub fn at_level(self, level: u32) -> Self {
-        if level >= DATA_LEVEL_POLICY { self } else { Self::default() }
+        let eviction =
+            self.eviction.map(|eviction| Eviction { order: eviction.order.at_level(level), ..eviction });
+        if level >= DATA_LEVEL_POLICY { Self { eviction, ..self } } else { Self::default() }
     }
 }
 
@@ -149,12 +164,41 @@ impl Eviction {
 }
 
 impl EvictionOrder {
+    /// The accepted values of Redis's `maxmemory-policy`. The LFU names are aliases of the LRU orders.
+    pub const NAMES: [(&str, Self); 6] = [
+        ("volatile-ttl", Self::VolatileTtl),
+        ("allkeys-lrm", Self::AllkeysLrm),
+        ("volatile-lru", Self::VolatileLru),
+        ("allkeys-lru", Self::AllkeysLru),
+        ("volatile-lfu", Self::VolatileLru),
+        ("allkeys-lfu", Self::AllkeysLru),
+    ];
+
+    /// Returns the order for one of the [names](Self::NAMES).
+    #[must_use]
+    pub fn from_name(name: &[u8]) -> Option<Self> {
+        Self::NAMES.into_iter().find(|(known, _)| known.as_bytes() == name).map(|(_, order)| order)
+    }
+
     /// The value of `maxmemory-policy` in Redis.
     #[must_use]
     pub fn name(self) -> &'static str {
+        Self::NAMES[self as usize].0
+    }
+
+    /// Whether the order depends on when keys were read.
+    #[must_use]
+    pub fn is_lru(self) -> bool {
+        matches!(self, Self::VolatileLru | Self::AllkeysLru)
+    }
+
+    /// Returns this order or, if the level does not support it, the order that evicts the same keys without regard to reads.
+    #[must_use]
+    pub fn at_level(self, level: u32) -> Self {
         match self {
-            Self::VolatileTtl => "volatile-ttl",
-            Self::AllkeysLrm => "allkeys-lrm",
+            Self::VolatileLru if level < DATA_LEVEL_LRU => Self::VolatileTtl,
+            Self::AllkeysLru if level < DATA_LEVEL_LRU => Self::AllkeysLrm,
+            order => order,
         }
     }
 }

@@ -71,7 +71,12 @@ fn random_object(rng: &mut FuzzRng) -> Object {
         match rng.below(4) {
             0 => objects[at] = objects[at].merge(&objects[(at + 1) % 3]),
             1 => {
-                let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(rng.bytes(3).into()) };
+                let value = Value {
+                    timestamp,
+                    expires_at_ms: None,
+                    payload: Payload::Bytes(rng.bytes(3).into()),
+                    is_overwrite: false,
+                };
                 objects[at] = objects[at].put(actor, &Context::default(), value);
             }
             _ => {

@@ -138,11 +138,13 @@ impl Run {
                     timestamp,
                     expires_at_ms: None,
                     payload: Payload::Bytes(Bytes::from(number.to_string())),
+                    is_overwrite: false,
                 };
                 (Some(local.object.overwrite(actor, value)), None)
             }
             (Operation::Delete, _) => {
-                let value = Value { timestamp, expires_at_ms: None, payload: Payload::Tombstone };
+                let value =
+                    Value { timestamp, expires_at_ms: None, payload: Payload::Tombstone, is_overwrite: false };
                 (Some(local.object.overwrite(actor, value)), None)
             }
             (Operation::Increment(amount), _) => {
@@ -479,7 +481,7 @@ fn visible_string(object: &Object, now_ms: u64) -> Option<Bytes> {
 
 fn string(text: &'static str, timestamp: u64, expires_at_ms: Option<u64>) -> Value {
     let payload = Payload::Bytes(Bytes::from_static(text.as_bytes()));
-    Value { timestamp: Hlc::from_wall(timestamp), expires_at_ms, payload }
+    Value { timestamp: Hlc::from_wall(timestamp), expires_at_ms, payload, is_overwrite: false }
 }
 
 #[test]
@@ -554,11 +556,29 @@ fn newer_type_wins_a_type_conflict_and_the_next_change_drops_the_older() {
 fn delete_removes_all_older_data() {
     let set = changed(&Object::default(), &Change::AddMembers(vec!["a".into()]), write_context(1, 10, 10));
     let counted = changed(&Object::default(), &Change::Increment { by: 1 }, write_context(1, 10, 10));
-    let tombstone = Value { timestamp: Hlc::from_wall(20), expires_at_ms: None, payload: Payload::Tombstone };
+    let tombstone = Value {
+        timestamp: Hlc::from_wall(20),
+        expires_at_ms: None,
+        payload: Payload::Tombstone,
+        is_overwrite: false,
+    };
     let deleted = Object::default().overwrite(actor_of(2), tombstone);
     for older in [set, counted] {
         let merged = deleted.merge(&older);
         assert!(merged.visible(30).is_none() && merged.dead_from_ms() == Some(0), "{merged:?}");
+    }
+}
+
+/// Below data level 4, increments are stored next to the value. They count over an ordinary tombstone.
+#[test]
+fn counter_does_not_return_when_its_expired_value_is_shrunk() {
+    let at_level_3 = |now_ms| WriteContext { level: 3, ..write_context(1, now_ms, now_ms) };
+    let five = Object::default().overwrite(actor_of(1), string("5", 10, Some(100)));
+    let six = changed(&five, &Change::Increment { by: 1 }, at_level_3(20));
+    for shrunk in [six.clone().shrunk(100), five.shrunk(100).merge(&six)] {
+        assert!(!shrunk.is_plain() && shrunk.visible(100).is_none() && shrunk.dead_from_ms() == Some(0));
+        let restarted = changed(&shrunk, &Change::Increment { by: 1 }, at_level_3(200));
+        assert_eq!(visible_string(&restarted.merge(&six), 200).unwrap(), "1");
     }
 }
 

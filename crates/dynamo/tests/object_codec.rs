@@ -8,7 +8,7 @@
 //!
 //! * Plain object: version 1, the number of entries, and the entries.
 //! * Entry: incarnation (8 bytes), birth, counter, the number of values, and the values.
-//! * Value: flags (1 = tombstone, 2 = expires), timestamp (8 bytes), the expiry if any, length, and bytes. A tombstone has no length
+//! * Value: flags (1 = tombstone, 2 = expires, 4 = overwrite), timestamp (8 bytes), the expiry if any, length, and bytes. A tombstone has no length
 //!   or bytes.
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ fn bytes_value(bytes: &'static [u8]) -> Value {
         timestamp: Hlc(0x0102_0304_0506_0708),
         expires_at_ms: None,
         payload: Payload::Bytes(Bytes::from(bytes)),
+        is_overwrite: false,
     }
 }
 
@@ -197,7 +198,7 @@ fn corrupt_input_yields_specific_errors() {
         Err(CodecError::NotCanonical),
         "more values than events"
     );
-    let unknown_flag = [&[1, 4][..], &tombstone[1..]].concat();
+    let unknown_flag = [&[1, 8][..], &tombstone[1..]].concat();
     assert_eq!(decode(&object(&[entry(1, &unknown_flag)])), Err(CodecError::NotCanonical));
 }
 

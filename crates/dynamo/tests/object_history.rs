@@ -238,7 +238,7 @@ fn value_of(event: Event) -> Value {
         6 => Payload::Tombstone,
         _ => Payload::Bytes(Bytes::from(event.to_string())),
     };
-    Value { timestamp: Hlc(event), expires_at_ms: (event % 5 == 4).then_some(event), payload }
+    Value { timestamp: Hlc(event), expires_at_ms: (event % 5 == 4).then_some(event), payload, is_overwrite: false }
 }
 
 fn event_of(value: &Value) -> Event {

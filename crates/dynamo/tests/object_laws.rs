@@ -23,10 +23,11 @@ fn value() -> impl Strategy<Value = Value> {
         3 => (0u8..4).prop_map(|byte| Payload::Bytes(Bytes::from(vec![byte; usize::from(byte)]))),
     ];
     let expiry = prop::option::of(0u64..4);
-    (0u64..4, expiry, payload).prop_map(|(timestamp, expires_at_ms, payload)| Value {
+    (0u64..4, expiry, payload, any::<bool>()).prop_map(|(timestamp, expires_at_ms, payload, is_overwrite)| Value {
         timestamp: Hlc(timestamp),
         expires_at_ms,
         payload,
+        is_overwrite,
     })
 }
 
@@ -74,6 +75,18 @@ proptest! {
     }
 
     #[test]
+    fn shrunk_object_wins_over_its_values_and_loses_to_later_writes(
+        object in object(), actor in actor(), value in value(), at_ms in 0u64..4
+    ) {
+        let shrunk = object.clone().shrunk(at_ms);
+        prop_assert_eq!(shrunk.dead_from_ms(), Some(0));
+        prop_assert_eq!(&Object::decode(shrunk.encode()).unwrap(), &shrunk);
+        prop_assert_eq!(&object.merge(&shrunk), &shrunk);
+        let written = object.overwrite(actor, value);
+        prop_assert_eq!(written.merge(&shrunk), written);
+    }
+
+    #[test]
     fn contexts_merge_by_pointwise_maximum(a in context(), b in context()) {
         let both: Context = a.iter().chain(b.iter()).collect();
         prop_assert_eq!(&both, &b.iter().chain(a.iter()).collect());
@@ -88,8 +101,12 @@ proptest! {
     /// A value is live if it is neither a tombstone nor expired. `visible` returns the value that clients see.
     #[test]
     fn object_is_live_if_and_only_if_it_has_a_live_sibling(object in object(), now_ms in 0u64..5) {
-        let values = || object.siblings().map(|(_, value)| value);
-        prop_assert_eq!(object.is_live_at(now_ms), values().any(|value| value.is_live_at(now_ms)));
+        let has_lost = |dot, value: &Value| value.is_overwrite && object.siblings().any(|(other_dot, other)| {
+            other.is_overwrite && (other.timestamp, other_dot) > (value.timestamp, dot)
+        });
+        let is_live = object.siblings().any(|(dot, value)| value.is_live_at(now_ms) && !has_lost(dot, value));
+        prop_assert_eq!(object.is_live_at(now_ms), is_live);
+        prop_assert_eq!(object.dead_from_ms().is_none_or(|at_ms| at_ms > now_ms), is_live);
         if object.visible(now_ms).is_some() {
             prop_assert!(object.is_live_at(now_ms));
         }

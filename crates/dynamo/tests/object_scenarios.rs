@@ -21,11 +21,16 @@ const B: Actor = Actor { incarnation: 0xb, birth: 1 };
 const NOW_MS: u64 = 0;
 
 fn value(text: &'static str, timestamp: u64) -> Value {
-    Value { timestamp: Hlc(timestamp), expires_at_ms: None, payload: Payload::Bytes(Bytes::from(text)) }
+    Value {
+        timestamp: Hlc(timestamp),
+        expires_at_ms: None,
+        payload: Payload::Bytes(Bytes::from(text)),
+        is_overwrite: false,
+    }
 }
 
 fn tombstone(timestamp: u64) -> Value {
-    Value { timestamp: Hlc(timestamp), expires_at_ms: None, payload: Payload::Tombstone }
+    Value { timestamp: Hlc(timestamp), expires_at_ms: None, payload: Payload::Tombstone, is_overwrite: false }
 }
 
 fn sibling_texts(object: &Object) -> Vec<String> {
@@ -164,8 +169,11 @@ fn hash_expires_with_its_last_field() {
     ] {
         // A real hash stores a tree of fields after the expiry times. Here, "tree" is a placeholder for it.
         let payload = Payload::Bytes(pack_expiring_hash(FieldExpiry { first_ms: 10, last_ms }, b"tree"));
-        let object =
-            Object::default().put(A, &Context::default(), Value { timestamp: Hlc(1), expires_at_ms, payload });
+        let object = Object::default().put(
+            A,
+            &Context::default(),
+            Value { timestamp: Hlc(1), expires_at_ms, payload, is_overwrite: false },
+        );
         assert_eq!(object.dead_from_ms(), effective_expiry_ms);
         assert_eq!(object.first_field_expiry_ms(), Some(10));
         let end = effective_expiry_ms.unwrap_or(u64::MAX);

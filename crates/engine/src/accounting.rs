@@ -8,7 +8,7 @@
 //! compactions, and for the proposed full compaction.
 
 use crate::compaction::Compactions;
-use crate::engine::{DiskSpace, DiskUsage, EngineError, LiveData};
+use crate::engine::{DiskSpace, DiskUsage, EngineError, Keyspace, LiveData};
 use crate::headroom::{HEADROOM_BYTES, disk_space};
 use crate::reclaim::{self, Candidate, FreeSpace};
 use crate::store::Store;
@@ -143,6 +143,7 @@ impl Accounting {
         let current_bytes: u64 = store.trees().map(|tree| tree.keyspace.disk_space()).sum();
         let usage = DiskUsage {
             table_bytes: current_bytes + replaced_bytes.max(running_used_bytes),
+            index_bytes: store.tree(Keyspace::Index).keyspace.disk_space(),
             journal_bytes: journal_bytes(store),
             garbage_bytes: candidates.iter().map(|tree| tree.garbage_bytes).sum(),
             reserved_bytes: reserved_bytes + deletion_bytes,

@@ -11,6 +11,9 @@ use std::time::Duration;
 /// Maximum key length, in bytes. fjall's journal stores the length of a key in 16 bits.
 pub const KEY_BYTES_MAX: usize = 65_535;
 
+/// The first byte of every key in [`Keyspace::Index`]. The keys of [`Keyspace::Slots`] start with a lower byte.
+pub const INDEX_PREFIX: u8 = 0xff;
+
 /// The keyspaces of a node. Each is sorted bytewise by key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Keyspace {
@@ -23,20 +26,25 @@ pub enum Keyspace {
     Meta,
     /// The Paxos acceptor state of each hash slot, keyed by slot number (2 bytes, big endian).
     Slots,
+    /// The index of the objects that expire or are deleted. Every key starts with [`INDEX_PREFIX`].
+    ///
+    /// On disk, it shares the tree of [`Slots`](Keyspace::Slots), where earlier releases ignore it. After a rollback, they would never
+    /// flush a tree that they do not know, and so could not delete any journal.
+    Index,
 }
 
 impl Keyspace {
     /// All keyspaces, in discriminant order.
-    pub const ALL: [Self; 4] = [Self::Data, Self::Hints, Self::Meta, Self::Slots];
+    pub const ALL: [Self; 5] = [Self::Data, Self::Hints, Self::Meta, Self::Slots, Self::Index];
 
-    /// Returns the name of the keyspace on disk.
+    /// Returns the name of the keyspace's tree on disk.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Data => "data",
             Self::Hints => "hints",
             Self::Meta => "meta",
-            Self::Slots => "slots",
+            Self::Slots | Self::Index => "slots",
         }
     }
 }
@@ -126,6 +134,17 @@ impl ScanRange {
         Self { first: Bytes::copy_from_slice(prefix), until, after: None }
     }
 
+    /// Returns the part of this range that a keyspace occupies in its tree.
+    pub(super) fn within(&self, space: Keyspace) -> Self {
+        let (mut range, index_start) = (self.clone(), Bytes::from_static(&[INDEX_PREFIX]));
+        match space {
+            Keyspace::Slots => range.until = range.until.into_iter().chain([index_start]).min(),
+            Keyspace::Index => range.first = range.first.max(index_start),
+            Keyspace::Data | Keyspace::Hints | Keyspace::Meta => {}
+        }
+        range
+    }
+
     /// Returns the bounds of the keys that remain to be read, or `None` if the range is empty. The bounds are never inverted.
     pub(super) fn bounds(&self) -> Option<(Bound<&Bytes>, Bound<&Bytes>)> {
         let cursor = self.after.as_ref().filter(|after| **after >= self.first);
@@ -166,6 +185,8 @@ pub struct DiskSpace {
 pub struct DiskUsage {
     /// Size of all SST files, including those that a compaction is writing or has replaced.
     pub table_bytes: u64,
+    /// The part of `table_bytes` that holds [`Keyspace::Index`] and [`Keyspace::Slots`].
+    pub index_bytes: u64,
     /// Size of all journals (write-ahead logs).
     pub journal_bytes: u64,
     /// Estimated space that deleted and overwritten entries occupy in SST files.

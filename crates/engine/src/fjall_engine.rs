@@ -327,6 +327,20 @@ mod tests {
     }
 
     #[test]
+    fn keyspaces_that_share_a_tree_are_scanned_separately() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(temp_dir.path(), &FjallOptions::default()).unwrap();
+        let keys = [(Keyspace::Slots, [0x3f, 0xff]), (Keyspace::Index, [crate::INDEX_PREFIX, 0])];
+        let put =
+            |(space, key): (_, [u8; 2])| Change::Put { space, key: key.to_vec().into(), value: Bytes::new() };
+        engine.commit(&keys.map(put)).unwrap();
+        for (space, key) in keys {
+            let page = engine.scan(space, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
+            assert_eq!(page.items, [(key.to_vec().into(), Bytes::new())]);
+        }
+    }
+
+    #[test]
     fn small_and_large_values_round_trip() {
         let temp_dir = tempfile::tempdir().unwrap();
         let engine = FjallEngine::open(temp_dir.path(), &FjallOptions::default()).unwrap();

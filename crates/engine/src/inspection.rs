@@ -24,8 +24,8 @@ const VERSION_FILE: &str = "version";
 /// shards.
 const SHARDS_FILE: &str = "shards";
 /// Number of keyspaces in a store that version 0.1.0 created. Such a store lacks [`Keyspace::Slots`], but the count includes fjall's
-/// internal keyspace. It therefore equals the number of [`Keyspace`] variants.
-const KEYSPACES_MIN: usize = Keyspace::ALL.len();
+/// internal keyspace.
+const KEYSPACES_MIN: usize = Keyspace::Slots as usize + 1;
 /// fjall starts a new journal once the current one exceeds this size, so every journal but the newest has at least this size.
 pub(super) const SEALED_JOURNAL_BYTES_MIN: u64 = 64_000_000;
 /// Size of the buffer for computing the checksum of a table.

@@ -45,7 +45,7 @@ impl PinnedRange {
             (part, Box::new(read) as PinnedTree)
         };
         Self {
-            parts: boundary.divide(range).map(pin_tree).collect(),
+            parts: boundary.divide(&range.within(space)).map(pin_tree).collect(),
             store: store.clone(),
             _pin: store.pin(seqno),
         }

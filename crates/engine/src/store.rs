@@ -51,7 +51,7 @@ pub(super) struct Store {
     view: RwLock<Arc<View>>,
     /// The sequence numbers of open `RangeSnapshot`s, which are point-in-time snapshots of a key range.
     pins: Mutex<Vec<Weak<SeqNo>>>,
-    /// The tree of each [`Keyspace`].
+    /// The tree of each [`Keyspace`]. The last two keyspaces share one.
     spaces: [Tree; 4],
     /// Initialized before the split moves its first key.
     pub(super) shards: OnceLock<Vec<Tree>>,
@@ -116,7 +116,7 @@ impl Store {
 
     /// Returns the tree of a keyspace. For [`Keyspace::Data`], that is the unsharded tree.
     pub(super) fn tree(&self, space: Keyspace) -> &Tree {
-        &self.spaces[space as usize]
+        &self.spaces[space.min(Keyspace::Slots) as usize]
     }
 
     /// Returns all trees except the one for [`Keyspace::Meta`], which fjall flushes and compacts itself: see
@@ -183,7 +183,7 @@ impl Store {
         // Only `Keyspace::Data` has shards.
         let unsplit = SplitBoundary::START;
         let boundary = if space == Keyspace::Data { &view.boundary } else { &unsplit };
-        for (shard, subrange) in boundary.divide(range) {
+        for (shard, subrange) in boundary.divide(&range.within(space)) {
             let Some(bounds) = subrange.bounds() else { continue };
             for entry in
                 view.snapshot.range::<&bytes::Bytes, _>(&self.tree_for_shard(space, shard).keyspace, bounds)

@@ -40,7 +40,7 @@ pub struct Limits {
     pub peer_queue_bytes_max: usize,
     /// Maximum number of queued or outstanding requests to one peer.
     pub peer_requests_max: usize,
-    /// Maximum size of the hints that are stored for other members, in bytes.
+    /// Maximum size of the hints that are stored for other members, in bytes. They never take more than 5% of the volume.
     pub hint_bytes_max: u64,
     /// Writes are rejected when the disk has less free space than this, in bytes.
     pub disk_reserve_bytes: u64,

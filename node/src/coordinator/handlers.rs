@@ -91,7 +91,7 @@ impl Coordinator {
             return Err(failure_reply(failure::Code::NotAReplica, "this node does not accept hints"));
         }
         let target = uuid_from("incarnation", &hint.incarnation).map_err(invalid_request)?;
-        let durable = self.parts.replica.hints.store(target, token, key, hint.object).await;
+        let durable = self.parts.replica.hints.store(target, token, key, hint.object, hint.is_optional).await;
         let durable = durable.map_err(|error| self.error_reply(error))?;
         // `fault_injection` enables deliberate bugs that the simulation must detect. It is compiled out of shipped builds.
         Ok(reply_when_durable(

@@ -27,7 +27,6 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use uuid::Uuid;
 
 /// How long a write that is otherwise complete waits for nodes with a read lease on its key, before it asks to revoke the leases.
 const LEASE_HOLDER_TIMEOUT: Duration = Duration::from_millis(5);
@@ -58,6 +57,8 @@ struct State {
     sent: Vec<MemberIndex>,
     /// Members for which a hint has been requested.
     hinted: Vec<MemberIndex>,
+    /// Optional hints that were not stored, as (target, fallback). They are requested again if the quorum comes to need hints.
+    skipped_hints: Vec<(MemberIndex, MemberIndex)>,
     /// Number of fallbacks used so far.
     fallbacks_used: usize,
     /// Members whose request has failed, with the reason.
@@ -81,7 +82,7 @@ enum Event {
     /// The fallback has durably stored a hint for the target.
     HintStored { target: MemberIndex, fallback: MemberIndex },
     /// The fallback has failed to store the hint.
-    HintFailed { target: MemberIndex },
+    HintFailed { target: MemberIndex, fallback: MemberIndex, is_optional: bool },
     /// A task has finished that does not count toward the quorum, such as storing a hint locally when no fallback is left.
     NothingToCount,
     /// The member has a newer ring, with version `epoch`, in which the key's preference lists have changed.
@@ -115,6 +116,7 @@ impl Replication {
             installed,
             sent: Vec::with_capacity(4),
             hinted: Vec::new(),
+            skipped_hints: Vec::new(),
             fallbacks_used: 0,
             failures: Vec::new(),
             refused: Vec::new(),
@@ -273,10 +275,11 @@ impl Replication {
             Event::HintStored { target, fallback } => {
                 state.quorum.add_result(target, Outcome::StoredByFallback(fallback));
             }
-            Event::HintFailed { target } => {
-                state.hinted.retain(|member| *member != target);
-                self.request_hint(&mut state, target);
+            // An optional hint is offered to only one fallback. In a long outage, all of them are at their limit.
+            Event::HintFailed { target, fallback, is_optional: true } => {
+                state.skipped_hints.push((target, fallback))
             }
+            Event::HintFailed { target, .. } => self.request_another_hint(&mut state, target),
             Event::NothingToCount => {}
             Event::Failed { member, reason } => self.record_failure(&mut state, member, reason),
             Event::Refused { member, reason } => {
@@ -302,6 +305,7 @@ impl Replication {
             }
             Event::RingInstalled => self.follow_ring(&mut state),
         }
+        self.request_skipped_hints(&mut state);
         let decided =
             state.waker.is_some() && (state.outstanding == 0 || state.quorum.progress() == Progress::Done);
         if let Some(waker) = state.waker.take_if(|_| decided) {
@@ -461,6 +465,7 @@ impl Replication {
         for member in state.quorum.members_without_copy_or_hint() {
             self.request_hint(&mut state, member);
         }
+        self.request_skipped_hints(&mut state);
     }
 
     /// Asks the next fallback to store a hint for a member. The fallback may be this node. If no fallback is left, this node
@@ -473,56 +478,79 @@ impl Replication {
         // From now on, fallbacks may substitute for the member, even if the first fallback does not respond.
         state.quorum.add_result(target, Outcome::Failed);
         let installed = state.installed.clone();
-        let Some(member) = installed.view.member(target) else { return };
-        let incarnation = member.incarnation;
         let partition = installed.view.partition(self.token);
         while let Some(fallback) = installed.view.fallbacks(partition).nth(state.fallbacks_used) {
             state.fallbacks_used += 1;
-            if installed.me == Some(fallback) {
-                return self.store_hint_locally(state, target, Some(fallback), incarnation);
-            }
-            let peer = self.coordinator.parts.peers.by_index(fallback).filter(|peer| peer.is_up());
-            let hint = Hint { incarnation: uuid_bytes(incarnation), object: self.object.clone() };
-            let is_sent = peer.is_some_and(|peer| {
-                let replication = self.clone();
-                let on_reply = move |response: PeerResult| {
-                    replication.on_event(match response {
-                        Ok(reply::Result::Stored(_)) => Event::HintStored { target, fallback },
-                        _ => Event::HintFailed { target },
-                    });
-                };
-                let placement_epoch = installed.view.placement_epoch(self.token);
-                peer.send(self.key.clone(), placement_epoch, Operation::Hint(hint), on_reply).is_ok()
-            });
-            if is_sent {
-                state.outstanding += 1;
+            if self.send_hint(state, target, fallback) {
                 return;
             }
         }
         let as_fallback = None;
-        self.store_hint_locally(state, target, as_fallback, incarnation);
+        self.store_hint_locally(state, target, as_fallback);
     }
 
-    /// Stores a hint on this node for `target`, which has this `incarnation`. If this node acts as a fallback, `as_fallback` is its
-    /// index, and the hint counts toward the quorum.
+    fn request_another_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
+        state.hinted.retain(|member| *member != target);
+        self.request_hint(state, target);
+    }
+
+    /// Repeats the optional hints that were not stored, once the quorum needs them. They may then use a fallback's whole limit.
+    fn request_skipped_hints(self: &Arc<Self>, state: &mut State) {
+        if state.skipped_hints.is_empty() || !state.quorum.needs_hints() {
+            return;
+        }
+        for (target, fallback) in std::mem::take(&mut state.skipped_hints) {
+            if !self.send_hint(state, target, fallback) {
+                self.request_another_hint(state, target);
+            }
+        }
+    }
+
+    /// Asks a fallback to store a hint for `target`. Returns `false` if the fallback is unreachable.
+    fn send_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex, fallback: MemberIndex) -> bool {
+        if state.installed.me == Some(fallback) {
+            self.store_hint_locally(state, target, Some(fallback));
+            return true;
+        }
+        let peer = self.coordinator.parts.peers.by_index(fallback).filter(|peer| peer.is_up());
+        let Some((peer, member)) = peer.zip(state.installed.view.member(target)) else { return false };
+        let (replication, is_optional) = (self.clone(), !state.quorum.needs_hints());
+        let hint = Hint { incarnation: uuid_bytes(member.incarnation), object: self.object.clone(), is_optional };
+        let on_reply = move |response: PeerResult| {
+            replication.on_event(match response {
+                Ok(reply::Result::Stored(_)) => Event::HintStored { target, fallback },
+                _ => Event::HintFailed { target, fallback, is_optional },
+            });
+        };
+        let placement_epoch = state.installed.view.placement_epoch(self.token);
+        let is_sent = peer.send(self.key.clone(), placement_epoch, Operation::Hint(hint), on_reply).is_ok();
+        state.outstanding += usize::from(is_sent);
+        is_sent
+    }
+
+    /// Stores a hint on this node for `target`. If this node acts as a fallback, `as_fallback` is its index, and the hint counts
+    /// toward the quorum.
     fn store_hint_locally(
         self: &Arc<Self>,
         state: &mut State,
         target: MemberIndex,
         as_fallback: Option<MemberIndex>,
-        incarnation: Uuid,
     ) {
-        let replica = self.coordinator.parts.replica.clone();
+        let Some(incarnation) = state.installed.view.member(target).map(|member| member.incarnation) else {
+            return;
+        };
+        let (replica, is_optional) =
+            (self.coordinator.parts.replica.clone(), as_fallback.is_none() || !state.quorum.needs_hints());
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
-            let is_stored = match replica.hints.store(incarnation, token, &key, object).await {
+            let is_stored = match replica.hints.store(incarnation, token, &key, object, is_optional).await {
                 Ok(Some(durable)) => durable.await.is_ok(),
                 Ok(None) => true,
                 Err(_) => false,
             };
             match (is_stored, as_fallback) {
                 (true, Some(fallback)) => Event::HintStored { target, fallback },
-                (false, Some(_)) => Event::HintFailed { target },
+                (false, Some(fallback)) => Event::HintFailed { target, fallback, is_optional },
                 // The member already counts as failed. The hint only serves for later delivery.
                 (_, None) => Event::NothingToCount,
             }

@@ -177,7 +177,12 @@ mod tests {
 
     /// Returns an object that the node `writer` has written. The node's number also serves as the timestamp.
     fn object(writer: u64, text: &'static str) -> Object {
-        let value = Value { timestamp: Hlc(writer), expires_at_ms: None, payload: Payload::Bytes(text.into()) };
+        let value = Value {
+            timestamp: Hlc(writer),
+            expires_at_ms: None,
+            payload: Payload::Bytes(text.into()),
+            is_overwrite: false,
+        };
         Object::default().overwrite(Actor { incarnation: writer, birth: 1 }, value)
     }
 

@@ -14,7 +14,7 @@ mod supervisor;
 
 use anyhow::{Context, bail};
 use clap::Subcommand;
-use dynamo::ring::{COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_MAX};
+use dynamo::ring::{COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_MAX, EvictionOrder};
 use files::{Directory, RequestedSize, Settings};
 use std::path::PathBuf;
 
@@ -85,9 +85,9 @@ struct Run {
     /// Rate limit for copying data between nodes, in bytes per second. It applies to each node, in each direction.
     #[arg(long, default_value_t = COPY_BYTES_PER_SECOND)]
     max_bytes_per_second: u64,
-    /// Evict keys before the disks fill. `volatile-ttl` evicts only keys with an expiry, those that expire soonest first.
-    /// `allkeys-lrm` evicts any key, the least recently modified first. Default: no eviction.
-    #[arg(long, value_name = "POLICY", value_parser = ["volatile-ttl", "allkeys-lrm"])]
+    /// Evict keys before the disks fill: any key (`allkeys`), or only keys with an expiry (`volatile`). The order is least recently used
+    /// (`lru`, and its alias `lfu`), least recently modified (`lrm`), or soonest expiry (`ttl`). Default: no eviction.
+    #[arg(long, value_name = "POLICY", value_parser = EvictionOrder::NAMES.map(|(name, _)| name))]
     eviction: Option<String>,
     /// Redis ACL file that defines the users. Without it, clients do not have to authenticate.
     #[arg(long)]
@@ -150,7 +150,7 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         acl_file: run.acl_file.map(std::path::absolute).transpose()?,
         insecure: run.insecure,
         data_level: run.data_level,
-        eviction: run.eviction.map(|name| serde_json::from_value(name.into())).transpose()?,
+        eviction: run.eviction.and_then(|name| EvictionOrder::from_name(name.as_bytes())),
     };
     // An existing ring keeps its cluster ID, partition count and replication factor, whatever the flags say.
     let settings = directory.load_or_store_settings(settings)?;

@@ -52,9 +52,7 @@ impl Dispatcher {
                 u16::try_from(slot).into_iter().for_each(|slot| replica.read_leases.drop_slot(slot));
                 Ok(reply::Result::Stored(Stored::default()))
             }
-            Some(Operation::GrantLease(message)) => {
-                Ok(reply::Result::Lease(coordinator.grant_lease(&message).await))
-            }
+            Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(coordinator.grant_lease(&lease).await)),
             Some(Operation::Read(read)) => coordinator.handle_read(ring, &read).await.map_err(error_reply),
             Some(Operation::Paxos(paxos)) => {
                 return Box::pin(coordinator.handle_paxos(&paxos, placement_epoch)).await;
@@ -77,6 +75,8 @@ impl Dispatcher {
             Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
+            Some(Operation::ReadClock(_)) => Ok(reply::Result::WallClockMs(replica.now_ms())),
+            Some(Operation::GetIdleTimes(request)) => Ok(self.parts.evictor.handle_idle_times(&request)),
             Some(Operation::DelayWrites(_)) => {
                 self.parts.evictor.backpressure().handle_request();
                 Ok(reply::Result::Stored(Stored::default()))

@@ -70,6 +70,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_read_leases: true,
         supports_expired_events: true,
         supports_list_clients: true,
+        supports_read_clock: true,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }

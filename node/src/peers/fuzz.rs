@@ -60,7 +60,11 @@ fn random_request(rng: &mut FuzzRng) -> Request {
                 })
                 .collect(),
         })),
-        3 => Some(Operation::Hint(Hint { incarnation: random_bytes(rng), object: random_bytes(rng) })),
+        3 => Some(Operation::Hint(Hint {
+            incarnation: random_bytes(rng),
+            object: random_bytes(rng),
+            is_optional: false,
+        })),
         4 => Some(Operation::ReadHint(ReadHint { incarnation: random_bytes(rng) })),
         5 => Some(Operation::Transact(Transact {
             keys: vec![random_bytes(rng); 2],
@@ -154,6 +158,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_read_leases: rng.one_in(2),
             supports_expired_events: rng.one_in(2),
             supports_list_clients: rng.one_in(2),
+            supports_read_clock: rng.one_in(2),
             supports_slow_heartbeats: rng.one_in(2),
         }),
         requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),

@@ -9,6 +9,7 @@
 
 mod caller;
 mod client;
+mod clocks;
 mod exchange;
 mod frames;
 #[cfg(test)]
@@ -21,6 +22,7 @@ mod probe;
 
 pub use caller::{Caller, Clock};
 pub use client::{Peer, PeerError};
+pub use clocks::{ClockReading, ClockSkew};
 pub use exchange::{Handled, PeerService, RequestHandler};
 pub use frames::FRAME_BYTES_MAX;
 pub use health::PeerHealth;

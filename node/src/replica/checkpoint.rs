@@ -3,17 +3,18 @@
 //! values as of one record, and startup replays the later records. A background task periodically *folds* the log: it applies the
 //! records to the checkpoint and then deletes the records. A clean shutdown also writes a checkpoint and deletes the records.
 //!
-//! The checkpoint is valid only together with its *header*, under the key `sums`. This makes a downgrade safe. Version 0.5.0
-//! and earlier do not log their writes, so the checkpoint would become stale. But those versions keep their own counters under `sums`,
-//! and delete that key at every start, which invalidates the checkpoint.
+//! The checkpoint is valid only together with its *header*, under the key `sums`. This makes a downgrade safe. Earlier releases do not
+//! maintain the [`index`], and version 0.5.0 and earlier do not log their writes. But they all replace or delete the header when
+//! they start, which shows that the index and the checkpoint may be stale. Version 0.6.0 also does not accept the current header, and
+//! recounts its objects. It must, because it finds expired keys through due times that the current log does not have.
 //!
 //! ```text
-//! header = version:u8 (4)  first_record:u64  cleared_until:u64*  crc32:u32      little endian
+//! header = version:u8 (5)  first_record:u64  cleared_until:u64*  crc32:u32      little endian
 //! ```
 
 use super::flushed::FlushTimes;
-use super::{Counters, Leaves, Replica, ReplicaError, counters_codec, ledger, recount};
-use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, SummaryLog, Work};
+use super::{Counters, Leaves, Replica, ReplicaError, counters_codec, index, ledger, recount};
+use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, ScanRange, SummaryLog, Work};
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;
@@ -22,7 +23,9 @@ use std::time::Duration;
 
 const HEADER_KEY: &[u8] = b"sums";
 const CHECKPOINT_KEY: &[u8] = b"sums-checkpoint";
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
+/// The version of the header that version 0.6.0 writes. Its checkpoint and log have the current format.
+const VERSION_WITHOUT_INDEX: u8 = 4;
 /// Number of records at which the log is folded. It bounds the replay at startup.
 const RECORDS_MAX: u64 = 8192;
 /// Size at which the log is folded even if it has fewer records. For comparison, a checkpoint takes 1.3 MB.
@@ -55,6 +58,7 @@ pub(super) fn restore(
     flushed: &FlushTimes,
     now: Hlc,
 ) -> Result<(Counters, Leaves), EngineError> {
+    mark_index_if_stale(engine)?;
     let checkpoint = match Checkpoint::load(engine, END_OF_LOG)? {
         Some(checkpoint) => {
             log.start(checkpoint.first_record);
@@ -64,6 +68,22 @@ pub(super) fn restore(
         None => first_checkpoint(engine, log, flushed, now)?,
     };
     Ok((checkpoint.counters, checkpoint.leaves))
+}
+
+/// Marks the index as stale if an earlier release may have changed the objects, and upgrades the header of version 0.6.0.
+fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
+    let stored = engine.get(Keyspace::Meta, HEADER_KEY)?.unwrap_or_default();
+    let header = Header::decode(&stored);
+    if header.is_some() && stored.first() == Some(&VERSION) {
+        return Ok(());
+    }
+    let (items_max, bytes_max) = (1, 1);
+    let is_empty =
+        |space| Ok(engine.scan(space, &ScanRange::everything(), items_max, bytes_max)?.items.is_empty());
+    let is_stale = !(is_empty(Keyspace::Data)? && is_empty(Keyspace::Index)?);
+    let upgrade = header.map(|header| put(HEADER_KEY, header.encode()));
+    let changes: Vec<Change> = upgrade.into_iter().chain(is_stale.then(index::stale_marker)).collect();
+    if changes.is_empty() { Ok(()) } else { engine.commit(&changes) }
 }
 
 /// Creates a checkpoint for a store that is new, was last opened by version 0.5.0 or earlier, or has a corrupt checkpoint.
@@ -240,7 +260,9 @@ impl Header {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut body, checksum) = bytes.split_last_chunk::<4>()?;
-        if body.first() != Some(&VERSION) || crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
+        if !matches!(body.first(), Some(&(VERSION | VERSION_WITHOUT_INDEX)))
+            || crc32fast::hash(body) != u32::from_le_bytes(*checksum)
+        {
             return None;
         }
         body.advance(1);
@@ -258,9 +280,12 @@ impl Header {
 
 /// Returns the changes that store a checkpoint and delete the records that it includes.
 fn changes(header: &Header, counts: Bytes, folded: &[Bytes]) -> Vec<Change> {
-    let put = |key, value| Change::Put { space: Keyspace::Meta, key: Bytes::from_static(key), value };
     let stored = [put(HEADER_KEY, header.encode()), put(CHECKPOINT_KEY, counts)];
     stored.into_iter().chain(folded.iter().cloned().map(remove)).collect()
+}
+
+fn put(key: &'static [u8], value: Bytes) -> Change {
+    Change::Put { space: Keyspace::Meta, key: Bytes::from_static(key), value }
 }
 
 fn remove(key: Bytes) -> Change {

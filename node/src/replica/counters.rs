@@ -6,7 +6,8 @@
 //! if it has a value, even an expired one. Timestamps are those of a hybrid logical clock, [`Hlc`]. A *flush* is a `FLUSHDB`: it
 //! hides the keys that were written up to its timestamp, and garbage collection removes them later.
 
-use annulus_redis::collections::referenced_collections;
+use super::index::Position;
+use annulus_redis::collections::{PageKey, is_page, referenced_collections};
 use annulus_redis::database::{self, Database};
 use annulus_redis::transfer_due_at_ms;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -41,9 +42,9 @@ struct SlotCounters {
     bytes: AtomicI64,
     /// Number of *dead* objects: those without any value, such as tombstones. Expired objects are not included.
     dead: AtomicI64,
-    /// The earliest time at which the slot may need garbage collection, or `u64::MAX` if it needs none. Work is due when a key or a
-    /// hash field expires, a version vector should be pruned, or an interrupted *transfer* must be finished. A transfer is a
-    /// command such as `RENAME` that moves a value to another slot in several steps.
+    /// The earliest time at which the garbage collector must scan the slot, or `u64::MAX` if it need not. A scan is due when a hash
+    /// field expires, pages become unused, a version vector should be pruned, or an interrupted *transfer* must be finished. A
+    /// transfer is a command such as `RENAME` that moves a value to another slot in several steps.
     due_ms: AtomicU64,
     since_flush: SinceFlush,
 }
@@ -141,7 +142,10 @@ pub struct ObjectStats {
     bytes: i64,
     /// When the object expires, or zero for a tombstone. `None` if it never expires, or there is no object.
     dead_from_ms: Option<u64>,
-    /// When other work is due for the object: its first hash field expires, or a cross-slot transfer must be finished.
+    /// The object's position in the index, if it expires or has no value.
+    position: Option<Position>,
+    /// When a scan is due for the object: its first hash field expires, a cross-slot transfer must be finished, or it lists unused
+    /// pages.
     due_from_ms: Option<u64>,
     /// Number of obsolete version vector entries.
     obsolete_entries: usize,
@@ -176,6 +180,10 @@ impl ObjectStats {
         self.written
     }
 
+    pub(super) fn position(self) -> Option<Position> {
+        self.position
+    }
+
     /// Returns the stats of a key and its object, whose encoded size is `encoded_bytes`.
     #[must_use]
     pub fn of(key: &[u8], object: &Object, encoded_bytes: usize) -> Self {
@@ -183,8 +191,13 @@ impl ObjectStats {
         let bytes = i64::try_from(key.len() + encoded_bytes).unwrap_or(i64::MAX);
         let live_other_dbs = if database::is_in_other_database(key) { live } else { 0 };
         let database = Database::of_key(key).number();
-        let collections = referenced_collections(object).fold(0, |all, collection| all ^ collection);
-        let due_from_ms = object.first_field_expiry_ms().or_else(|| transfer_due_at_ms(key, object));
+        let collections = referenced_collections(object).filter(|_| live > 0).fold(0, |all, id| all ^ id);
+        let page =
+            (live > 0 && is_page(key)).then(|| PageKey::from_stored(&Bytes::copy_from_slice(key))).flatten();
+        let due_from_ms = match page {
+            Some(page) => page.is_free_list().then_some(DUE_NOW_MS),
+            None => object.first_field_expiry_ms().or_else(|| transfer_due_at_ms(key, object)),
+        };
         let dead_from_ms = object.dead_from_ms();
         let (obsolete_entries, written) = (object.obsolete_entries(), object.max_timestamp().unwrap_or_default());
         Self {
@@ -194,6 +207,7 @@ impl ObjectStats {
             items: 1,
             bytes,
             dead_from_ms,
+            position: dead_from_ms.map(|at_ms| Position::of(object, live > 0, at_ms)),
             due_from_ms,
             obsolete_entries,
             written,
@@ -233,7 +247,6 @@ impl Default for Counters {
 impl Counters {
     /// Updates the counters of the token's hash slot for an object that changes from `before` to `after`. Returns the difference.
     pub fn replace(&self, token: Token, before: ObjectStats, after: ObjectStats) -> Delta {
-        let dead_from_ms = after.dead_from_ms.filter(|&due_ms| due_ms > 0);
         let needs_pruning = after.obsolete_entries > self.obsolete_entries_max.load(Ordering::Relaxed);
         let prune_at_ms = needs_pruning.then_some(after.written.millis().saturating_add(PRUNE_INTERVAL_MS));
         // If the object no longer refers to a collection, that collection's pages are garbage.
@@ -246,7 +259,7 @@ impl Counters {
             items: after.items - before.items,
             bytes: after.bytes - before.bytes,
             dead: after.dead() - before.dead(),
-            due_ms: [dead_from_ms, after.due_from_ms, prune_at_ms, orphans_pages.then_some(DUE_NOW_MS)]
+            due_ms: [after.due_from_ms, prune_at_ms, orphans_pages.then_some(DUE_NOW_MS)]
                 .into_iter()
                 .flatten()
                 .min(),
@@ -349,12 +362,6 @@ impl Counters {
         self.select(ranges, |counters| counters.live.load(Ordering::Relaxed) > 0)
     }
 
-    /// Returns the hash slots in these ranges that have dead objects, such as tombstones.
-    #[must_use]
-    pub fn dead_slots(&self, ranges: &[Range<usize>]) -> Vec<u16> {
-        self.select(ranges, |counters| counters.dead.load(Ordering::Relaxed) > 0)
-    }
-
     /// Returns the hash slots in these ranges that are [due](Counters::is_due) for garbage collection.
     #[must_use]
     pub fn due_slots(&self, ranges: &[Range<usize>], now_ms: u64) -> Vec<u16> {
@@ -373,8 +380,7 @@ impl Counters {
         selected
     }
 
-    /// Returns whether a hash slot may have expired objects, or other garbage collection work that is
-    /// [due](Counters::schedule_scan).
+    /// Returns whether a scan of a hash slot is [due](Counters::schedule_scan).
     #[must_use]
     pub fn is_due(&self, slot: usize, now_ms: u64) -> bool {
         self.slots.get(slot).is_some_and(|counters| counters.due_ms.load(Ordering::Relaxed) <= now_ms)
@@ -403,7 +409,7 @@ impl Counters {
     }
 
     /// Starts a garbage collection scan of a hash slot, and clears the slot's due time. The caller must visit every object, and
-    /// call [`schedule_scan`](Counters::schedule_scan) for each one that will expire. If the returned guard is dropped
+    /// call [`schedule_scan`](Counters::schedule_scan) for each one with future work. If the returned guard is dropped
     /// without a call to [`end`](SlotScan::end), the slot is due again immediately.
     #[must_use]
     pub fn start_scan(&self, slot: usize) -> SlotScan<'_> {
@@ -541,7 +547,8 @@ mod tests {
 
     fn stats(key: &'static str, written_ms: u64) -> ObjectStats {
         let payload = Payload::Bytes(Bytes::from_static(b"value"));
-        let value = Value { timestamp: Hlc::from_wall(written_ms), expires_at_ms: None, payload };
+        let value =
+            Value { timestamp: Hlc::from_wall(written_ms), expires_at_ms: None, payload, is_overwrite: false };
         let (any_writer, encoded_bytes) = (Actor { incarnation: 1, birth: 1 }, 10);
         let object = Object::default().overwrite(any_writer, value);
         ObjectStats::of(key.as_bytes(), &object, encoded_bytes)

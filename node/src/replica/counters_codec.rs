@@ -52,7 +52,7 @@ mod tests {
             let expires_at_ms = (number % 3 == 0).then_some(1_000_000 + number);
             let payload =
                 if number % 5 == 0 { Payload::Tombstone } else { Payload::Bytes(Bytes::from_static(b"v")) };
-            let value = Value { timestamp: Hlc::from_wall(number), expires_at_ms, payload };
+            let value = Value { timestamp: Hlc::from_wall(number), expires_at_ms, payload, is_overwrite: false };
             let object = Object::default().overwrite(WRITER, value);
             // Account for a new key: there is no old object to replace.
             counters.replace(token, ObjectStats::default(), ObjectStats::of(b"key", &object, OBJECT_BYTES));
@@ -76,8 +76,12 @@ mod tests {
             decode(bytes.freeze()).map(|(counters, _)| counters.by_database(&counters.total()))
         };
         assert_eq!(via_previous_format(&counters), Some(counters.by_database(&counters.total())));
-        let value =
-            Value { timestamp: Hlc::from_wall(1), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
+        let value = Value {
+            timestamp: Hlc::from_wall(1),
+            expires_at_ms: None,
+            payload: Payload::Bytes(Bytes::new()),
+            is_overwrite: false,
+        };
         let object = Object::default().overwrite(WRITER, value);
         // Add a key to database 9. The previous format has no per-database counters, so decoding it must now fail.
         let db9_key = Database::from_number(9).unwrap().stored_key(&Bytes::from_static(b"key"));

@@ -17,8 +17,8 @@ use std::time::Duration;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Reports live data to the engine for as long as the node runs. The node rejects new data when fewer than `reserve_bytes`
-    /// are free.
+    /// Reports live data to the engine, and the size of the volume to the hint store, for as long as the node runs. The node
+    /// rejects new data when fewer than `reserve_bytes` are free.
     pub async fn run_live_data_reporter(self: Arc<Self>, reserve_bytes: u64) {
         let live_data_in = |tokens: RangeInclusive<u64>| {
             let [first, last] = [tokens.start(), tokens.end()].map(|&token| usize::from(Token(token).slot()));
@@ -27,6 +27,12 @@ impl Replica {
             LiveData { items: sum.items, bytes: sum.bytes + sum.items * size_of::<Token>() as u64 }
         };
         loop {
+            if let Ok(disk) = self.engine().disk() {
+                // The file system may be larger than the volume, whose size is known only in cache mode.
+                let eviction = self.ring.with_current(|installed| installed.view.ring().policy.eviction).flatten();
+                let volume_bytes = eviction.and_then(|eviction| eviction.volume_bytes).unwrap_or(u64::MAX);
+                self.hints.set_volume_bytes(disk.bytes_total.min(volume_bytes));
+            }
             let (items, bytes) = self.hints.usage();
             // Whether the engine may split its store into shards, which versions before 0.6.0 cannot open.
             let may_split = self.data_level() >= DATA_LEVEL_5;

@@ -219,6 +219,12 @@ impl Replica {
         self.flushed.is_flushed(key, object)
     }
 
+    /// Returns whether a flush may hide some object in a hash slot.
+    #[must_use]
+    pub fn may_have_flushed(&self, slot: u16) -> bool {
+        self.flushed.marks[usize::from(slot)].load(SeqCst) > 0
+    }
+
     /// Returns the object without the values that a flush hides.
     #[must_use]
     pub fn without_flushed(&self, key: &[u8], object: Object) -> Object {

@@ -26,6 +26,7 @@ fn random_object(rng: &mut FuzzRng) -> Object {
         timestamp: Hlc(rng.number()),
         expires_at_ms: rng.one_in(2).then(|| rng.number()),
         payload: if rng.one_in(2) { Payload::Tombstone } else { Payload::Bytes(rng.bytes(9).into()) },
+        is_overwrite: false,
     };
     Object::default().overwrite(Actor { incarnation: rng.any(), birth: rng.number() }, value)
 }
@@ -127,7 +128,7 @@ async fn use_hints_among_corrupt_entries(rng: &mut FuzzRng) {
         // than lost.
         let decoded = Object::decode(hint.object.clone());
         let second = random_object(rng);
-        match (hints.store(target, hint.token, &hint.key, second.encode()).await, decoded) {
+        match (hints.store(target, hint.token, &hint.key, second.encode(), false).await, decoded) {
             (Ok(durable), Ok(before)) => {
                 if let Some(durable) = durable {
                     durable.await.unwrap();
@@ -140,8 +141,11 @@ async fn use_hints_among_corrupt_entries(rng: &mut FuzzRng) {
         }
         hints.remove_delivered(&[hint]).await.unwrap();
     }
-    let durable =
-        hints.store(Uuid::from_u128(1), Token(7), b"new", random_object(rng).encode()).await.unwrap().unwrap();
+    let durable = hints
+        .store(Uuid::from_u128(1), Token(7), b"new", random_object(rng).encode(), false)
+        .await
+        .unwrap()
+        .unwrap();
     durable.await.unwrap();
     assert!(hints.read(Uuid::from_u128(1), Token(7), b"new").unwrap().is_some());
 }

@@ -3,6 +3,9 @@
 //! The member for which a hint is stored is its *target*, identified by its *incarnation*: the UUID of its data directory. A hint's
 //! key consists of that UUID, the token of the object's key, and the object's key. A new object for the same key is merged into
 //! the existing hint, so there is at most one hint per target and key. Delivering a hint twice is harmless.
+//!
+//! A hint is *optional* if its write reaches a quorum without it. Anti-entropy repairs the target without such a hint, only later.
+//! Optional hints may use half of the limit, which leaves the other half for the writes that depend on hints after a second failure.
 
 use super::{Objects, Prefetch, ReplicaError, split_storage_key, storage_key, token_and_key};
 use crate::config::Limits;
@@ -19,6 +22,8 @@ use uuid::Uuid;
 
 /// Maximum size of a page of hints, which is read in a single scan.
 const PAGE_BYTES_MAX: usize = 256 << 10;
+/// Hints may use at most the size of the volume divided by this number.
+const VOLUME_DIVISOR: u64 = 20;
 /// Size of the target's UUID at the start of a hint key.
 const TARGET_BYTES: usize = 16;
 
@@ -27,7 +32,9 @@ pub struct Hints {
     /// The engine's keyspace for hints, with an in-memory overlay of the writes that are not committed yet.
     objects: Objects,
     counters: Arc<HintCounters>,
+    /// The configured limit.
     bytes_max: u64,
+    volume_bytes: AtomicU64,
     /// The write time of the oldest hint that a *delivery pass* has left undelivered, or zero if there is none. A pass is one attempt
     /// to send a target its hints.
     oldest_ms: AtomicU64,
@@ -79,7 +86,13 @@ impl Hints {
             counters.adjust(key, 1, signed(key.len() + value.len()));
             ControlFlow::Continue(())
         })?;
-        Ok(Self { objects, counters, bytes_max: limits.hint_bytes_max, oldest_ms: AtomicU64::new(0) })
+        let (bytes_max, volume_bytes) = (limits.hint_bytes_max, AtomicU64::new(u64::MAX));
+        Ok(Self { objects, counters, bytes_max, volume_bytes, oldest_ms: AtomicU64::new(0) })
+    }
+
+    /// Sets the size of the volume, which limits the hints.
+    pub(super) fn set_volume_bytes(&self, volume_bytes: u64) {
+        self.volume_bytes.store(volume_bytes, Ordering::Relaxed);
     }
 
     /// Returns the number of stored hints and their total size.
@@ -120,10 +133,13 @@ impl Hints {
         token: Token,
         key: &[u8],
         incoming: Bytes,
+        is_optional: bool,
     ) -> Result<Option<Submitted>, ReplicaError> {
         let (_, bytes) = self.usage();
-        if bytes + incoming.len() as u64 > self.bytes_max {
-            return Err(ReplicaError::HintsFull { bytes, bytes_max: self.bytes_max });
+        let bytes_max = self.bytes_max.min(self.volume_bytes.load(Ordering::Relaxed) / VOLUME_DIVISOR);
+        let bytes_max = if is_optional { bytes_max / 2 } else { bytes_max };
+        if bytes + incoming.len() as u64 > bytes_max {
+            return Err(ReplicaError::HintsFull { bytes, bytes_max });
         }
         self.prefetch(target, token, key).await;
         let reservation = self.objects.committer.reserve(TARGET_BYTES + key.len() + incoming.len()).await?;

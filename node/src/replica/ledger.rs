@@ -1,5 +1,5 @@
-//! Updates the per-slot counters and the anti-entropy checksums on every change of an object. Each update is also appended to the
-//! summary log, from which [`checkpoint`](super::checkpoint) restores the counters and checksums after a crash.
+//! Updates the per-slot counters, the anti-entropy checksums and the [`index`] on every change of an object. Each update is also
+//! appended to the summary log, from which [`checkpoint`](super::checkpoint) restores the counters and checksums after a crash.
 //!
 //! A log entry names a *leaf*: a token range with one checksum. An object is *hidden* if `FLUSHDB` has deleted it, but it is
 //! still on disk.
@@ -15,7 +15,8 @@
 
 use super::counters::Delta;
 use super::flushed::FlushTimes;
-use super::{Counters, HashedValue, Leaves, ObjectStats, token_and_key};
+use super::{Counters, HashedValue, Leaves, ObjectStats, index, token_and_key};
+use crate::storage::Change;
 use annulus_redis::collections::is_page;
 use bytes::{Buf, BufMut};
 use dynamo::anti_entropy::{leaf, leaf_tokens};
@@ -36,18 +37,19 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Updates the counters and checksums for an object that changes from `before` to `after`, and appends an entry to `log`. Call it
-    /// under the key's lock.
+    /// Updates the counters and checksums for an object that changes from `before` to `after`, and appends an entry to `log`. Appends
+    /// the changes of the index to `changes`. Call it under the key's lock.
     pub(super) fn record(
         &self,
         storage_key: &[u8],
         before: Option<&HashedValue>,
         after: Option<&HashedValue>,
-        log: &mut Vec<u8>,
+        (changes, log): (&mut Vec<Change>, &mut Vec<u8>),
     ) {
         let Some((token, key)) = token_and_key(storage_key) else { return };
         let [old, new] =
             [before, after].map(|object| ObjectStats::of_stored(key, object.map(|object| &object.value)));
+        changes.extend(index::changes(storage_key, old.position(), new.position()));
         let [old_hash, new_hash] = [before, after].map(|object| object.map_or(0, |object| object.hash));
         let hash_delta = new_hash.wrapping_sub(old_hash);
         self.leaves.add(leaf(token), hash_delta);

@@ -20,6 +20,8 @@ mod future_timestamps;
 mod fuzz;
 mod grace_period;
 mod hints;
+mod index;
+mod last_reads;
 mod leaves;
 mod ledger;
 mod objects;
@@ -42,6 +44,8 @@ pub use counters::{Counters, Delta, ObjectStats, PRUNE_INTERVAL_MS, SlotScan, To
 pub use future_timestamps::SKEW_TOLERANCE_MS;
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HintPage, Hints, StoredHint};
+pub use index::{Follower, IndexEntry, IndexState, Position, Section};
+pub use last_reads::LastReads;
 pub use leaves::Leaves;
 pub use objects::{HashedValue, Objects, Overlay, Prefetch, RecordChange};
 pub use pause::Pauses;
@@ -94,6 +98,10 @@ pub struct Replica {
     objects: Objects,
     /// Hints for other members.
     pub hints: Hints,
+    /// The state of the index of expiring and deleted keys.
+    pub index: Arc<IndexState>,
+    /// When each key was last read, if the eviction policy needs that.
+    pub last_reads: LastReads,
     /// Wait queues of blocked clients.
     pub wait_queues: WaitQueueTable,
     /// Recently changed keys, for the invalidation of client-side caches.
@@ -205,6 +213,8 @@ pub struct Overlays {
     pub hints: Arc<Overlay>,
     /// Pending transaction records.
     pub slots: Arc<Overlay>,
+    /// The index has no overlay, because only its committed entries are read. Its readers learn here of new entries.
+    pub index: Arc<IndexState>,
 }
 
 impl Overlays {
@@ -215,6 +225,7 @@ impl Overlays {
         for overlay in [&self.slots, &self.data, &self.hints] {
             overlay.committed(changes, is_committed);
         }
+        self.index.committed(changes, is_committed);
     }
 }
 
@@ -231,6 +242,7 @@ impl Replica {
         let hints = Hints::open(objects(overlays.hints), limits)?;
         let (flushed, now) = (Arc::new(FlushTimes::open(engine.as_ref())?), Hlc::from_wall(millis(wall())));
         let (counters, leaves) = checkpoint::restore(engine.as_ref(), committer.summary_log(), &flushed, now)?;
+        overlays.index.load(engine.as_ref())?;
         let mut clock = Clock::default();
         clock.advance_to(flushed.newest());
         let (counters, leaves) = (Arc::new(counters), Arc::new(leaves));
@@ -243,6 +255,8 @@ impl Replica {
             actors: Actors::new(incarnation, actor_ids, committer.clone()),
             objects: objects(overlays.data).with_ledger(ledger),
             hints,
+            index: overlays.index,
+            last_reads: LastReads::new(limits.object_cache_bytes_max / 4),
             wait_queues: WaitQueueTable::default(),
             change_tracker: ChangeTracker::default(),
             read_leases: ReadLeases::default(),
@@ -390,6 +404,7 @@ impl Replica {
         placement_epoch: u64,
     ) -> Result<Option<HashedValue>, ReplicaError> {
         self.admit(token, placement_epoch)?;
+        self.last_reads.record(token);
         Ok(with_storage_key(token, key, |key| self.objects.read(key))?)
     }
 
@@ -399,6 +414,7 @@ impl Replica {
     /// See [`Replica::read`].
     pub fn read_hash(&self, token: Token, key: &[u8], placement_epoch: u64) -> Result<Option<u64>, ReplicaError> {
         self.admit(token, placement_epoch)?;
+        self.last_reads.record(token);
         Ok(with_storage_key(token, key, |key| self.objects.hash(key))?)
     }
 
@@ -408,7 +424,15 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn stored(&self, storage_key: &Bytes) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.objects.read(storage_key)?.map(|hashed| hashed.value))
+        Ok(self.stored_hashed(storage_key)?.map(|hashed| hashed.value))
+    }
+
+    /// Like `stored`, but also returns the object's hash.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot be read.
+    pub fn stored_hashed(&self, storage_key: &[u8]) -> Result<Option<HashedValue>, EngineError> {
+        self.objects.read(storage_key)
     }
 
     /// Called by [`RingState::install`] for a new ring. Applies the ring's data level, and blocks until every change that was

@@ -232,7 +232,7 @@ impl Overlay {
         // selects the shard, because the low bits are uniformly distributed. Slot keys are a 2-byte slot number, whose last byte
         // is used likewise.
         let byte_index = match self.space {
-            Keyspace::Data | Keyspace::Meta => 7,
+            Keyspace::Data | Keyspace::Meta | Keyspace::Index => 7,
             Keyspace::Hints => 23,
             Keyspace::Slots => 1,
         };
@@ -262,10 +262,16 @@ impl Objects {
         Self { ledger: Some(ledger), ..self }
     }
 
-    /// Reports a change to the ledger, if any. The ledger appends a crash recovery entry to `log`, to be committed with the change.
-    fn account(&self, key: &[u8], before: Option<&HashedValue>, after: Option<&HashedValue>, log: &mut Vec<u8>) {
+    /// Reports a change to the ledger, if any. The ledger adds to the changes and the summary log that `commit` holds.
+    fn account(
+        &self,
+        key: &[u8],
+        before: Option<&HashedValue>,
+        after: Option<&HashedValue>,
+        commit: (&mut Vec<Change>, &mut Vec<u8>),
+    ) {
         if let Some(ledger) = &self.ledger {
-            ledger.record(key, before, after, log);
+            ledger.record(key, before, after, commit);
         }
     }
 
@@ -389,15 +395,15 @@ impl Objects {
         let mut shard = self.overlay.shard(key).lock();
         let current = self.current(&shard, key)?;
         let Some(current) = current.filter(|current| decide(&current.value)) else { return Ok(None) };
-        let mut log = Vec::new();
-        self.account(key, Some(&current), None, &mut log);
+        let (mut changes, mut log) = (Vec::new(), Vec::new());
+        self.account(key, Some(&current), None, (&mut changes, &mut log));
         // `is_newest` recognizes this removal by the address of its key, so copy the key. Remove any pending entry before inserting,
         // because `insert` would keep that entry's key instead of the copy.
         let key = Bytes::copy_from_slice(key);
-        let change = Change::Remove { space: self.overlay.space, key: key.clone() };
+        changes.push(Change::Remove { space: self.overlay.space, key: key.clone() });
         shard.pending.remove(&key);
         shard.pending.insert(key, None);
-        Ok(Some(self.committer.submit_logged(vec![change], &log, reservation)))
+        Ok(Some(self.committer.submit_logged(changes, &log, reservation)))
     }
 }
 

@@ -118,7 +118,8 @@ mod tests {
             .map(|number| {
                 let token = dynamo::token::Token(number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
                 let payload = Payload::Bytes(Bytes::from(vec![7; usize::try_from(number % 50).unwrap()]));
-                let value = Value { timestamp: Hlc::from_wall(number), expires_at_ms: None, payload };
+                let value =
+                    Value { timestamp: Hlc::from_wall(number), expires_at_ms: None, payload, is_overwrite: false };
                 crate::storage::Change::Put {
                     space: Keyspace::Data,
                     key: crate::replica::storage_key(token, b"key"),

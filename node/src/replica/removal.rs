@@ -1,4 +1,5 @@
-//! Removes objects: leftovers of partitions that this node no longer replicates, and garbage-collected tombstones.
+//! Removes objects: leftovers of partitions that this node no longer replicates, and garbage-collected tombstones. Also shrinks
+//! objects that cannot be removed yet.
 //!
 //! A *partition* is a token range whose keys have the same replicas. It consists of *leaves*, the smallest token ranges that
 //! anti-entropy compares. The checksum of a leaf is the sum of the hashes of its objects.
@@ -8,6 +9,7 @@ use crate::fault_injection;
 use crate::storage::Submitted;
 use bytes::Bytes;
 use dynamo::anti_entropy::{item_hash, leaf};
+use dynamo::object::Object;
 
 impl Replica {
     /// Removes an object of a partition that this node no longer replicates. Returns the pending removal, or `None` if the object
@@ -63,5 +65,33 @@ impl Replica {
         Ok(self
             .objects
             .remove_if(storage_key, reservation, |current| self.ring.epoch() == epoch && is_garbage(current))?)
+    }
+
+    /// [Shrinks](Object::shrunk) an object if `should_shrink` accepts its hashes before and after the change. Returns whether it was
+    /// shrunk, and the pending commit. A full disk accepts the change.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot be read or the object cannot be decoded. Nothing is changed in that case.
+    pub async fn shrink(
+        &self,
+        storage_key: &Bytes,
+        dead_from_ms: u64,
+        should_shrink: impl Fn([u64; 2]) -> bool,
+    ) -> Result<(bool, Option<Submitted>), ReplicaError> {
+        let reservation = self.committer().reserve_maintenance().await;
+        let (is_shrunk, commit) = self.objects.update(storage_key.clone(), reservation, |current| {
+            let Some(current) = current else { return Ok((None, false)) };
+            let object = Some(Object::decode(current.clone())?).filter(Object::has_siblings_with_values);
+            let hash = |encoded: &Bytes| item_hash(storage_key, encoded);
+            let shrunk = object.map(|object| object.shrunk(dead_from_ms).encode());
+            let shrunk = shrunk.filter(|shrunk| should_shrink([hash(&current), hash(shrunk)]));
+            let is_shrunk = shrunk.is_some();
+            Ok::<_, ReplicaError>((shrunk, is_shrunk))
+        })?;
+        if let Some((_, key)) = token_and_key(storage_key).filter(|_| is_shrunk) {
+            // Invalidate client-side caches.
+            self.change_tracker.record(key);
+        }
+        Ok((is_shrunk, commit))
     }
 }

@@ -338,7 +338,9 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn local_copy(&self, key: &Bytes) -> Result<LocalCopy, ReplicaError> {
-        let hashed = self.objects.read(&storage_key(self.token_of(key), key))?.unwrap_or_default();
+        let token = self.token_of(key);
+        self.last_reads.record(token);
+        let hashed = self.objects.read(&storage_key(token, key))?.unwrap_or_default();
         // Include the time of the database's last `FLUSHDB` in the hash, even for missing keys, so that the hashes differ if the
         // leader has missed a flush. If they matched, the leader could give its writes timestamps that the flush hides.
         let hash = hashed.hash.wrapping_add(self.flushed.time_of(key).0);

@@ -10,10 +10,12 @@
 use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, storage_key};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
+use annulus_redis::collections::is_page;
 use annulus_redis::store::{Causality, Write};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Actor, Change, CodecError, Object, Outcome, Payload, Value, WriteContext};
+use dynamo::ring::DATA_LEVEL_MARKED_OVERWRITES;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
@@ -25,6 +27,9 @@ const SIBLINGS_BYTES_MAX: usize = 32 << 20;
 /// The wall time to pass to a *stopped clock*: a copy of the node's hybrid logical clock that a transaction takes before it reads.
 /// Zero keeps that clock from advancing with real time.
 const STOPPED_WALL_MS: u64 = 0;
+
+/// How long after the repair of a page its slot is scanned for unused pages. One scan then covers many repairs.
+const REPAIRED_PAGE_SCAN_DELAY_MS: u64 = 5_000;
 
 /// The result of coordinating a write.
 pub struct CoordinatedWrite {
@@ -91,6 +96,10 @@ impl Replica {
             };
             // Schedule garbage collection if a flush hides the object.
             self.mark_if_hidden(token.slot(), key, &object);
+            // Transactions write pages, so this page comes from a repair. Its collection may have been deleted long ago.
+            if is_page(key) && object.visible_ignoring_expiry().is_some() {
+                self.counters.schedule_scan(token.slot().into(), self.now_ms() + REPAIRED_PAGE_SCAN_DELAY_MS);
+            }
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
         // Advance the clock past the object's timestamps.
@@ -302,7 +311,12 @@ impl Replica {
         }
         // Advance the clock past the write's timestamp.
         self.observe(timestamp);
-        let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone() };
+        let is_overwrite = (write.causality == Causality::Overwrite
+            || fault_injection::is_enabled("context-writes-marked-as-overwrites"))
+            && self.data_level() >= DATA_LEVEL_MARKED_OVERWRITES
+            && !fault_injection::is_enabled("overwrites-not-marked");
+        let value =
+            Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone(), is_overwrite };
         let actor = self.actors.actor_for_write(token, stored);
         let object = match &write.causality {
             Causality::Overwrite => before.overwrite(actor, value),

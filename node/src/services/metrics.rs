@@ -4,6 +4,7 @@
 use super::statistics::Statistics;
 use crate::coordinator::Coordinator;
 use crate::parts::NodeParts;
+use crate::peers::ClockSkew;
 use crate::replica::Replica;
 use crate::sync::{AntiEntropy, Puller};
 use crate::tombstones;
@@ -25,6 +26,7 @@ pub(crate) struct NodeMetrics {
     tombstone_collector: Arc<tombstones::Collector>,
     coordinator: Coordinator,
     statistics: Arc<Statistics>,
+    clock_skew: Arc<ClockSkew>,
 }
 
 impl NodeMetrics {
@@ -36,7 +38,33 @@ impl NodeMetrics {
             tombstone_collector: parts.collector.clone(),
             coordinator: parts.coordinator.clone(),
             statistics,
+            clock_skew: parts.clock_skew.clone(),
         }
+    }
+
+    /// Encodes the gauges that may be fractional, negative or infinite.
+    fn encode_times(&self, encoder: &mut DescriptorEncoder) -> Result<(), fmt::Error> {
+        let blockage = self.tombstone_collector.blockage();
+        let gauges = [
+            (
+                "annulus_collect_blocked_seconds",
+                "How long deleted or expired keys could not be removed, usually because a member is unreachable",
+                blockage.map_or(0.0, |blockage| blockage.duration.as_secs_f64()),
+            ),
+            (
+                "annulus_collect_seconds_until_full",
+                "While removal is blocked, the estimated time until the disk is full. Otherwise infinite",
+                blockage.map_or(f64::INFINITY, |blockage| blockage.seconds_until_full),
+            ),
+            (
+                "annulus_clock_skew_seconds",
+                "How far this node's wall clock is ahead of the median of the reachable members, or behind if negative",
+                self.clock_skew.ahead_ms() as f64 / 1000.0,
+            ),
+        ];
+        gauges.into_iter().try_for_each(|(name, help, value)| {
+            ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)
+        })
     }
 }
 
@@ -115,6 +143,6 @@ impl Collector for NodeMetrics {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
-        Ok(())
+        self.encode_times(&mut encoder)
     }
 }

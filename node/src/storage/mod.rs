@@ -17,8 +17,8 @@ mod summary_log;
 
 pub use actor_ids::ActorIds;
 pub use annulus_engine::{
-    Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, KEY_BYTES_MAX, Keyspace, LiveData,
-    LiveDataReport, MemoryEngine, MemoryKeyspaces, Page, RangeSnapshot, ScanRange, ScanStats, now_ms,
+    Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, INDEX_PREFIX, KEY_BYTES_MAX, Keyspace,
+    LiveData, LiveDataReport, MemoryEngine, MemoryKeyspaces, Page, RangeSnapshot, ScanRange, ScanStats, now_ms,
 };
 pub use committer::{CommitListener, Committer, Reservation, Submitted};
 pub use directory::{DataDirectory, DirectoryError};

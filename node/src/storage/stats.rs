@@ -82,13 +82,18 @@ impl Collector for DiskMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let usage = self.0.usage();
         let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
-        let metrics: [(&str, &str, &dyn EncodeMetric); 6] = [
+        let metrics: [(&str, &str, &dyn EncodeMetric); 7] = [
             (
                 "annulus_disk_used_bytes",
                 "Bytes of tables and journals on the disk",
                 &gauge(usage.table_bytes + usage.journal_bytes),
             ),
             ("annulus_disk_journal_bytes", "Bytes of journals on the disk", &gauge(usage.journal_bytes)),
+            (
+                "annulus_disk_index_bytes",
+                "Bytes of the tables that hold the index of expiring and deleted keys",
+                &gauge(usage.index_bytes),
+            ),
             (
                 "annulus_disk_garbage_bytes",
                 "Estimated bytes of deleted and overwritten data in tables",

@@ -1,12 +1,12 @@
 //! The state that the garbage collector's background tasks share, and the hash slots whose garbage this node collects.
 //!
-//! Scans of those slots find two kinds of work. A *removal* erases a tombstone or an expired key from all replicas. A *sweep* is a
+//! There are two kinds of work. A *removal* erases a tombstone or an expired key from all replicas. A *sweep* is a
 //! transaction that deletes expired hash fields or unused *pages* (the separately stored B+tree nodes of a large collection), or
 //! finishes an interrupted *transfer* (a move across hash slots by a command such as `RENAME`, below data level 5).
 
 use super::expiry::{DeadKey, DeadKeyQueue, Expiry, Watermarks};
 use super::leader::Leader;
-use super::remove_queue::Removals;
+use super::removals::Removals;
 use super::scan::SlotSet;
 use super::sweep_queue::{Sweep, SweepQueue};
 use crate::config::Limits;
@@ -17,17 +17,20 @@ use annulus_engine::DiskSpace;
 use annulus_proto::v1::{CollectReply, CollectRequest};
 use annulus_redis::database::Database;
 use dynamo::preference::MemberIndex;
-use dynamo::token::{Token, slots};
+use dynamo::token::{SLOTS, Token, slots};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::Status;
 
 /// A due time for `schedule_scan` that is always in the past.
 pub(super) const DUE_IMMEDIATELY: u64 = 0;
+/// The typical size of a tombstone and its entry in the index.
+const TOMBSTONE_BYTES: u64 = 150;
 
 /// The garbage collector of a node.
 pub struct Collector {
@@ -57,8 +60,8 @@ pub struct Collector {
     pub(super) interval: Duration,
     /// An object's version vector is pruned when it has more obsolete entries than this: entries whose values were all replaced.
     pub(super) obsolete_entries_max: usize,
-    /// Memory limit for the schedule of keys that expire soon.
-    pub(super) schedule_bytes_max: usize,
+    /// Since when garbage could not be removed, and the [sizes](Self::sizes) at that time.
+    blocked_since: Mutex<Option<(Instant, [u64; 2])>>,
     disk_reserve_bytes: u64,
 }
 
@@ -71,8 +74,15 @@ pub struct CollectorStats {
     pub expired: u64,
     /// Number of failed attempts to remove objects.
     pub failed: u64,
-    /// The error of the last attempt, or `None` if it succeeded.
-    pub blocked_by: Option<String>,
+}
+
+/// The state of a garbage collector that has garbage and cannot remove it, usually because a member is unreachable.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Blockage {
+    /// How long it has been blocked.
+    pub duration: Duration,
+    /// When the disk will be full if the stored data keeps growing as it has since then. Infinite if the data has not grown.
+    pub seconds_until_full: f64,
 }
 
 impl Collector {
@@ -93,7 +103,7 @@ impl Collector {
             backups_ended_below: AtomicU64::new(0),
             interval: limits.gc_interval,
             obsolete_entries_max: limits.obsolete_entries_max,
-            schedule_bytes_max: limits.object_cache_bytes_max / 4,
+            blocked_since: Mutex::default(),
             disk_reserve_bytes: limits.disk_reserve_bytes,
             ring,
             replica,
@@ -130,6 +140,45 @@ impl Collector {
         self.stats.lock().clone()
     }
 
+    /// Returns `None` unless garbage collection is blocked.
+    #[must_use]
+    pub fn blockage(&self) -> Option<Blockage> {
+        let (since, [all_before, dead_before]) = (*self.blocked_since.lock())?;
+        let (duration, [all, dead]) = (since.elapsed(), self.sizes());
+        // A drop in live data must not hide that the tombstones keep growing.
+        let growth_bytes = all.saturating_sub(all_before).max(dead.saturating_sub(dead_before));
+        // Compaction frees the engine's own garbage before the disk is full.
+        let reclaimable_bytes = self.replica.engine().usage().garbage_bytes;
+        let free_bytes =
+            self.available_disk().filter(|_| growth_bytes > 0).map(|disk| disk.bytes_free + reclaimable_bytes);
+        let seconds = |free_bytes: u64| duration.as_secs_f64() * free_bytes as f64 / growth_bytes as f64;
+        Some(Blockage { duration, seconds_until_full: free_bytes.map_or(f64::INFINITY, seconds) })
+    }
+
+    /// Records the outcome of a removal pass. `failure` is the reason why it could not remove garbage, and `has_expired` is whether
+    /// it has left expired keys with their values.
+    pub(super) fn record_pass(&self, failure: Option<String>, has_expired: bool) {
+        let has_garbage = || {
+            has_expired
+                || self.replica.counters().dead(0..usize::from(SLOTS)) > 0
+                || !self.removals.flushed.is_empty()
+        };
+        let mut blocked_since = self.blocked_since.lock();
+        let Some(failure) = failure.filter(|_| has_garbage()) else { return *blocked_since = None };
+        tracing::debug!(error = failure, "garbage collection is blocked");
+        self.stats.lock().failed += 1;
+        blocked_since.get_or_insert_with(|| (Instant::now(), self.sizes()));
+    }
+
+    /// Returns the size of all objects and their index, and an estimate of the tombstones' share of it. Excludes hints, which stop
+    /// growing at their limit.
+    fn sizes(&self) -> [u64; 2] {
+        let (counters, index_bytes) = (self.replica.counters(), self.replica.engine().usage().index_bytes);
+        let total = counters.total();
+        let all = total.bytes + total.items * size_of::<Token>() as u64 + index_bytes;
+        [all, counters.dead(0..usize::from(SLOTS)) * TOMBSTONE_BYTES]
+    }
+
     /// Queues a sweep. Returns false if it is already queued or the queue is full. If the queue is full, a later scan finds the
     /// sweep again.
     pub(super) fn queue_sweep(&self, slot: u16, sweep: Sweep) -> bool {
@@ -161,16 +210,20 @@ impl Collector {
         Some(DiskSpace { bytes_free: disk.bytes_free.saturating_sub(self.disk_reserve_bytes), ..disk })
     }
 
-    /// Returns the slots for which this node is the first reachable replica. Nodes of version 0.4.0 and earlier are skipped,
-    /// because they do not finish interrupted transfers.
-    pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
+    /// Returns the reachable members, including this node. Nodes of version 0.4.0 and earlier are skipped, because they do not finish
+    /// interrupted transfers.
+    pub(super) fn reachable_members(&self, installed: &InstalledRing) -> BTreeSet<MemberIndex> {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);
             installed.me == Some(*member)
                 || peer().is_some_and(|peer| peer.is_up() && peer.hello().supports_transfer_recovery)
         };
-        let ring = installed.view.ring();
-        let up: BTreeSet<MemberIndex> = ring.members.iter().map(|member| member.index).filter(is_up).collect();
+        installed.view.ring().members.iter().map(|member| member.index).filter(is_up).collect()
+    }
+
+    /// Returns the slots for which this node is the first [reachable](Self::reachable_members) replica.
+    pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
+        let (ring, up) = (installed.view.ring(), self.reachable_members(installed));
         let owned = (0u32..).zip(&ring.partitions).filter(|(_, placement)| {
             let first = placement.preference.iter().find(|member| up.contains(member)).copied();
             first.is_some() && first == installed.me
@@ -180,6 +233,7 @@ impl Collector {
 }
 
 /// The slots whose garbage a node collects, as ascending ranges.
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct OwnedSlots(pub Vec<Range<usize>>);
 
 impl OwnedSlots {

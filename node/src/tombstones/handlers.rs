@@ -5,6 +5,7 @@
 //!
 //! The stages are `Confirm` (check the objects), `Settle` (wait for operations in flight), `Check` (check again, including hints)
 //! and `Remove`. This node *refuses* the objects that must not be removed. Its reply lists their positions in the request.
+//! `Shrink` is not part of an attempt: see `shrink`.
 //!
 //! `fault_injection::is_enabled` turns on deliberate bugs, to prove that tests detect them. It is false in production builds.
 
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object};
+use dynamo::ring::DATA_LEVEL_SHRINKING;
 use std::time::Duration;
 use tonic::Status;
 
@@ -52,17 +54,22 @@ pub(super) async fn handle_stage(
     if request.objects.len() > OBJECTS_MAX {
         return Err(Status::invalid_argument("too many objects"));
     }
-    if matches!(request.stage(), Stage::Confirm | Stage::Check | Stage::Remove) {
+    if matches!(request.stage(), Stage::Confirm | Stage::Check | Stage::Remove | Stage::Shrink) {
         let storage_key_of = |object: &DeadObject| storage_key(installed.view.token(&object.key), &object.key);
         replica.prefetch_stored(request.objects.iter().map(storage_key_of)).await;
     }
     let refused = match request.stage() {
-        Stage::Confirm | Stage::Check => refused_positions(&installed, replica, request).await?,
+        Stage::Confirm | Stage::Check => {
+            let refused = refused_positions(&installed, replica, request).await?;
+            repeat_missed_shrinking(&installed, replica, &request.objects, &refused).await?;
+            refused
+        }
         Stage::Settle => {
             settle(&installed, replica, peers).await?;
             Vec::new()
         }
         Stage::Remove => remove(&installed, replica, &request.objects).await?,
+        Stage::Shrink => shrink(&installed, replica, &request.objects).await?,
         Stage::Lead => accept_delegated.await?,
         Stage::Unknown => return Err(Status::invalid_argument("no such stage")),
     };
@@ -124,15 +131,13 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
     if may_resurrect || is_needed_by_intent(replica, object) {
         return Ok(false);
     }
-    let local = replica.stored(&storage_key)?;
+    let local = replica.stored_hashed(&storage_key)?;
     let is_replica = installed.me.is_some_and(|me| placement.contains(me));
     Ok(match (local, &object.context_to_prune) {
         (Some(local), None) => {
-            is_replica
-                && has_same_hash(object, &storage_key, &local)
-                && is_removable_or_flushed(replica, &object.key, &local)
+            is_replica && local.hash == object.hash && is_removable_or_flushed(replica, &object.key, &local.value)
         }
-        (Some(local), Some(entries)) => is_replica && has_replaced(&local, entries),
+        (Some(local), Some(entries)) => is_replica && has_replaced(&local.value, entries),
         (None, _) => !is_replica,
     })
 }
@@ -157,10 +162,6 @@ fn has_replaced(local: &Bytes, entries: &Bytes) -> bool {
     entries.is_ok_and(|entries| Object::decode(local.clone()).is_ok_and(|local| local.has_replaced(&entries)))
 }
 
-fn has_same_hash(object: &DeadObject, storage_key: &[u8], local: &[u8]) -> bool {
-    item_hash(storage_key, local) == object.hash
-}
-
 /// Whether an object is deleted or expired, and will stay so. An object whose timestamp is still in the future does not count as
 /// dead. If a replica removed such an object, the replica would give the key's next write a lower timestamp than the object's. That
 /// write would then lose to the copies of the object on other replicas.
@@ -177,7 +178,7 @@ pub(super) fn is_removable(replica: &Replica, object: &Object, now_ms: u64) -> b
 }
 
 /// The time since an object was last written.
-pub(super) fn age(object: &Object, now_ms: u64) -> Duration {
+fn age(object: &Object, now_ms: u64) -> Duration {
     Duration::from_millis(now_ms.saturating_sub(object.max_timestamp().map_or(0, Hlc::millis)))
 }
 
@@ -232,7 +233,7 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
             continue;
         }
         let may_remove = |current: &Bytes| {
-            let is_unchanged = placement.pending.is_none() && has_same_hash(object, &storage_key, current);
+            let is_unchanged = placement.pending.is_none() && item_hash(&storage_key, current) == object.hash;
             is_unchanged && is_removable_or_flushed(replica, &object.key, current)
         };
         match replica.remove_garbage(&storage_key, installed.view.epoch(), may_remove).await? {
@@ -244,4 +245,46 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
         removal.await?;
     }
     Ok(refused)
+}
+
+/// Executes `Shrink`. Returns the positions of the objects that this node has not shrunk, in ascending order.
+async fn shrink(installed: &InstalledRing, replica: &Replica, objects: &[DeadObject]) -> Result<Vec<u32>, Status> {
+    if installed.view.ring().level < DATA_LEVEL_SHRINKING {
+        return Err(Status::failed_precondition("the data level does not allow shrinking"));
+    }
+    let (mut refused, mut commits) = (Vec::new(), Vec::new());
+    for (position, object) in (0u32..).zip(objects) {
+        yield_periodically(position).await;
+        let storage_key = storage_key(installed.view.token(&object.key), &object.key);
+        let is_unchanged =
+            |[before, _]: [u64; 2]| before == object.hash || fault_injection::is_enabled("changed-object-shrunk");
+        let (is_shrunk, commit) = replica.shrink(&storage_key, object.dead_from_ms, is_unchanged).await?;
+        refused.extend((!is_shrunk).then_some(position));
+        commits.extend(commit);
+    }
+    for commit in commits {
+        commit.await?;
+    }
+    Ok(refused)
+}
+
+/// Shrinks each local copy that thereby becomes equal to the requested object. A replica that was down while the others shrank an
+/// object can then confirm it in the next attempt, without waiting for anti-entropy.
+async fn repeat_missed_shrinking(
+    installed: &InstalledRing,
+    replica: &Replica,
+    objects: &[DeadObject],
+    refused: &[u32],
+) -> Result<(), Status> {
+    let may_be_shrunk = installed.view.ring().level >= DATA_LEVEL_SHRINKING;
+    for (position, &at) in (0u32..).zip(refused) {
+        yield_periodically(position).await;
+        let object = &objects[at as usize];
+        if may_be_shrunk && object.dead_from_ms > 0 {
+            let storage_key = storage_key(installed.view.token(&object.key), &object.key);
+            // The next attempt waits for the commit.
+            let _ = replica.shrink(&storage_key, object.dead_from_ms, |[_, after]| after == object.hash).await?;
+        }
+    }
+    Ok(())
 }

@@ -249,7 +249,7 @@ impl Leader {
 
     /// Sends the request for a stage to a member, which may be this node. Returns the member's index, and the positions of the
     /// objects that it refuses.
-    async fn call_member(
+    pub async fn call_member(
         &self,
         installed: &InstalledRing,
         member: &Member,
@@ -287,7 +287,7 @@ fn count_fitting(delegations: &[Delegation]) -> usize {
 }
 
 /// Splits objects into batches that each fit into one attempt.
-fn batches(mut objects: &[DeadObject]) -> impl Iterator<Item = &[DeadObject]> {
+pub(super) fn batches(mut objects: &[DeadObject]) -> impl Iterator<Item = &[DeadObject]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fits = |object: &&DeadObject| {
@@ -330,8 +330,7 @@ mod tests {
     #[test]
     fn batches_are_bounded_in_objects_and_bytes() {
         let sizes = |objects: usize, key_bytes: usize| {
-            let objects =
-                vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, context_to_prune: None }; objects];
+            let objects = vec![DeadObject { key: vec![7; key_bytes].into(), ..DeadObject::default() }; objects];
             batches(&objects).map(<[_]>::len).collect::<Vec<_>>()
         };
         assert_eq!(sizes(2 * OBJECTS_MAX + 1, 1), [OBJECTS_MAX, OBJECTS_MAX, 1]);
@@ -342,7 +341,7 @@ mod tests {
     #[test]
     fn attempt_combines_as_many_delegations_as_fit() {
         let delegation = |objects: usize, key_bytes: usize| Delegation {
-            objects: vec![DeadObject { key: vec![7; key_bytes].into(), hash: 0, context_to_prune: None }; objects],
+            objects: vec![DeadObject { key: vec![7; key_bytes].into(), ..DeadObject::default() }; objects],
             refused: oneshot::channel().0,
         };
         assert_eq!(count_fitting(&[delegation(OBJECTS_MAX, 1), delegation(1, 1)]), 1);

@@ -1,39 +1,42 @@
 //! Garbage collection of deleted and expired data. A hash slot's garbage is collected by the slot's first reachable replica, in
 //! three loops. Only the `remove` loop needs every member of the ring to be reachable. The other two never wait for that loop.
 //!
-//! * `due_scanner` scans each slot when its next scan is due, and expires keys. `expiry` holds the keys that expire soon.
+//! * `due_scanner` has `announce` publish the events of expired keys, and scans the slots that have other work.
 //! * `sweep` runs transactions that delete expired hash fields and unused *pages* (the separately stored B+tree nodes of large
 //!   collections). It also finishes commands such as `RENAME` that were interrupted while moving a value between slots.
-//! * `remove` removes tombstones, expired keys and the keys hidden by `FLUSHDB` or `FLUSHALL` from all replicas.
+//! * `remove` removes tombstones, expired keys and the keys hidden by `FLUSHDB` or `FLUSHALL` from all replicas, a `wave` at a time.
+//!   While it cannot, `shrink` replaces the expired values with tombstones.
 //!
-//! `collector` holds the state that the loops share. `scan` finds the garbage in a slot, and `pages` turns it into work for `sweep`.
-//! `leader` sends the requests of the removal protocol, and `handlers` responds to them. `dynamo::collect` explains why the protocol
-//! never resurrects a deleted value.
+//! `collector` holds the state that the loops share. A `cursor` finds expired and deleted keys in the replica's index. `scan` finds the
+//! other garbage in a slot, and `pages` turns it into work for `sweep`. `leader` sends the requests of the removal protocol, and
+//! `handlers` responds to them. `dynamo::collect` explains why the protocol never resurrects a deleted value.
 //!
-//! The queues between the loops (`sweep_queue` and `remove_queue`) are bounded. If work does not fit, its slot is scanned again once
-//! the queue has capacity.
+//! The queues between the loops are bounded. If work does not fit, its slot is scanned again once the queue has capacity.
 //!
-//! In cache mode, `evict` deletes live keys before the disk fills, and `backpressure` delays writes while eviction is behind.
-//!
-//! `legacy` publishes keyspace notifications for deletions while the ring has nodes of version 0.4.0 or earlier.
+//! In cache mode, `evict` deletes live keys from a `sample` before the disk fills, and `backpressure` delays writes while eviction is
+//! behind.
 
+mod announce;
 mod backpressure;
 mod collector;
+mod cursor;
 mod due_scanner;
 mod evict;
 mod expiry;
 mod handlers;
 mod leader;
-mod legacy;
 mod pages;
+mod removals;
 mod remove;
-mod remove_queue;
+mod sample;
 mod scan;
+mod shrink;
 mod sweep;
 mod sweep_queue;
+mod wave;
 
 pub use backpressure::Backpressure;
-pub use collector::{Collector, CollectorStats};
+pub use collector::{Blockage, Collector, CollectorStats};
 pub use evict::Evictor;
 pub use expiry::DeadKey;
 pub use sweep::run_sweeps;

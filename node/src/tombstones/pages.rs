@@ -163,8 +163,8 @@ impl Pages {
             .visible_ignoring_expiry()
             .map(|visible| Bytes::copy_from_slice(&visible.string()));
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
-        // An expired collection still counts as live. Its pages are swept only after its key has been garbage-collected, which
-        // happens once the key has expired according to the clocks of all replicas.
+        // An expired collection still counts as live. Its pages are swept only after its key has been removed or shrunk, which
+        // one node's clock cannot cause.
         if object.visible_ignoring_expiry().is_some()
             && referenced_collections(&object).any(|id| id == page.collection_id)
         {

@@ -1,326 +1,281 @@
 //! The loop that removes *garbage* (tombstones, expired keys and keys hidden by `FLUSHDB` or `FLUSHALL`) from all replicas.
 //!
-//! Each *pass* of the loop takes the queued garbage, scans hash slots for more, and removes it in batches called *waves*. Scan cost
-//! is measured in *units*. A pass has a [`Budget`] of units, and earns more by finding garbage. A *marked* slot awaits a scan.
+//! Each *pass* of the loop follows the index to find expired and deleted keys, scans the slots that have flushed keys, and removes
+//! the garbage in batches called *waves*. Each of these sources has a [`Budget`], and earns more by finding garbage that is removed.
+//! Garbage that cannot be removed therefore costs little, and delays no other source.
 //!
 //! Removal requires that every member of the ring is reachable, and that the slot's partition is not moving. Otherwise the slot is
-//! *blocked*: this loop only counts its expired keys, so that `DBSIZE` can exclude them.
+//! *blocked*. Expired keys that stay are shrunk to tombstones. If that is not possible either, this loop counts them, so that
+//! `DBSIZE` can exclude them.
 
-use super::collector::{Collector, is_moving};
+use super::collector::{Collector, OwnedSlots, is_moving};
+use super::cursor::Cursor;
 use super::expiry::Expiry;
-use super::handlers::{self, OBJECTS_MAX};
-use super::leader::{CollectError, object_bytes};
-use super::legacy::DeletionEvents;
-use super::pages::Pages;
-use super::remove_queue::Blocked;
-use super::scan::{Budget, SlotReader, scan_cost};
+use super::handlers::is_removable;
+use super::removals::ExpiredCounts;
+use super::scan::{Budget, ScannedObject, SlotReader, scan_cost};
+use super::wave::{Source, Wave};
+use crate::replica::{Follower, IndexEntry, Section};
 use crate::ring_state::InstalledRing;
 use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
 use annulus_redis::database::{Database, is_in_other_database};
-use bytes::Bytes;
+use dynamo::ring::DATA_LEVEL_SHRINKING;
 use dynamo::token::slot;
 use std::collections::BTreeMap;
 use std::mem::take;
-use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of objects in a wave. One run of the removal protocol handles at most `OBJECTS_MAX` objects, but spends most of
-/// its time waiting for in-flight writes. A wave therefore starts several runs concurrently.
-const WAVE_OBJECTS_MAX: usize = 16 * OBJECTS_MAX;
-/// Maximum total size of the keys in a wave.
-const WAVE_KEY_BYTES_MAX: usize = 2 << 20;
-/// Maximum scan cost of a wave (about 128 MiB of objects), so that large values are freed soon after they are found.
-const WAVE_UNITS_MAX: i64 = 65_536;
-/// The wave size grows after a wave that is faster than this. Small waves cannot keep up with busy clients, because each stage of
-/// the removal protocol waits in a queue at every replica.
-const FAST_WAVE_DURATION: Duration = Duration::from_secs(10);
-/// The wave size shrinks after a wave that is slower than this. Removal is expensive: every replica reads each object three times.
-/// If waves did not shrink, they could stall replicas with a slow disk or CPU, and time out. All their work would then be repeated.
-const SLOW_WAVE_DURATION: Duration = Duration::from_secs(22);
+/// Reading this many entries of the index costs one unit of a budget.
+const ENTRIES_PER_UNIT: usize = 8;
+/// Looking up the object of an entry costs this many units, in addition to the cost of its size.
+const LOOKUP_UNITS: i64 = 3;
 
 pub(super) struct Remover<'a> {
-    /// The state that all garbage collection loops of this node share.
     collector: &'a Collector,
-    budget: Budget,
-    /// The objects that this pass has taken from the queue.
-    queued: BTreeMap<Bytes, DeadObject>,
+    /// For each section of the index, in the order of their declaration.
+    cursors: [(Cursor, Budget); 2],
+    flush_budget: Budget,
     wave: Wave,
-    /// The number of objects at which a wave is full.
-    wave_size_limit: usize,
-    /// Publishes keyspace events for deleted keys, while the ring has nodes that are too old to publish them.
-    deletion_events: DeletionEvents<'a>,
-    /// Slots with garbage that was too recent to be removed, and when to scan them again.
-    postponed: BTreeMap<u16, Instant>,
+    /// The count of the current cycle over the expiring keys.
+    expired: ExpiredCounts,
 }
 
-/// Objects that are removed together.
-#[derive(Default)]
-struct Wave {
-    objects: Vec<DeadObject>,
-    /// The scan cost of each object.
-    units: Vec<i64>,
-    total_units: i64,
-    key_bytes: usize,
+/// The state of one pass.
+struct Pass<'a> {
+    installed: &'a InstalledRing,
+    owned: OwnedSlots,
+    now_ms: u64,
+    /// Why nothing can be removed in the rest of this pass: a member is unreachable, or a wave has failed.
+    failure: Option<String>,
 }
 
-impl Wave {
-    fn is_full(&self, objects_max: usize) -> bool {
-        self.objects.len() >= objects_max
-            || self.key_bytes >= WAVE_KEY_BYTES_MAX
-            || self.total_units >= WAVE_UNITS_MAX
+impl Pass<'_> {
+    fn is_blocked(&self, slot: u16) -> bool {
+        self.failure.is_some() || is_moving(self.installed, slot)
     }
-}
 
-/// Returns the object limit for the next wave, given the `current` limit. The last wave had `objects` objects and took `duration`,
-/// which is `None` if the wave failed.
-fn next_wave_size_limit(current: usize, objects: usize, duration: Option<Duration>) -> usize {
-    let next = match duration {
-        Some(duration) if duration < FAST_WAVE_DURATION => current.max(2 * objects),
-        Some(duration) if duration < SLOW_WAVE_DURATION => current,
-        // Do not shrink after a small, slow wave: it may have been waiting to be combined with the waves of other nodes.
-        Some(_) if objects < OBJECTS_MAX => current,
-        _ => current / 2,
-    };
-    next.clamp(OBJECTS_MAX, WAVE_OBJECTS_MAX)
-}
-
-/// The reason why a pass failed.
-#[derive(Debug, thiserror::Error)]
-enum PassError {
-    #[error(transparent)]
-    Engine(#[from] EngineError),
-    #[error(transparent)]
-    Collect(#[from] CollectError),
+    fn may_shrink(&self) -> bool {
+        self.installed.view.ring().level >= DATA_LEVEL_SHRINKING
+    }
 }
 
 impl<'a> Remover<'a> {
     pub fn new(collector: &'a Collector) -> Self {
-        let (budget, wave) = (Budget::default(), Wave::default());
+        let follow = |section| (Cursor::new(section, Follower::Removal), Budget::default());
+        let cursors = [Section::Expiring, Section::Deleted].map(follow);
         Self {
             collector,
-            budget,
-            queued: BTreeMap::new(),
-            wave,
-            wave_size_limit: 4 * OBJECTS_MAX,
-            deletion_events: DeletionEvents::new(collector),
-            postponed: BTreeMap::new(),
+            cursors,
+            flush_budget: Budget::default(),
+            wave: Wave::new(),
+            expired: ExpiredCounts::default(),
         }
     }
 
     pub async fn run(mut self) {
-        let Collector { ring, removals, stats, .. } = self.collector;
+        let Collector { ring, replica, removals, leader, .. } = self.collector;
         loop {
             removals.next_pass.notified().await;
             let Some(installed) = ring.load() else { continue };
-            (self.queued, _) = take(&mut *removals.queue.lock());
-            let outcome = self.pass(&installed).await;
-            let (queued, wave) = (take(&mut self.queued), take(&mut self.wave));
-            let Err(error) = outcome else { continue };
-            match error {
-                PassError::Engine(_) => tracing::warn!(%error, "tombstone scan failed"),
-                PassError::Collect(_) => tracing::debug!(%error, "tombstone collection failed"),
+            let mut pass = Pass {
+                installed: &installed,
+                owned: self.collector.owned_slots(&installed),
+                now_ms: replica.now_ms(),
+                failure: leader.check_all_reachable(&installed).err().map(|error| error.to_string()),
+            };
+            if let Err(error) = self.find_garbage(&mut pass).await {
+                tracing::warn!(%error, "cannot read deleted or expired keys");
+                self.cursors.iter_mut().for_each(|(cursor, _)| cursor.revisit(0));
             }
-            // Take back the budget that the failed wave had earned.
-            self.budget.credit(-wave.total_units);
-            queued.values().chain(&wave.objects).for_each(|object| removals.retry_later(object));
-            let mut stats = stats.lock();
-            stats.failed += 1;
-            stats.blocked_by = Some(error.to_string());
+            self.finish_wave(&mut pass).await;
+            let mut expired = removals.expired.lock();
+            if self.cursors[Section::Expiring as usize].0.has_ended() {
+                *expired = take(&mut self.expired);
+            }
+            expired.by_slot.retain(|&slot, _| pass.owned.contains(slot) && pass.is_blocked(slot));
+            let has_expired = !expired.by_slot.is_empty();
+            drop(expired);
+            self.collector.record_pass(pass.failure, has_expired);
         }
     }
 
-    async fn pass(&mut self, installed: &InstalledRing) -> Result<(), PassError> {
-        let Collector { replica, removals, leader, .. } = self.collector;
-        let reachability = leader.check_all_reachable(installed);
-        let are_all_reachable = reachability.is_ok();
-        let is_removable = |slot: u16| are_all_reachable && !is_moving(installed, slot);
-        for object in self.queued.values().filter(|object| !is_removable(slot(&object.key))) {
-            removals.retry_later(object);
-        }
-        self.queued.retain(|key, _| is_removable(slot(key)));
-        let (mut slots, now) = (self.slots_to_scan(installed, is_removable), Instant::now());
-        self.postponed.retain(|&slot, until| *until > now && is_removable(slot));
-        slots.retain(|slot| !self.postponed.contains_key(slot));
-        for object in self.queued.values().cloned().collect::<Vec<_>>() {
-            // A queued object was found without a scan.
-            let scan_units = 0;
-            self.add_to_wave(installed, object, scan_units).await?;
-        }
-        self.budget.start_pass(&mut slots);
-        let checksums: Vec<u64> = slots.iter().map(|&slot| replica.slot_checksum(slot)).collect();
-        // The checksums include writes that are not committed yet. Wait for those writes, so that the scans see them.
-        if !slots.is_empty() && replica.committer().barrier().await.is_err() {
-            slots.clear();
-        }
-        for (slot, checksum) in slots.into_iter().zip(checksums) {
-            if self.budget.is_spent() {
-                break;
+    async fn find_garbage(&mut self, pass: &mut Pass<'_>) -> Result<(), EngineError> {
+        let (pruning, _) = take(&mut *self.collector.removals.pruning.lock());
+        for (key, object) in pruning {
+            if !pass.is_blocked(slot(&key)) {
+                // The scan that found the object has paid for it.
+                self.add_to_wave(pass, object, Source::Pruning, 0).await;
             }
-            removals.marked.remove(slot);
-            let blocked_checksum = (!is_removable(slot)).then_some(checksum);
-            let scanned = self.scan(installed, slot, blocked_checksum).await;
-            scanned.inspect_err(|_| removals.marked.insert(slot))?;
         }
-        self.remove_wave(installed).await?;
-        // An unreachable member is an error only if some slot is blocked.
-        let has_blocked_slots = !removals.blocked.lock().is_empty();
-        if has_blocked_slots { Ok(reachability?) } else { Ok(()) }
+        self.follow(pass, Section::Expiring, pass.now_ms).await?;
+        if pass.failure.is_none() {
+            // A younger tombstone must stay, because a delayed older write may still arrive.
+            let lifetime_ms = self.collector.replica.write_lifetime().as_millis() as u64;
+            self.follow(pass, Section::Deleted, pass.now_ms.saturating_sub(lifetime_ms + 1)).await?;
+        }
+        self.scan_flushed_slots(pass).await
     }
 
-    /// Returns the slots with garbage that this node is responsible for. A blocked slot is omitted if it has not changed since its
-    /// last scan.
-    fn slots_to_scan(&self, installed: &InstalledRing, is_removable: impl Fn(u16) -> bool) -> Vec<u16> {
-        let Collector { replica, removals, .. } = self.collector;
-        let owned = self.collector.owned_slots(installed);
-        let mut blocked = removals.blocked.lock();
-        blocked.retain(|&slot, _| {
-            let is_blocked = owned.contains(slot) && !is_removable(slot);
-            if !is_blocked {
-                removals.marked.insert(slot);
+    /// Visits the entries of a section up to `latest_ms`, or as many of them as the budget allows.
+    async fn follow(&mut self, pass: &mut Pass<'_>, section: Section, latest_ms: u64) -> Result<(), EngineError> {
+        let replica = &self.collector.replica;
+        let (cursor, budget) = &mut self.cursors[section as usize];
+        budget.start_pass(&mut []);
+        if cursor.start_cycle(replica, &pass.owned, 0, latest_ms) && section == Section::Expiring {
+            let flush = replica.last_flush_version(Database::default());
+            self.expired = ExpiredCounts { flush, by_slot: BTreeMap::new() };
+        }
+        loop {
+            let (cursor, budget) = &mut self.cursors[section as usize];
+            let batch = if budget.is_spent() { None } else { cursor.next_batch(replica).await? };
+            let Some(mut entries) = batch else { return Ok(()) };
+            budget.charge(entries.len().div_ceil(ENTRIES_PER_UNIT) as i64).await;
+            entries.retain(|entry| pass.owned.contains(entry.token.slot()));
+            let (to_visit, blocked): (Vec<_>, Vec<_>) =
+                entries.into_iter().partition(|entry| self.needs_object(pass, entry));
+            blocked.iter().for_each(|entry| self.postpone(pass, section, entry.position.at_ms, entry.key()));
+            replica.prefetch_stored(to_visit.iter().map(|entry| entry.storage_key.clone())).await;
+            for entry in to_visit {
+                self.visit(pass, entry).await?;
             }
-            is_blocked
-        });
-        let mut slots = removals.marked.snapshot();
-        slots.retain(|&slot| owned.contains(slot));
-        let changed = blocked.iter().filter(|&(&slot, blocked)| blocked.checksum != replica.slot_checksum(slot));
-        slots.extend(changed.map(|(&slot, _)| slot));
-        let with_tombstones = replica.counters().dead_slots(&owned.0).into_iter();
-        slots.extend(with_tombstones.filter(|&slot| !blocked.contains_key(&slot) && !is_moving(installed, slot)));
-        slots.into_iter().collect()
+        }
     }
 
-    /// Adds the garbage of a slot to the wave. For a blocked slot, `blocked_checksum` is its current checksum, and the scan only
-    /// counts its expired keys.
-    async fn scan(
-        &mut self,
-        installed: &InstalledRing,
-        slot: u16,
-        blocked_checksum: Option<u64>,
-    ) -> Result<(), PassError> {
+    /// Whether an entry's object may be removed or shrunk, or is needed to decide whether the key counts as expired.
+    fn needs_object(&self, pass: &Pass<'_>, entry: &IndexEntry) -> bool {
+        let (replica, slot) = (&self.collector.replica, entry.token.slot());
+        !pass.is_blocked(slot)
+            || entry.position.section == Section::Expiring
+                && (pass.may_shrink() || replica.may_have_flushed(slot) || replica.index.is_stale())
+    }
+
+    async fn visit(&mut self, pass: &mut Pass<'_>, entry: IndexEntry) -> Result<(), EngineError> {
         let Collector { replica, removals, announced_expiries, .. } = self.collector;
-        // `flushes` identifies the last flush of database 0. A later flush invalidates the count of expired keys.
-        let (now_ms, flushes) = (replica.now_ms(), replica.last_flush_version(Database::default()));
-        let deleted_after_ms = self.deletion_events.deletions_to_announce(slot, now_ms);
-        // Large collections are stored as several objects, called pages. `pages` finds unused pages, which another loop deletes.
-        let (mut reader, mut pages, mut expired) =
-            (SlotReader::new(replica, slot, &mut self.budget), Pages::default(), 0);
-        while let Some(batch) = reader.next_batch(&mut self.budget).await? {
-            for item in batch.iter().filter(|item| installed.view.token(&item.key) == item.token) {
-                let is_flushed = replica.is_flushed(&item.key, &item.object);
-                match item.object.dead_from_ms().filter(|&at_ms| at_ms <= now_ms) {
-                    _ if is_flushed => {}
-                    // The object is still live.
-                    None => {
-                        pages.add(replica, &installed.view, item)?;
-                        continue;
-                    }
-                    // The key was deleted rather than expired.
-                    Some(0) => self.deletion_events.announce_deletion(item, deleted_after_ms, now_ms),
-                    Some(at_ms) => {
-                        // The key has expired. Count it only if it is in database 0.
-                        expired += u64::from(
-                            !is_in_other_database(&item.key) && item.object.visible_ignoring_expiry().is_some(),
-                        );
-                        // Skip the key if its `expired` keyspace event is still unpublished. The loop that publishes the event
-                        // also queues the key, or marks its slot.
-                        if announced_expiries.is_new(Expiry { at_ms, token: item.token }, now_ms) {
-                            continue;
-                        }
-                    }
-                }
-                match blocked_checksum {
-                    Some(_) => {}
-                    // Already added from the queue. The replicas would refuse a duplicate, which would cause another scan.
-                    None if self.queued.get(&item.key).is_some_and(|queued| *queued == item.removal_request()) => {
-                    }
-                    None if is_flushed || handlers::is_removable(replica, &item.object, now_ms) => {
-                        self.add_to_wave(installed, item.removal_request(), scan_cost(item.bytes())).await?;
-                    }
-                    // Too recent: a delayed older write may still arrive, until `write_lifetime` has passed.
-                    None => {
-                        removals.marked.insert(slot);
-                        let remaining =
-                            replica.write_lifetime().saturating_sub(handlers::age(&item.object, now_ms));
-                        let until = Instant::now() + remaining;
-                        self.postponed
-                            .entry(slot)
-                            .and_modify(|earliest| *earliest = until.min(*earliest))
-                            .or_insert(until);
-                    }
-                }
-            }
-        }
-        if let Some(checksum) = blocked_checksum {
-            removals.blocked.lock().insert(slot, Blocked { checksum, flushes, expired });
-        }
-        pages.queue_sweeps(self.collector, installed, slot, &mut self.budget);
-        Ok(())
-    }
-
-    /// Adds an object to the wave, and removes the wave's objects if it is full. `units` is the scan cost of the object.
-    async fn add_to_wave(
-        &mut self,
-        installed: &InstalledRing,
-        object: DeadObject,
-        units: i64,
-    ) -> Result<(), CollectError> {
-        self.budget.credit(units);
-        self.wave.key_bytes += object_bytes(&object);
-        self.wave.total_units += units;
-        self.wave.objects.push(object);
-        self.wave.units.push(units);
-        if self.wave.is_full(self.wave_size_limit) { self.remove_wave(installed).await } else { Ok(()) }
-    }
-
-    /// Removes the objects of the wave from all replicas. After an error they are still in the wave.
-    async fn remove_wave(&mut self, installed: &InstalledRing) -> Result<(), CollectError> {
-        let Collector { leader, removals, stats, .. } = self.collector;
-        if self.wave.objects.is_empty() {
+        let (section, at_ms, slot) = (entry.position.section, entry.position.at_ms, entry.token.slot());
+        let item = ScannedObject::of_entry(replica, &entry)?;
+        let units = LOOKUP_UNITS + scan_cost(item.as_ref().map_or(0, ScannedObject::bytes));
+        self.cursors[section as usize].1.charge(units).await;
+        let Some(item) = item.filter(|item| pass.installed.view.token(&item.key) == item.token) else {
+            return Ok(());
+        };
+        if replica.is_flushed(&item.key, &item.object) {
+            removals.flushed.insert(slot);
             return Ok(());
         }
-        // With `may_wait`, a small wave may wait to be combined with the waves of other nodes. That saves messages, but takes
-        // seconds. A full wave does not wait, because more garbage is likely to follow.
-        let (may_wait, started) = (!self.wave.is_full(self.wave_size_limit), Instant::now());
-        let removed = leader.remove(installed, &self.wave.objects, may_wait).await;
-        let duration = removed.is_ok().then(|| started.elapsed());
-        self.wave_size_limit = next_wave_size_limit(self.wave_size_limit, self.wave.objects.len(), duration);
-        let removed = removed?;
-        let Wave { objects, units, .. } = take(&mut self.wave);
-        let mut collected = 0;
-        for ((object, units), is_removed) in objects.iter().zip(units).zip(removed) {
-            if is_removed {
-                // If `context_to_prune` is set, the object is live and only its version vector was trimmed, so do not count it.
-                collected += u64::from(object.context_to_prune.is_none());
-            } else {
-                // Garbage that was not removed earns no scan budget.
-                self.budget.credit(-units);
-                removals.retry_later(object);
+        let is_expiring = section == Section::Expiring;
+        let is_ready = match pass.is_blocked(slot) {
+            // The key's `expired` event has not been published yet.
+            _ if is_expiring && announced_expiries.is_new(Expiry { at_ms, token: item.token }, pass.now_ms) => {
+                false
             }
+            true => is_expiring && pass.may_shrink() && item.object.has_siblings_with_values(),
+            false => is_removable(replica, &item.object, pass.now_ms),
+        };
+        if is_ready {
+            let object = DeadObject { dead_from_ms: at_ms, ..item.removal_request() };
+            self.add_to_wave(pass, object, Source::Index(section), units).await;
+        } else {
+            self.postpone(pass, section, at_ms, &item.key);
         }
-        let mut stats = stats.lock();
-        stats.collected += collected;
-        stats.blocked_by = None;
         Ok(())
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    /// Leaves the key of an entry for the next cycle.
+    fn postpone(&mut self, pass: &Pass<'_>, section: Section, at_ms: u64, key: &[u8]) {
+        self.cursors[section as usize].0.revisit(at_ms);
+        if section == Section::Expiring && !is_in_other_database(key) && pass.is_blocked(slot(key)) {
+            *self.expired.by_slot.entry(slot(key)).or_default() += 1;
+        }
+    }
 
-    #[test]
-    fn waves_grow_while_they_are_fast_and_shrink_when_they_are_slow_or_fail() {
-        let next = |current, objects, seconds: Option<u64>| {
-            next_wave_size_limit(current, objects, seconds.map(Duration::from_secs))
-        };
-        assert_eq!([1, 15, 25].map(|seconds| next(4096, 4096, Some(seconds))), [8192, 4096, 2048]);
-        assert_eq!(
-            [1, 25].map(|seconds| next(4096, 10, Some(seconds))),
-            [4096; 2],
-            "a small wave does not change the size"
-        );
-        assert_eq!([next(4096, 4096, None), next(OBJECTS_MAX, 10, None)], [2048, OBJECTS_MAX]);
-        assert_eq!(next(WAVE_OBJECTS_MAX, WAVE_OBJECTS_MAX, Some(0)), WAVE_OBJECTS_MAX);
+    async fn scan_flushed_slots(&mut self, pass: &mut Pass<'_>) -> Result<(), EngineError> {
+        let Collector { replica, removals, .. } = self.collector;
+        let mut slots: Vec<u16> = removals.flushed.snapshot().into_iter().collect();
+        slots.retain(|&slot| pass.owned.contains(slot) && !pass.is_blocked(slot));
+        self.flush_budget.start_pass(&mut slots);
+        for slot in slots {
+            if self.flush_budget.is_spent() || pass.is_blocked(slot) {
+                break;
+            }
+            removals.flushed.remove(slot);
+            let mut reader = SlotReader::new(replica, slot, &mut self.flush_budget);
+            while let Some(batch) =
+                reader.next_batch(&mut self.flush_budget).await.inspect_err(|_| removals.flushed.insert(slot))?
+            {
+                for item in batch.iter().filter(|item| replica.is_flushed(&item.key, &item.object)) {
+                    if pass.installed.view.token(&item.key) == item.token {
+                        self.add_to_wave(pass, item.removal_request(), Source::Flush, scan_cost(item.bytes()))
+                            .await;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds an object whose lookup or scan has cost `units`, and finishes the wave if it is full.
+    async fn add_to_wave(&mut self, pass: &mut Pass<'_>, object: DeadObject, source: Source, units: i64) {
+        self.budget_of(source).credit(units);
+        self.wave.push(object, source, units);
+        if self.wave.is_full() {
+            self.finish_wave(pass).await;
+        }
+    }
+
+    fn budget_of(&mut self, source: Source) -> &mut Budget {
+        match source {
+            Source::Index(section) => &mut self.cursors[section as usize].1,
+            Source::Flush | Source::Pruning => &mut self.flush_budget,
+        }
+    }
+
+    /// Removes the objects of the wave from all replicas, and shrinks the expired ones that cannot be removed.
+    async fn finish_wave(&mut self, pass: &mut Pass<'_>) {
+        // A small wave may wait to be combined with the waves of other nodes. That saves messages, but takes seconds. A full wave
+        // does not wait, because more garbage is likely to follow.
+        let may_wait = !self.wave.is_full();
+        let (objects, sources) = self.wave.take();
+        let mut is_done = self.remove(pass, &objects, may_wait).await;
+        let may_shrink = |at: &usize| !is_done[*at] && sources[*at].0 == Source::Index(Section::Expiring);
+        let to_shrink: Vec<usize> = (0..objects.len()).filter(may_shrink).collect();
+        if pass.may_shrink() && !to_shrink.is_empty() {
+            let expired: Vec<DeadObject> = to_shrink.iter().map(|&at| objects[at].clone()).collect();
+            let is_shrunk = self.collector.shrink_expired(pass.installed, &expired).await;
+            to_shrink.into_iter().zip(is_shrunk).for_each(|(at, is_shrunk)| is_done[at] = is_shrunk);
+        }
+        for ((object, (source, units)), _) in
+            objects.iter().zip(sources).zip(is_done).filter(|(_, is_done)| !is_done)
+        {
+            // Garbage that stays earns no budget.
+            self.budget_of(source).credit(-units);
+            match source {
+                Source::Index(section) => self.postpone(pass, section, object.dead_from_ms, &object.key),
+                Source::Flush => self.collector.removals.flushed.insert(slot(&object.key)),
+                Source::Pruning => {}
+            }
+        }
+    }
+
+    /// Removes the objects that are not blocked. Returns for each object whether it was removed.
+    async fn remove(&mut self, pass: &mut Pass<'_>, objects: &[DeadObject], may_wait: bool) -> Vec<bool> {
+        let mut is_removed = vec![false; objects.len()];
+        if objects.iter().all(|object| pass.is_blocked(slot(&object.key))) {
+            return is_removed;
+        }
+        // If only some objects are blocked, their partitions are moving, and their replicas refuse them.
+        let started = Instant::now();
+        let outcome = self.collector.leader.remove(pass.installed, objects, may_wait).await;
+        self.wave.adapt(objects.len(), outcome.is_ok().then(|| started.elapsed()));
+        match outcome {
+            Ok(removed) => is_removed = removed,
+            Err(error) => pass.failure = Some(error.to_string()),
+        }
+        // If `context_to_prune` is set, the object is live and only its version vector was trimmed, so do not count it.
+        let is_collected =
+            |(object, is_removed): &(&DeadObject, &bool)| **is_removed && object.context_to_prune.is_none();
+        self.collector.stats.lock().collected +=
+            objects.iter().zip(&is_removed).filter(is_collected).count() as u64;
+        is_removed
     }
 }

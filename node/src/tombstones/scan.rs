@@ -2,7 +2,7 @@
 //! scans in periodic *passes*. A pass has a `Budget`, measured in *units*: one unit is the cost of scanning one small object.
 //! Finding garbage increases the budget.
 
-use crate::replica::{Replica, split_storage_key};
+use crate::replica::{IndexEntry, Replica, split_storage_key};
 use crate::storage::{EngineError, Keyspace, ScanRange};
 use annulus_proto::v1::DeadObject;
 use annulus_redis::collections::PageKey;
@@ -26,7 +26,7 @@ const SKIPPED_PASSES_MAX: i64 = 4;
 const UNITS_PER_GARBAGE: i64 = 16;
 /// Units of work between yields to other tasks: about a millisecond.
 const YIELD_UNITS: i64 = 1024;
-/// Units of work for a lookup, or for the start of a scan.
+/// Units of work for the start of a scan.
 const SEEK_UNITS: i64 = 8;
 
 /// Limits how much one background task scans in a pass, and remembers the slot at which the next pass starts.
@@ -59,9 +59,14 @@ impl Budget {
         self.units += units;
     }
 
-    /// Periodically yields to other tasks. Call it after each lookup.
-    pub async fn after_lookup(&mut self) {
-        self.units_since_yield += SEEK_UNITS;
+    /// Charges for work, and periodically yields to other tasks.
+    pub async fn charge(&mut self, units: i64) {
+        self.units -= units;
+        self.pace(units).await;
+    }
+
+    async fn pace(&mut self, units: i64) {
+        self.units_since_yield += units;
         if self.units_since_yield >= YIELD_UNITS {
             self.units_since_yield = 0;
             tokio::task::yield_now().await;
@@ -90,6 +95,18 @@ impl ScannedObject {
         Some(Self { token, key, object: Object::decode(encoded.clone()).ok()?, storage_key, encoded })
     }
 
+    /// Reads the object of an entry in the index. Returns `None` if the object has changed, so that the entry is obsolete.
+    pub fn of_entry(replica: &Replica, entry: &IndexEntry) -> Result<Option<Self>, EngineError> {
+        let stored = replica.stored(&entry.storage_key)?;
+        let item = stored.and_then(|encoded| Self::decode(entry.storage_key.clone(), encoded));
+        Ok(item.filter(|item| entry.matches(&item.object)))
+    }
+
+    /// Identifies this version of the object.
+    pub fn hash(&self) -> u64 {
+        item_hash(&self.storage_key, &self.encoded)
+    }
+
     pub fn bytes(&self) -> usize {
         self.encoded.len()
     }
@@ -99,13 +116,9 @@ impl ScannedObject {
         Bytes::copy_from_slice(&self.key)
     }
 
-    /// Returns a request to remove exactly this version of the object. `context_to_prune` is only for objects that are kept.
+    /// Returns a request to remove exactly this version of the object.
     pub fn removal_request(&self) -> DeadObject {
-        DeadObject {
-            key: self.owned_key(),
-            hash: item_hash(&self.storage_key, &self.encoded),
-            context_to_prune: None,
-        }
+        DeadObject { key: self.owned_key(), hash: self.hash(), ..DeadObject::default() }
     }
 }
 
@@ -126,7 +139,7 @@ impl<'a> SlotReader<'a> {
     /// Returns the next objects and charges them to the budget, or returns `None` at the end of the slot.
     pub async fn next_batch(&mut self, budget: &mut Budget) -> Result<Option<Vec<ScannedObject>>, EngineError> {
         let Some(range) = self.range.take() else { return Ok(None) };
-        budget.after_lookup().await;
+        budget.pace(SEEK_UNITS).await;
         let batch =
             self.replica.reader().scan(Keyspace::Data, range.clone(), BATCH_ITEMS_MAX, BATCH_BYTES_MAX).await?;
         let last = batch.items.last().filter(|_| batch.more);
@@ -169,6 +182,10 @@ impl SlotSet {
 
     pub fn remove(&self, slot: u16) {
         self.0.lock().remove(&slot);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
     }
 
     pub fn snapshot(&self) -> BTreeSet<u16> {

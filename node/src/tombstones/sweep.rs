@@ -107,11 +107,11 @@ impl Sweeper {
             }
             // Delete the pages that a live collection no longer uses. Their numbers are stored in the page with the key `list`.
             Sweep::Unused { list, pages, read_bytes } => {
-                // If the pages are large, these steps may not delete all of them. The tombstones of the deleted pages then trigger
-                // another scan, which finds the rest.
                 for _ in 0..pages.div_ceil(STEP_PAGES_MAX) {
                     self.transact(vec![list.clone()], sweep_program(vec![list.clone()]), *read_bytes).await?;
                 }
+                // If the pages are large, these steps may not have deleted all of them.
+                return Ok(FollowUp::Rescan);
             }
             // Delete some expired fields of a hash.
             Sweep::Fields { key, read_bytes } => {

@@ -332,6 +332,7 @@ async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
             timestamp: dynamo::hlc::Hlc::from_wall(1),
             expires_at_ms: None,
             payload: dynamo::object::Payload::Bytes("secret".into()),
+            is_overwrite: false,
         };
         // Write directly to the internal key. The scan below must not return this value.
         let writer_id = 9;

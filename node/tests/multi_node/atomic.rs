@@ -239,7 +239,12 @@ fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
 async fn two_slots_in_doubt_about_each_other_are_both_resolved() {
     let actor_number = 1;
     let ballot = BallotNumber { counter: 1, actor: Actor::for_transactions(PRELOAD_NODE_ID, actor_number) };
-    let value = Value { timestamp: Hlc(7), expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
+    let value = Value {
+        timestamp: Hlc(7),
+        expires_at_ms: None,
+        payload: Payload::Bytes(Bytes::new()),
+        is_overwrite: false,
+    };
     let record_after_commit = Object::default().overwrite(ballot.actor, value);
     for has_first_committed in [false, true] {
         let mut ring = VirtualRing::with_size(NODES, PARTITIONS);

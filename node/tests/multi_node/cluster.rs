@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context as TaskContext, Poll};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -49,6 +49,7 @@ pub struct Cluster {
 /// Indexes into a node's `ports`.
 const RESP: usize = 0;
 const PEER: usize = 2;
+const HTTP: usize = 3;
 
 /// UID of all test clusters.
 pub const CLUSTER: &str = "00000000-0000-0000-0000-000000000007";
@@ -246,6 +247,15 @@ impl Cluster {
         format!("127.0.0.1:{}", self.ports[node][PEER])
     }
 
+    /// Returns the value of one of a node's metrics, or `None` if the node does not respond.
+    pub async fn metric(&self, node: usize, name: &str) -> Option<f64> {
+        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", self.ports[node][HTTP])).await.ok()?;
+        let mut response = String::new();
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
+        stream.read_to_string(&mut response).await.ok()?;
+        response.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    }
+
     /// Connects to a node's control API, as the operator does.
     pub async fn control(&self, node: usize) -> ControlClient<Channel> {
         ControlClient::connect(format!("http://{}", self.peer_address(node))).await.unwrap()
@@ -284,7 +294,7 @@ pub fn with_payload(
     let actor = Actor { incarnation: actor, birth: 1 };
     let timestamp = dynamo::hlc::Hlc::from_wall(written_at_ms);
     let context: Context = before.context();
-    before.put(actor, &context, Value { timestamp, expires_at_ms, payload })
+    before.put(actor, &context, Value { timestamp, expires_at_ms, payload, is_overwrite: false })
 }
 
 /// A connection between two nodes that counts its bytes, and can be blocked.

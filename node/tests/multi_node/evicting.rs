@@ -4,7 +4,7 @@ use super::cluster::{Cluster, wait_until};
 use super::virtual_time::query;
 use crate::front_ends::memory::open_connection;
 use annulus_node::config::Limits;
-use dynamo::ring::{Eviction, EvictionOrder, Policy, Ring, RingView};
+use dynamo::ring::{DATA_LEVEL_5, DATA_LEVEL_MAX, Eviction, EvictionOrder, Policy, Quorums, Ring, RingView};
 use futures::StreamExt;
 use redis::aio::MultiplexedConnection;
 use std::ops::Range;
@@ -19,11 +19,17 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a cluster in which every node stores all keys, and connects to node 0.
 async fn start_cache(order: EvictionOrder) -> (Cluster, MultiplexedConnection) {
+    start_cache_at_level(order, DATA_LEVEL_MAX).await
+}
+
+async fn start_cache_at_level(order: EvictionOrder, level: u32) -> (Cluster, MultiplexedConnection) {
     let mut cluster = Cluster::new(NODES, PARTITIONS);
     let eviction =
         Eviction { order, threshold_percent: 10, volume_bytes: Some((CAPACITY * VALUE_BYTES * 10) as u64) };
     let policy = Policy { eviction: Some(eviction), ..Policy::default() };
-    cluster.view = RingView::new(Ring { policy, ..cluster.view.ring().clone() }).unwrap();
+    // A read must reach the key's first replica to count for LRU, which it does with the default quorums.
+    let quorums = if order.is_lru() { Quorums::default() } else { cluster.view.ring().quorums };
+    cluster.view = RingView::new(Ring { policy, level, quorums, ..cluster.view.ring().clone() }).unwrap();
     let limits = Limits { disk_reserve_bytes: 0, gc_interval: Duration::from_millis(200), ..Limits::default() };
     for node in 0..NODES {
         cluster.start(node, limits.clone()).await;
@@ -52,7 +58,17 @@ async fn count_existing(client: &mut MultiplexedConnection, numbers: Range<usize
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_least_recently_modified_keys_are_evicted_and_reported() {
-    let (mut cluster, mut client) = start_cache(EvictionOrder::AllkeysLrm).await;
+    assert_evicted_and_reported(DATA_LEVEL_MAX).await;
+}
+
+/// Below data level 6, every eviction is a transaction.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_are_evicted_and_reported_at_data_level_5() {
+    assert_evicted_and_reported(DATA_LEVEL_5).await;
+}
+
+async fn assert_evicted_and_reported(level: u32) {
+    let (mut cluster, mut client) = start_cache_at_level(EvictionOrder::AllkeysLrm, level).await;
     let () = query(&mut client, "CONFIG SET notify-keyspace-events Ee").await;
     let mut listener = client_for(&cluster, 1).get_async_pubsub().await.unwrap();
     listener.subscribe("__keyevent@0__:evicted").await.unwrap();
@@ -120,4 +136,37 @@ async fn a_large_collection_is_evicted_entirely_and_newer_keys_remain() {
     // list is evicted. Until then, other nodes count those parts as live data, and may evict the older half of the keys.
     assert_eq!(count_existing(&mut client, 3 * CAPACITY / 8..CAPACITY / 2).await, CAPACITY / 8);
     cluster.stop().await;
+}
+
+/// Writes three times as many keys as fit, and keeps reading the first ones through one node. Returns how many of the keys that were
+/// read remain, and how many of the next ones. Those are never read, and have no expiry.
+async fn survivors_of_reads(order: EvictionOrder) -> [usize; 2] {
+    const STEP: usize = CAPACITY / 10;
+    let (mut cluster, mut client) = start_cache(order).await;
+    let options = |number| String::from(if (STEP..2 * STEP).contains(&number) { "" } else { " EX 1000" });
+    for first in (0..3 * CAPACITY).step_by(STEP) {
+        write_keys(&mut client, first..first + STEP, options).await;
+        // Reads are recorded with a resolution of a tenth of a second.
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        count_existing(&mut client, 0..STEP).await;
+    }
+    let policy: Vec<String> = query(&mut client, "CONFIG GET maxmemory-policy").await;
+    assert_eq!(policy[1], order.name());
+    let () =
+        query(&mut client, &format!("CONFIG SET maxmemory-policy {}", order.name().replace("lru", "lfu"))).await;
+    assert_eq!(count_existing(&mut client, 2 * STEP..CAPACITY / 2).await, 0, "old keys that were not read remain");
+    let survivors =
+        [count_existing(&mut client, 0..STEP).await, count_existing(&mut client, STEP..2 * STEP).await];
+    cluster.stop().await;
+    survivors
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn allkeys_lru_retains_the_keys_that_are_read() {
+    assert_eq!(survivors_of_reads(EvictionOrder::AllkeysLru).await, [CAPACITY / 10, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn volatile_lru_also_retains_the_keys_without_an_expiry() {
+    assert_eq!(survivors_of_reads(EvictionOrder::VolatileLru).await, [CAPACITY / 10; 2]);
 }

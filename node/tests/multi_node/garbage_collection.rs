@@ -113,12 +113,34 @@ async fn member_that_was_down_does_not_resurrect_deleted_keys() {
     tokio::time::sleep(GC_INTERVAL * 15).await;
     let tombstones = (0..2).map(|node| count_stored(&cluster, node, 0..100)).sum::<usize>();
     assert_eq!(tombstones, 200, "nothing is collected while a member is down");
+    assert!(cluster.metric(0, "annulus_collect_blocked_seconds").await > Some(0.0));
+    assert_eq!(
+        cluster.metric(0, "annulus_collect_seconds_until_full").await,
+        Some(f64::INFINITY),
+        "nothing grows"
+    );
     cluster.start(2, limits()).await;
     let copies_left =
         |cluster: &Cluster| (0..NODES).map(|node| count_stored(cluster, node, 0..100)).sum::<usize>();
     wait_until("all keys are removed", TIMEOUT, async || copies_left(&cluster) == 0).await;
     tokio::time::sleep(GC_INTERVAL * 10).await;
     assert_eq!(copies_left(&cluster), 0, "no key is resurrected");
+    assert_eq!(cluster.metric(0, "annulus_collect_blocked_seconds").await, Some(0.0));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_node_with_a_wrong_clock_reports_skew() {
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
+    for (node, offset_ms) in [0, 0, 5000].into_iter().enumerate() {
+        // Each node keeps the offset that it was started with.
+        cluster.clock_offset_ms = std::sync::Arc::new(offset_ms.into());
+        cluster.start(node, limits()).await;
+    }
+    let skew = async |node| cluster.metric(node, "annulus_clock_skew_seconds").await;
+    wait_until("the skew is reported", 3 * TIMEOUT, async || skew(2).await > Some(3.0)).await;
+    assert!(skew(2).await <= Some(5.0));
+    assert_eq!([skew(0).await, skew(1).await], [Some(0.0); 2]);
     cluster.stop().await;
 }
 
@@ -161,7 +183,7 @@ async fn replica_refuses_to_collect_objects_that_differ_or_have_a_hint() {
     let object = |number: usize, object: &Bytes| DeadObject {
         key: key(number),
         hash: item_hash(&cluster.storage_key(&key(number)), object),
-        context_to_prune: None,
+        ..DeadObject::default()
     };
     let mut objects: Vec<DeadObject> = (0..2).map(|number| object(number, &dead)).collect();
     objects.extend([object(2, &live(2).encode()), object(3, &dead), object(4, &dead)]);

@@ -38,6 +38,7 @@ mod large_replies;
 mod leaving;
 mod linearizable;
 mod newer_ring;
+mod outage;
 mod peer_auth;
 mod quorum;
 mod rollout;

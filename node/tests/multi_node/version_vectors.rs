@@ -75,7 +75,7 @@ fn bloated_objects() -> [Object; 2] {
     let timestamp_of = |birth| Hlc::from_wall(wall_ms() - 60_000 + birth);
     let value = |birth: u64| {
         let payload = Payload::Bytes(Bytes::from(birth.to_string()));
-        Value { timestamp: timestamp_of(birth), expires_at_ms: None, payload }
+        Value { timestamp: timestamp_of(birth), expires_at_ms: None, payload, is_overwrite: false }
     };
     let string = (1..1000).fold(Object::default(), |object, birth| object.overwrite(actor(birth), value(birth)));
     let counter = (1..1000).fold(Object::default(), |object, birth| {

@@ -76,8 +76,8 @@ pub struct KeyValueClusterSpec {
     /// Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
     /// Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 completes interrupted
     /// cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds sharded storage, which can reclaim space
-    /// on a full disk, as well as eviction, read-only standbys and ordered hash fields. Default: the newest level for a new cluster; an
-    /// upgraded cluster keeps its level.
+    /// on a full disk, as well as eviction, read-only standbys and ordered hash fields. Level 6 frees the space of expired keys while
+    /// a node is down, and adds `lru` eviction. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 6))]
     pub data_level: Option<i32>,
@@ -227,8 +227,8 @@ pub struct Storage {
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct Eviction {
-    /// `volatile-ttl` evicts only keys with an expiry, those that expire soonest first. `allkeys-lrm` evicts any key, the least recently
-    /// modified first.
+    /// Evicts any key (`allkeys`), or only keys with an expiry (`volatile`). The order is least recently used (`lru`), least recently
+    /// modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it.
     pub policy: EvictionPolicy,
     /// A node evicts while its live data exceeds this percentage of its usable space. A higher value means more compaction.
     /// Default: 70.
@@ -244,6 +244,10 @@ pub struct Eviction {
 pub enum EvictionPolicy {
     VolatileTtl,
     AllkeysLrm,
+    VolatileLru,
+    AllkeysLru,
+    VolatileLfu,
+    AllkeysLfu,
 }
 
 /// Whether to retain or delete a volume that is no longer used.

@@ -105,3 +105,21 @@ fn the_eviction_policy_is_published_in_the_ring_and_requires_data_level_5() {
     assert_eq!(check_eviction(&resource, Some(&ring)), Ok(()));
     assert_eq!(check_eviction(&resource, Some(&Ring { level: 4, ..ring })), Err(SpecError::EvictionLevel));
 }
+
+/// Nodes of version 0.6.0 reject a ring with an LRU policy.
+#[test]
+fn lru_and_its_alias_need_data_level_6() {
+    for (name, requested, at_level_5) in [
+        ("allkeys-lru", EvictionOrder::AllkeysLru, EvictionOrder::AllkeysLrm),
+        ("allkeys-lfu", EvictionOrder::AllkeysLru, EvictionOrder::AllkeysLrm),
+        ("volatile-lru", EvictionOrder::VolatileLru, EvictionOrder::VolatileTtl),
+        ("volatile-lfu", EvictionOrder::VolatileLru, EvictionOrder::VolatileTtl),
+    ] {
+        let resource = resource_with_spec(&json!({"eviction": {"policy": name}}));
+        let policy = validate(&resource, Some("node:1")).unwrap().policy;
+        let order_at = |level| policy.at_level(level).eviction.unwrap().order;
+        assert_eq!((order_at(6), order_at(5)), (requested, at_level_5));
+        let check_at = |level| check_eviction(&resource, Some(&Ring { level, ..Ring::default() }));
+        assert_eq!((check_at(6), check_at(5)), (Ok(()), Err(SpecError::LruLevel(at_level_5.name()))));
+    }
+}

@@ -57,6 +57,7 @@ async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
         timestamp: Hlc::from_wall(shared.wall_ms(node)),
         expires_at_ms: None,
         payload: Payload::Bytes(Bytes::from_static(b"only here")),
+        is_overwrite: false,
     };
     let object = Object::default().overwrite(Actor { incarnation: fake_incarnation as u64, birth: 1 }, value);
     let hello = Hello {

@@ -273,6 +273,9 @@ pub fn final_state(shared: &Shared) {
     for message in shared.oracle.lock().take_invalid_objects() {
         shared.report_violation("dots-are-unique", message);
     }
+    for message in shared.oracle.lock().take_wrongly_shrunk() {
+        shared.report_violation("only-expired-values-shrink", message);
+    }
     for message in shared.oracle.lock().take_dropped() {
         shared.report_violation("dropped-data-has-other-copies", message);
     }
@@ -323,6 +326,12 @@ fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
         }
         if !dots.iter().any(|dot| present.contains(dot) || oracle.is_replaced(*dot, ops)) {
             shared.report_violation("no-write-lost", format!("{} was acknowledged and is gone", describe(op)));
+        }
+        // Only an overwrite may be hidden by a later one.
+        let is_hidden =
+            |(dot, value)| dots.contains(&dot) && object.current_siblings().all(|current| current != value);
+        if op.kind == Kind::Put && object.siblings().any(is_hidden) {
+            shared.report_violation("no-write-lost", format!("{} was acknowledged and is hidden", describe(op)));
         }
     }
     for (dot, value) in object.siblings() {

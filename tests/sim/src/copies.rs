@@ -4,6 +4,7 @@
 //! An *object* is a key's stored state, and its `Context` is its version vector. An *event*, or `Dot`, is one write: the ID of the
 //! writer (the *actor*) and a counter. A disk's number is the low 64 bits of its node's ID, the *incarnation*.
 
+use crate::expiry::is_expiring_key;
 use crate::freshness::is_in_flushed_database;
 use crate::oracle::{CollectedEvents, is_collected};
 use annulus_node::replica::split_storage_key;
@@ -42,8 +43,8 @@ pub fn is_deleted(object: &Object) -> bool {
 struct StoredCopy {
     /// The events that the copy includes.
     events: Context,
-    /// Whether the data must be retained on some disk. False for tombstones, and for keys in the one database on which the
-    /// simulated clients run `FLUSHDB`.
+    /// Whether the data must be retained on some disk. False for tombstones, for keys that expire, and for keys in the one
+    /// database on which the simulated clients run `FLUSHDB`.
     must_survive: bool,
 }
 
@@ -66,7 +67,7 @@ impl CopyTracker {
     fn put(&mut self, location: Location, key: &Bytes, object: &Object) {
         let copy = StoredCopy {
             events: object.context(),
-            must_survive: !is_in_flushed_database(key) && !is_deleted(object),
+            must_survive: !is_in_flushed_database(key) && !is_expiring_key(key) && !is_deleted(object),
         };
         self.by_key.entry(key.clone()).or_default().insert(location, copy);
     }

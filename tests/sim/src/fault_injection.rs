@@ -66,6 +66,7 @@ const LINEARIZABLE: &str = "with one faulty node, a key is linearizable";
 const NOT_UNDONE_AT_LEVEL_4: &str = "at data level 4, an acknowledged write is not undone";
 const LEASE_READS: &str = "a lease read misses no acknowledged write";
 const BOUNDED_METADATA: &str = "a key's metadata is bounded";
+const EXPIRY: &str = "a key expires when it is due, and not before";
 const CLOCKS: &str = "a wrong clock does not advance other clocks";
 
 /// All deliberate bugs.
@@ -99,6 +100,10 @@ pub const BUGS: &[Bug] = &[
     bug("gc-ignores-refusals", NO_RESURRECTION),
     bug("gc-ignores-hints", NO_RESURRECTION),
     bug("gc-ignores-in-flight-writes", NO_RESURRECTION),
+    bug("one-clock-decides-expiry", EXPIRY).found_by(ScriptedScenario::ExpiryDuringOutage),
+    bug("changed-object-shrunk", EXPIRY).found_by(ScriptedScenario::ExpiryDuringOutage),
+    bug("overwrites-not-marked", EXPIRY).found_by(ScriptedScenario::ExpiryDuringOutage),
+    bug("context-writes-marked-as-overwrites", SIBLINGS),
     bug("merge-drops-sibling", SIBLINGS),
     bug("dot-reuse-after-crash", SIBLINGS).found_by(ScriptedScenario::WriteLostByCoordinator),
     bug("dot-reuse-after-collection", SIBLINGS).found_by(ScriptedScenario::ContextFromBeforeGc),

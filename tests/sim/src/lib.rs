@@ -9,6 +9,7 @@ pub mod check;
 pub mod client;
 pub mod copies;
 pub mod disk;
+pub mod expiry;
 pub mod fault_injection;
 pub mod freshness;
 pub mod history;

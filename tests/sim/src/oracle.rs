@@ -40,6 +40,7 @@ pub struct Oracle {
     /// The events whose tombstones or version vector entries were garbage-collected from a disk, and when.
     collected: CollectedEvents,
     invalid_objects: Vec<String>,
+    wrongly_shrunk: Vec<String>,
 }
 
 impl Oracle {
@@ -54,6 +55,17 @@ impl Oracle {
             match self.events.get(&event_id) {
                 None => self.add(dot, key, value),
                 Some(known) if known.value == *value => {}
+                // A commit that failed may have hidden the value from the oracle until after it was shrunk.
+                Some(known) if is_shrunk_from(&known.value, value) => {}
+                Some(known) if is_shrunk_from(value, &known.value) => {
+                    let has_expired =
+                        known.value.expires_at_ms.is_some_and(|at_ms| Some(at_ms) <= value.expires_at_ms);
+                    let has_lost =
+                        object.siblings().any(|(other, later)| (later.timestamp, other) > (value.timestamp, dot));
+                    if !has_expired && !has_lost {
+                        self.wrongly_shrunk.push(format!("{:?} of key {} was shrunk", known.value, key_text(key)));
+                    }
+                }
                 Some(known) => self.invalid_objects.push(format!(
                     "dot {dot:?} of key {} stands for {:?} and for {value:?}",
                     key_text(key),
@@ -244,6 +256,11 @@ impl Oracle {
         std::mem::take(&mut self.invalid_objects)
     }
 
+    /// Takes the violations in which a disk replaced a value with a tombstone, although it had neither expired nor lost a race.
+    pub fn take_wrongly_shrunk(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.wrongly_shrunk)
+    }
+
     /// Number of events.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -278,6 +295,11 @@ pub fn payload(op: OpId, padding: usize) -> Bytes {
 pub fn writer_of_bytes(bytes: &[u8]) -> Option<OpId> {
     let digits = std::str::from_utf8(bytes.get(..8)?).ok()?;
     u32::from_str_radix(digits, 16).ok().map(OpId)
+}
+
+/// Whether `shrunk` is the tombstone that remains of `value` once its key has expired.
+fn is_shrunk_from(shrunk: &Value, value: &Value) -> bool {
+    shrunk.payload == Payload::Tombstone && shrunk.expires_at_ms.is_some() && shrunk.timestamp == value.timestamp
 }
 
 fn writer_of(payload: &Payload) -> Option<OpId> {

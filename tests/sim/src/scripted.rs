@@ -73,6 +73,8 @@ pub enum ScriptedScenario {
     ContextFromBeforeGc,
     /// A forwarded write reaches one disk, and is retried at a replica that has a later write.
     SupersededWrite,
+    /// Keys expire while a node is down, one of them only by a wrong clock, and one only on a stale replica.
+    ExpiryDuringOutage,
     /// Transactions with different home slots lock the same slots in opposite orders.
     OppositeLockOrder,
     /// A script reads a key that it has not declared, and of which its home node has a stale copy.
@@ -101,7 +103,7 @@ impl ScriptedScenario {
     #[must_use]
     pub fn scenario(self, seed: u64) -> Scenario {
         let nodes = match self {
-            Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite => 4,
+            Self::StrayCopies | Self::ReturningVolume | Self::SupersededWrite | Self::ExpiryDuringOutage => 4,
             // Six nodes allow two disjoint preference lists.
             _ if self.is_about_transactions() => 6,
             _ => 3,
@@ -162,6 +164,7 @@ impl ScriptedScenario {
             Self::WriteLostByCoordinator => harness.write_lost_by_coordinator().await,
             Self::ContextFromBeforeGc => harness.context_from_before_gc().await,
             Self::SupersededWrite => harness.superseded_write().await,
+            Self::ExpiryDuringOutage => harness.expiry_during_outage().await,
             Self::OppositeLockOrder => harness.opposite_lock_order().await,
             Self::StaleUndeclaredKey => harness.stale_undeclared_key().await,
             Self::LostLock => harness.lost_lock().await,
@@ -375,7 +378,8 @@ impl Harness {
         let mut candidates = (0..MANY_KEYS).map(|number| Bytes::from(format!("stray-{node}-{number}")));
         let key = candidates.find(belongs_elsewhere).context("the node is in every list")?;
         let timestamp = Hlc::from_wall(self.shared.wall_ms(node));
-        let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()) };
+        let value =
+            Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(key.clone()), is_overwrite: false };
         let value = Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value).encode();
         let copy = Change::Put { space: Keyspace::Data, key: storage_key(view.token(&key), &key), value };
         // The node's checkpoint of its object counts does not include the copy. Remove the checkpoint's header, so that the node

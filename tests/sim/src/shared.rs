@@ -5,6 +5,7 @@
 //! `fault_injection::is_enabled` selects a deliberate bug that the simulation must detect.
 
 use crate::disk::{Disk, SyncPolicy};
+use crate::expiry;
 use crate::freshness;
 use crate::history::{Op, OpId};
 use crate::network::Network;
@@ -129,6 +130,8 @@ pub struct Shared {
     pub updates: Mutex<Vec<Update>>,
     /// The history of the `freshness` workload, which checks that no acknowledged write is undone.
     pub freshness_history: Mutex<freshness::History>,
+    /// The keys of the `expiry` workload.
+    pub expiry_history: Mutex<expiry::History>,
     /// The final contents of the keys in `updates`.
     pub final_contents: Mutex<BTreeMap<Bytes, Contents>>,
     /// Transactions over several hash slots.
@@ -192,6 +195,7 @@ impl Shared {
             history: Mutex::new(Vec::new()),
             updates: Mutex::default(),
             freshness_history: Mutex::default(),
+            expiry_history: Mutex::default(),
             final_contents: Mutex::default(),
             transactions: Mutex::default(),
             oracle: Arc::default(),
@@ -287,6 +291,12 @@ impl Shared {
         let elapsed = self.scenario.wall_clock_rate(node).millis_in(trace::now());
         let skew = self.skews_ms.get(node).map_or(0, |skew| skew.load(Ordering::Relaxed));
         (WALL_AT_START_MS + elapsed).saturating_add_signed(skew)
+    }
+
+    /// The time that an exact wall clock shows, in milliseconds since 1970.
+    #[must_use]
+    pub fn true_wall_ms(&self) -> u64 {
+        WALL_AT_START_MS + trace::now().as_millis() as u64
     }
 
     /// Sets the offset of a node's wall clock from the true time.
@@ -414,7 +424,7 @@ fn notify_oracle(oracle: &Mutex<Oracle>, disk_id: u64, changes: &[Change]) {
                 oracle.lock().record_hint(disk_id, key, &key.slice(HINT_PREFIX_BYTES.min(key.len())..), value);
                 HINT_PREFIX_BYTES
             }
-            Keyspace::Meta | Keyspace::Slots => continue,
+            Keyspace::Meta | Keyspace::Slots | Keyspace::Index => continue,
         };
         let key: Bytes = key.slice(prefix_bytes.min(key.len())..);
         oracle.lock().record_events(disk_id, &key, value);

@@ -7,6 +7,7 @@
 use crate::anti_entropy;
 use crate::check;
 use crate::client::Client;
+use crate::expiry;
 use crate::freshness;
 use crate::host;
 use crate::links::CLIENTS;
@@ -141,6 +142,10 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
         let transaction_clients = (1..=count).map(|number| transactions::Client::new(shared, number).run());
         clients.extend(transaction_clients.map(tokio::task::spawn_local));
     }
+    // These seeds have long outages or wrong clocks.
+    if is_newest_data_level && [0, 1, 6].contains(&(shared.scenario.seed % 8)) {
+        clients.push(tokio::task::spawn_local(expiry::Client::new(shared).run()));
+    }
     let deadline = trace::now() + shared.scenario.chaos_duration;
     while trace::now() < deadline {
         tokio::time::sleep(DURABILITY_CHECK_INTERVAL).await;
@@ -168,6 +173,7 @@ async fn run_final_checks(shared: &Arc<Shared>) {
     transactions::finish(shared).await;
     tokio::time::sleep(REPAIR_TIME).await;
     check::final_state(shared);
+    expiry::check_final_state(shared).await;
     if shared.scenario.seed.is_multiple_of(4) && shared.scenario.scripted.is_none() {
         anti_entropy::check_object_spreads(shared).await;
     }

@@ -69,6 +69,11 @@ fn retried_write_does_not_overwrite_a_later_one() {
 }
 
 #[test]
+fn only_keys_that_have_expired_are_shrunk_during_an_outage() {
+    run_scripted("expiry-during-outage");
+}
+
+#[test]
 fn transactions_that_lock_in_opposite_orders_do_not_deadlock() {
     run_scripted("opposite-lock-order");
 }

@@ -138,7 +138,8 @@ impl Cluster for Shared {
 /// Returns a stored object with one string value. `writer` determines its timestamp and its version vector entry.
 fn object(writer: u64, value: &str) -> Object {
     let payload = Payload::Bytes(Bytes::from(value.to_owned()));
-    let written = Value { timestamp: Hlc::from_wall(1 + writer), expires_at_ms: None, payload };
+    let written =
+        Value { timestamp: Hlc::from_wall(1 + writer), expires_at_ms: None, payload, is_overwrite: false };
     Object::default().overwrite(Actor { incarnation: writer, birth: 1 }, written)
 }
 

@@ -10,7 +10,7 @@ use super::siblings::{CollectionExpiry, Object};
 use super::visible::{Kind, Visible, pack_string, parse_decimal};
 use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
-use crate::ring::DATA_LEVEL_4;
+use crate::ring::{DATA_LEVEL_4, DATA_LEVEL_MARKED_OVERWRITES};
 use bytes::{Bytes, BytesMut};
 
 /// A read-modify-write operation on one key.
@@ -181,6 +181,15 @@ pub struct WriteContext {
     pub level: u32,
 }
 
+impl WriteContext {
+    /// Returns the value with which this write overwrites a key.
+    #[must_use]
+    pub fn value(self, payload: Payload, expires_at_ms: Option<u64>) -> Value {
+        let is_overwrite = self.level >= DATA_LEVEL_MARKED_OVERWRITES;
+        Value { timestamp: self.timestamp, expires_at_ms, payload, is_overwrite }
+    }
+}
+
 impl Change {
     /// Returns the size to check against the limit for values: the end offset for `SetRange`, and otherwise the size of the payload.
     #[must_use]
@@ -311,7 +320,7 @@ impl Object {
         let bytes = Bytes::from(bytes);
         let new_length = length(&bytes);
         let payload = Payload::Bytes(pack_string(bytes));
-        let value = Value { timestamp: write.timestamp, expires_at_ms, payload };
+        let value = write.value(payload, expires_at_ms);
         Ok((Some(self.overwrite(write.actor, value)), Outcome::Number(new_length)))
     }
 
@@ -324,7 +333,7 @@ impl Object {
         // `string_expired` and `cells_expired` are `Some` if that data has expired. Each holds a write timestamp and the expiry time.
         // For cells, the timestamp is just after the write that set the expiry, so that `discard_before` also discards that write.
         let string_expired = winner
-            .filter(|value| value.payload != Payload::Tombstone && !value.is_live_at(now_ms))
+            .filter(|value| value.has_expired_at(now_ms))
             .and_then(|value| Some((value.timestamp, value.effective_expiry_ms()?)));
         let cells_expired = self
             .collection_expiry
@@ -397,7 +406,7 @@ impl Object {
             return Ok((None, outcome(false)));
         }
         if at_ms.is_some_and(|at_ms| at_ms <= write.now_ms) {
-            let value = Value { timestamp: write.timestamp, expires_at_ms: None, payload: Payload::Tombstone };
+            let value = write.value(Payload::Tombstone, None);
             return Ok((Some(self.overwrite(write.actor, value)), outcome(true)));
         }
         // A collection that is stored as a single value keeps its expiry in that value, as a string does.
@@ -412,8 +421,7 @@ impl Object {
                 // The counter consists only of tallies. Add a zero value to carry the expiry.
                 None => Value {
                     timestamp: object.replaced_at,
-                    expires_at_ms: at_ms,
-                    payload: Payload::Bytes(Bytes::from_static(b"0")),
+                    ..write.value(Payload::Bytes(Bytes::from_static(b"0")), at_ms)
                 },
             };
             for entry in &mut object.entries {
@@ -459,12 +467,8 @@ impl Object {
             Expiry::Keep => visible.and_then(|visible| visible.expires_at_ms),
         };
         let value = match bytes {
-            Some(bytes) => Value {
-                timestamp: write.timestamp,
-                expires_at_ms,
-                payload: Payload::Bytes(pack_string(bytes.clone())),
-            },
-            None => Value { timestamp: write.timestamp, expires_at_ms: None, payload: Payload::Tombstone },
+            Some(bytes) => write.value(Payload::Bytes(pack_string(bytes.clone())), expires_at_ms),
+            None => write.value(Payload::Tombstone, None),
         };
         Ok((Some(self.overwrite(write.actor, value)), outcome))
     }

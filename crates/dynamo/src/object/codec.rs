@@ -1,5 +1,5 @@
-//! The binary format of objects and contexts, on disk and between nodes. It must never change: a new format needs a new version
-//! byte.
+//! The binary format of objects and contexts, on disk and between nodes. An encoding must never change its meaning: a new format
+//! needs a new version byte or flag, which earlier releases reject.
 //!
 //! An *object* is a key's version vector with its sibling values, and a *context* is a version vector alone. Each *entry* of the
 //! vector counts the writes of one *actor*. An actor is a node's ID (`incarnation`) plus a number that the node never reuses
@@ -12,7 +12,8 @@
 //!                                            values newest first: from the writes numbered counter, counter − 1, …
 //! actor    = incarnation:u64 little endian  birth:varint
 //! value    = flags:u8  timestamp:u64 little endian  [expires_at_ms:varint]  [length:varint  bytes]
-//!            flags bit 0: a tombstone, without length and bytes; bit 1: expires_at_ms is present; other bits zero
+//!            flags bit 0: a tombstone, without length and bytes; bit 1: expires_at_ms is present;
+//!            bit 2, from data level 6: an overwrite; other bits zero
 //! context  = nothing, if empty; else version:u8 (1)  actors:varint  (actor  counter:varint)*    ascending by actor
 //! varint   = unsigned LEB128: 7 bits per byte, lowest first, top bit set if more follow; shortest form only
 //! ```
@@ -37,6 +38,7 @@ const VERSION_STRUCTURED: u8 = 2;
 // The bits in the flags of a value.
 const TOMBSTONE: u8 = 1;
 const EXPIRES: u8 = 2;
+const OVERWRITE: u8 = 4;
 
 // The following minimum sizes limit how many elements untrusted input can claim to contain.
 /// An actor: 8 bytes of incarnation and a varint.
@@ -224,13 +226,13 @@ impl<B: Buf> Reader<B> {
 
     fn value(&mut self) -> Result<Value, CodecError> {
         let flags = self.byte()?;
-        if flags & !(TOMBSTONE | EXPIRES) != 0 {
+        if flags & !(TOMBSTONE | EXPIRES | OVERWRITE) != 0 {
             return Err(CodecError::NotCanonical);
         }
         let timestamp = Hlc(self.fixed_u64()?);
         let expires_at_ms = if flags & EXPIRES == 0 { None } else { Some(self.varint()?) };
         let payload = if flags & TOMBSTONE == 0 { Payload::Bytes(self.bytes()?) } else { Payload::Tombstone };
-        Ok(Value { timestamp, expires_at_ms, payload })
+        Ok(Value { timestamp, expires_at_ms, payload, is_overwrite: flags & OVERWRITE != 0 })
     }
 
     /// Reads a length-prefixed byte string.
@@ -279,7 +281,8 @@ fn value_len(value: &Value) -> usize {
 fn put_value(bytes: &mut BytesMut, value: &Value) {
     let tombstone = if value.payload == Payload::Tombstone { TOMBSTONE } else { 0 };
     let expires = if value.expires_at_ms.is_some() { EXPIRES } else { 0 };
-    bytes.put_u8(tombstone | expires);
+    let overwrite = if value.is_overwrite { OVERWRITE } else { 0 };
+    bytes.put_u8(tombstone | expires | overwrite);
     bytes.put_u64_le(value.timestamp.0);
     if let Some(expires_at_ms) = value.expires_at_ms {
         put_varint(bytes, expires_at_ms);

@@ -98,8 +98,12 @@ pub struct Value {
     pub timestamp: Hlc,
     /// When the value expires, in milliseconds since 1970; `None` means never.
     pub expires_at_ms: Option<u64>,
-    /// Bytes or a tombstone.
+    /// Bytes or a tombstone. A tombstone with an expiry is what remains of a value that was [shrunk](Object::shrunk).
     pub payload: Payload,
+    /// Whether the writer meant to replace every earlier value, as Redis commands do, and not just the values of a context. Such a
+    /// value is obsolete if a later overwrite is its sibling. Never set below
+    /// [`DATA_LEVEL_MARKED_OVERWRITES`](crate::ring::DATA_LEVEL_MARKED_OVERWRITES).
+    pub is_overwrite: bool,
 }
 
 impl Value {
@@ -107,6 +111,11 @@ impl Value {
     #[must_use]
     pub fn is_live_at(&self, now_ms: u64) -> bool {
         matches!(self.payload, Payload::Bytes(_)) && self.effective_expiry_ms().is_none_or(|at_ms| at_ms > now_ms)
+    }
+
+    /// Returns whether this is a value that has expired, even if it has been shrunk to a tombstone since.
+    fn has_expired_at(&self, now_ms: u64) -> bool {
+        !self.is_live_at(now_ms) && (self.payload != Payload::Tombstone || self.expires_at_ms.is_some())
     }
 
     /// Returns the effective expiry, in milliseconds since 1970; `None` means never. A hash also expires when its last field

@@ -88,6 +88,15 @@ impl Object {
         })
     }
 
+    /// Returns the siblings, except for the [overwrites](Value::is_overwrite) that have lost to a later overwrite. The losers stay
+    /// in the object, because dropping them in [`merge`](Object::merge) would make its result depend on the order of merges.
+    pub fn current_siblings(&self) -> impl Iterator<Item = &Value> {
+        let overwrites = self.siblings().filter(|(_, value)| value.is_overwrite);
+        let latest = overwrites.map(|(dot, value)| (value.timestamp, dot)).max().map(|(_, dot)| dot);
+        let current = self.siblings().filter(move |(dot, value)| !value.is_overwrite || Some(*dot) == latest);
+        current.map(|(_, value)| value)
+    }
+
     /// Returns the number of concurrent values, including tombstones and expired values.
     #[must_use]
     pub fn sibling_count(&self) -> usize {
@@ -150,6 +159,24 @@ impl Object {
             entry.values.truncate(newer);
         }
         self.discard_before(until.next());
+        self
+    }
+
+    /// Returns whether any sibling is not a tombstone, so that the object can be [shrunk](Object::shrunk).
+    #[must_use]
+    pub fn has_siblings_with_values(&self) -> bool {
+        self.siblings().any(|(_, value)| value.payload != Payload::Tombstone)
+    }
+
+    /// Replaces each value with a tombstone that has the same dot and timestamp, and the expiry `at_ms`. This frees the space of a
+    /// key that has expired or is evicted. It is not a write: every write that would have replaced a value or won over it does the
+    /// same to the tombstone. In a merge, the tombstone replaces its value.
+    #[must_use]
+    pub fn shrunk(mut self, at_ms: u64) -> Self {
+        let values = self.entries.iter_mut().flat_map(|entry| &mut entry.values);
+        for value in values.filter(|value| value.payload != Payload::Tombstone) {
+            (value.payload, value.expires_at_ms) = (Payload::Tombstone, Some(at_ms));
+        }
         self
     }
 
@@ -277,10 +304,11 @@ impl Object {
         Some(self.replaced_at).max(self.tallies.newest()).max(self.cells.max_timestamp()).max(collection_expiry)
     }
 
-    /// Returns whether anything is readable at this time: a [`visible`](Object::visible) value, or any live sibling.
+    /// Returns whether anything is readable at this time: a [`visible`](Object::visible) value, or any live
+    /// [current](Object::current_siblings) sibling.
     #[must_use]
     pub fn is_live_at(&self, now_ms: u64) -> bool {
-        self.siblings().any(|(_, value)| value.is_live_at(now_ms))
+        self.current_siblings().any(|value| value.is_live_at(now_ms))
             || (!self.is_plain() && self.visible(now_ms).is_some())
     }
 
@@ -288,7 +316,7 @@ impl Object {
     /// any time. `None` means that it stays readable until the next write.
     #[must_use]
     pub fn dead_from_ms(&self) -> Option<u64> {
-        let values = self.siblings().map(|(_, value)| value).filter(|value| value.payload != Payload::Tombstone);
+        let values = self.current_siblings().filter(|value| value.payload != Payload::Tombstone);
         if self.is_plain() {
             return values.map(Value::effective_expiry_ms).try_fold(0, |last, at_ms| Some(last.max(at_ms?)));
         }
@@ -323,10 +351,12 @@ impl Entry {
     fn merge(&self, other: &Self) -> Self {
         let counter = self.counter.max(other.counter);
         let replaced = self.replaced().max(other.replaced());
-        // A dot has exactly one value. If disk corruption ever produces two, all replicas must choose the same one. Otherwise
-        // they would never converge, and would be repaired forever.
-        let values = (replaced + 1..=counter).rev();
-        let values = values.filter_map(|counter| self.value(counter).max(other.value(counter)));
+        // A dot has exactly one value, which may have been shrunk to a tombstone. If disk corruption ever produces two values, all
+        // replicas must choose the same one. Otherwise they would never converge, and would be repaired forever.
+        let values = (replaced + 1..=counter).rev().filter_map(|counter| {
+            let copies = self.value(counter).into_iter().chain(other.value(counter));
+            copies.max_by_key(|value| (value.payload == Payload::Tombstone, *value))
+        });
         Self { actor: self.actor, counter, values: values.cloned().collect() }
     }
 }

@@ -101,7 +101,7 @@ impl Object {
         let winner = self.winner();
         let written = winner.filter(|value| value.is_live_at(now_ms)).map(|value| value.timestamp);
         // A value's increments expire with the value.
-        let expired = written.is_none() && winner.is_some_and(|value| value.payload != Payload::Tombstone);
+        let expired = winner.is_some_and(|value| value.has_expired_at(now_ms));
         // Increments from before `replaced_at`, the last overwrite of the whole key, do not count.
         let incremented = self.tallies.total(self.replaced_at).filter(|_| !expired).map(|total| total.newest);
         written.max(incremented)

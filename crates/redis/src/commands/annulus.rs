@@ -19,7 +19,7 @@ pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, Command
     // A collection is stored as a tree.
     let is_collection =
         |value: &Value| matches!(&value.payload, Payload::Bytes(value) if unpack_tree(value).is_some());
-    let values = found.object().siblings().map(|(_, value)| value).filter(|value| !is_collection(value));
+    let values = found.object().current_siblings().filter(|value| !is_collection(value));
     let siblings = values.map(|value| {
         Reply::Map(vec![
             (

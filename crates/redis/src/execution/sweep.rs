@@ -16,7 +16,7 @@ use crate::transaction::messages::{Program, ProgramResult};
 use crate::transaction::snapshot_store::SnapshotStore;
 use crate::types::hash::remove_expired;
 use bytes::Bytes;
-use dynamo::object::{Object, Payload, Value, WriteContext};
+use dynamo::object::{Object, Payload, WriteContext};
 use prost::Message;
 
 /// Maximum number of pages that one transaction deletes from a free list.
@@ -73,8 +73,7 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
 /// Overwrites an object, with a timestamp later than that of the previous write.
 fn overwrite(object: &Object, payload: Payload, write_context: &mut WriteContext) -> Object {
     write_context.timestamp = write_context.timestamp.next();
-    object
-        .overwrite(write_context.actor, Value { timestamp: write_context.timestamp, expires_at_ms: None, payload })
+    object.overwrite(write_context.actor, write_context.value(payload, None))
 }
 
 /// Deletes a batch of the pages in a free list, and rewrites the list with the remainder.
@@ -150,7 +149,7 @@ pub(super) fn remove_fields(store: &SnapshotStore, key: &Bytes) -> Result<Reply,
 mod tests {
     use super::*;
     use dynamo::hlc::Hlc;
-    use dynamo::object::{Actor, Kind, pack_tree};
+    use dynamo::object::{Actor, Kind, Value, pack_tree};
     use std::collections::HashMap;
     use std::sync::Arc;
 
@@ -158,7 +157,7 @@ mod tests {
     const TREE: u64 = 7;
 
     fn written_at(at_ms: u64, payload: Payload, expires_at_ms: Option<u64>) -> Object {
-        let value = Value { timestamp: Hlc::from_wall(at_ms), expires_at_ms, payload };
+        let value = Value { timestamp: Hlc::from_wall(at_ms), expires_at_ms, payload, is_overwrite: false };
         Object::default().overwrite(Actor { incarnation: 1, birth: at_ms }, value)
     }
 

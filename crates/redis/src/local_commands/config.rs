@@ -12,6 +12,7 @@ use crate::state::server::Server;
 use crate::state::slow_log::SlowLog;
 use crate::store::eviction_policy;
 use bytes::Bytes;
+use dynamo::ring::EvictionOrder;
 
 /// Executes `CONFIG GET`, `SET`, `RESETSTAT` or `HELP` on this node.
 pub(crate) fn answer(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -103,6 +104,9 @@ fn set(server: &Server, pairs: &[Bytes]) -> Result<Reply, CommandError> {
             }
             NOTIFICATIONS => _ = EventClasses::parse(&pair[1]).ok_or_else(|| failed(UNKNOWN_CLASS))?,
             _ if IGNORED_SETTINGS.iter().any(|(known, _)| known == name) => drop(number?),
+            // An alias of the current policy is the same value.
+            "maxmemory-policy"
+                if EvictionOrder::from_name(&pair[1]).is_some_and(|order| order.name() == current_value) => {}
             _ if current_value.as_bytes() != pair[1] => return Err(not_settable(name)),
             _ => {}
         }

@@ -87,7 +87,7 @@ fn marker_key(command: &[Bytes]) -> Bytes {
 /// Builds a transaction's write of a string, or a deletion if `text` is `None`.
 fn string_write(key: Bytes, text: Option<Bytes>, now_ms: u64, expires_at_ms: Option<u64>) -> ObjectWrite {
     let payload = text.map_or(Payload::Tombstone, |text| Payload::Bytes(pack_string(text)));
-    let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms, payload };
+    let value = Value { timestamp: Hlc::from_wall(now_ms), expires_at_ms, payload, is_overwrite: false };
     // A placeholder for the writer's ID in the version vector. The transaction takes only the value from this object.
     let actor = Actor { incarnation: 0, birth: 0 };
     ObjectWrite { key, object: Object::default().overwrite(actor, value).encode() }
@@ -440,6 +440,7 @@ mod tests {
                 timestamp: Hlc(1),
                 expires_at_ms: None,
                 payload: Payload::Bytes(pack_string(string.clone())),
+                is_overwrite: false,
             };
             Object::default().overwrite(Actor { incarnation: 1, birth: 1 }, value)
         };

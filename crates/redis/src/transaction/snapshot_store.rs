@@ -372,17 +372,17 @@ impl KeyValue for SnapshotStore {
         if is_page(&key) && write.causality == Causality::Context(Context::default()) {
             state.objects.entry(key.clone()).or_default();
         }
-        let WriteContext { actor, timestamp, now_ms, .. } = state.next_write_context(&key);
+        let write_context @ WriteContext { actor, timestamp, now_ms, .. } = state.next_write_context(&key);
         let before = state.object(&key);
         let existed = before.visible(now_ms).is_some();
         if !existed && write.payload == Payload::Tombstone {
             // Do not write a tombstone for a key that does not exist: across several slots, each written key costs a separate step.
             return Ok(Written { timestamp, context: before.context(), existed });
         }
-        let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload };
+        let value = write_context.value(write.payload, write.expires_at_ms);
         let object = match &write.causality {
             Causality::Overwrite => before.overwrite(actor, value),
-            Causality::Context(context) => before.put(actor, context, value),
+            Causality::Context(context) => before.put(actor, context, Value { is_overwrite: false, ..value }),
         };
         let context = object.context();
         state.write(key, object)?;

@@ -52,7 +52,8 @@ mod tests {
     fn state_hash_ignores_superseded_tombstones() {
         // Each write has its own actor (writer ID), so that a merge keeps both writes as siblings.
         let written = |time, payload| {
-            let value = Value { timestamp: Hlc::from_wall(time), expires_at_ms: None, payload };
+            let value =
+                Value { timestamp: Hlc::from_wall(time), expires_at_ms: None, payload, is_overwrite: false };
             Object::default().overwrite(Actor { incarnation: 1, birth: time }, value)
         };
         let (deleted, live) =

@@ -125,7 +125,11 @@ async fn collections_from_the_first_release_can_be_read_and_changed() {
         let payload = Payload::Bytes(packed(kind, data));
         // Store the value directly, as if another replica had written it.
         let writer_id = 7;
-        memory.add_sibling(key, Value { timestamp: Hlc(1), expires_at_ms: None, payload }, writer_id);
+        memory.add_sibling(
+            key,
+            Value { timestamp: Hlc(1), expires_at_ms: None, payload, is_overwrite: false },
+            writer_id,
+        );
     };
     store_old(b"list", Kind::List, &length_prefixed(&[b"a", b"b", b"c"]));
     let scored =

@@ -193,7 +193,8 @@ impl MemoryStore {
         let timestamp = self.next_timestamp(now_ms);
         let object = objects.entry(self.storage_key(key)).or_default();
         let existed = object.visible(now_ms).is_some();
-        let value = Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload };
+        let value =
+            Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload, is_overwrite: false };
         let actor = WRITE_ACTOR;
         *object = match &write.causality {
             Causality::Overwrite => object.overwrite(actor, value),

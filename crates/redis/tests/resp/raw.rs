@@ -313,6 +313,7 @@ async fn get_returns_the_newest_sibling_and_set_replaces_all_siblings() {
         timestamp: Hlc(timestamp),
         expires_at_ms: None,
         payload: Payload::Bytes(text.into()),
+        is_overwrite: false,
     };
     // Writes by different actors are concurrent, so they become siblings.
     let (actor_a, actor_b, actor_c) = (8, 9, 10);
@@ -515,6 +516,7 @@ async fn annulus_command_reports_siblings_consistency_and_placement() {
         timestamp: Hlc::from_wall(timestamp),
         expires_at_ms: None,
         payload: Payload::Bytes(text.into()),
+        is_overwrite: false,
     };
     let (actor_a, actor_b) = (7, 8);
     server.store.add_sibling(b"a", value("one", 10), actor_a);

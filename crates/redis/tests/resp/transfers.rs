@@ -521,7 +521,11 @@ async fn value_in_transit_counts_as_a_key_but_intents_and_markers_do_not() {
     let marker = Database::TRANSFERS.stored_key(&Bytes::from_static(b"{c}12345678m"));
     let (timestamp, payload) = (Hlc::from_wall(store.now_ms()), Payload::Bytes(Bytes::from_static(b"+OK\r\n")));
     let writer_id = 1;
-    store.add_sibling(&marker, dynamo::object::Value { timestamp, expires_at_ms: None, payload }, writer_id);
+    store.add_sibling(
+        &marker,
+        dynamo::object::Value { timestamp, expires_at_ms: None, payload, is_overwrite: false },
+        writer_id,
+    );
     assert!(!dataset::has_keys(store).await.unwrap());
 
     run(&mut connection, "SET a moved").await.unwrap();

@@ -176,7 +176,7 @@ mod tests {
             actor_ids: ActorIds::open(engine.clone(), random).unwrap(),
             engine,
             committer,
-            overlays: Overlays { data, hints, slots },
+            overlays: Overlays { data, hints, slots, index: Arc::default() },
             ring: Arc::new(ring.unwrap()),
             wall: Arc::new(|| Duration::from_secs(1)),
         };

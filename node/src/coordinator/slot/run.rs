@@ -130,7 +130,8 @@ impl Run {
         // A wall time of 0 keeps the clock stopped.
         let wall_ms = 0;
         let timestamp = self.clock.next_after(wall_ms, before.max_timestamp().unwrap_or_default());
-        let value = Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()) };
+        let value =
+            Value { timestamp, expires_at_ms: None, payload: Payload::Bytes(Bytes::new()), is_overwrite: false };
         let record = before.overwrite(ballot.actor, value);
         let counter = record.counter_of(ballot.actor);
         self.write(vec![(key, record)])?;

@@ -60,8 +60,7 @@ async fn refuses_to_prune(node: &TestNode, key: Bytes, entries: &Context) -> boo
         incarnation: uuid_bytes(Uuid::from_u128(1)),
         epoch: node.view.epoch(),
         stage: Stage::Confirm.into(),
-        // The hash is ignored if `context_to_prune` is set.
-        objects: vec![DeadObject { key, hash: 0, context_to_prune: Some(entries.encode()) }],
+        objects: vec![DeadObject { key, context_to_prune: Some(entries.encode()), ..DeadObject::default() }],
     };
     // `refused` contains indices into `objects`.
     node.parts.collector.handle_request(&request).await.unwrap().refused.contains(&0)

@@ -23,7 +23,7 @@ async fn node_does_not_retire_while_it_is_storing_a_hint() {
     // Reserve the whole commit queue, so that the hint cannot be stored yet.
     let whole_queue = parts.replica.committer().reserve(Limits::default().commit_queue_bytes_max).await.unwrap();
     let other_node_id = Uuid::from_u128(2);
-    let hint = Hint { incarnation: uuid_bytes(other_node_id), object: object(&["value"]) };
+    let hint = Hint { incarnation: uuid_bytes(other_node_id), object: object(&["value"]), is_optional: false };
     let hint_reply = tokio::spawn(node.request_for_key("key", Operation::Hint(hint)));
     tokio::time::sleep(Duration::from_millis(100)).await;
 

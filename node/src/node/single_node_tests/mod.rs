@@ -306,7 +306,7 @@ fn object(values: &[&'static str]) -> Bytes {
 
 fn with_value(object: &Object, actor: Actor, timestamp: Hlc, value: &'static str) -> Object {
     let payload = Payload::Bytes(Bytes::from_static(value.as_bytes()));
-    object.overwrite(actor, Value { timestamp, expires_at_ms: None, payload })
+    object.overwrite(actor, Value { timestamp, expires_at_ms: None, payload, is_overwrite: false })
 }
 
 /// Returns the string that a read of an encoded object would return, ignoring expiry.

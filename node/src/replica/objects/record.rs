@@ -75,9 +75,9 @@ impl Objects {
         }
         // `account` updates the counters and the anti-entropy checksums. It also appends an entry to `log`, which is used to
         // restore the counters and checksums after a crash.
-        let (mut changes, mut log) = (Vec::with_capacity(merged.len() + 1), Vec::new());
+        let (mut changes, mut log) = (Vec::with_capacity(2 * (merged.len() + 1)), Vec::new());
         for (old_object, hashed, key) in merged {
-            object_space.account(&key, old_object.as_ref(), Some(&hashed), &mut log);
+            object_space.account(&key, old_object.as_ref(), Some(&hashed), (&mut changes, &mut log));
             changes.push(Change::Put {
                 space: object_space.overlay.space,
                 key: key.clone(),
@@ -88,7 +88,7 @@ impl Objects {
         let record = record.map(|record| {
             let (key, value) = in_one_allocation(&key, &record);
             let hashed = HashedValue::new(&key, value);
-            self.account(&key, old_record.as_ref(), Some(&hashed), &mut log);
+            self.account(&key, old_record.as_ref(), Some(&hashed), (&mut changes, &mut log));
             (hashed, key)
         });
         // If the record is unchanged but still pending, queue it again so that the caller can wait for its commit. Otherwise

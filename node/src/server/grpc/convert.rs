@@ -62,8 +62,8 @@ pub(super) fn scan_item(key: Bytes, object: &Object, now_ms: u64, keys_only: boo
     (!siblings.is_empty() || object.visible(now_ms).is_some()).then_some(ScanItem { key, siblings })
 }
 
-/// Returns the siblings that a reader sees. Tombstones and expired values are omitted, although the object's context still covers
-/// them. A counter is returned as one sibling, and a collection as no siblings.
+/// Returns the siblings that a reader sees. Tombstones, expired values and overwrites that lost a race are omitted, although the
+/// object's context still covers them. A counter is returned as one sibling, and a collection as no siblings.
 fn siblings(object: &Object, now_ms: u64, include_values: bool) -> Vec<Sibling> {
     if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
         return Vec::new();
@@ -79,10 +79,8 @@ fn siblings(object: &Object, now_ms: u64, include_values: bool) -> Vec<Sibling> 
         });
         return sibling.into_iter().collect();
     }
-    let live = object
-        .siblings()
-        .map(|(_, sibling)| sibling)
-        .filter(|sibling| sibling.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+    let live =
+        object.current_siblings().filter(|sibling| sibling.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
     live.filter_map(|sibling| match &sibling.payload {
         Payload::Tombstone => None,
         Payload::Bytes(bytes) => Some(Sibling {

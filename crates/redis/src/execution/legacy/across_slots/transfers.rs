@@ -260,7 +260,12 @@ async fn clean_up(store: &dyn KeyValue, transfer: &Transfer) -> Result<(), Comma
                 [&backup_number.to_be_bytes()[..], &transfer.id.to_be_bytes(), &[HiddenKey::Retained as u8]]
                     .concat();
             let payload = Payload::Bytes(pack_string(transfer.encode_to_vec().into()));
-            let intent = Value { timestamp: Hlc::from_wall(store.now_ms()), expires_at_ms: None, payload };
+            let intent = Value {
+                timestamp: Hlc::from_wall(store.now_ms()),
+                expires_at_ms: None,
+                payload,
+                is_overwrite: false,
+            };
             let key = Database::TRANSFERS.stored_key(&key_in_slot(slot(&source), &name));
             ObjectWrite::new(&key, &Object::default().overwrite(placeholder_actor(), intent))
         }

@@ -1,0 +1,258 @@
+//! The index of the objects that are or will become garbage, in order of time. With it, the cost of garbage collection depends on
+//! the amount of garbage, and not on the size of the store.
+//!
+//! ```text
+//! key = 0xff  section:u8  at_ms:u64 big endian  token  key         the value is empty
+//! ```
+//!
+//! The [`Ledger`](super::ledger::Ledger) replaces an object's entry in the commit that changes the object. Earlier releases do not,
+//! so after one of them has used the volume, the index is *stale* until a background task has rebuilt it. Removal never relies on an
+//! entry: every replica checks the object itself.
+
+use super::{ObjectStats, Replica, ReplicaError, token_and_key};
+use crate::storage::{Change, Engine, EngineError, INDEX_PREFIX, Keyspace, Purpose, ScanRange, Submitted};
+use bytes::{BufMut, Bytes};
+use dynamo::hlc::Hlc;
+use dynamo::object::{Object, Payload};
+use dynamo::token::Token;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+/// The key in `Keyspace::Meta` that exists while the index is stale.
+const STALE_KEY: &[u8] = b"index-stale";
+/// Size of the prefix, the section and the time.
+const HEADER_BYTES: usize = 10;
+const REBUILD_ITEMS_MAX: usize = 1024;
+const REBUILD_BYTES_MAX: usize = 2 << 20;
+const REBUILD_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A part of the index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Section {
+    /// Keys that have a value with an expiry, by the time at which they expire.
+    Expiring,
+    /// Keys without a value, by the time at which they were deleted, or expired or were evicted before they were shrunk.
+    Deleted,
+}
+
+/// A background task that follows the index.
+#[derive(Clone, Copy, Debug)]
+pub enum Follower {
+    /// Publishes keyspace events.
+    Events,
+    /// Removes and shrinks objects.
+    Removal,
+}
+
+/// The position of an object in the index, apart from its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    /// The part of the index.
+    pub section: Section,
+    /// In milliseconds since 1970.
+    pub at_ms: u64,
+}
+
+/// An entry of the index.
+#[derive(Clone, Debug)]
+pub struct IndexEntry {
+    /// The entry's section and time.
+    pub position: Position,
+    /// The token of the object's key.
+    pub token: Token,
+    /// The token followed by the key.
+    pub storage_key: Bytes,
+}
+
+/// What the node knows about its index in memory.
+pub struct IndexState {
+    /// For each section and follower, the earliest time of an entry that was committed since the follower last asked.
+    earliest_added_ms: [[AtomicU64; 2]; 2],
+    is_stale: AtomicBool,
+}
+
+impl Position {
+    /// Returns the position of an object that is dead from `dead_from_ms`. `has_value` ignores the expiry.
+    pub(super) fn of(object: &Object, has_value: bool, dead_from_ms: u64) -> Self {
+        if has_value {
+            return Self { section: Section::Expiring, at_ms: dead_from_ms };
+        }
+        // A shrunk key is indexed by the time of its death. By the time of its last write, every eviction would make the followers
+        // go far back.
+        let tombstones =
+            object.siblings().map(|(_, value)| value).filter(|value| value.payload == Payload::Tombstone);
+        let written_ms = object.max_timestamp().map_or(0, Hlc::millis);
+        let at_ms =
+            tombstones.filter_map(|value| value.expires_at_ms).fold(written_ms.max(dead_from_ms), u64::max);
+        Self { section: Section::Deleted, at_ms }
+    }
+
+    pub(super) fn key(self, storage_key: &[u8]) -> Bytes {
+        let mut key = Vec::with_capacity(HEADER_BYTES + storage_key.len());
+        key.put_slice(&[INDEX_PREFIX, self.section as u8]);
+        key.put_u64(self.at_ms);
+        key.put_slice(storage_key);
+        key.into()
+    }
+
+    fn of_key(key: &[u8]) -> Option<Self> {
+        let [_, section, at_ms @ ..] = *key.first_chunk::<HEADER_BYTES>()?;
+        let section = *[Section::Expiring, Section::Deleted].get(usize::from(section))?;
+        Some(Self { section, at_ms: u64::from_be_bytes(at_ms) })
+    }
+}
+
+impl Section {
+    /// Returns the range of the entries from `first_ms` up to, but not including, `until_ms`.
+    #[must_use]
+    pub fn range(self, first_ms: u64, until_ms: u64) -> ScanRange {
+        let key = |at_ms| Position { section: self, at_ms }.key(&[]);
+        ScanRange { first: key(first_ms), until: Some(key(until_ms)), after: None }
+    }
+}
+
+impl IndexEntry {
+    /// Decodes a key of the index, or returns `None` if it is malformed.
+    #[must_use]
+    pub fn decode(key: &Bytes) -> Option<Self> {
+        let position = Position::of_key(key)?;
+        let storage_key = key.slice(HEADER_BYTES..);
+        Some(Self { position, token: token_and_key(&storage_key)?.0, storage_key })
+    }
+
+    /// Whether the entry belongs to this version of its key's object.
+    #[must_use]
+    pub fn matches(&self, object: &Object) -> bool {
+        let has_value = object.visible_ignoring_expiry().is_some();
+        object.dead_from_ms().is_some_and(|at_ms| Position::of(object, has_value, at_ms) == self.position)
+    }
+
+    /// The object's key.
+    #[must_use]
+    pub fn key(&self) -> &[u8] {
+        &self.storage_key[size_of::<Token>()..]
+    }
+}
+
+/// Returns the changes that move an object's entry.
+pub(super) fn changes(
+    storage_key: &[u8],
+    before: Option<Position>,
+    after: Option<Position>,
+) -> impl Iterator<Item = Change> + use<> {
+    let (space, has_moved) = (Keyspace::Index, before != after);
+    let key =
+        |position: Option<Position>| position.filter(|_| has_moved).map(|position| position.key(storage_key));
+    let removal = key(before).map(|key| Change::Remove { space, key });
+    removal.into_iter().chain(key(after).map(|key| Change::Put { space, key, value: Bytes::new() }))
+}
+
+/// Returns the change that marks the index as stale.
+pub(super) fn stale_marker() -> Change {
+    Change::Put { space: Keyspace::Meta, key: Bytes::from_static(STALE_KEY), value: Bytes::new() }
+}
+
+impl Default for IndexState {
+    fn default() -> Self {
+        let none_added = || [u64::MAX; 2].map(AtomicU64::new);
+        Self { earliest_added_ms: [none_added(), none_added()], is_stale: AtomicBool::new(false) }
+    }
+}
+
+impl IndexState {
+    pub(super) fn load(&self, engine: &dyn Engine) -> Result<(), EngineError> {
+        self.is_stale.store(engine.get(Keyspace::Meta, STALE_KEY)?.is_some(), SeqCst);
+        Ok(())
+    }
+
+    /// Records the entries that a commit has added. After a failed commit, any entry that it changes may exist.
+    pub(super) fn committed(&self, changes: &[Change], is_committed: bool) {
+        let may_exist = |change: &&Change| !is_committed || matches!(change, Change::Put { .. });
+        let added = changes.iter().filter(|change| change.space() == Keyspace::Index).filter(may_exist);
+        for Position { section, at_ms } in added.filter_map(|change| Position::of_key(change.key())) {
+            for earliest_ms in &self.earliest_added_ms[section as usize] {
+                earliest_ms.fetch_min(at_ms, SeqCst);
+            }
+        }
+    }
+
+    /// Returns the earliest time of an entry that was added since the follower's last call, or `u64::MAX` if there is none. The
+    /// follower may already have passed that time, for example if a repair has stored an old tombstone.
+    pub fn take_earliest_added_ms(&self, section: Section, follower: Follower) -> u64 {
+        self.earliest_added_ms[section as usize][follower as usize].swap(u64::MAX, SeqCst)
+    }
+
+    /// Whether entries may be missing, or may not match their objects.
+    #[must_use]
+    pub fn is_stale(&self) -> bool {
+        self.is_stale.load(SeqCst)
+    }
+}
+
+impl Replica {
+    /// Rebuilds the index if it is stale, while the node serves requests. A restart repeats the work, unless it had finished.
+    pub async fn rebuild_index(self: Arc<Self>) {
+        // The first pass removes wrong entries, and the second adds the missing ones.
+        for space in [Keyspace::Index, Keyspace::Data].into_iter().filter(|_| self.index.is_stale()) {
+            let mut range = Some(ScanRange::everything());
+            while let Some(rest) = &range {
+                match self.reindex_page(space, rest.clone()).await {
+                    Ok(next) => range = next,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot rebuild the index of expiring keys; retrying");
+                        tokio::time::sleep(REBUILD_RETRY_DELAY).await;
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        if self.index.is_stale.swap(false, SeqCst) {
+            let removal = Change::Remove { space: Keyspace::Meta, key: Bytes::from_static(STALE_KEY) };
+            // If this commit fails, the next start rebuilds the index again.
+            let _ = self.committer().submit([removal], self.committer().reserve_maintenance().await).await;
+            tracing::info!("rebuilt the index of expiring keys");
+        }
+    }
+
+    /// Corrects the index for one page of entries or objects. Returns the rest of the range, if there is any.
+    async fn reindex_page(&self, space: Keyspace, range: ScanRange) -> Result<Option<ScanRange>, ReplicaError> {
+        let failed_commits = self.wait_for_rollbacks().await;
+        let page = self.reader().scan(space, range.clone(), REBUILD_ITEMS_MAX, REBUILD_BYTES_MAX).await?;
+        let to_check = |(key, value): &(Bytes, Bytes)| match space {
+            Keyspace::Index => IndexEntry::decode(key).map(|entry| (entry.storage_key, Some(entry.position))),
+            _ => position_of(key, Some(value)).map(|_| (key.clone(), None)),
+        };
+        let to_check: Vec<(Bytes, Option<Position>)> = page.items.iter().filter_map(to_check).collect();
+        self.prefetch_stored(to_check.iter().map(|(storage_key, _)| storage_key.clone())).await;
+        let mut commits = Vec::new();
+        for (storage_key, indexed) in to_check {
+            commits.push(self.reindex(&storage_key, indexed).await?);
+        }
+        for commit in commits {
+            commit.await?;
+        }
+        // The page may have been checked against writes that were then rolled back.
+        if self.failed_commits() != failed_commits {
+            return Ok(Some(range));
+        }
+        let last = page.items.last().filter(|_| page.more);
+        Ok(last.map(|(key, _)| ScanRange { after: Some(key.clone()), ..range }))
+    }
+
+    /// Moves an object's entry from `indexed` to its correct position.
+    async fn reindex(&self, storage_key: &Bytes, indexed: Option<Position>) -> Result<Submitted, ReplicaError> {
+        // The index is needed to free space, so it may use the same reserve as deletions.
+        let reservation =
+            self.committer().reserve_for(Purpose::Deletion, HEADER_BYTES + storage_key.len()).await?;
+        // Under the key's lock, the changes are queued in order with those of concurrent writes.
+        Ok(self.objects.inspect(storage_key, |current| {
+            let changes = changes(storage_key, indexed, position_of(storage_key, current.as_ref()));
+            self.committer().submit(changes, reservation)
+        })?)
+    }
+}
+
+fn position_of(storage_key: &[u8], encoded: Option<&Bytes>) -> Option<Position> {
+    ObjectStats::of_stored(token_and_key(storage_key)?.1, encoded).position()
+}
