@@ -280,6 +280,7 @@ bench-short: ## Smoke-test the benchmarks with the debug binaries; does not meas
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' commands --keys 2000 --seconds 0.2 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' queues --workers 20 --jobs 50 --consumers 200 --keys 2000 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' transactions --nodes 3 --clients 16 --keys 2000 --script-keys 500 --seconds 0.5 --rounds 1
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' pipelines --clients 8 --keys 2000 --seconds 0.2 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' isolation --seconds 1 --rounds 1 --timeouts 2000 --strict
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' moves --keys 2000 --seconds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' sessions --seconds 6 --expiry-seconds 2

@@ -13,6 +13,7 @@ mod keys;
 mod large;
 mod load;
 mod moves;
+mod pipelines;
 mod process;
 mod proto;
 mod queues;
@@ -47,6 +48,8 @@ enum Benchmark {
     Queues(queues::Arguments),
     /// Compare atomic cross-slot transactions with slot-by-slot execution, and with keys that share a hash tag.
     Transactions(transactions::Arguments),
+    /// Compare pipelined and multiplexed connections with and without the order of writes across keys.
+    Pipelines(pipelines::Arguments),
     /// Measure how a misbehaving client affects the throughput and errors of other clients, and the nodes' memory.
     Isolation(isolation::Arguments),
     /// Measure CPU and memory use in rings of several sizes, while idle and while keys are deleted.
@@ -84,6 +87,7 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Isolation(arguments) => isolation::run(&arguments),
         Benchmark::Large(arguments) => large::run(&arguments),
         Benchmark::Transactions(arguments) => transactions::run(&arguments),
+        Benchmark::Pipelines(arguments) => pipelines::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
         Benchmark::Compare(arguments) => runtime()?.block_on(compare::run(&arguments)),
         Benchmark::Queues(arguments) => runtime()?.block_on(queues::run(&arguments)),

@@ -1,6 +1,6 @@
 //! `annulus-node serve`: configures a node from its flags and runs it.
 
-use annulus_node::config::{ClientTls, CrossSlotTransactions, Limits, RedisSettings};
+use annulus_node::config::{ClientTls, CrossSlotTransactions, Limits, PipelineOrder, RedisSettings};
 use annulus_node::memory::{MemoryBudgets, available_bytes, limit_huge_pages};
 use annulus_node::net::{self, Incoming};
 use annulus_node::node::{self, Identity, Listeners, Resources};
@@ -96,6 +96,9 @@ pub struct Arguments {
     /// How transactions over several hash slots execute. Default: `atomic` if the ring was created at data level 5, otherwise `batch`.
     #[arg(long, env = "ANNULUS_CROSS_SLOT_TRANSACTIONS", value_enum)]
     cross_slot_transactions: Option<CrossSlotTransactions>,
+    /// Which of a connection's writes take effect in order. Default: `connection` if cross-slot transactions are `atomic`, otherwise `key`.
+    #[arg(long, env = "ANNULUS_PIPELINE_ORDER", value_enum)]
+    pipeline_order: Option<PipelineOrder>,
     /// Do not hold or grant read leases. Every read then queries a quorum, and does not depend on clock rates.
     #[arg(long, env = "ANNULUS_NO_READ_LEASES")]
     no_read_leases: bool,
@@ -277,6 +280,7 @@ fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
             token_keys: arguments.peer_tls.as_ref().map(|directory| directory.join("service-accounts.json")),
             login_optional: arguments.login_optional,
             cross_slot_transactions: arguments.cross_slot_transactions,
+            pipeline_order: arguments.pipeline_order,
             tls: match (&arguments.peer_tls, arguments.require_client_tls) {
                 (None, _) => ClientTls::None,
                 (Some(_), false) => ClientTls::Optional,

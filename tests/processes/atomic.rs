@@ -5,7 +5,8 @@
 //! peers would then consider it down, and correctly fail its transactions with the error `UNCERTAIN`.
 
 use crate::backup::{connect, report, run_tool, set_all};
-use annulus_tests::ring::{Ring, signal};
+use crate::pipelines::race;
+use annulus_tests::ring::{Ring, runs, signal};
 use anyhow::{anyhow, ensure};
 use nix::sys::signal::Signal;
 use rand::seq::index::sample;
@@ -93,6 +94,16 @@ fn transfer(client: u16, connection: &mut Connection, accounts: &[String]) -> re
     } else {
         eval(TRANSFER, &pair).arg(amount).exec(connection)
     }
+}
+
+/// Executes commands between `MULTI` and `EXEC`. Unlike an atomic pipeline, this returns the text of an error of `EXEC`.
+fn exec<T: redis::FromRedisValue>(
+    connection: &mut Connection,
+    commands: impl IntoIterator<Item = redis::Cmd>,
+) -> redis::RedisResult<T> {
+    cmd("MULTI").exec(connection)?;
+    commands.into_iter().try_for_each(|command| command.exec(connection))?;
+    cmd("EXEC").query(connection)
 }
 
 /// Reads keys in one transaction.
@@ -295,6 +306,33 @@ fn a_backup_during_transfers_restores_to_the_right_total() -> anyhow::Result<()>
         ensure!(lengths.iter().sum::<usize>() == JOBS, "{name}: the queues have {lengths:?} jobs");
         let keys = accounts.len() + lengths.iter().filter(|length| **length > 0).count();
         ensure!(report(&restored)?["keys"] == keys, "{name}: expected only the {keys} client keys: {restored:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn small_exec_with_large_writes_is_atomic() -> anyhow::Result<()> {
+    const BYTES: usize = 6 << 20;
+    let (ring, mut writer) = start()?;
+    let mut reader = connect(&ring, 1)?;
+    for key in ["a", "b", "c"] {
+        writer.setrange::<_, _, ()>(key, isize::try_from(BYTES - 1)?, "x")?;
+    }
+    for length in (BYTES + 1..).take(runs(3)) {
+        let is_done = AtomicBool::new(false);
+        let append = || {
+            let appended = exec(&mut writer, ["a", "b", "c"].map(|key| redis::Cmd::append(key, "x")));
+            is_done.store(true, Relaxed);
+            anyhow::Ok::<[usize; 3]>(appended?)
+        };
+        let (lengths, ()) = race(append, || {
+            while reader.strlen::<_, usize>("a")? < length && !is_done.load(Relaxed) {
+                std::thread::yield_now();
+            }
+            ensure!(reader.strlen::<_, usize>("c")? == length, "the first write was visible before the last");
+            Ok(())
+        })?;
+        ensure!(lengths == [length; 3]);
     }
     Ok(())
 }

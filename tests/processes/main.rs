@@ -14,6 +14,7 @@ mod import_cycles;
 mod late; // Requests that a node receives while paused, and executes when it resumes.
 mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
+mod pipelines;
 mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]
 mod released; // Compatibility with earlier releases.

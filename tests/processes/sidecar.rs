@@ -391,3 +391,22 @@ fn sidecar_refuses_to_start_with_host_network() -> anyhow::Result<()> {
     ensure!(!output.status.success() && stderr.contains("hostNetwork"), "{stderr}");
     Ok(())
 }
+
+#[test]
+fn pipeline_is_executed_although_the_application_has_disconnected() -> anyhow::Result<()> {
+    const WRITES: usize = 1000;
+    let (_users, _ring, sidecar) = ring_and_sidecar()?;
+    let mut reader = sidecar.connect()?;
+    let mut pipeline = redis::pipe();
+    (0..WRITES).fold(&mut pipeline, |pipeline, _| pipeline.ping().incr("n", 1));
+    // The pipeline fits into the socket's buffer, so all of it arrives although the first reply resets the connection.
+    let mut application = sidecar.connect_raw()?;
+    application.write_all(&pipeline.get_packed_pipeline())?;
+    drop(application);
+    let started = Instant::now();
+    while redis::cmd("GET").arg("n").query::<Option<usize>>(&mut reader)? != Some(WRITES) {
+        ensure!(started.elapsed() < WAIT_TIMEOUT, "some writes were not executed");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}

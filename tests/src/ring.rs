@@ -96,6 +96,12 @@ impl Drop for Ring {
     }
 }
 
+/// Returns how often a test repeats a race: `ANNULUS_RUNS` if that is set, and otherwise `default`.
+#[must_use]
+pub fn runs(default: usize) -> usize {
+    std::env::var("ANNULUS_RUNS").ok().and_then(|runs| runs.parse().ok()).unwrap_or(default)
+}
+
 /// Finds free ports for a ring of up to ten nodes, and returns the RESP port of its first node. Each node needs a RESP port, and the
 /// gRPC, peer and HTTP ports that are 1,000, 2,000 and 3,000 higher. Successive calls in one process return different ports, even if
 /// the earlier ports are not bound yet.

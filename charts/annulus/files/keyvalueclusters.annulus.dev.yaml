@@ -3308,6 +3308,16 @@ spec:
                     - Refuse
                     nullable: true
                     type: string
+                  pipelineOrder:
+                    description: |-
+                      Which of a connection's writes take effect in order. With `Connection`, a write that publishes or deletes something waits for all
+                      earlier commands. With `Key`, a write waits only for commands on its own keys, which is faster for clients that share a connection.
+                      Default: `Connection` if `crossSlotTransactions` is `Atomic`, otherwise `Key`.
+                    enum:
+                    - Connection
+                    - Key
+                    nullable: true
+                    type: string
                 type: object
               replaceAfter:
                 description: |-

@@ -77,6 +77,9 @@ pub struct RedisSettings {
     /// How transactions over several hash slots execute. `None` means `Atomic` if the ring was created at data level 5 or later, and
     /// `Batch` otherwise.
     pub cross_slot_transactions: Option<CrossSlotTransactions>,
+    /// Which of a connection's writes take effect in order. `None` means `Connection` if `EXEC` is atomic across hash slots, and `Key`
+    /// otherwise.
+    pub pipeline_order: Option<PipelineOrder>,
     /// Whether clients may or must use TLS, for both RESP and gRPC.
     pub tls: ClientTls,
 }
@@ -102,6 +105,15 @@ pub enum CrossSlotTransactions {
     Batch,
     /// Transactions over several hash slots fail with `CROSSSLOT`, as in Redis Cluster.
     Refuse,
+}
+
+/// Which of a connection's writes take effect in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum PipelineOrder {
+    /// A write that publishes or deletes something waits for all earlier commands.
+    Connection,
+    /// A write waits only for earlier commands on its own keys.
+    Key,
 }
 
 impl Default for Limits {

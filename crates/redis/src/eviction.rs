@@ -3,11 +3,11 @@
 use crate::broker::events::KeyEvent;
 use crate::database::Database;
 use crate::store::{Consistency, KeyValue};
-use crate::transaction::messages::{Command, Program, ProgramResult, WatchedKey};
+use crate::transaction::messages::{Command, ProgramResult, WatchedKey};
+use crate::transaction::program::{Commands, Program};
 use crate::transaction::watch::state_hash;
 use bytes::Bytes;
 use dynamo::object::Object;
-use prost::Message;
 
 /// A key, and the state that it had when it was selected for eviction.
 #[derive(Clone, Debug)]
@@ -32,9 +32,7 @@ impl Version {
 /// # Errors
 /// Fails if the transaction fails. The keys may still have been deleted.
 pub async fn evict(store: &dyn KeyValue, versions: &[&Version]) -> Result<bool, String> {
-    // A `Program` is the body of a transaction: the watched keys and the commands.
-    let resp_version = 2;
-    let mut program = Program { protocol: resp_version, ..Program::default() };
+    let mut program = Commands::default();
     for Version { key, state } in versions {
         let (database, name) = Database::decode_key(key);
         program.watched.push(WatchedKey { key: key.clone(), state: *state, is_content_hash: false });
@@ -43,7 +41,7 @@ pub async fn evict(store: &dyn KeyValue, versions: &[&Version]) -> Result<bool, 
     }
     let keys = versions.iter().map(|version| version.key.clone());
     let reply =
-        store.transact(keys.clone().collect(), program.encode_to_vec().into(), Consistency::default()).await;
+        store.transact(keys.clone().collect(), Program::Commands(program).encode(), Consistency::default()).await;
     let result =
         ProgramResult::parse(reply.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
     if !result.watched_changed && store.broker().events.has_subscribers() {

@@ -404,8 +404,36 @@ pub enum RequestError {
     TimedOut(std::time::Duration),
 }
 
-/// Maximum number of bytes that a transaction writes, because all its writes go into one message.
-pub const WRITTEN_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of bytes that a transaction writes to one hash slot, because a Paxos proposal carries the writes of two batches.
+pub const SLOT_WRITTEN_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum number of bytes that a transaction writes to all hash slots, because one message may carry all these writes.
+pub const WRITTEN_BYTES_MAX: usize = 32 << 20;
+
+/// Checks the size of a transaction's writes, and returns it.
+///
+/// # Errors
+/// Fails if the writes exceed [`WRITTEN_BYTES_MAX`] or [`SLOT_WRITTEN_BYTES_MAX`].
+pub fn check_written_bytes(writes: &[(Bytes, Object)]) -> Result<usize, RequestError> {
+    let bytes_of = |(key, object): &(Bytes, Object)| key.len() + object.encoded_len();
+    let bytes = writes.iter().map(bytes_of).sum();
+    if bytes > WRITTEN_BYTES_MAX {
+        return Err(writes_too_large(bytes, WRITTEN_BYTES_MAX));
+    }
+    if bytes > SLOT_WRITTEN_BYTES_MAX {
+        let mut by_slot: HashMap<u16, usize> = HashMap::new();
+        writes.iter().for_each(|write| *by_slot.entry(slot(&write.0)).or_default() += bytes_of(write));
+        if let Some(bytes) = by_slot.into_values().max().filter(|&bytes| bytes > SLOT_WRITTEN_BYTES_MAX) {
+            return Err(writes_too_large(bytes, SLOT_WRITTEN_BYTES_MAX));
+        }
+    }
+    Ok(bytes)
+}
+
+/// Returns the error for a transaction that writes too much.
+pub(crate) fn writes_too_large(bytes: usize, bytes_max: usize) -> RequestError {
+    RequestError::Invalid(format!("the transaction writes {bytes} bytes; the limit is {bytes_max}"))
+}
 
 /// Maximum total size of the objects that are read for a transaction, in bytes.
 pub const READ_SET_BYTES_MAX: usize = 32 << 20;

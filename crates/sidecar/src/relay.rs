@@ -254,9 +254,9 @@ async fn forward_replies(
             Err(_) => return StopReason::NodeClosed(Disconnect::Abrupt),
         };
         let bytes_to_forward = session.lock().record_replies(&buffer[..bytes], Instant::now());
-        if application.write_all(&buffer[..bytes_to_forward]).await.is_err() {
-            return StopReason::ApplicationClosed;
-        }
+        // If the application has disconnected, discard the replies. Its remaining requests must still reach the node, and
+        // `forward_requests` finds the end of them.
+        let _ = application.write_all(&buffer[..bytes_to_forward]).await;
         session.lock().record_forwarded(Instant::now());
     }
 }

@@ -7,7 +7,7 @@ use super::{
     CLUSTER_UID_LABEL, Defaults, client_certificate_secret, client_tls, label_selector, labels, metadata,
     peers_secret_name, promoted_standby, ring_config_map_name, selector,
 };
-use crate::crd::{AuthMode, ClientTls, CrossSlotTransactions, KeyValueCluster, PodTemplate};
+use crate::crd::{AuthMode, ClientTls, CrossSlotTransactions, KeyValueCluster, PipelineOrder, PodTemplate};
 use crate::validate::NODE_CONTAINER;
 use k8s_openapi::DeepMerge;
 use k8s_openapi::api::apps::v1::{
@@ -421,6 +421,10 @@ fn node_arguments(cluster: &KeyValueCluster) -> Vec<String> {
             CrossSlotTransactions::Refuse => "refuse",
         };
         arguments.extend(["--cross-slot-transactions", value].map(str::to_owned));
+    }
+    if let Some(order) = cluster.spec.redis.as_ref().and_then(|redis| redis.pipeline_order) {
+        let value = if order == PipelineOrder::Key { "key" } else { "connection" };
+        arguments.extend(["--pipeline-order", value].map(str::to_owned));
     }
     if cluster.spec.consistency.as_ref().is_some_and(|consistency| consistency.read_leases == Some(false)) {
         arguments.push("--no-read-leases".to_owned());

@@ -16,8 +16,8 @@ pub use pod_template::PodTemplate;
 pub use service::{ClientService, ExternalTrafficPolicy, ServiceType};
 pub use spec::{
     Auth, AuthMode, ClientTls, Consistency, CrossSlotTransactions, Eviction, EvictionPolicy, ImagePullPolicy,
-    IssuerRef, KeyValueCluster, KeyValueClusterSpec, Rebalance, Redis, Storage, Tls, UserNamespace, VolumePolicy,
-    Zones,
+    IssuerRef, KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Storage, Tls, UserNamespace,
+    VolumePolicy, Zones,
 };
 pub use status::{
     DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume, RebalanceStatus,

@@ -396,6 +396,20 @@ pub struct Redis {
     /// How `EXEC` handles keys in several hash slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cross_slot_transactions: Option<CrossSlotTransactions>,
+    /// Which of a connection's writes take effect in order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pipeline_order: Option<PipelineOrder>,
+}
+
+/// Which of a connection's writes take effect in order. With `Connection`, a write that publishes or deletes something waits for all
+/// earlier commands. With `Key`, a write waits only for commands on its own keys, which is faster for clients that share a connection.
+/// Default: `Connection` if `crossSlotTransactions` is `Atomic`, otherwise `Key`.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PipelineOrder {
+    /// Writes that publish or delete something wait for all earlier commands.
+    Connection,
+    /// Writes wait only for commands on their own keys.
+    Key,
 }
 
 /// How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic, and requires data level 5. `Batch` executes

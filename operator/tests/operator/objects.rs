@@ -203,6 +203,18 @@ fn minimum_sizes_apply_only_to_new_clusters() {
 }
 
 #[test]
+fn pipeline_order_is_passed_only_if_set() {
+    let flag = |redis: &str| {
+        let resource = PLAIN.replace("  storage:", &format!("  redis: {redis}\n  storage:"));
+        let arguments = node_container(&built(&resource)).args.unwrap();
+        arguments.into_iter().skip_while(|argument| argument != "--pipeline-order").nth(1)
+    };
+    assert_eq!(flag("{}"), None);
+    assert_eq!(flag("{pipelineOrder: Key}").as_deref(), Some("key"));
+    assert_eq!(flag("{pipelineOrder: Connection}").as_deref(), Some("connection"));
+}
+
+#[test]
 fn cross_slot_setting_is_passed_only_if_set_and_atomic_needs_level_5() {
     let with = |fields: &str| PLAIN.replace("  storage:", &format!("{fields}\n  storage:"));
     let flag = |fields: &str| {

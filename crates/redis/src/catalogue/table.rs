@@ -105,10 +105,13 @@ impl Spec {
         matches!(self.id, Id::Auth | Id::Hello | Id::Quit | Id::Reset)
     }
 
-    /// Whether pipelined calls of this command on the same key can be combined into one transaction.
+    /// Whether this command can share a transaction with other pipelined commands on the same key.
     pub(crate) fn is_batchable(&self) -> bool {
         let is_update = matches!(self.id, Id::Incr | Id::Decr | Id::Incrby | Id::Decrby | Id::Append);
-        is_update || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
+        let sets_expiry = matches!(self.id, Id::Expire | Id::Pexpire | Id::Expireat | Id::Pexpireat | Id::Persist);
+        is_update
+            || sets_expiry
+            || (self.plan == Plan::Program && self.access == Access::Write && self.group != "scripting")
     }
 
     /// Whether the command uses hash field expiry, which requires data level 3.

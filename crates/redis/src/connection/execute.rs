@@ -2,6 +2,7 @@
 //! as one transaction on all their keys ([`program`]).
 
 mod blocking;
+mod pipeline;
 pub(super) mod plan;
 mod program;
 mod transaction;
@@ -20,23 +21,26 @@ use crate::state::clients::Client;
 use crate::state::command::Command;
 use crate::state::server::Server;
 use bytes::Bytes;
-use program::run_in_one_transaction;
+use program::run_as_transaction;
 use std::collections::HashSet;
-use std::slice::from_mut;
 use transaction::{exec, watch};
 
 /// How many times [`run_per_key`] tries a command on a collection that keeps changing, before it falls back to a transaction.
 const PER_KEY_ATTEMPTS_MAX: u32 = 2;
 
-/// Executes a batch of commands: a single command, several GETs, or several writes to one key. Stores each result in the
+/// Executes a batch of commands: a single command, several GETs, or commands that form one program. Stores each result in the
 /// command's `outcome`.
 pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Command]) {
     if let Some(delay) = server.store.write_delay()
-        && commands.first().is_some_and(may_add_data)
+        && commands.iter().any(may_add_data)
     {
         delay.await;
     }
-    let [command] = commands else { return run_without_blocking(server, commands).await };
+    let command = match commands {
+        [Command { spec: Spec { id: Id::Get, .. }, .. }, ..] => return get_all(server, commands).await,
+        [command] => command,
+        _ => return Box::pin(pipeline::run(server, commands)).await,
+    };
     let outcome = match (command.spec.id, command.plan) {
         (Id::Watch, _) => Box::pin(watch(server, command)).await,
         (Id::Exec, _) => Box::pin(exec(server, command)).await,
@@ -47,7 +51,7 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
         (Id::Subscribe | Id::Psubscribe | Id::Client, _) => return server.store.announce_listeners().await,
         // XREADGROUP takes the blocking path even without BLOCK. That path reads first, and skips the transaction if there is no work.
         (Id::Xreadgroup, _) | (_, Plan::Blocking) => Box::pin(blocking::wait(server, client, command)).await,
-        _ => return run_without_blocking(server, commands).await,
+        _ => return run_without_blocking(server, command).await,
     };
     command.outcome = Some(outcome);
 }
@@ -59,10 +63,10 @@ fn may_add_data(Command { spec, arguments, .. }: &Command) -> bool {
     spec.id == Id::Exec || (may_write(spec, arguments) && !deletes)
 }
 
-/// Executes a batch of commands without blocking. A blocking command such as `BLPOP` returns immediately, as it must inside a
+/// Executes a command without blocking. A blocking command such as `BLPOP` returns immediately, as it must inside a
 /// transaction.
-async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
-    let Some(Command { spec, plan, arguments, .. }) = commands.first() else { return };
+async fn run_without_blocking(server: &Server, command: &mut Command) {
+    let Command { spec, plan, arguments, .. } = &*command;
     let is_atomic = match plan {
         Plan::Program => true,
         Plan::Blocking => spec.access == Access::Write,
@@ -75,10 +79,9 @@ async fn run_without_blocking(server: &Server, commands: &mut [Command]) {
                 && !is_plain_write(spec.id, arguments)
         }
     };
-    match commands {
-        [Command { spec: Spec { id: Id::Get, .. }, .. }, ..] => get_all(server, commands).await,
-        [command] if !is_atomic => command.outcome = Some(run_per_key(server, command).await),
-        _ => Box::pin(run_in_one_transaction(server, commands)).await,
+    match is_atomic {
+        true => Box::pin(run_as_transaction(server, command)).await,
+        false => command.outcome = Some(run_per_key(server, command).await),
     }
 }
 
@@ -130,7 +133,7 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     }
     drop(permit);
     // Fall back to a transaction, during which the collection cannot change.
-    Box::pin(run_in_one_transaction(server, from_mut(command))).await;
+    Box::pin(run_as_transaction(server, command)).await;
     Ok(command.take_reply())
 }
 

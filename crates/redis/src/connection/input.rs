@@ -131,8 +131,8 @@ impl Input {
 pub(super) struct ReadAhead {
     chunks: VecDeque<BytesMut>,
     held_bytes: usize,
-    /// Whether the end of the input has been reached.
-    is_eof: bool,
+    /// Whether nothing more is read from the socket.
+    pub(super) is_eof: bool,
 }
 
 impl ReadAhead {

@@ -81,8 +81,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Whether any messages or invalidations are waiting to be sent.
     pub(super) fn has_pending_pushes(&self) -> bool {
-        self.has_messages()
-            || self.session.tracking.changed_keys.as_ref().is_some_and(|changed| changed.bytes() > 0)
+        let changed_keys = self.session.tracking.changed_keys.as_ref();
+        !self.replies.is_discarding
+            && (self.has_messages() || changed_keys.is_some_and(|changed| changed.bytes() > 0))
     }
 
     /// Whether there are messages that may be sent. Messages are held back until the last command that changed the subscriptions has

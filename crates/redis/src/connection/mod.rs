@@ -1,12 +1,16 @@
 //! The path of a request through its connection.
 //!
 //! 1. It is read ([`input`]) and validated, and answered immediately if it does not need the store ([`requests`]).
-//! 2. It waits for memory for its reply ([`memory`]), and for earlier commands that touch its keys ([`order`]).
+//! 2. It waits for memory for its reply ([`memory`]), and for earlier commands that touch its keys ([`order`]). A write that
+//!    publishes or deletes something waits for all earlier commands ([`sequence`]).
 //! 3. It is executed on the store ([`execute`]), concurrently with other commands ([`running`]).
 //! 4. Replies are sent in request order ([`replies`]), interleaved with Pub/Sub and other push [`messages`].
 //!
 //! If a client does not read its replies, no more of its commands are executed until it does. Such a client is *stalled*. It is
 //! disconnected after a timeout ([`client_timeout`]), or *evicted* earlier if other clients need its memory.
+//!
+//! A client may disconnect without waiting for its replies. The writes that it has sent are still executed, up to its first blocking
+//! command.
 
 pub(crate) mod client_timeout;
 mod execute;
@@ -17,9 +21,11 @@ mod order;
 mod replies;
 mod requests;
 mod running;
+mod sequence;
 
 use crate::catalogue::table::{Access, Plan};
 use crate::clients::ClientIo;
+use crate::config::PipelineOrder;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::clients::Client;
@@ -60,7 +66,7 @@ struct Connection<'a, IO> {
     budget: Budget,
     /// Tracks the commands in flight, and orders those that touch the same keys.
     scheduler: KeyScheduler,
-    /// The commands that are executing. A batch is one command, or several similar commands that start together.
+    /// The commands that are executing. A batch is one command, or several commands that start together.
     running: RunningBatches<'a>,
     replies: Replies,
     client_timeout: ClientTimeout,
@@ -71,8 +77,8 @@ struct Connection<'a, IO> {
 /// Serves one connection until the client or the server closes it and all replies are written.
 ///
 /// # Errors
-/// Fails if the socket fails, or if the client stalls or is evicted. Commands in flight are then dropped, but their writes may
-/// have been stored.
+/// Fails if the socket fails, or if the client stalls or is evicted. After an eviction, the remaining commands are dropped, although
+/// those in flight may have been stored.
 pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &Arc<Client>) -> io::Result<()> {
     let limits = server.store.limits();
     let mut session = Session::default();
@@ -92,11 +98,20 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         client_timeout: ClientTimeout::new(limits.stalled_client_timeout, PROGRESS_BYTES_MIN),
         read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, any_progress_bytes),
     };
-    std::future::poll_fn(|cx| match connection.poll(cx) {
-        Poll::Pending => connection.poll_stalled(cx),
-        ended => ended,
-    })
-    .await
+    let mut failure = None;
+    loop {
+        let ended = std::future::poll_fn(|cx| match connection.poll(cx) {
+            Poll::Pending => connection.poll_stalled(cx),
+            ended => ended,
+        });
+        let Err(error) = ended.await else { return failure.map_or(Ok(()), Err) };
+        let may_continue = connection.continue_without_client(&error);
+        let first_error = failure.take().unwrap_or(error);
+        if !may_continue {
+            return Err(first_error);
+        }
+        failure = Some(first_error);
+    }
 }
 
 impl<IO> Drop for Connection<'_, IO> {
@@ -124,13 +139,17 @@ impl<IO: ClientIo> Connection<'_, IO> {
             self.detect_close();
             let no_input = self.poll_read(cx)?.is_pending();
             self.start_requests(yield_at_number);
+            self.start_batches();
             let was_backpressured = self.is_backpressured();
             while let Some(Batch { started, commands }) = self.running.poll_next(cx) {
                 commands.into_iter().for_each(|command| self.complete(command, started));
+                self.start_batches();
             }
             self.replies.encode_ready();
-            self.encode_messages()?;
-            self.encode_invalidations(cx)?;
+            if !self.replies.is_discarding {
+                self.encode_messages()?;
+                self.encode_invalidations(cx)?;
+            }
             // Let the other ready connections run before this one writes.
             if self.replies.should_defer_write(cx) {
                 self.update_accounting();
@@ -164,12 +183,28 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
+    /// Prepares a failed connection to execute the requests that have arrived, without sending their replies. Returns `false` if they
+    /// must be dropped instead, to free their memory.
+    fn continue_without_client(&mut self, error: &io::Error) -> bool {
+        match error.get_ref().and_then(|reason| reason.downcast_ref()) {
+            Some(Stall::Evicted | Stall::RepliesWithoutMemory | Stall::Unauthenticated) => return false,
+            // The client is still connected, and could keep sending requests.
+            Some(_) => self.input.read_ahead.is_eof = true,
+            // The socket has failed. It still returns the requests that arrived earlier.
+            None => {}
+        }
+        self.replies.is_discarding = true;
+        self.client.mark_read_closed();
+        true
+    }
+
     /// Reads more input, unless earlier requests are still waiting to start.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.input.state == InputState::Open && self.input.needs_more && !self.is_backpressured() {
             let nothing_in_flight = self.scheduler.commands == 0;
             let read = ready!(self.input.poll_read(self.io, cx, nothing_in_flight));
             if read.is_err() {
+                self.input.state = InputState::Ended;
                 // Try to write the remaining replies first. The client may have closed only its sending side.
                 let _ = self.replies.poll_write(self.io, cx)?;
             }
@@ -187,13 +222,16 @@ impl<IO: ClientIo> Connection<'_, IO> {
     ///
     /// A command first needs memory for its reply, and *admission* by the scheduler. For example, a command that touches all keys
     /// is admitted only when nothing else is in flight. A command that lacks memory or admission holds up all later commands. An
-    /// admitted command waits only for earlier commands on its own keys, and then for the store.
+    /// admitted command holds up only the commands on its own keys, and ordered writes.
     fn start_requests(&mut self, yield_at_number: u64) {
         let mut now = None;
         while self.replies.next_number() < yield_at_number
             && self.may_parse_request()
             && let Some(command) = self.deferred_command.take().or_else(|| self.next_command(yield_at_number))
         {
+            if self.replies.is_discarding && self.skip_without_client(&command) {
+                continue;
+            }
             if !self.has_memory_for_reply(&command) || !self.scheduler.can_admit(&command) {
                 self.deferred_command = Some(command);
                 return;
@@ -206,10 +244,33 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let reply = self.try_answer(&command, started);
             let is_answered = reply.is_some();
             self.queue_reply(reply);
-            if !is_answered && let Some(command) = self.scheduler.admit(command) {
-                self.running.start(vec![command], started);
+            if !is_answered {
+                let is_ordered =
+                    sequence::is_ordered(&command) && self.server.pipeline_order() == PipelineOrder::Connection;
+                self.scheduler.admit(command, is_ordered);
             }
         }
+    }
+
+    /// Starts the admitted commands that wait for nothing. Admitting several commands first lets them share a batch.
+    fn start_batches(&mut self) {
+        let mut now = None;
+        while let Some(commands) = self.scheduler.next_batch(|| self.server.is_atomic_across_slots()) {
+            self.running.start(commands, *now.get_or_insert_with(Instant::now));
+        }
+    }
+
+    /// Skips a command that is pointless because no reply is sent. Returns `false` if the command must execute.
+    fn skip_without_client(&mut self, command: &Command) -> bool {
+        if command.plan == Plan::Blocking {
+            // A popped element would be lost.
+            self.input.state = InputState::Closed;
+        } else if command.spec.access == Access::Read {
+            self.queue_reply(Some(Reply::Null));
+        } else {
+            return false;
+        }
+        true
     }
 
     /// Answers a read immediately, if no command in flight touches its key and the store need not query other nodes.
@@ -243,12 +304,13 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.replies.push(self.session.protocol, is_suppressed, reply);
     }
 
-    /// Stores the reply of a finished command, and starts the commands that were waiting only for it.
+    /// Stores the reply of a finished command, and releases its keys.
     fn complete(&mut self, mut command: Command, started: Instant) {
-        let runnable = self.scheduler.release(&command);
-        if matches!(command.outcome, Some(Err(CommandError::Unanswered))) {
-            // The node is shutting down, and has abandoned this blocking command. No other command is in flight. Close the
-            // connection without answering this command or any later one.
+        self.scheduler.release(&command);
+        let is_abandoned = self.replies.is_discarding && command.plan == Plan::Blocking;
+        if is_abandoned || matches!(command.outcome, Some(Err(CommandError::Unanswered))) {
+            // The client has disconnected during this blocking command, or the node is shutting down. No other command is in flight.
+            // Close the connection without answering this command or any later one.
             self.replies.drop_from(command.number);
             self.deferred_command = None;
             self.input.state = InputState::Closed;
@@ -262,7 +324,6 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.record_metrics(&command, started, &reply);
         self.server.count_error(&reply);
         self.replies.fill(command.number, reply);
-        runnable.into_iter().for_each(|commands| self.running.start(commands, Instant::now()));
     }
 
     /// Records a finished command in the metrics, and in the slow log if it was slow.

@@ -2,11 +2,13 @@
 //!
 //! The commands execute concurrently, but must take effect as if they ran sequentially. So a read waits for earlier writes to its
 //! keys, and a write waits for earlier reads and writes. Each key has a first-in, first-out read-write lock, and a command starts
-//! once it holds the locks of all its keys. Commands on other keys proceed meanwhile.
+//! once it holds the locks of all its keys. Commands on other keys proceed meanwhile. An [ordered](super::sequence) write also waits
+//! for its *turn*, which comes when all earlier commands have finished.
 //!
 //! A command's *footprint* is the set of keys that it touches, as hashes. A script has the footprint `Declared`: the keys that it
 //! names, although it may touch others. A command is *in flight* from `admit` until `release`.
 
+use super::sequence::{MERGED_BYTES_MAX, MERGED_COMMANDS_MAX, Step, next_step};
 use crate::catalogue::sort_options::reads_other_keys;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::state::command::{Command, KeyFootprint};
@@ -14,13 +16,8 @@ use crate::store::Consistency;
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 use std::collections::hash_map::{Entry, RandomState};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasher;
-
-/// Maximum number of commands in a *batch*: consecutive commands with the same name and key, which run as one transaction.
-const BATCH_COMMANDS_MAX: usize = 256;
-/// Maximum total size of the requests in a batch, not counting the first request.
-const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// The commands in flight on a connection, both running and waiting for keys.
 #[derive(Debug, Default)]
@@ -28,8 +25,12 @@ pub(super) struct KeyScheduler {
     hasher: RandomState,
     /// The lock of each key that is in use, by the key's hash.
     keys: HashMap<u64, KeyLock, FxBuildHasher>,
-    /// Commands that wait for keys, by sequence number, each with the count of keys that it still waits for.
-    waiting: HashMap<u64, (usize, Command), FxBuildHasher>,
+    /// The sequence numbers of the commands in flight.
+    in_flight: BTreeSet<u64>,
+    /// Commands that wait for keys or for their turn, by sequence number.
+    waiting: HashMap<u64, Waiting, FxBuildHasher>,
+    /// Commands that wait for nothing, and have not started yet.
+    ready: VecDeque<Command>,
     /// Number of commands in flight, running or waiting.
     pub(super) commands: usize,
     /// Number of commands in flight that [return data](Command::returns_data).
@@ -45,6 +46,14 @@ pub(super) struct KeyScheduler {
     pub(super) changes_session: bool,
     /// Total size of the requests in flight, in bytes.
     pub(super) request_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    command: Command,
+    /// Number of keys that the command has not locked yet.
+    awaited_keys: usize,
+    awaits_turn: bool,
 }
 
 #[derive(Debug, Default)]
@@ -133,9 +142,10 @@ impl KeyScheduler {
         command.footprint.hashes().iter().all(|hash| !self.keys.contains_key(hash))
     }
 
-    /// Queues an [admissible](Self::can_admit) command behind the commands that it conflicts with. If there are none, returns the
-    /// command so that it can start.
-    pub(super) fn admit(&mut self, command: Command) -> Option<Command> {
+    /// Queues an [admissible](Self::can_admit) command behind the commands that it conflicts with, or behind all commands if it
+    /// `is_ordered`.
+    pub(super) fn admit(&mut self, command: Command, is_ordered: bool) {
+        self.in_flight.insert(command.number);
         let access = command.access();
         self.commands += 1;
         self.data_commands += usize::from(command.returns_data());
@@ -152,16 +162,16 @@ impl KeyScheduler {
                 awaited_keys += 1;
             }
         }
-        if awaited_keys == 0 {
-            return Some(command);
+        if awaited_keys == 0 && !is_ordered {
+            return self.ready.push_back(command);
         }
-        self.waiting.insert(command.number, (awaited_keys, command));
-        None
+        self.waiting.insert(command.number, Waiting { command, awaited_keys, awaits_turn: is_ordered });
     }
 
-    /// Releases the keys of a finished command. Returns the [batches](Self::extend_batch) that can now start. A command that
-    /// is not batched with others is a batch of one.
-    pub(super) fn release(&mut self, command: &Command) -> Vec<Vec<Command>> {
+    /// Releases the keys of a finished command. The commands of a batch must be released in order: each gets its locks from the
+    /// previous ones.
+    pub(super) fn release(&mut self, command: &Command) {
+        self.in_flight.remove(&command.number);
         let access = command.access();
         self.commands -= 1;
         self.data_commands -= usize::from(command.returns_data());
@@ -170,7 +180,6 @@ impl KeyScheduler {
         self.scripts -= usize::from(matches!(command.footprint, KeyFootprint::Declared(_)));
         self.is_exclusive = false;
         self.changes_session &= !command.changes_session();
-        let mut runnable = Vec::new();
         for hash in command.footprint.hashes() {
             let Some(lock) = self.keys.get_mut(hash) else { continue };
             match access {
@@ -183,42 +192,72 @@ impl KeyScheduler {
                 }
                 lock.queue.pop_front();
                 let Entry::Occupied(mut waiting) = self.waiting.entry(number) else { continue };
-                waiting.get_mut().0 -= 1;
-                if waiting.get().0 == 0 {
-                    runnable.push(vec![waiting.remove().1]);
+                waiting.get_mut().awaited_keys -= 1;
+                if waiting.get().awaited_keys == 0 && !waiting.get().awaits_turn {
+                    self.ready.push_back(waiting.remove().command);
                 }
             }
             if lock.readers == 0 && !lock.writer {
                 self.keys.remove(hash);
             }
         }
-        runnable.iter_mut().for_each(|commands| self.extend_batch(commands));
-        runnable
     }
 
-    /// Extends a batch of one command with the commands that wait next for the same key. They must have the same name and the same
-    /// scope (connection settings, such as the database). The batch runs as one transaction, which takes about as long as one command.
+    /// Returns the next *batch* that can start: one command, or several that execute as one program. `may_span_slots` returns
+    /// whether a program is atomic across hash slots.
+    pub(super) fn next_batch(&mut self, may_span_slots: impl FnOnce() -> bool) -> Option<Vec<Command>> {
+        if self.ready.is_empty() {
+            // If the oldest command in flight has not started, it can only be waiting for its turn.
+            let waiting = self.in_flight.iter().map_while(|number| self.waiting.get(number));
+            let waiting: Vec<_> = waiting.take(MERGED_COMMANDS_MAX).map(|waiting| &waiting.command).collect();
+            if waiting.is_empty() {
+                return None;
+            }
+            match next_step(&waiting, may_span_slots()) {
+                Step::Merged(count) => {
+                    let merged =
+                        self.in_flight.iter().take(count).filter_map(|number| self.waiting.remove(number));
+                    return Some(merged.map(|waiting| waiting.command).collect());
+                }
+                Step::Separately(count) => self.give_turn(count),
+            }
+        }
+        let mut batch = vec![self.ready.pop_front()?];
+        self.extend_batch(&mut batch);
+        Some(batch)
+    }
+
+    /// Lets the oldest `count` commands start as soon as they have their keys.
+    fn give_turn(&mut self, count: usize) {
+        for &number in self.in_flight.iter().take(count) {
+            let Entry::Occupied(mut waiting) = self.waiting.entry(number) else { continue };
+            waiting.get_mut().awaits_turn = false;
+            if waiting.get().awaited_keys == 0 {
+                self.ready.push_back(waiting.remove().command);
+            }
+        }
+    }
+
+    /// Extends a batch of one command with the commands that wait next for the same key, and for nothing else. They must have the same
+    /// scope (connection settings, such as the database).
     fn extend_batch(&mut self, commands: &mut Vec<Command>) {
         let Command { spec, scope, footprint: KeyFootprint::One(key), .. } = commands[0] else { return };
         if !spec.is_batchable() || scope.consistency != Consistency::default() {
             return;
         }
         let mut bytes = 0;
-        while commands.len() < BATCH_COMMANDS_MAX
-            && let Some(lock) = self.keys.get_mut(&key)
-            && let Some(&(number, _)) = lock.queue.front()
-            && let Entry::Occupied(waiting) = self.waiting.entry(number)
+        for &(number, _) in
+            self.keys.get(&key).into_iter().flat_map(|lock| &lock.queue).take(MERGED_COMMANDS_MAX - 1)
         {
-            let next = &waiting.get().1;
+            let Entry::Occupied(waiting) = self.waiting.entry(number) else { return };
+            let Waiting { command: next, awaits_turn, .. } = waiting.get();
             bytes += next.bytes;
-            if (next.spec.id, next.scope, &next.footprint) != (spec.id, scope, &KeyFootprint::One(key))
-                || bytes > BATCH_BYTES_MAX
-            {
+            let is_similar =
+                next.spec.is_batchable() && (next.scope, &next.footprint) == (scope, &KeyFootprint::One(key));
+            if *awaits_turn || !is_similar || bytes > MERGED_BYTES_MAX {
                 return;
             }
-            lock.queue.pop_front();
-            // The first command holds the key for the whole batch.
-            commands.push(Command { footprint: KeyFootprint::Empty, ..waiting.remove().1 });
+            commands.push(waiting.remove().command);
         }
     }
 }
@@ -236,7 +275,7 @@ fn deduplicated(mut hashes: Vec<u64>) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::Scope;
+    use crate::connection::sequence::is_ordered;
     use Start::{Later, Now};
     use std::collections::BTreeMap;
 
@@ -249,6 +288,8 @@ mod tests {
     #[derive(Default)]
     struct Connection {
         scheduler: KeyScheduler,
+        /// Whether writes are ordered across keys.
+        is_ordered: bool,
         next_number: u64,
         running: BTreeMap<u64, Command>,
     }
@@ -256,43 +297,30 @@ mod tests {
     impl Connection {
         /// Returns `None` if the command is not admitted. Admitted commands are numbered from 0.
         fn submit(&mut self, line: &str) -> Option<Start> {
-            let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-            let spec = Spec::find(&arguments[0]).unwrap();
-            let footprint = self.scheduler.footprint(spec, &arguments);
-            let command = Command {
-                number: self.next_number,
-                spec,
-                arguments,
-                bytes: 10,
-                plan: spec.plan,
-                scope: Scope::default(),
-                user: None,
-                transaction: None,
-                footprint,
-                outcome: None,
-            };
+            let mut command = Command { number: self.next_number, ..Command::parse(line) };
+            command.footprint = self.scheduler.footprint(command.spec, &command.arguments);
             if !self.scheduler.can_admit(&command) {
                 return None;
             }
             self.next_number += 1;
-            let started = self.scheduler.admit(command);
-            Some(started.map_or(Later, |command| self.run(command)))
+            let is_ordered = self.is_ordered && is_ordered(&command);
+            self.scheduler.admit(command, is_ordered);
+            Some(if self.start().is_empty() { Later } else { Now })
         }
 
-        fn run(&mut self, command: Command) -> Start {
-            self.running.insert(command.number, command);
-            Now
+        /// Starts all commands that can start, and returns their numbers.
+        fn start(&mut self) -> Vec<u64> {
+            let started: Vec<Command> =
+                std::iter::from_fn(|| self.scheduler.next_batch(|| true)).flatten().collect();
+            let numbers = started.iter().map(|command| command.number).collect();
+            self.running.extend(started.into_iter().map(|command| (command.number, command)));
+            numbers
         }
 
         /// Finishes a command, and returns the numbers of the commands that start as a result.
         fn finish(&mut self, number: u64) -> Vec<u64> {
-            let started = self.scheduler.release(&self.running.remove(&number).unwrap());
-            let started: Vec<Command> = started.into_iter().flatten().collect();
-            let numbers = started.iter().map(|command| command.number).collect();
-            for command in started {
-                self.run(command);
-            }
-            numbers
+            self.scheduler.release(&self.running.remove(&number).unwrap());
+            self.start()
         }
     }
 
@@ -364,10 +392,31 @@ mod tests {
             let expected = if line == "incr b" { Now } else { Later };
             assert_eq!(connection.submit(line), Some(expected));
         }
-        assert_eq!(connection.finish(0), [1, 2], "APPEND is not batched with INCR");
-        assert!(connection.finish(2).is_empty(), "the first command holds the key for the batch");
-        assert_eq!(connection.finish(1), [3]);
-        assert_eq!(connection.finish(3), [4]);
+        assert_eq!(connection.finish(0), [1, 2, 3, 4]);
+        assert!((1..4).all(|number| connection.finish(number).is_empty()), "the batch holds the key");
         assert_eq!(connection.finish(4), [5]);
+    }
+
+    #[test]
+    fn ordered_write_waits_for_all_earlier_commands() {
+        let mut connection = Connection { is_ordered: true, ..Connection::default() };
+        assert_eq!(connection.submit("hset a f 1"), Some(Now));
+        assert_eq!(connection.submit("get b"), Some(Now));
+        assert_eq!(connection.submit("hdel a f"), Some(Later));
+        assert_eq!(connection.submit("set c 1"), Some(Now), "other writes do not wait for ordered ones");
+        for line in ["lpush queue 1", "llen queue", "lpush queue 2", "del d", "del d", "del e", "del lock"] {
+            assert_eq!(connection.submit(line), Some(Later), "{line}");
+        }
+        assert!(connection.finish(0).is_empty(), "the read is still running");
+        assert_eq!(connection.finish(1), [2]);
+        assert!(connection.finish(2).is_empty(), "the SET is still running");
+        assert_eq!(connection.finish(3), [4, 5, 6]);
+        assert!(connection.finish(4).is_empty() && connection.finish(5).is_empty());
+        assert_eq!(connection.finish(6), [7, 9]);
+        assert_eq!(connection.finish(7), [8]);
+        assert!(connection.finish(8).is_empty());
+        assert_eq!(connection.finish(9), [10]);
+        assert!(connection.finish(10).is_empty());
+        assert!(connection.scheduler.keys.is_empty() && connection.scheduler.in_flight.is_empty());
     }
 }

@@ -21,6 +21,8 @@ pub(super) struct Replies {
     pub(super) sent_bytes: u64,
     /// Whether writing is deferred until the other ready connections have been served.
     pub(super) is_write_deferred: bool,
+    /// Whether the connection has failed, so that nothing more is sent.
+    pub(super) is_discarding: bool,
 }
 
 /// An outstanding reply.
@@ -107,6 +109,10 @@ impl Replies {
         io: &mut IO,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.is_discarding {
+            self.output = Output::default();
+            return Poll::Ready(Ok(()));
+        }
         let bytes = self.output.bytes();
         let written = self.output.poll_write(io, cx);
         self.sent_bytes += (bytes - self.output.bytes()) as u64;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// is complete, so a larger batch could exceed that limit by too much.
 const GETS_MAX: usize = 16;
 
-/// Commands that start together: a single command, several GETs, or several writes of the same kind to one key.
+/// Commands that start together: a single command, several GETs, or commands that execute as one program.
 pub(super) struct Batch {
     pub(super) started: Instant,
     pub(super) commands: Vec<Command>,

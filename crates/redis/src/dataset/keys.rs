@@ -16,20 +16,18 @@ use crate::scripting::functions::{self, Functions};
 use crate::scripting::scripts::scripts_database;
 use crate::store::{Consistency, KeyValue, RequestError};
 use crate::transaction::command::block_on;
-use crate::transaction::messages::{Command, Program, ProgramResult};
+use crate::transaction::messages::{Command, ProgramResult};
+use crate::transaction::program::{Commands, Program};
 use crate::transaction::snapshot_store::SnapshotStore;
 use crate::types::value::Value;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
 use dynamo::token::hash_tag;
-use prost::Message;
 use std::collections::HashMap;
 
 /// The prefix of the temporary key to which a large collection is first written.
 const TEMPORARY_KEY_PREFIX: &str = "annulus-restore:";
 const TEMPORARY_KEY_TTL_MS: u64 = 3_600_000;
-/// The protocol version in which [`execute`] returns replies.
-const RESP2: u32 = 2;
 
 /// The reason why a key was not restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -296,8 +294,8 @@ async fn execute(
     let command = |arguments| Command { arguments, database: database.number().into() };
     let commands = commands.into_iter().map(command).collect();
     // A program is the body of a transaction, in the form in which it is sent to the node that executes it.
-    let program = Program { protocol: RESP2, commands, ..Program::default() };
-    let (keys, program) = (vec![database.stored_key(key)], program.encode_to_vec().into());
+    let program = Program::Commands(Commands { commands, ..Commands::default() });
+    let (keys, program) = (vec![database.stored_key(key)], program.encode());
     let reply = store.transact(keys, program, Consistency::default()).await?;
     let result = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
     match result.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {

@@ -16,9 +16,10 @@ use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::scripting::lua;
-use crate::store::{KeyValue, ProgramOutcome, ProgramRunner, Snapshot};
+use crate::store::{KeyValue, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes};
 use crate::transaction::command::{block_on, execute_command, lookup_command};
-use crate::transaction::messages::{Command, KeyTimestamp, ObjectWrite, Program, ProgramResult, WatchedKey};
+use crate::transaction::messages::{Command, KeyTimestamp, ObjectWrite, ProgramResult, Transfer, WatchedKey};
+use crate::transaction::program::{Commands, Program, RunOptions, Writes};
 use crate::transaction::snapshot_store::{ProgramEffects, SnapshotStore};
 use crate::transaction::watch::{content_hash, state_hash};
 use crate::users::acl_file;
@@ -45,49 +46,34 @@ impl Runner {
 
 impl ProgramRunner for Runner {
     fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome {
-        let program = match Program::decode(program.clone()) {
-            Ok(program) => program,
-            Err(error) => return failure(format!("ERR the transaction cannot be read: {error}")),
+        let outcome = match Program::decode(program.clone()) {
+            Ok(Program::Commands(commands)) => self.run_commands(commands, snapshot),
+            Ok(Program::Writes(writes)) => self.store_writes(&writes, snapshot),
+            Ok(Program::Transfer(transfer, options)) => self.run_transfer_step(&transfer, options, snapshot),
+            Ok(Program::SweepPages(pages)) => return sweep::run(&pages, snapshot),
+            Ok(Program::ExpireFields(key, options)) => self.expire_fields(&key, options, snapshot),
+            Err(error) => Err(failure(format!("ERR the transaction cannot be read: {error}"))),
         };
-        // Garbage collection: delete the pages (B-tree nodes) of a large collection that no longer exists.
-        if !program.pages_to_sweep.is_empty() {
-            return sweep::run(&program.pages_to_sweep, snapshot);
+        match outcome {
+            Ok((result, writes)) => ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes },
+            Err(outcome) => outcome,
         }
-        let watched = match snapshot.read(program.watched.iter().map(|watched| &watched.key)) {
-            Ok(watched) => watched,
-            Err(missing) => return ProgramOutcome::NeedsKeys(missing),
-        };
-        let is_unchanged = |(expected, current): (&WatchedKey, &Object)| {
-            let hash = if expected.is_content_hash { content_hash } else { state_hash };
-            hash(current, snapshot.write_context.now_ms) == expected.state
-        };
-        // `program.writes` are values that the sender has already computed from the keys in `program.sources`. `FLUSHDB` or
-        // `FLUSHALL` may have removed those keys in the meantime.
-        let is_flushed = |source: &KeyTimestamp| snapshot.objects.is_flushed(&source.key, Hlc(source.timestamp));
-        if !program.watched.iter().zip(&watched).all(is_unchanged) || program.sources.iter().any(is_flushed) {
-            return without_writes(&ProgramResult { watched_changed: true, ..ProgramResult::default() });
-        }
-        let store = SnapshotStore::new(self.limits.clone(), snapshot, &program);
-        let protocol = if program.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        if let Err(error) = program.writes.iter().try_for_each(|write| apply_write(&store, write)) {
-            return failure(error.to_string());
-        }
-        // A transfer moves a value between two hash slots, as for `RENAME`, with a separate program for each step.
-        if let Some(transfer) = &program.transfer {
-            let reply = transfer::run(&store, transfer).unwrap_or_else(Reply::from);
-            return build_outcome(store.finish(), vec![reply.encoded(protocol)], &program, snapshot);
-        }
-        let user = parse_user(&program.user);
+    }
+}
+
+/// The result and the writes of a program that has run to its end. `Err` holds the outcome of a run that has no effect.
+type Run = Result<(ProgramResult, Vec<(Bytes, Object)>), ProgramOutcome>;
+
+impl Runner {
+    fn run_commands(&self, program: Commands, snapshot: &Snapshot) -> Run {
+        let Commands { watched, commands, user, is_time_limited, options } = program;
+        check_watched(&watched, snapshot)?;
+        let (protocol, user) = (protocol_of(&options), parse_user(&user));
+        let store = SnapshotStore::new(self.limits.clone(), snapshot, options);
         let bytes_max = self.limits.connection_reply_bytes_max;
-        let (mut replies, mut reply_bytes) = (Vec::with_capacity(program.commands.len()), 0);
-        // `expiring_hash` is the key of a hash whose expired fields are to be deleted.
-        if !program.expiring_hash.is_empty() {
-            replies.push(
-                sweep::remove_fields(&store, &program.expiring_hash).unwrap_or_else(Reply::from).encoded(protocol),
-            );
-        }
-        let deadline = program.is_time_limited.then(|| Instant::now() + lua::TIME_MAX);
-        for Command { arguments, database } in &program.commands {
+        let (mut replies, mut reply_bytes) = (Vec::with_capacity(commands.len()), 0);
+        let deadline = is_time_limited.then(|| Instant::now() + lua::TIME_MAX);
+        for Command { arguments, database } in &commands {
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 store.abort(lua::TIME_LIMIT_ERROR.to_owned());
                 break;
@@ -106,41 +92,78 @@ impl ProgramRunner for Runner {
             }
             replies.push(reply.encoded(protocol));
         }
-        build_outcome(store.finish(), replies, &program, snapshot)
+        finish(store.finish(), replies, snapshot)
+    }
+
+    fn store_writes(&self, Writes { watched, writes, sources }: &Writes, snapshot: &Snapshot) -> Run {
+        check_watched(watched, snapshot)?;
+        if sources.iter().any(|source| snapshot.objects.is_flushed(&source.key, Hlc(source.timestamp))) {
+            return Err(watched_changed());
+        }
+        let store = SnapshotStore::new(self.limits.clone(), snapshot, RunOptions::default());
+        let applied = writes.iter().try_for_each(|write| apply_write(&store, write));
+        applied.map_err(|error| failure(error.to_string()))?;
+        let (mut result, writes) = finish(store.finish(), Vec::new(), snapshot)?;
+        if !watched.is_empty() {
+            result.write_timestamps =
+                writes.iter().filter_map(|(key, object)| KeyTimestamp::of(key, object)).collect();
+        }
+        Ok((result, writes))
+    }
+
+    fn run_transfer_step(&self, transfer: &Transfer, options: RunOptions, snapshot: &Snapshot) -> Run {
+        let protocol = protocol_of(&options);
+        let store = SnapshotStore::new(self.limits.clone(), snapshot, options);
+        store.add_objects(&transfer.moved_objects);
+        let reply = transfer::run(&store, transfer).unwrap_or_else(Reply::from);
+        let mut effects = store.finish();
+        // Keep only the writes to the step's own slot. Any other write is to an object that was passed in from the source slot, and
+        // the next step deletes those objects anyway.
+        effects.writes.retain(|(key, _)| transfer.writes_to(key));
+        finish(effects, vec![reply.encoded(protocol)], snapshot)
+    }
+
+    fn expire_fields(&self, key: &Bytes, options: RunOptions, snapshot: &Snapshot) -> Run {
+        let protocol = protocol_of(&options);
+        let store = SnapshotStore::new(self.limits.clone(), snapshot, options);
+        let reply = sweep::remove_fields(&store, key).unwrap_or_else(Reply::from);
+        finish(store.finish(), vec![reply.encoded(protocol)], snapshot)
     }
 }
 
-/// Builds the result of a program or of a transfer step.
-fn build_outcome(
-    effects: ProgramEffects,
-    replies: Vec<Bytes>,
-    program: &Program,
-    snapshot: &Snapshot,
-) -> ProgramOutcome {
+/// Ends the run unless all watched keys are in the snapshot and are unchanged.
+fn check_watched(watched: &[WatchedKey], snapshot: &Snapshot) -> Result<(), ProgramOutcome> {
+    let objects = snapshot.read(watched.iter().map(|watched| &watched.key)).map_err(ProgramOutcome::NeedsKeys)?;
+    let is_unchanged = |(expected, current): (&WatchedKey, &Object)| {
+        let hash = if expected.is_content_hash { content_hash } else { state_hash };
+        hash(current, snapshot.write_context.now_ms) == expected.state
+    };
+    if watched.iter().zip(&objects).all(is_unchanged) { Ok(()) } else { Err(watched_changed()) }
+}
+
+/// Builds the result of a program from the effects of its commands.
+fn finish(effects: ProgramEffects, replies: Vec<Bytes>, snapshot: &Snapshot) -> Run {
     match effects {
         // The program needs keys of other hash slots, or *listings*: the results of its `KEYS` and `SCAN` calls. The sender must
         // retry with them.
         ProgramEffects { other_slot_keys, missing_listings, .. }
             if !(other_slot_keys.is_empty() && missing_listings.is_empty()) =>
         {
-            without_writes(&ProgramResult { other_slot_keys, missing_listings, ..ProgramResult::default() })
+            Err(without_writes(&ProgramResult { other_slot_keys, missing_listings, ..ProgramResult::default() }))
         }
-        ProgramEffects { missing, .. } if !missing.is_empty() => ProgramOutcome::NeedsKeys(missing),
-        ProgramEffects { abort_reason: Some(reason), .. } => failure(reason),
-        ProgramEffects { mut writes, published, events, .. } => {
-            // For a transfer step, keep only the writes to the step's own slot. Any other write is to an object that was passed in
-            // from the source slot, and the next step deletes those objects anyway.
-            writes.retain(|(key, _)| program.transfer.as_ref().is_none_or(|transfer| transfer.writes_to(key)));
+        ProgramEffects { missing, .. } if !missing.is_empty() => Err(ProgramOutcome::NeedsKeys(missing)),
+        ProgramEffects { abort_reason: Some(reason), .. } => Err(failure(reason)),
+        ProgramEffects { writes, published, events, .. } => {
+            check_written_bytes(&writes).map_err(|error| failure(CommandError::from(error).to_string()))?;
             // Timestamp each write just after the value that it replaces, so that a concurrent plain write gets the later timestamp.
             let writes = snapshot.backdated(writes);
-            let mut result = ProgramResult { replies, published, events, ..ProgramResult::default() };
-            if !program.writes.is_empty() && !program.watched.is_empty() {
-                result.write_timestamps =
-                    writes.iter().filter_map(|(key, object)| KeyTimestamp::of(key, object)).collect();
-            }
-            ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes }
+            Ok((ProgramResult { replies, published, events, ..ProgramResult::default() }, writes))
         }
     }
+}
+
+fn protocol_of(options: &RunOptions) -> Protocol {
+    if options.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
 }
 
 /// Stores a value at `write.key`: the value that a read of `write.object` would return. An *object* is the replicated state of a key.
@@ -161,6 +184,10 @@ fn parse_user(line: &str) -> Option<Arc<User>> {
 
 fn without_writes(result: &ProgramResult) -> ProgramOutcome {
     ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes: Vec::new() }
+}
+
+fn watched_changed() -> ProgramOutcome {
+    without_writes(&ProgramResult { watched_changed: true, ..ProgramResult::default() })
 }
 
 fn failure(reason: String) -> ProgramOutcome {

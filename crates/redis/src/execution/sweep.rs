@@ -12,7 +12,8 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot};
 use crate::transaction::command::block_on;
-use crate::transaction::messages::{Program, ProgramResult};
+use crate::transaction::messages::ProgramResult;
+use crate::transaction::program::{Program, RunOptions};
 use crate::transaction::snapshot_store::SnapshotStore;
 use crate::types::hash::remove_expired;
 use bytes::Bytes;
@@ -30,7 +31,7 @@ const FREE_PAGE_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
 /// If `pages` consists of one [free list](PageKey::is_free_list), the program unconditionally deletes the pages in that list.
 #[must_use]
 pub fn sweep_program(pages: Vec<Bytes>) -> Bytes {
-    Program { pages_to_sweep: pages, ..Program::default() }.encode_to_vec().into()
+    Program::SweepPages(pages).encode()
 }
 
 /// Executes a `sweep_program`. The collection's key is read from a quorum and rewritten in the same transaction. Otherwise, an
@@ -111,7 +112,7 @@ fn delete_free_pages(list: PageKey, snapshot: &Snapshot) -> ProgramOutcome {
 /// events.
 #[must_use]
 pub fn expire_program(key: Bytes, returns_events: bool) -> Bytes {
-    Program { expiring_hash: key, returns_events, ..Program::default() }.encode_to_vec().into()
+    Program::ExpireFields(key, RunOptions { returns_events, ..RunOptions::default() }).encode()
 }
 
 /// Returns the keyspace events in the reply of an `expire_program`.

@@ -70,6 +70,9 @@ pub(crate) enum CommandError {
         /// The limit.
         bytes_max: usize,
     },
+    /// A program was aborted because it exceeded a limit on its time, memory, writes or replies. Nothing was written.
+    #[error("{0}")]
+    Aborted(String),
     /// Any other error with a constant text.
     #[error("{0}")]
     Fixed(&'static str),
@@ -81,7 +84,42 @@ pub(crate) enum CommandError {
     Request(#[from] RequestError),
 }
 
+/// The kind of error with which a program has failed. It decides whether the program's commands may execute again in smaller
+/// programs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProgramFailure {
+    /// Nothing was written, because the program as a whole, or one of its keys, exceeds a limit.
+    OverLimit,
+    /// Nothing was written, because the program did not get its locks or memory in time.
+    Overloaded,
+    /// Nothing was written, because some of the program's hash slots cannot be used.
+    Refused,
+    /// Something may have been written, or smaller programs would fail too.
+    Final,
+}
+
 impl CommandError {
+    /// Classifies the error of a whole program.
+    pub(crate) fn program_failure(&self) -> ProgramFailure {
+        match self {
+            Self::Aborted(_) => ProgramFailure::OverLimit,
+            Self::CrossSlot => ProgramFailure::Refused,
+            Self::Request(error) => match error {
+                RequestError::Invalid(_) | RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } => {
+                    ProgramFailure::OverLimit
+                }
+                RequestError::Overloaded(_) => ProgramFailure::Overloaded,
+                RequestError::Unavailable { .. } | RequestError::DiskFull(_) => ProgramFailure::Refused,
+                RequestError::Uncertain(_)
+                | RequestError::Storage(_)
+                | RequestError::TimedOut(_)
+                | RequestError::TooManySiblings(_)
+                | RequestError::NoRing => ProgramFailure::Final,
+            },
+            _ => ProgramFailure::Final,
+        }
+    }
+
     /// Returns the error for a command that is unknown, or that only Redis supports.
     pub(crate) fn unknown_command(arguments: &[Bytes]) -> Self {
         let name = excerpt(arguments.first());

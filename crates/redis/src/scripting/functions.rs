@@ -20,13 +20,13 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::rdb::{RdbError, dump_libraries, restore_libraries};
 use crate::store::{Consistency, KeyValue, RequestError};
-use crate::transaction::messages::{ObjectWrite, Program, ProgramResult, WatchedKey};
+use crate::transaction::messages::{ObjectWrite, ProgramResult, WatchedKey};
+use crate::transaction::program::{Program, Writes};
 use crate::transaction::watch::state_hash;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value, pack_string};
 use futures::future::try_join_all;
-use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::sync::Mutex;
@@ -152,8 +152,8 @@ impl Libraries {
         let watched =
             vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.index_hash, is_content_hash: false }];
         // A transaction that applies the writes only if the index is unchanged, like WATCH.
-        let program = Program { watched, writes, ..Program::default() };
-        let answer = store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?;
+        let program = Program::Writes(Writes { watched, writes, sources: Vec::new() });
+        let answer = store.transact(keys, program.encode(), Consistency::default()).await?;
         Ok(!ProgramResult::parse(answer)?.watched_changed)
     }
 }

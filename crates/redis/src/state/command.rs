@@ -148,3 +148,24 @@ impl Command {
         keys.iter().all(|key| slot(key) == first).then_some(first)
     }
 }
+
+#[cfg(test)]
+impl Command {
+    /// Builds a command from its words, which are separated by spaces.
+    pub(crate) fn parse(line: &str) -> Self {
+        let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
+        let spec = Spec::find(&arguments[0]).unwrap();
+        Self {
+            number: 0,
+            spec,
+            arguments,
+            bytes: line.len(),
+            plan: spec.plan,
+            scope: Scope::default(),
+            user: None,
+            transaction: None,
+            footprint: KeyFootprint::Empty,
+            outcome: None,
+        }
+    }
+}

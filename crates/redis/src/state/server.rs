@@ -12,7 +12,7 @@ use super::tracking::Invalidation;
 use crate::broker::{Broker, Delivery, INVALIDATION_CHANNEL, Message};
 use crate::clients::memory::Memory;
 use crate::clients::metrics::FrontEndMetrics;
-use crate::config::CrossSlotTransactions;
+use crate::config::{CrossSlotTransactions, PipelineOrder};
 use crate::execution::legacy::across_slots::CrossSlotExecutor;
 use crate::execution::runner::Runner;
 use crate::protocol::reply::Reply;
@@ -75,6 +75,14 @@ impl Server {
             None if was_created_atomic() => CrossSlotTransactions::Atomic,
             None => CrossSlotTransactions::Batch,
         }
+    }
+
+    /// Returns which of a connection's writes take effect in order.
+    pub(crate) fn pipeline_order(&self) -> PipelineOrder {
+        self.store.limits().redis.pipeline_order.unwrap_or_else(|| match self.cross_slot_transactions() {
+            CrossSlotTransactions::Atomic => PipelineOrder::Connection,
+            CrossSlotTransactions::Batch | CrossSlotTransactions::Refuse => PipelineOrder::Key,
+        })
     }
 
     /// Whether transactions over several hash slots are refused.

@@ -1,4 +1,4 @@
-//! The messages that nodes exchange for a transaction: its body, called a [`Program`], and the program's result.
+//! The messages that nodes exchange for a transaction: the parts of its [program](super::program), and the program's result.
 //!
 //! A *stored key* is a client's key with its database number encoded in it. An *object* is the replicated state of a key: its
 //! versions and their timestamps. The object's *visible value* is the value that a read returns. A large collection is a tree of
@@ -12,63 +12,6 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use prost::Message;
-
-/// The body of a transaction, which the node that received the request sends to the node that executes it.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Program {
-    /// The RESP version for the replies: 2 or 3.
-    #[prost(uint32, tag = "1")]
-    pub(crate) protocol: u32,
-    /// The program executes only if these keys are unchanged.
-    #[prost(message, repeated, tag = "2")]
-    pub(crate) watched: Vec<WatchedKey>,
-    /// The commands, in execution order.
-    #[prost(message, repeated, tag = "3")]
-    pub(crate) commands: Vec<Command>,
-    /// Objects to write before any command executes.
-    #[prost(message, repeated, tag = "4")]
-    pub(crate) writes: Vec<ObjectWrite>,
-    /// Whether the program may access keys of any slot. If not, it aborts when it needs a key of another slot, and returns that
-    /// key in [`ProgramResult::other_slot_keys`].
-    #[prost(bool, tag = "5")]
-    pub(crate) multi_slot: bool,
-    /// The permissions of the user who sent the program, as a line of an ACL file. They also apply to its scripts. Empty means
-    /// unrestricted.
-    #[prost(string, tag = "6")]
-    pub(crate) user: String,
-    /// The results of the `KEYS` and `SCAN` calls that earlier runs of this program requested. See [`Listing`].
-    #[prost(message, repeated, tag = "7")]
-    pub(crate) listings: Vec<Listing>,
-    /// The seed for the program's random numbers.
-    #[prost(fixed64, tag = "8")]
-    pub(crate) seed: u64,
-    /// The hidden keys of pages to delete, all of one collection. The pages are kept if a client's key still references the
-    /// collection. If this field is set, the program does nothing else.
-    #[prost(bytes = "bytes", repeated, tag = "9")]
-    pub(crate) pages_to_sweep: Vec<Bytes>,
-    /// The stored key of a hash from which to delete a batch of expired fields. The reply is the number of expired fields
-    /// that remain.
-    #[prost(bytes = "bytes", tag = "10")]
-    pub(crate) expiring_hash: Bytes,
-    /// A step of a [`Transfer`] between hash slots. If this is set, the program does nothing else. Nodes that do not support
-    /// [`DATA_LEVEL_4`](dynamo::ring::DATA_LEVEL_4) ignore it.
-    #[prost(message, optional, tag = "11")]
-    pub(crate) transfer: Option<Transfer>,
-    /// Whether to return keyspace events. It is set if some client listens to them. Nodes of earlier releases return no events.
-    #[prost(bool, tag = "12")]
-    pub(crate) returns_events: bool,
-    /// Keys from which the objects in `writes` were computed. The program does not execute if `FLUSHDB` or `FLUSHALL` has removed any
-    /// of these keys. The oldest key of each database suffices to detect such a flush.
-    #[prost(message, repeated, tag = "13")]
-    pub(crate) sources: Vec<KeyTimestamp>,
-    /// The listings that are not [complete](Listing::is_complete). They cannot be in `listings`, because earlier releases treat
-    /// every entry of that field as complete.
-    #[prost(message, repeated, tag = "14")]
-    pub(crate) partial_listings: Vec<Listing>,
-    /// Whether all commands together are subject to the time limit of one script.
-    #[prost(bool, tag = "15")]
-    pub(crate) is_time_limited: bool,
-}
 
 /// A key and the timestamp of its last write.
 #[derive(Clone, PartialEq, Message)]
@@ -257,7 +200,7 @@ impl ProgramResult {
     pub(crate) fn parse(encoded: Bytes) -> Result<Self, CommandError> {
         let unreadable = |_| RequestError::Storage(String::from("the reply of a transaction cannot be read"));
         let result = Self::decode(encoded).map_err(unreadable)?;
-        if result.error.is_empty() { Ok(result) } else { Err(CommandError::Other(result.error)) }
+        if result.error.is_empty() { Ok(result) } else { Err(CommandError::Aborted(result.error)) }
     }
 
     /// Publishes the program's keyspace events and the messages of its scripts.

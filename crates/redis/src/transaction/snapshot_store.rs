@@ -6,10 +6,11 @@
 //! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction runs again once
 //! those keys have been read. The same applies to a *listing*: the result of a `KEYS` or `SCAN`.
 //!
-//! A `Program` is a transaction's commands and options. A *stored key* is a key in the form that also encodes its database. A *page*
+//! A *stored key* is a key in the form that also encodes its database. A *page*
 //! is a part of a large collection, which is stored under its own hidden key.
 
-use super::messages::{Listing, Program, Published};
+use super::messages::{Listing, ObjectWrite, Published};
+use super::program::RunOptions;
 use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, NameFilter, Subscription};
 use crate::collections::is_page;
@@ -18,7 +19,7 @@ use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::store::{
     Causality, Consistency, KeyValue, ObjectBounds, Objects, Overview, RequestError, ScanPage, Snapshot,
-    WRITTEN_BYTES_MAX, Write, Written,
+    WRITTEN_BYTES_MAX, Write, Written, writes_too_large,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -107,20 +108,18 @@ pub(crate) struct ProgramEffects {
 }
 
 impl SnapshotStore {
-    pub(crate) fn new(limits: Arc<Limits>, snapshot: &Snapshot, program: &Program) -> Self {
-        // A *transfer* moves a value between hash slots in several steps. The program for the step in the destination slot carries
-        // the value's objects, so start with them.
-        let moved_objects = program.transfer.iter().flat_map(|transfer| &transfer.moved_objects);
+    pub(crate) fn new(limits: Arc<Limits>, snapshot: &Snapshot, options: RunOptions) -> Self {
+        let RunOptions { multi_slot, seed, returns_events, listings, protocol: _ } = options;
         let state = State {
             snapshot: snapshot.objects.clone(),
-            objects: moved_objects.filter_map(|moved| Some((moved.key.clone(), moved.object().ok()?))).collect(),
+            objects: HashMap::new(),
             slot: snapshot.slot,
-            multi_slot: program.multi_slot,
-            seed: program.seed,
-            returns_events: program.returns_events,
+            multi_slot,
+            seed,
+            returns_events,
             handler_events: Vec::new(),
             event_bytes: 0,
-            listings: [&program.partial_listings[..], &program.listings[..]].concat(),
+            listings,
             has_scanned: false,
             written: BTreeSet::new(),
             write_order: Vec::new(),
@@ -138,8 +137,14 @@ impl SnapshotStore {
         let limits = Arc::new(Limits { connection_reply_bytes_max: usize::MAX, ..Limits::default() });
         let (placeholder_actor, timestamp) = (Actor { incarnation: 0, birth: 0 }, Hlc::from_wall(now_ms));
         let write_context = WriteContext { actor: placeholder_actor, timestamp, now_ms, level: DATA_LEVEL_MAX };
-        let program = Program { multi_slot: true, ..Program::default() };
-        Self::new(limits, &Snapshot { objects: Arc::new(objects), slot: None, write_context }, &program)
+        let options = RunOptions { multi_slot: true, ..RunOptions::default() };
+        Self::new(limits, &Snapshot { objects: Arc::new(objects), slot: None, write_context }, options)
+    }
+
+    /// Adds objects of another hash slot, which the program has brought with it.
+    pub(crate) fn add_objects(&self, objects: &[ObjectWrite]) {
+        let decoded = objects.iter().filter_map(|moved| Some((moved.key.clone(), moved.object().ok()?)));
+        self.0.state.lock().objects.extend(decoded);
     }
 
     /// Returns how many keys and listings the transaction has needed but not found. If there are any, it must run again.
@@ -321,8 +326,7 @@ impl State {
         let earlier_write = self.objects.get(&key).filter(|_| self.written.contains(&key));
         let bytes = self.written_bytes - earlier_write.map_or(0, Object::encoded_len) + object.encoded_len();
         if bytes > WRITTEN_BYTES_MAX {
-            let reason = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
-            let error = RequestError::Invalid(reason);
+            let error = writes_too_large(bytes, WRITTEN_BYTES_MAX);
             self.effects.abort_reason.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
             return Err(error);
         }

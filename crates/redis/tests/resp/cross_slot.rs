@@ -106,16 +106,33 @@ async fn below_the_atomic_level_a_conflict_in_the_second_watched_slot_returns_un
 }
 
 #[tokio::test]
-async fn oversized_exec_runs_slot_by_slot_unless_it_is_watched() {
+async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() {
     let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
-    // Small requests with large writes.
-    let large = "MULTI\r\nSETRANGE a 7000000 x\r\nSETRANGE b 7000000 x\r\nSETRANGE c 7000000 x\r\nEXEC\r\n";
-    let queued = "+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n";
-    let mut client = TcpStream::connect(server.address).await.unwrap();
-    exchange(&mut client, format!("WATCH a\r\n{large}").as_bytes(), &format!("+OK\r\n{queued}-ERR")).await;
-    assert!(!connection.exists::<_, bool>("a").await.unwrap());
-    let mut client = TcpStream::connect(server.address).await.unwrap();
-    exchange(&mut client, large.as_bytes(), &format!("{queued}*3\r\n{}", ":7000001\r\n".repeat(3))).await;
+    // Small requests with large writes, and further commands that make the `EXEC` large.
+    let exec = |keys: &[&str], further_commands| {
+        let mut exec = pipe();
+        exec.cmd("MULTI").ignore();
+        keys.iter().for_each(|key| _ = exec.setrange(key, 7_000_000, "x").ignore());
+        (0..further_commands).for_each(|_| _ = exec.setrange(keys[0], 0, "").ignore());
+        exec.cmd("EXEC");
+        exec
+    };
+    let five_slots = ["a", "b", "c", "d", "e"];
+    for (keys, further_commands, is_watched) in
+        [(&five_slots[..], 0, false), (&five_slots, 64, true), (&["a", "{a}2", "{a}3", "b"], 0, false)]
+    {
+        if is_watched {
+            cmd("WATCH").arg("a").exec_async(&mut connection).await.unwrap();
+        }
+        let error = exec(keys, further_commands).exec_async(&mut connection).await.unwrap_err();
+        assert!(error.to_string().contains("the transaction writes"), "{error}");
+        assert!(!connection.exists::<_, bool>("a").await.unwrap());
+    }
+    server.store.transactions.store(0, SeqCst);
+    assert_eq!(exec(&five_slots[..3], 0).query_async(&mut connection).await, Ok((vec![7_000_001; 3],)));
+    assert_eq!(server.store.transactions.load(SeqCst), 1);
+    connection.del::<_, ()>(&five_slots).await.unwrap();
+    assert_eq!(exec(&five_slots, 64).query_async(&mut connection).await, Ok((vec![7_000_001; 5 + 64],)));
 }
 
 #[tokio::test]

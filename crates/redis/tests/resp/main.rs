@@ -20,6 +20,7 @@ mod memory;
 mod memory_limits;
 mod newer_commands;
 mod ordering;
+mod pipelines;
 mod pressure;
 mod raw;
 mod session;

@@ -8,7 +8,7 @@ use super::request::Reply;
 use super::{Delivery, unavailable};
 use crate::coordinator::attempt::BallotError;
 use crate::replica::Replica;
-use annulus_redis::store::{Objects, RequestError, WRITTEN_BYTES_MAX, commit_record};
+use annulus_redis::store::{Objects, RequestError, check_written_bytes, commit_record};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Object, Payload, Value};
@@ -153,12 +153,7 @@ impl Run {
 
     /// Records a transaction's writes. Fails, and records nothing, if they are too large.
     fn write(&mut self, writes: Vec<(Bytes, Object)>) -> Result<(), RequestError> {
-        let bytes: usize = writes.iter().map(|(key, object)| key.len() + object.encoded_len()).sum();
-        if bytes > WRITTEN_BYTES_MAX {
-            let reason = format!("the transaction writes {bytes} bytes; the limit is {WRITTEN_BYTES_MAX}");
-            return Err(RequestError::Invalid(reason));
-        }
-        self.bytes += bytes;
+        self.bytes += check_written_bytes(&writes)?;
         self.newest_timestamp =
             writes.iter().filter_map(|(_, object)| object.max_timestamp()).max().max(self.newest_timestamp);
         self.written.extend(writes.iter().map(|(key, _)| key.clone()));

@@ -27,7 +27,6 @@ use bytes::Bytes;
 use dynamo::object::Kind;
 use dynamo::token::slot;
 use futures::future::BoxFuture;
-use std::slice::from_mut;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -134,7 +133,7 @@ async fn try_execute(
     position: Option<WaitPosition>,
 ) -> Result<Reply, CommandError> {
     command.scope.consistency.wait_position = position;
-    run_without_blocking(server, from_mut(command)).await;
+    run_without_blocking(server, command).await;
     command.outcome.take().unwrap_or(Ok(Reply::Null))
 }
 

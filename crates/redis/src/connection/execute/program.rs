@@ -17,16 +17,15 @@ use crate::scripting::scripts;
 use crate::state::command::Command;
 use crate::state::server::Server;
 use crate::store::{Consistency, ProgramOutcome, ProgramRunner, RequestError, Snapshot, placeholder_actor};
-use crate::transaction::messages::{self, Listing, Program, ProgramResult, WatchedKey};
+use crate::transaction::messages::{self, Listing, ProgramResult, WatchedKey};
+use crate::transaction::program::{Commands, Program};
 use crate::transaction::watch::state_hash;
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, WriteContext};
 use dynamo::token::slot;
-use prost::Message;
 use std::collections::HashMap;
-use std::slice::from_mut;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
@@ -35,19 +34,22 @@ const UNCOUNTED_BYTES_MAX: usize = 16 << 10;
 const TOO_FEW_REPLIES: CommandError =
     CommandError::Fixed("ERR the transaction was committed, but returned too few replies");
 
-/// Executes one command, or several pipelined commands on the same key, as one transaction.
-pub(super) async fn run_in_one_transaction(server: &Server, commands: &mut [Command]) {
+/// Which commands of the client a program consists of.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// One command, or an `EXEC` that must be atomic.
+    Atomic,
+    /// A large `EXEC`, which is split if it fails. It gets the time limit of a script.
+    Bulk,
+    /// Separate commands of a pipeline, which are split if they fail. They also get the time limit of a script.
+    Pipeline,
+}
+
+/// Executes one command as a transaction.
+pub(super) async fn run_as_transaction(server: &Server, command: &mut Command) {
     let watched = Vec::new();
-    match run_atomically(server, commands, watched).await {
-        Ok(_) => {}
-        // These errors mean that the commands together exceeded the limits of a transaction. None was applied, so run each alone.
-        Err(CommandError::Other(_) | CommandError::Request(RequestError::Invalid(_))) if commands.len() > 1 => {
-            for command in commands {
-                command.outcome = None;
-                Box::pin(run_in_one_transaction(server, from_mut(command))).await;
-            }
-        }
-        Err(error) => fail_all(commands, &error),
+    if let Err(error) = run_commands(server, &mut [&mut *command], watched, Origin::Atomic).await {
+        command.outcome = Some(Err(error));
     }
 }
 
@@ -62,22 +64,27 @@ pub(super) async fn run_atomically(
     commands: &mut [Command],
     watched: Vec<WatchedKey>,
 ) -> Result<bool, CommandError> {
-    run_commands(server, commands, Program { watched, ..Program::default() }).await
+    run_commands(server, &mut Vec::from_iter(commands), watched, Origin::Atomic).await
 }
 
-/// Like [`run_atomically`], but adds the commands to `program`, in which the caller has set the watched keys and other options.
+/// Like [`run_atomically`], for commands of any origin.
 pub(super) async fn run_commands(
     server: &Server,
-    commands: &mut [Command],
-    mut program: Program,
+    commands: &mut [&mut Command],
+    watched: Vec<WatchedKey>,
+    origin: Origin,
 ) -> Result<bool, CommandError> {
+    let mut program = Commands { watched, is_time_limited: origin != Origin::Atomic, ..Commands::default() };
     let watched = &program.watched;
     let loads_code = |command: &Command| matches!(command.spec.id, Id::Script | Id::Function);
     // SCRIPT and FUNCTION commands take effect before the program checks the watched keys, so check those keys here too.
-    if !watched.is_empty() && commands.iter().any(loads_code) && !are_unchanged(server, watched).await? {
+    if !watched.is_empty()
+        && commands.iter().any(|command| loads_code(command))
+        && !are_unchanged(server, watched).await?
+    {
         return Ok(false);
     }
-    let mut keys = declared_stored_keys(commands, watched).unwrap_or_default();
+    let mut keys = declared_stored_keys(commands.iter().map(|command| &**command), watched).unwrap_or_default();
     // Atomicity across slots depends on the ring's data level, so fail if this node has no ring yet.
     if !are_in_same_slot(&keys) && server.store.ring().is_none() {
         return Err(RequestError::NoRing.into());
@@ -86,7 +93,7 @@ pub(super) async fn run_commands(
     // Decide which key comes first in `keys`. That key's slot is the *home slot*, whose leader executes the program.
     match commands {
         // `keys` is sorted. Put a blocking command's keys back in argument order, because its client waits at the source key's leader.
-        [blocked @ Command { plan: Plan::Blocking, .. }] if watched.is_empty() => {
+        [blocked] if blocked.plan == Plan::Blocking && watched.is_empty() => {
             keys = blocked.declared_stored_keys().unwrap_or_default();
         }
         // `choose` prefers the slot that this node's multi-slot transactions have used most in the current second.
@@ -97,9 +104,9 @@ pub(super) async fn run_commands(
         commands.iter().all(|command| command.outcome.is_some() || command.spec.access == Access::Read);
     // A command's `scope` holds the settings of its connection.
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
-    (program.protocol, program.multi_slot) = (scope.protocol.number(), is_atomic);
+    (program.options.protocol, program.options.multi_slot) = (scope.protocol.number(), is_atomic);
     let script = commands.iter().find(|command| command.spec.group == "scripting");
-    program.user = script.map(caller_acl_line).unwrap_or_default();
+    program.user = script.map(|script| caller_acl_line(script)).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());
     // A program's messages are sent only after the commit, so a PUBLISH inside a program cannot count its receivers, and replies 1.
     // PUBLISH is therefore deferred until after the commit. The exception is a program with a script: PUBLISH stays in the program,
@@ -122,18 +129,16 @@ pub(super) async fn run_commands(
                 let database = command.scope.database.number().into();
                 program.commands.push(messages::Command { arguments, database });
             }
+            Err(error @ CommandError::Request(_)) => return Err(error),
             // The script does not exist, or older nodes do not support the command. The other commands still execute, as in
             // Redis.
-            Err(error @ (CommandError::Fixed(_) | CommandError::Unsupported { .. })) => {
-                command.outcome = Some(Err(error))
-            }
-            Err(error) => return Err(error),
+            Err(error) => command.outcome = Some(Err(error)),
         }
     }
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
         let mut result =
-            run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only).await?;
+            run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only, origin).await?;
         // Publish the program's keyspace events and messages.
         result.publish(&*server.store).await;
         if result.watched_changed {
@@ -152,7 +157,10 @@ pub(super) async fn run_commands(
 
 /// Returns the stored form of the commands' keys and of the watched keys, or `None` if a command accesses keys that it does not
 /// name.
-pub(super) fn declared_stored_keys(commands: &[Command], watched: &[WatchedKey]) -> Option<Vec<Bytes>> {
+pub(super) fn declared_stored_keys<'a>(
+    commands: impl IntoIterator<Item = &'a Command>,
+    watched: &[WatchedKey],
+) -> Option<Vec<Bytes>> {
     let mut keys: Vec<Bytes> = watched.iter().map(|watched| watched.key.clone()).collect();
     for command in commands {
         keys.extend(command.declared_stored_keys()?);
@@ -200,20 +208,21 @@ async fn reserve_program_memory(server: &Server, bytes: usize) -> Result<MemoryR
 /// reports what is missing. The program is then run again with those keys and listings.
 async fn run_program(
     server: &Server,
-    mut program: Program,
+    mut program: Commands,
     mut keys: Vec<Bytes>,
     consistency: Consistency,
     user: Option<&User>,
     is_read_only: bool,
+    origin: Origin,
 ) -> Result<ProgramResult, CommandError> {
-    program.seed = rand::random();
-    program.returns_events = server.broker.events.has_subscribers();
+    program.options.seed = rand::random();
+    program.options.returns_events = server.broker.events.has_subscribers();
     for _ in 0..ATTEMPTS_MAX {
-        let bytes = program.encoded_len();
+        let bytes = program.bytes();
         // The encoded program is a copy of the commands, and of the scripts and functions that they name.
         let _reservation =
             if bytes > UNCOUNTED_BYTES_MAX { Some(reserve_program_memory(server, bytes).await?) } else { None };
-        let encoded = Bytes::from(program.encode_to_vec());
+        let encoded = Program::Commands(program.clone()).encode();
         let result = if keys.is_empty() {
             // No key is known, so there is no leader to ask. Run the program locally on an empty snapshot: it either finishes
             // without keys, or reports the keys that it needs.
@@ -230,9 +239,9 @@ async fn run_program(
                     continue;
                 }
             }
-        } else if is_read_only && program.multi_slot && !are_in_same_slot(&keys) {
+        } else if is_read_only && program.options.multi_slot && !are_in_same_slot(&keys) {
             ProgramResult::parse(server.store.read_atomically(keys.clone(), encoded, consistency).await?)?
-        } else if program.multi_slot || are_in_same_slot(&keys) {
+        } else if program.options.multi_slot || are_in_same_slot(&keys) {
             ProgramResult::parse(server.store.transact(keys.clone(), encoded, consistency).await?)?
         } else if server.refuses_cross_slot() {
             return Err(CommandError::CrossSlot);
@@ -244,10 +253,12 @@ async fn run_program(
             return Ok(result);
         }
         keys.extend(result.other_slot_keys);
+        if origin == Origin::Pipeline && !result.missing_listings.is_empty() {
+            // A listing would lack the keys that the earlier commands of the program create.
+            return Err(CommandError::Aborted(String::from("ERR a script that lists keys must execute alone")));
+        }
         for listing in result.missing_listings {
-            let listings =
-                if listing.is_complete() { &mut program.listings } else { &mut program.partial_listings };
-            listings.push(list_keys(server, listing, user).await?);
+            program.options.listings.push(list_keys(server, listing, user).await?);
         }
     }
     Err(CommandError::Contended)

@@ -7,20 +7,19 @@
 //! A *stored key* is a key's name together with its database, in the encoding that the store uses.
 
 use super::program::{
-    are_in_same_slot, are_unchanged, declared_stored_keys, fail_all, run_atomically, run_commands,
+    Origin, are_in_same_slot, are_unchanged, declared_stored_keys, fail_all, run_atomically, run_commands,
 };
 use super::run_without_blocking;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::config::CrossSlotTransactions;
 use crate::database::Database;
 use crate::keyspace::read_majority;
-use crate::protocol::error::CommandError;
+use crate::protocol::error::{CommandError, ProgramFailure};
 use crate::protocol::reply::Reply;
-use crate::scripting::lua;
 use crate::state::command::{Command, Transaction};
 use crate::state::server::Server;
-use crate::store::{RequestError, WRITTEN_BYTES_MAX};
-use crate::transaction::messages::{Program, WatchedKey};
+use crate::store::{RequestError, SLOT_WRITTEN_BYTES_MAX};
+use crate::transaction::messages::WatchedKey;
 use crate::transaction::watch::state_hash;
 use bytes::Bytes;
 use dynamo::token::slot;
@@ -30,8 +29,8 @@ use std::sync::atomic::Ordering::Relaxed;
 /// An `EXEC` without `WATCH` that has more keys than this executes slot by slot, because it might not commit within the request
 /// timeout.
 const ATOMIC_KEYS_MAX: usize = 5000;
-/// An `EXEC` with more keys or commands than this is a *bulk* `EXEC`. If it runs out of time or memory, a bulk `EXEC` falls back to
-/// executing slot by slot, whereas a smaller `EXEC` fails.
+/// An `EXEC` with more keys or commands than this is a *bulk* `EXEC`. If it exceeds a limit of transactions, a bulk `EXEC` falls
+/// back to executing slot by slot, whereas a smaller `EXEC` fails.
 const BULK_COUNT: usize = 64;
 /// An `EXEC` whose arguments have more bytes than this is also a bulk `EXEC`.
 const BULK_BYTES: usize = 1 << 20;
@@ -64,7 +63,7 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
     let has_ring = server.store.ring().is_some();
     let mode = server.cross_slot_transactions();
     // The keys include the watched keys. They are `None` if a command such as `KEYS` accesses keys that it does not name.
-    let is_executed = match declared_stored_keys(commands, &watched) {
+    let is_executed = match declared_stored_keys(&*commands, &watched) {
         Some(keys) if keys.is_empty() && mode != CrossSlotTransactions::Atomic => {
             run_slot_by_slot(server, commands, watched).await?
         }
@@ -97,31 +96,27 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
     })
 }
 
-/// Executes commands as one transaction. Returns `false`, with nothing written, if they exceed the limits of a transaction.
-/// Exceeding the limits is not an error, because client libraries wrap pipelines of any size in `MULTI`.
+/// Executes commands as one transaction. Returns `false`, with nothing written, if a bulk `EXEC` exceeds the limits of a
+/// transaction. That is not an error, because client libraries wrap pipelines of any size in `MULTI`.
 async fn try_atomically(
     server: &Server,
     commands: &mut [Command],
     key_count: usize,
 ) -> Result<bool, CommandError> {
     let bytes: usize = commands.iter().flat_map(|command| &command.arguments).map(Bytes::len).sum();
-    if key_count > ATOMIC_KEYS_MAX || bytes > WRITTEN_BYTES_MAX {
+    if key_count > ATOMIC_KEYS_MAX || bytes > SLOT_WRITTEN_BYTES_MAX {
         return Ok(false);
     }
-    let is_bulk = key_count.max(commands.len()) > BULK_COUNT || bytes > BULK_BYTES;
-    // A program is the form in which commands are sent to a slot's leader. A bulk `EXEC` gets the time limit of a script.
-    match run_commands(server, commands, Program { is_time_limited: is_bulk, ..Program::default() }).await {
-        // A small `EXEC` fails on a timeout or an overload instead of being split, because the cause may be just a stalled node.
-        Err(CommandError::Other(reason)) if reason == lua::TIME_LIMIT_ERROR && !is_bulk => {
-            Err(CommandError::Other(reason))
-        }
-        Err(CommandError::Request(RequestError::Overloaded(_))) if is_bulk => Ok(false),
-        Err(
-            CommandError::Other(_)
-            | CommandError::Request(RequestError::Invalid(_) | RequestError::KeyTooLong { .. }),
-        ) => Ok(false),
-        executed => executed,
+    let watched = Vec::new();
+    if key_count.max(commands.len()) <= BULK_COUNT && bytes <= BULK_BYTES {
+        return run_atomically(server, commands, watched).await;
     }
+    run_commands(server, &mut Vec::from_iter(commands), watched, Origin::Bulk).await.or_else(|error| {
+        match error.program_failure() {
+            ProgramFailure::OverLimit | ProgramFailure::Overloaded => Ok(false),
+            ProgramFailure::Refused | ProgramFailure::Final => Err(error),
+        }
+    })
 }
 
 /// Whether a command may touch keys that are not among its arguments.
@@ -178,7 +173,7 @@ async fn execute_groups(
         let watched_in_group: Vec<WatchedKey> =
             watched.extract_if(.., |watched| Some(slot(&watched.key)) == group_slot).collect();
         match &mut *group {
-            single @ [_] if watched_in_group.is_empty() => run_without_blocking(server, single).await,
+            [single] if watched_in_group.is_empty() => run_without_blocking(server, single).await,
             group => match run_atomically(server, group, watched_in_group).await {
                 Ok(true) => {}
                 Ok(false) if has_written => {

@@ -22,7 +22,8 @@ use crate::store::{
     AwaitedKey, Consistency, KeyValue, ProgramOutcome, ProgramRunner, READ_SET_BYTES_MAX, RequestError, Snapshot,
     WaitPosition, placeholder_actor, read_set_too_large,
 };
-use crate::transaction::messages::{KeyTimestamp, ObjectWrite, Program, ProgramResult, Transfer, WatchedKey};
+use crate::transaction::messages::{KeyTimestamp, ObjectWrite, ProgramResult, Transfer, WatchedKey};
+use crate::transaction::program::{Commands, Program, RunOptions, Writes};
 use crate::transaction::watch::{content_hash, state_hash};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -31,7 +32,6 @@ use dynamo::ring::DATA_LEVEL_4;
 use dynamo::token::slot;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
-use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,12 +89,14 @@ impl CrossSlotExecutor {
     /// Executes a program whose keys are in several slots.
     pub(crate) async fn run(
         self: &Arc<Self>,
-        program: Program,
+        mut program: Commands,
         keys: Vec<Bytes>,
         consistency: Consistency,
     ) -> Result<ProgramResult, CommandError> {
-        let transfer = Transfer::of(&program, self.store.unique_number());
-        let protocol = program.protocol;
+        let transfer = Transfer::of(&program.commands, self.store.unique_number());
+        let protocol = program.options.protocol;
+        program.options.multi_slot = true;
+        let program = Program::Commands(program);
         // For a transfer, the local run is only a dry run. The transfer's steps do the writing.
         let stores_writes = transfer.is_none();
         match (Box::pin(self.run_locally(program, keys, consistency, stores_writes)).await?, transfer) {
@@ -109,10 +111,12 @@ impl CrossSlotExecutor {
     /// Executes one step of a transfer on this node.
     async fn run_step(
         &self,
-        program: Program,
+        transfer: Transfer,
+        options: RunOptions,
         keys: Vec<Bytes>,
         consistency: Consistency,
     ) -> Result<ProgramResult, CommandError> {
+        let program = Program::Transfer(transfer, RunOptions { multi_slot: true, ..options });
         let stores_writes = true;
         match Box::pin(self.run_locally(program, keys, consistency, stores_writes)).await? {
             RunOutcome::Stored(answer) => Ok(answer),
@@ -128,7 +132,7 @@ impl CrossSlotExecutor {
         consistency: Consistency,
         stores_writes: bool,
     ) -> Result<RunOutcome, CommandError> {
-        let program = Bytes::from(Program { multi_slot: true, ..program }.encode_to_vec());
+        let program = program.encode();
         let (mut read_set, mut keys_to_read, mut read_passes) = (Arc::new(ObjectMap::new()), keys, 1);
         let since_ms = self.store.now_ms();
         let contended = if stores_writes { self.contended_slots(&keys_to_read) } else { BTreeSet::new() };
@@ -388,9 +392,8 @@ impl CrossSlotExecutor {
         // detect writes by other clients.
         let writes = written.iter().filter(|(key, object)| !progress.has_stored(key, object));
         let writes = writes.map(|(key, object)| ObjectWrite::new(key, object)).collect();
-        let program =
-            Program { watched, writes, sources: oldest_keys(read_set, progress.now_ms), ..Program::default() };
-        let answer = self.store.transact(keys, program.encode_to_vec().into(), progress.consistency).await;
+        let program = Program::Writes(Writes { watched, writes, sources: oldest_keys(read_set, progress.now_ms) });
+        let answer = self.store.transact(keys, program.encode(), progress.consistency).await;
         let ProgramResult { watched_changed, write_timestamps, .. } =
             ProgramResult::parse(answer.map_err(|error| progress.classify_error(error))?)?;
         progress

@@ -32,7 +32,7 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::{KeyValue, RequestError};
 use crate::transaction::command::{block_on, lookup_command};
-use crate::transaction::messages::{Program, Step, Transfer};
+use crate::transaction::messages::{Command, Step, Transfer};
 use crate::transaction::snapshot_store::SnapshotStore;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -155,9 +155,9 @@ pub(super) struct MoveCommand<'a> {
 }
 
 impl Transfer {
-    /// Returns a transfer if `program`, the body of a transaction, is a single command that moves a value between slots.
-    pub(super) fn of(program: &Program, id: u64) -> Option<Self> {
-        let [command] = &program.commands[..] else { return None };
+    /// Returns a transfer if a program's `commands` are a single command that moves a value between slots.
+    pub(super) fn of(commands: &[Command], id: u64) -> Option<Self> {
+        let [command] = commands else { return None };
         let transfer = Self { id, command: Some(command.clone()), ..Self::default() };
         let moved = transfer.parse_command().ok()?;
         let is_within_slot = slot(&moved.source()) == slot(&moved.target());
@@ -367,7 +367,8 @@ mod tests {
     use crate::execution::legacy::across_slots::ObjectMap;
     use crate::execution::runner::Runner;
     use crate::store::{Objects, ProgramOutcome, ProgramRunner, Snapshot};
-    use crate::transaction::messages::{Command, ObjectWrite, ProgramResult};
+    use crate::transaction::messages::{ObjectWrite, ProgramResult};
+    use crate::transaction::program::{Commands, Program, RunOptions, Writes};
     use dynamo::object::{Actor, WriteContext};
     use dynamo::ring::DATA_LEVEL_4;
     use std::sync::Arc;
@@ -409,7 +410,7 @@ mod tests {
                 let objects: ObjectMap = same_slot.map(|(key, object)| (key.clone(), object.clone())).collect();
                 let objects = Arc::new(TestStore { objects, flushed_up_to: self.flushed_up_to });
                 let snapshot = Snapshot { objects, slot: Some(slot(slot_key)), write_context };
-                match Runner::new(Arc::default()).run(&program.encode_to_vec().into(), &snapshot) {
+                match Runner::new(Arc::default()).run(&program.clone().encode(), &snapshot) {
                     ProgramOutcome::NeedsKeys(more) => {
                         self.objects.extend(more.into_iter().map(|key| (key, Object::default())))
                     }
@@ -423,15 +424,15 @@ mod tests {
         }
 
         fn command(&mut self, line: &str) -> Bytes {
-            let program = Program { commands: vec![command(line)], ..Program::default() };
+            let program = Program::Commands(Commands { commands: vec![command(line)], ..Commands::default() });
             self.run(line.split(' ').nth(1).unwrap().as_bytes(), &program).replies[0].clone()
         }
 
         /// Runs a step of a transfer from key `a` to key `b`. For Put, `moved_objects` carries the content key from the source slot.
         fn step(&mut self, transfer: &Transfer, step: Step, moved_objects: Vec<ObjectWrite>) -> Bytes {
             let slot_key = if step == Step::Put { "b" } else { "a" };
-            let transfer = Some(Transfer { step: step.into(), moved_objects, ..transfer.clone() });
-            self.run(slot_key.as_bytes(), &Program { transfer, ..Program::default() }).replies[0].clone()
+            let transfer = Transfer { step: step.into(), moved_objects, ..transfer.clone() };
+            self.run(slot_key.as_bytes(), &Program::Transfer(transfer, RunOptions::default())).replies[0].clone()
         }
     }
 
@@ -445,8 +446,7 @@ mod tests {
     fn repeated_put_step_does_not_duplicate_the_element() {
         let mut keys = TestStore::default();
         keys.command("RPUSH a 1 2");
-        let program = Program { commands: vec![command("LMOVE a b LEFT LEFT")], ..Program::default() };
-        let transfer = Transfer::of(&program, TRANSFER_ID).unwrap();
+        let transfer = Transfer::of(&[command("LMOVE a b LEFT LEFT")], TRANSFER_ID).unwrap();
         assert_eq!(keys.step(&transfer, Step::Take, Vec::new()), "$1\r\n1\r\n");
         let content = transfer.stored_key(b"a", HiddenKey::Content);
         let moved_objects = vec![ObjectWrite::new(&content, &keys.objects[&content])];
@@ -454,7 +454,7 @@ mod tests {
         assert_eq!(keys.command("LPOP b"), "$1\r\n1\r\n");
         assert_eq!(keys.step(&transfer, Step::Put, moved_objects.clone()), "+OK\r\n");
         let deleted = ObjectWrite::new(&transfer.stored_key(b"b", HiddenKey::Mark), &Object::default());
-        keys.run(b"b", &Program { writes: vec![deleted], ..Program::default() });
+        keys.run(b"b", &Program::Writes(Writes { writes: vec![deleted], ..Writes::default() }));
         assert!(keys.step(&transfer, Step::Put, moved_objects).starts_with(b"-UNCERTAIN"));
         assert_eq!(keys.command("LLEN b"), ":0\r\n");
         assert_eq!(keys.command("LLEN a"), ":1\r\n");
@@ -466,8 +466,7 @@ mod tests {
     fn late_rename_does_not_overwrite_a_newer_write() {
         let mut keys = TestStore::default();
         keys.command("SET a old");
-        let program = Program { commands: vec![command("RENAME a b")], ..Program::default() };
-        let transfer = Transfer::of(&program, TRANSFER_ID).unwrap();
+        let transfer = Transfer::of(&[command("RENAME a b")], TRANSFER_ID).unwrap();
         assert_eq!(keys.step(&transfer, Step::Take, Vec::new()), "+OK\r\n");
         keys.command("SET b new");
         let content = transfer.stored_key(b"a", HiddenKey::Content);
@@ -489,8 +488,7 @@ mod tests {
             let taken = || {
                 let mut keys = TestStore::default();
                 keys.command("RPUSH a 1");
-                let program = Program { commands: vec![command(line)], ..Program::default() };
-                let transfer = Transfer::of(&program, TRANSFER_ID).unwrap();
+                let transfer = Transfer::of(&[command(line)], TRANSFER_ID).unwrap();
                 assert!(is_success(&keys.step(&transfer, Step::Take, Vec::new())));
                 keys.flushed_up_to = keys.objects.values().filter_map(Object::max_timestamp).max().unwrap();
                 keys.command("RPUSH b new");
@@ -516,8 +514,8 @@ mod tests {
     #[test]
     fn only_single_moves_between_slots_are_transfers() {
         let is_transfer = |lines: &[&str]| {
-            let commands = lines.iter().map(|line| command(line)).collect();
-            Transfer::of(&Program { commands, ..Program::default() }, TRANSFER_ID).is_some()
+            let commands: Vec<_> = lines.iter().map(|line| command(line)).collect();
+            Transfer::of(&commands, TRANSFER_ID).is_some()
         };
         // In its stored form, `a}` hashes to different slots in databases 0 and 1.
         for line in ["RENAME a b", "MOVE a} 1", "SMOVE a b x", "BRPOPLPUSH a b 0"] {

@@ -273,8 +273,10 @@ impl Interpreter {
         state.scope.protocol = Protocol::default();
         self.lua.set_app_data(state);
         let list = |values: &[Bytes]| -> mlua::Result<Table> {
-            let values = values.iter().map(|value| self.lua.create_string(value));
-            self.lua.create_sequence_from(values.collect::<mlua::Result<Vec<_>>>()?)
+            // Create the strings one at a time: each one that Rust holds takes one of about 8,000 positions on a Lua stack.
+            let table = self.lua.create_table_with_capacity(values.len(), 0)?;
+            values.iter().try_for_each(|value| table.raw_push(self.lua.create_string(value)?))?;
+            Ok(table)
         };
         let result = list(keys).and_then(|keys| Ok((keys, list(arguments)?)));
         let result = result

@@ -17,10 +17,11 @@ use crate::execution::legacy::transfer::{
     HiddenKey, LATE_AFTER_MS, UNREADABLE, is_success, parse_retained_key, uncertain,
 };
 use crate::keyspace::{ATTEMPTS_MAX, read_majority};
-use crate::protocol::error::CommandError;
+use crate::protocol::error::{CommandError, ProgramFailure};
 use crate::protocol::reply::{Protocol, Reply};
-use crate::store::{Consistency, KeyValue, READ_SET_BYTES_MAX, RequestError, placeholder_actor};
-use crate::transaction::messages::{ObjectWrite, Program, ProgramResult, Step, Transfer};
+use crate::store::{Consistency, KeyValue, READ_SET_BYTES_MAX, placeholder_actor};
+use crate::transaction::messages::{ObjectWrite, ProgramResult, Step, Transfer};
+use crate::transaction::program::{Program, RunOptions, Writes};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Payload, Value, pack_string};
@@ -156,15 +157,17 @@ impl CrossSlotExecutor {
         keys: Vec<Bytes>,
         consistency: Consistency,
     ) -> Result<ProgramResult, CommandError> {
-        let transfer = Some(Transfer { step: step.into(), ..transfer.clone() });
+        let transfer = Transfer { step: step.into(), ..transfer.clone() };
         let returns_events = self.store.broker().events.has_subscribers();
-        let program = Program { protocol, transfer, returns_events, ..Program::default() };
+        let options = RunOptions { protocol, returns_events, ..RunOptions::default() };
         // Below data level 4, the slot's leader may run a release that cannot execute steps. Execute the step on this node instead,
         // and retry it on conflicts.
         if self.store.level() < DATA_LEVEL_4 {
-            return self.run_step(program, keys, consistency).await;
+            return self.run_step(transfer, options, keys, consistency).await;
         }
-        ProgramResult::parse(self.store.transact(keys, program.encode_to_vec().into(), consistency).await?)
+        ProgramResult::parse(
+            self.store.transact(keys, Program::Transfer(transfer, options).encode(), consistency).await?,
+        )
     }
 
     /// Executes the Put step. Returns the encoded reply if the target refused the value, and the target's keyspace events.
@@ -219,7 +222,7 @@ impl CrossSlotExecutor {
                     keys_to_read = other_slot_keys.into_iter().filter(|key| slot(key) == slot(&source)).collect();
                 }
                 // The value is too large. Run Put again without the value, so that the mark records the refusal.
-                Err(error @ (CommandError::Other(_) | CommandError::Request(RequestError::Invalid(_)))) => {
+                Err(error) if error.program_failure() == ProgramFailure::OverLimit => {
                     refusal = Reply::from(error).encoded(Protocol::Resp2);
                     keys_to_read.clear();
                     objects.clear();
@@ -282,7 +285,6 @@ async fn delete(store: &dyn KeyValue, keys: Vec<Bytes>) -> Result<(), CommandErr
 /// Atomically writes keys of one slot.
 async fn write_atomically(store: &dyn KeyValue, writes: Vec<ObjectWrite>) -> Result<(), CommandError> {
     let keys = writes.iter().map(|write| write.key.clone()).collect();
-    let program = Program { writes, ..Program::default() };
-    ProgramResult::parse(store.transact(keys, program.encode_to_vec().into(), Consistency::default()).await?)
-        .map(drop)
+    let program = Program::Writes(Writes { writes, ..Writes::default() });
+    ProgramResult::parse(store.transact(keys, program.encode(), Consistency::default()).await?).map(drop)
 }

@@ -1,0 +1,209 @@
+//! The kinds of *program*: the body of a transaction, which the node that received a request sends to the node that executes it.
+//!
+//! All kinds share one protobuf message without a tag, because nodes of every release exchange it. The message is private to this
+//! file.
+
+use super::messages::{Command, KeyTimestamp, Listing, ObjectWrite, Transfer, WatchedKey};
+use bytes::Bytes;
+use prost::{DecodeError, Message};
+
+/// The body of a transaction.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Program {
+    /// Executes Redis commands.
+    Commands(Commands),
+    /// Stores values that the sender has computed.
+    Writes(Writes),
+    /// Executes one step of a transfer between hash slots. Nodes that do not support
+    /// [`DATA_LEVEL_4`](dynamo::ring::DATA_LEVEL_4) ignore it.
+    Transfer(Transfer, RunOptions),
+    /// Deletes these pages, all of one collection, unless a client's key still references the collection.
+    SweepPages(Vec<Bytes>),
+    /// Deletes a batch of expired fields from the hash with this stored key. The reply is the number of expired fields that remain.
+    ExpireFields(Bytes, RunOptions),
+}
+
+/// A sequence of commands, such as those of an `EXEC`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Commands {
+    /// The commands execute only if these keys are unchanged.
+    pub(crate) watched: Vec<WatchedKey>,
+    /// The commands, in execution order.
+    pub(crate) commands: Vec<Command>,
+    /// The permissions that apply to scripts, as a line of an ACL file. Empty means unrestricted.
+    pub(crate) user: String,
+    /// Whether all commands together are subject to the time limit of one script.
+    pub(crate) is_time_limited: bool,
+    pub(crate) options: RunOptions,
+}
+
+/// Values to store, all in one hash slot.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Writes {
+    /// The values are stored only if these keys are unchanged.
+    pub(crate) watched: Vec<WatchedKey>,
+    pub(crate) writes: Vec<ObjectWrite>,
+    /// Keys from which the values were computed. Nothing is stored if `FLUSHDB` or `FLUSHALL` has removed any of these keys. The
+    /// oldest key of each database suffices to detect such a flush.
+    pub(crate) sources: Vec<KeyTimestamp>,
+}
+
+/// The environment in which a program executes commands.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct RunOptions {
+    /// The RESP version for the replies. Anything but 3 selects RESP2.
+    pub(crate) protocol: u32,
+    /// Whether the program may access keys of any slot. If not, it aborts when it needs a key of another slot, and returns that
+    /// key in [`other_slot_keys`](super::messages::ProgramResult::other_slot_keys).
+    pub(crate) multi_slot: bool,
+    /// The seed for the program's random numbers.
+    pub(crate) seed: u64,
+    /// Whether to return keyspace events. It is set if some client listens to them. Nodes of earlier releases return no events.
+    pub(crate) returns_events: bool,
+    /// The results of the `KEYS` and `SCAN` calls that earlier runs of the program requested.
+    pub(crate) listings: Vec<Listing>,
+}
+
+/// The encoding of a [`Program`]. The kind of program is given by which fields are set.
+#[derive(Clone, PartialEq, Message)]
+struct ProgramMessage {
+    #[prost(uint32, tag = "1")]
+    protocol: u32,
+    #[prost(message, repeated, tag = "2")]
+    watched: Vec<WatchedKey>,
+    #[prost(message, repeated, tag = "3")]
+    commands: Vec<Command>,
+    #[prost(message, repeated, tag = "4")]
+    writes: Vec<ObjectWrite>,
+    #[prost(bool, tag = "5")]
+    multi_slot: bool,
+    #[prost(string, tag = "6")]
+    user: String,
+    /// Only [complete](Listing::is_complete) listings, because earlier releases treat every entry of this field as complete.
+    #[prost(message, repeated, tag = "7")]
+    listings: Vec<Listing>,
+    #[prost(fixed64, tag = "8")]
+    seed: u64,
+    #[prost(bytes = "bytes", repeated, tag = "9")]
+    pages_to_sweep: Vec<Bytes>,
+    #[prost(bytes = "bytes", tag = "10")]
+    expiring_hash: Bytes,
+    #[prost(message, optional, tag = "11")]
+    transfer: Option<Transfer>,
+    #[prost(bool, tag = "12")]
+    returns_events: bool,
+    #[prost(message, repeated, tag = "13")]
+    sources: Vec<KeyTimestamp>,
+    #[prost(message, repeated, tag = "14")]
+    partial_listings: Vec<Listing>,
+    #[prost(bool, tag = "15")]
+    is_time_limited: bool,
+}
+
+impl Program {
+    /// Encodes the program for [`KeyValue::transact`](crate::store::KeyValue::transact).
+    pub(crate) fn encode(self) -> Bytes {
+        let empty = ProgramMessage::default;
+        let message = match self {
+            Self::Commands(Commands { watched, commands, user, is_time_limited, options }) => {
+                ProgramMessage { watched, commands, user, is_time_limited, ..options.into() }
+            }
+            Self::Writes(Writes { watched, writes, sources }) => {
+                ProgramMessage { watched, writes, sources, ..empty() }
+            }
+            Self::Transfer(transfer, options) => ProgramMessage { transfer: Some(transfer), ..options.into() },
+            Self::SweepPages(pages_to_sweep) => ProgramMessage { pages_to_sweep, ..empty() },
+            Self::ExpireFields(expiring_hash, options) => ProgramMessage { expiring_hash, ..options.into() },
+        };
+        message.encode_to_vec().into()
+    }
+
+    /// Decodes a program.
+    pub(crate) fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
+        let ProgramMessage {
+            protocol,
+            watched,
+            commands,
+            writes,
+            multi_slot,
+            user,
+            listings,
+            seed,
+            pages_to_sweep,
+            expiring_hash,
+            transfer,
+            returns_events,
+            sources,
+            partial_listings,
+            is_time_limited,
+        } = ProgramMessage::decode(encoded)?;
+        let listings = partial_listings.into_iter().chain(listings).collect();
+        let options = RunOptions { protocol, multi_slot, seed, returns_events, listings };
+        Ok(match transfer {
+            Some(transfer) => Self::Transfer(transfer, options),
+            None if !pages_to_sweep.is_empty() => Self::SweepPages(pages_to_sweep),
+            None if !expiring_hash.is_empty() => Self::ExpireFields(expiring_hash, options),
+            None if !(writes.is_empty() && sources.is_empty()) => {
+                Self::Writes(Writes { watched, writes, sources })
+            }
+            None => Self::Commands(Commands { watched, commands, user, is_time_limited, options }),
+        })
+    }
+}
+
+impl Commands {
+    /// Returns the approximate size of the encoded program, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let commands = self.commands.iter().map(Message::encoded_len);
+        let watched = self.watched.iter().map(Message::encoded_len);
+        let listings = self.options.listings.iter().map(Message::encoded_len);
+        self.user.len() + commands.chain(watched).chain(listings).sum::<usize>()
+    }
+}
+
+impl From<RunOptions> for ProgramMessage {
+    fn from(RunOptions { protocol, multi_slot, seed, returns_events, listings }: RunOptions) -> Self {
+        let (listings, partial_listings) = listings.into_iter().partition(Listing::is_complete);
+        Self { protocol, multi_slot, seed, returns_events, listings, partial_listings, ..Self::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected bytes follow from the field numbers that all releases use.
+    #[test]
+    fn every_kind_keeps_its_encoding() {
+        let key = Bytes::from_static(b"k");
+        let watched = vec![WatchedKey { key: key.clone(), ..WatchedKey::default() }];
+        let listings = vec![Listing { cursor: 1, ..Listing::default() }, Listing::default()];
+        let commands = Commands {
+            watched: watched.clone(),
+            commands: vec![Command { arguments: vec![key.clone()], database: 0 }],
+            user: String::from("u"),
+            is_time_limited: true,
+            options: RunOptions { protocol: 3, multi_slot: true, seed: 1, returns_events: false, listings },
+        };
+        let writes = vec![ObjectWrite { key: key.clone(), object: Bytes::new() }];
+        let sources = vec![KeyTimestamp { key: key.clone(), timestamp: 0 }];
+        let with_events = RunOptions { returns_events: true, ..RunOptions::default() };
+        let cases: [(Program, &[u8]); 5] = [
+            (
+                Program::Commands(commands),
+                b"\x08\x03\x12\x03\x0a\x01k\x1a\x03\x0a\x01k\x28\x01\x32\x01u\x3a\0\x41\x01\0\0\0\0\0\0\0\x72\x02\x20\x01\x78\x01",
+            ),
+            (
+                Program::Writes(Writes { watched, writes, sources }),
+                b"\x12\x03\x0a\x01k\x22\x03\x0a\x01k\x6a\x03\x0a\x01k",
+            ),
+            (Program::Transfer(Transfer::default(), with_events.clone()), b"\x5a\0\x60\x01"),
+            (Program::SweepPages(vec![key.clone()]), b"\x4a\x01k"),
+            (Program::ExpireFields(key, with_events), b"\x52\x01k\x60\x01"),
+        ];
+        for (program, encoded) in cases {
+            assert_eq!(program.clone().encode(), encoded, "{program:?}");
+            assert_eq!(Program::decode(Bytes::from_static(encoded)), Ok(program));
+        }
+    }
+}
