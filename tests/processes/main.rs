@@ -15,6 +15,7 @@ mod late; // Requests that a node receives while paused, and executes when it re
 mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
 mod pipelines;
+mod races; // `WATCH` and `DEL` against concurrent writes.
 mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]
 mod released; // Compatibility with earlier releases.

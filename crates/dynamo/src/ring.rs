@@ -63,6 +63,14 @@ pub const DATA_LEVEL_SHRINKING: u32 = DATA_LEVEL_6;
 /// The level from which an [`EvictionOrder`] may depend on reads. Earlier releases reject a document with such an order.
 pub const DATA_LEVEL_LRU: u32 = DATA_LEVEL_6;
 
+/// The level from which `WATCH` [claims](crate::object::Object::claimed) its keys. Earlier releases would not report a claim to a plain
+/// write, and would collect the tombstones of watched keys.
+pub const DATA_LEVEL_CLAIMS: u32 = DATA_LEVEL_6;
+
+/// The level from which one replica coordinates all deletions of a key, and backdates the tombstone of a missing key. Earlier releases
+/// would acknowledge a write on fallbacks so early that such a tombstone could lose to it.
+pub const DATA_LEVEL_EXACT_DELETE: u32 = DATA_LEVEL_6;
+
 /// The highest data level that this release can read.
 pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 

@@ -35,7 +35,7 @@ pub async fn evict(store: &dyn KeyValue, versions: &[&Version]) -> Result<bool, 
     let mut program = Commands::default();
     for Version { key, state } in versions {
         let (database, name) = Database::decode_key(key);
-        program.watched.push(WatchedKey { key: key.clone(), state: *state, is_content_hash: false });
+        program.watched.push(WatchedKey { key: key.clone(), state: *state, ..WatchedKey::default() });
         let arguments = vec![Bytes::from_static(b"del"), name];
         program.commands.push(Command { arguments, database: database.number().into() });
     }

@@ -29,6 +29,7 @@ pub mod store;
 mod transaction;
 mod types;
 mod users;
+pub mod watchers;
 
 pub use accept::serve;
 pub use catalogue::changed_keys::{ChangedKeys, changed_keys};

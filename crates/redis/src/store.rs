@@ -11,6 +11,7 @@ use crate::broker::{Broker, Message, NameFilter, Subscription};
 use crate::collections::{PageKey, key_in_slot};
 use crate::config::Limits;
 use crate::database::Database;
+use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -134,6 +135,11 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Returns the Pub/Sub broker, which holds the subscriptions of this node's clients.
     fn broker(&self) -> Arc<Broker>;
+
+    /// Returns the registry of watched keys, if the store garbage-collects tombstones.
+    fn watchers(&self) -> Option<Arc<Watchers>> {
+        None
+    }
 
     /// Whether clients that use [`CLIENT TRACKING`](Broker::has_tracking_clients) are notified of all changed keys, whichever node
     /// changed them.

@@ -59,7 +59,8 @@ impl Coordinator {
         // with a later timestamp. An `Hlc` is a timestamp of the hybrid logical clock.
         let Hlc(future_timestamp) = replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();
         let lease_holders = self.lease_holders_after_write(token.slot(), supports_lease_holders).await;
-        Ok(reply_when_durable(durable, Stored { lease_holders, future_timestamp }))
+        let is_claimed = replica.is_claimed(token, key);
+        Ok(reply_when_durable(durable, Stored { lease_holders, future_timestamp, is_claimed }))
     }
 
     /// Reads the hint that is stored for another member. Members are identified by *incarnation*, the UUID of their data directory.

@@ -3,7 +3,8 @@
 //! Any node accepts any request. The submodules in parentheses implement each case:
 //!
 //! * A plain write is coordinated by this node if it is a replica of the key (`put`). Otherwise it is forwarded to the first
-//!   reachable replica (`forward`).
+//!   reachable replica (`forward`). That replica also coordinates all deletions (`delete`). If a transaction has written or
+//!   claimed the key, the write runs as a transaction (`claimed`).
 //! * A read queries replicas until r have responded (`get`). With a read lease, it reads only the local copy (`read_leases`).
 //! * An atomic read-modify-write command, such as `INCR`, goes to the leader of the key's hash slot (`slot`).
 //!
@@ -11,6 +12,8 @@
 //! of other nodes, `occupied` finds the hash slots that contain keys, and `put_all` writes several keys, as for `MSET`.
 
 mod attempt;
+mod claimed;
+mod delete;
 mod flush;
 mod forward;
 mod get;

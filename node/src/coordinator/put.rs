@@ -7,33 +7,59 @@
 //! A write's `Causality` says which values it replaces. `Overwrite` replaces all values that the coordinating replica has. `Context`
 //! replaces only those that its causal context covers, and the others remain as siblings.
 //!
-//! Once a transaction has written a key, an `Overwrite` of that key also runs as a transaction. Transactions are committed in
-//! *batches*. A batch is *undecided* while this node does not know the outcome of the batch's Paxos proposal.
+//! Once a transaction has written or claimed a key, an `Overwrite` of that key runs as a transaction (`claimed.rs`). Transactions are
+//! committed in *batches*. A batch is *undecided* while this node does not know the outcome of the batch's Paxos proposal.
 
-use super::attempt::{AttemptError, forward_timeout};
+use super::attempt::AttemptError;
 use super::forward::unreachable_error;
 use super::get::decode_error;
 use super::replicate::Replication;
-use super::slot::Transaction;
-use super::timestamps::{SharedTimestamp, Timestamps};
+use super::timestamps::{BACKDATING_MS, SharedTimestamp, Timestamps};
 use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
-use crate::replica::{CoordinatedWrite, OnTransactionalKey, ReplicaError};
+use crate::replica::{CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, UnreplicatedWrite};
 use crate::ring_state::InstalledRing;
+use crate::storage::Submitted;
 use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Change, Condition, Context, Expiry, Outcome, Payload, strip_marker};
+use dynamo::object::{Context, Payload};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
 use std::sync::Arc;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// What an overwrite does if its key is claimed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnClaim {
+    /// Nothing is written.
+    Reject,
+    /// The write bypasses the slot's leader.
+    Bypass,
+}
+
+/// A write that this node has stored, but has not sent to the other replicas.
+pub(super) struct StoredWrite<'a> {
+    coordinated: CoordinatedWrite,
+    /// Completes after the disk sync.
+    durable: Submitted,
+    /// No tombstone is collected while this is held. Otherwise an in-flight copy could resurrect the key.
+    grace_guard: OperationGuard,
+    /// Until this ends, this node does not serve the key under its read lease, because a quorum may lack the write.
+    unreplicated: UnreplicatedWrite<'a>,
+    /// The number of failed disk commits before the write.
+    failed_commits: u64,
+    on_claim: OnClaim,
+}
 
 /// A write that this node has coordinated.
-struct LocalWrite {
-    written: Written,
+pub(super) struct LocalWrite {
+    pub(super) written: Written,
     /// Set if another replica has a value with a later timestamp, from a clock that is ahead. That value may have been acknowledged
     /// before this write started, so this write must be repeated with a timestamp after `future_timestamp`.
-    future_timestamp: Option<Hlc>,
+    pub(super) future_timestamp: Option<Hlc>,
 }
 
 impl Coordinator {
@@ -85,26 +111,10 @@ impl Coordinator {
         // `installed.me` is this node's index in the ring, or `None` if this node is not a member.
         let has_partition = installed.me.is_some_and(|me| placement.serves(me));
         if !has_partition || !self.parts.replica.committer().has_disk_space() {
-            let (replicas, message) = (placement.replicas(), to_message(write, options));
-            // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
-            let is_repeatable = write.causality == Causality::Overwrite
-                || fault_injection::is_enabled("write-with-context-resent");
-            let repeatable = is_repeatable.then_some(timestamps);
-            let timeout = self.parts.limits.request_timeout;
+            let replicas = placement.replicas();
             // Forwarding is boxed to keep the future small for locally coordinated writes.
-            match Box::pin(
-                self.with_timeout(self.forward(&installed, &replicas, key, &message, repeatable, timeout)),
-            )
-            .await?
-            {
-                Some(coordinated) => {
-                    let (timestamp, context) =
-                        (Hlc(coordinated.timestamp), Context::decode_from_peer(&coordinated.context));
-                    // Advance the local clock. If it stayed behind, the replicas would reject this node's next write.
-                    self.parts.replica.observe(timestamp);
-                    let context = context.map_err(decode_error)?;
-                    return Ok(Written { timestamp, context, existed: coordinated.existed });
-                }
+            match Box::pin(self.forward_write(&installed, &replicas, key, write, options, timestamps)).await? {
+                Some(written) => return Ok(written),
                 // No replica has responded. A process outside the ring, such as a backup job, must not use fallbacks: tombstone
                 // collection waits only for members, so the hints from such a process could resurrect deleted keys.
                 None if installed.me.is_none() => return Err(unreachable_error(&installed, &replicas).into()),
@@ -115,8 +125,41 @@ impl Coordinator {
                     return Box::pin(stored).await;
                 }
             }
+        } else if Self::is_counted_deletion(&installed, write)
+            && let Some(first) = self.other_deleting_replica(&installed, key)
+        {
+            match Box::pin(self.forward_write(&installed, &[first], key, write, options, timestamps)).await {
+                Ok(Some(written)) => return Ok(written),
+                // That replica has failed, so this one coordinates the deletion.
+                Ok(None) | Err(AttemptError::Request(_)) => {}
+                Err(error) => return Err(error),
+            }
         }
         self.coordinate(&installed, key, write, options, timestamps).await
+    }
+
+    /// Has one of `replicas` coordinate a write. Returns `None` if none has responded.
+    async fn forward_write(
+        &self,
+        installed: &InstalledRing,
+        replicas: &[MemberIndex],
+        key: &Bytes,
+        write: &Write,
+        options: Consistency,
+        timestamps: &Timestamps,
+    ) -> Result<Option<Written>, AttemptError> {
+        // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
+        let is_repeatable =
+            write.causality == Causality::Overwrite || fault_injection::is_enabled("write-with-context-resent");
+        let (message, repeatable) = (to_message(write, options), is_repeatable.then_some(timestamps));
+        let timeout = self.parts.limits.request_timeout;
+        let forwarded = self.with_timeout(self.forward(installed, replicas, key, &message, repeatable, timeout));
+        let Some(coordinated) = forwarded.await? else { return Ok(None) };
+        let timestamp = Hlc(coordinated.timestamp);
+        // Advance the local clock. If it stayed behind, the replicas would reject this node's next write.
+        self.parts.replica.observe(timestamp);
+        let context = Context::decode_from_peer(&coordinated.context).map_err(decode_error)?;
+        Ok(Some(Written { timestamp, context, existed: coordinated.existed }))
     }
 
     /// Coordinates a write as a replica of its key.
@@ -128,26 +171,38 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Written, AttemptError> {
-        let (timestamp_mode, ignore_transactions) = (timestamps.local_mode(), false);
-        match self.coordinate_locally(installed, key, write, options, timestamp_mode, ignore_transactions).await? {
+        if Self::is_counted_deletion(installed, write)
+            && let Some(written) =
+                Box::pin(self.coordinate_deletion(installed, key, write, options, timestamps)).await?
+        {
+            return Ok(written);
+        }
+        match self
+            .coordinate_locally(installed, key, write, options, timestamps.local_mode(), OnClaim::Reject)
+            .await?
+        {
             Some(written) => Ok(written),
             // Boxed to keep the future small for keys that no transaction has written.
             None => Box::pin(self.overwrite_in_transaction(installed, key, write, options, timestamps)).await,
         }
     }
 
-    /// Stores a write locally and sends it to the other replicas. Returns `None`, without writing, if a transaction has written
-    /// the key. `ignore_transactions` skips that check.
-    async fn coordinate_locally(
+    /// Stores a write locally and sends it to the other replicas. Returns `None`, without writing, if `on_claim` rejects it.
+    pub(super) async fn coordinate_locally(
         &self,
         installed: &Arc<InstalledRing>,
         key: &Bytes,
         write: &Write,
         options: Consistency,
         timestamp_mode: TimestampMode,
-        ignore_transactions: bool,
+        on_claim: OnClaim,
     ) -> Result<Option<Written>, AttemptError> {
-        let attempt = || self.coordinate_once(installed, key, write, options, timestamp_mode, ignore_transactions);
+        let attempt = || async {
+            let Some(stored) = self.store_write(installed, key, write, timestamp_mode, on_claim).await? else {
+                return Ok(None);
+            };
+            self.replicate_write(installed, key, write, options, timestamp_mode, stored).await.map(Some)
+        };
         let Some(LocalWrite { written, future_timestamp }) = attempt().await? else { return Ok(None) };
         // A future timestamp requires a retry, by whichever node chose the write's timestamp. With `Proposed` and `Final`, that is the
         // node that received the command. With `Within`, it is this replica, which takes the timestamp from its own clock.
@@ -164,22 +219,21 @@ impl Coordinator {
         }
     }
 
-    /// Makes one attempt at [`Self::coordinate_locally`].
-    async fn coordinate_once(
+    /// Stores a write locally. Returns `None`, without writing, if `on_claim` rejects it.
+    pub(super) async fn store_write(
         &self,
-        installed: &Arc<InstalledRing>,
+        installed: &InstalledRing,
         key: &Bytes,
         write: &Write,
-        options: Consistency,
         timestamp_mode: TimestampMode,
-        ignore_transactions: bool,
-    ) -> Result<Option<LocalWrite>, AttemptError> {
+        on_claim: OnClaim,
+    ) -> Result<Option<StoredWrite<'_>>, AttemptError> {
         let token = installed.view.token(key);
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &self.parts.replica;
         replica.prefetch([key]).await;
         let on_transactional_key = match write.causality {
-            Causality::Overwrite if ignore_transactions => OnTransactionalKey::Overwrite,
+            Causality::Overwrite if on_claim == OnClaim::Bypass => OnTransactionalKey::Overwrite,
             // A value that a transaction has written, or may have written, must be overwritten in a transaction.
             Causality::Overwrite => {
                 let failed_commits = replica.wait_for_rollbacks().await;
@@ -195,11 +249,9 @@ impl Coordinator {
                 OnTransactionalKey::Overwrite
             }
         };
-        // No tombstone is collected while the grace period guard is held. Otherwise an in-flight copy could resurrect the key.
         let (grace_guard, failed_commits) = (replica.grace_period_guard(), replica.failed_commits());
-        // Until `unreplicated.end()`, this node does not serve the key under its read lease, because a quorum may lack the write.
         let unreplicated = replica.begin_unreplicated(token);
-        // Store the write locally. This waits only if the commit queue is full; the future `durable` completes after the disk sync.
+        // This waits only if the commit queue is full.
         let coordinated = self.with_timeout(async {
             match replica
                 .coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode)
@@ -210,17 +262,33 @@ impl Coordinator {
                 coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
             }
         });
-        let (coordinated, durable) = match coordinated.await {
-            Ok(Some(stored)) => stored,
+        match coordinated.await {
+            Ok(Some((coordinated, durable))) => {
+                Ok(Some(StoredWrite { coordinated, durable, grace_guard, unreplicated, failed_commits, on_claim }))
+            }
             not_stored => {
                 unreplicated.end();
-                return not_stored.map(|_| None);
+                not_stored.map(|_| None)
             }
-        };
-        let CoordinatedWrite { encoded, object, timestamp, existed } = coordinated;
+        }
+    }
+
+    /// Sends a write to the other replicas, and waits until it may be acknowledged.
+    pub(super) async fn replicate_write(
+        &self,
+        installed: &Arc<InstalledRing>,
+        key: &Bytes,
+        write: &Write,
+        options: Consistency,
+        timestamp_mode: TimestampMode,
+        stored: StoredWrite<'_>,
+    ) -> Result<LocalWrite, AttemptError> {
+        let StoredWrite { coordinated, durable, grace_guard, unreplicated, failed_commits, on_claim } = stored;
+        let (CoordinatedWrite { encoded, object, timestamp, existed }, replica) =
+            (coordinated, &self.parts.replica);
         let written = Written { timestamp, context: object.context(), existed };
-        let (installed, durable) = (installed.clone(), Some(durable));
-        let replication = Replication::start(self, installed, key.clone(), encoded, options, durable, grace_guard);
+        let replication =
+            Replication::start(self, installed.clone(), key.clone(), encoded, options, Some(durable), grace_guard);
         replication.wait_for_quorum().await?;
         unreplicated.end();
         if replica.failed_commits() != failed_commits
@@ -238,6 +306,11 @@ impl Coordinator {
                 }
             });
         }
+        if on_claim == OnClaim::Reject
+            && (replication.is_claimed() || replica.is_claimed(installed.view.token(key), key))
+        {
+            Box::pin(self.wait_for_transactions(installed, key, options)).await?;
+        }
         let is_later = |future: &Hlc| {
             Some(*future) > object.max_timestamp()
                 && write.causality == Causality::Overwrite
@@ -245,65 +318,7 @@ impl Coordinator {
         };
         let future_timestamp =
             Some(replication.future_timestamp()).filter(is_later).inspect(|future| replica.observe(*future));
-        Ok(Some(LocalWrite { written, future_timestamp }))
-    }
-
-    /// Overwrites a key that transactions have written. The write runs as a transaction too, so that it is ordered with them. If no
-    /// majority is available and sloppy quorums are allowed, it falls back to a plain write.
-    async fn overwrite_in_transaction(
-        &self,
-        installed: &Arc<InstalledRing>,
-        key: &Bytes,
-        write: &Write,
-        options: Consistency,
-        timestamps: &Timestamps,
-    ) -> Result<Written, AttemptError> {
-        // `Change::Replace` takes the value without the type prefix of the stored format. With `read: false`, it does not return
-        // the old value.
-        let bytes = match &write.payload {
-            Payload::Bytes(value) => Some(strip_marker(value)),
-            Payload::Tombstone => None,
-        };
-        let expiry = Expiry::At(write.expires_at_ms);
-        let change = Change::Replace { bytes, expiry, only: Condition::Always, read: false };
-        let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
-        let limits = &self.parts.limits;
-        let is_sloppy = installed.view.ring().quorums.sloppy && !options.strict;
-        // If another node has forwarded this write, it retries on another replica after `forward_timeout`. Fall back before then.
-        let time_limit = if is_sloppy { forward_timeout(limits) * 3 / 4 } else { limits.request_timeout };
-        let transaction = self.retry_on_new_ring(|| async {
-            match self.try_transaction(&keys, &transaction, Some(timestamps)).await {
-                // Leave this retry loop, so that the whole write restarts.
-                Err(AttemptError::TimestampRejected(latest)) => Ok(Err(latest)),
-                outcome => outcome.map(Ok),
-            }
-        });
-        match timeout(time_limit, transaction).await.unwrap_or(Err(RequestError::TimedOut(time_limit))) {
-            Ok(Ok(outcome)) => {
-                let outcome = Outcome::decode(outcome).map_err(decode_error)?;
-                if let Outcome::Refused(refusal) = outcome {
-                    return Err(RequestError::Invalid(refusal.to_string()).into());
-                }
-                let existed = matches!(outcome, Outcome::Replaced { existed: true, .. });
-                Ok(Written { timestamp: Hlc::default(), context: Context::default(), existed })
-            }
-            Ok(Err(latest)) => Err(AttemptError::TimestampRejected(latest)),
-            Err(RequestError::Unavailable { .. } | RequestError::Uncertain(_) | RequestError::TimedOut(_))
-                if is_sloppy =>
-            {
-                let (timestamp_mode, ignore_transactions) = (timestamps.local_mode(), true);
-                let written = self
-                    .coordinate_locally(installed, key, write, options, timestamp_mode, ignore_transactions)
-                    .await;
-                written.map_err(AttemptError::after_unknown_outcome)?.ok_or(AttemptError::Retry)
-            }
-            // Report `Unavailable` instead of `Uncertain`, because the client can safely retry an overwrite. `missing` is the free
-            // text in the error message.
-            Err(RequestError::Uncertain(missing)) => {
-                Err(RequestError::Unavailable { got: 0, need: 1, missing }.into())
-            }
-            Err(error) => Err(error.into()),
-        }
+        Ok(LocalWrite { written, future_timestamp })
     }
 
     /// Stores a write on fallbacks when no replica is reachable. The write is *blind*: this node has no copy of the key, so the
@@ -319,11 +334,18 @@ impl Coordinator {
         let grace_guard = self.parts.replica.grace_period_guard();
         let CoordinatedWrite { encoded, object, timestamp, .. } =
             self.parts.replica.coordinate_blind(key, write, timestamp_mode)?;
-        let (installed, key) = (installed.clone(), key.clone());
-        let no_local_copy = None;
-        Replication::start(self, installed, key, encoded, options, no_local_copy, grace_guard)
-            .wait_for_quorum()
-            .await?;
+        let (no_local_copy, timestamped_at) = (None, Instant::now());
+        let replication =
+            Replication::start(self, installed.clone(), key.clone(), encoded, options, no_local_copy, grace_guard);
+        replication.wait_for_quorum().await?;
+        if replication.is_claimed() {
+            self.wait_for_transactions(installed, key, options).await?;
+        }
+        if installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE {
+            // A later deletion finds no value on the replicas. Wait until even its backdated tombstone would replace this write. The
+            // extra millisecond covers the part of a timestamp that is finer than that.
+            sleep_until(timestamped_at + Duration::from_millis(BACKDATING_MS + 1)).await;
+        }
         Ok(Written { timestamp, context: object.context(), existed: false })
     }
 }

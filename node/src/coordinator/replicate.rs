@@ -67,6 +67,8 @@ struct State {
     refused: Vec<MemberIndex>,
     /// See [`Replication::future_timestamp`].
     future_timestamp: Hlc,
+    /// Whether another replica has reported that the key is claimed.
+    is_claimed: bool,
     /// Number of outstanding responses and background tasks.
     outstanding: usize,
     /// Wakes the client's task, if it is waiting.
@@ -76,7 +78,7 @@ struct State {
 /// The result of one message or background task.
 enum Event {
     /// The member has stored the object durably. It has granted read leases to `lease_holders`.
-    Stored { member: MemberIndex, lease_holders: Vec<NodeId>, future_timestamp: Hlc },
+    Stored { member: MemberIndex, lease_holders: Vec<NodeId>, future_timestamp: Hlc, is_claimed: bool },
     /// The member has revoked its read leases.
     LeasesRevoked(MemberIndex),
     /// The fallback has durably stored a hint for the target.
@@ -121,6 +123,7 @@ impl Replication {
             failures: Vec::new(),
             refused: Vec::new(),
             future_timestamp: Hlc::default(),
+            is_claimed: false,
             outstanding: 0,
             waker: None,
         };
@@ -234,6 +237,11 @@ impl Replication {
         self.state.lock().future_timestamp
     }
 
+    /// Whether a replica has reported that the key is [claimed](super::claimed).
+    pub(super) fn is_claimed(&self) -> bool {
+        self.state.lock().is_claimed
+    }
+
     /// Waits until the quorum is complete or can no longer be reached.
     async fn wait_for_outcome(&self) -> Result<(), RequestError> {
         poll_fn(|cx| {
@@ -255,7 +263,8 @@ impl Replication {
         let mut state = self.state.lock();
         state.outstanding -= 1;
         match event {
-            Event::Stored { member, lease_holders, future_timestamp } => {
+            Event::Stored { member, lease_holders, future_timestamp, is_claimed } => {
+                state.is_claimed |= is_claimed;
                 state.future_timestamp = state.future_timestamp.max(future_timestamp);
                 if fault_injection::is_enabled("quorum-counts-a-node-twice")
                     && let Some(&other) =
@@ -456,7 +465,7 @@ impl Replication {
 
     fn local_stored_event(&self, member: MemberIndex) -> Event {
         let lease_holders = self.coordinator.parts.replica.read_leases.holders(self.token.slot(), Instant::now());
-        Event::Stored { member, lease_holders, future_timestamp: Hlc::default() }
+        Event::Stored { member, lease_holders, future_timestamp: Hlc::default(), is_claimed: false }
     }
 
     /// Finds fallbacks for members that have not responded within the replica timeout.
@@ -579,8 +588,8 @@ impl Event {
     /// Converts a member's response to a `Store` request.
     fn from_store_response(member: MemberIndex, response: PeerResult) -> Self {
         match response {
-            Ok(reply::Result::Stored(Stored { lease_holders, future_timestamp })) => {
-                Self::Stored { member, lease_holders, future_timestamp: Hlc(future_timestamp) }
+            Ok(reply::Result::Stored(Stored { lease_holders, future_timestamp, is_claimed })) => {
+                Self::Stored { member, lease_holders, future_timestamp: Hlc(future_timestamp), is_claimed }
             }
             Ok(reply::Result::StaleEpoch(stale)) => Self::RingChanged { member, epoch: stale.epoch },
             Ok(reply::Result::Failure(failure)) => match failure.code() {

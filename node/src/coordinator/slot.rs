@@ -166,6 +166,11 @@ impl Coordinator {
         &self.parts.slots.statistics
     }
 
+    /// Waits until this node runs no transaction on a slot, and delays further ones until the result is dropped.
+    pub(super) async fn lock_slot(&self, slot: u16) -> impl Send + '_ {
+        self.slot(slot).lock.lock().await
+    }
+
     fn slot(&self, slot: u16) -> &Slot {
         &self.parts.slots.all[usize::from(slot)]
     }

@@ -20,9 +20,11 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// How far the tombstone of a missing key is backdated, in milliseconds. A write that no replica has stored yet gets a later timestamp.
+pub(super) const BACKDATING_MS: u64 = PROPOSAL_AGE_MAX_MS + SKEW_TOLERANCE_MS;
 /// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
 /// proposals, because with a final timestamp it may be superseded, and then cannot report whether the key existed.
-const DELETION_PROPOSALS_MAX: u8 = 8;
+const DELETION_PROPOSALS_MAX: u8 = 32;
 /// The value of `proposals_left` for a timestamp that was chosen elsewhere: by the forwarding node, or for the whole command.
 const NO_PROPOSALS: u8 = 0;
 

@@ -20,6 +20,7 @@ use annulus_redis::database::Database;
 use annulus_redis::store::{
     AwaitedKey, Consistency, KeyValue, Overview, RequestError, ScanPage, WaitPosition, Write, Written,
 };
+use annulus_redis::watchers::Watchers;
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome};
 use dynamo::ring::{Policy, RingView};
@@ -158,6 +159,10 @@ impl KeyValue for Dispatcher {
 
     fn broker(&self) -> Arc<Broker> {
         self.parts.broker.clone()
+    }
+
+    fn watchers(&self) -> Option<Arc<Watchers>> {
+        Some(self.parts.replica.watchers.clone())
     }
 
     fn tracks_all_changes(&self) -> bool {

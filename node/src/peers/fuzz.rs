@@ -116,6 +116,7 @@ fn random_reply(rng: &mut FuzzRng) -> Reply {
         0 => reply::Result::Stored(Stored {
             lease_holders: (0..rng.below(3)).map(|_| rng.any()).collect(),
             future_timestamp: rng.number(),
+            is_claimed: rng.below(2) == 0,
         }),
         1 => reply::Result::Found(Found {
             objects: (0..rng.below(3))

@@ -63,6 +63,7 @@ use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Reader, StorageError};
 use actors::Actors;
 use annulus_redis::store::ObjectBounds;
+use annulus_redis::watchers::Watchers;
 use bytes::Bytes;
 use dynamo::anti_entropy::leaf;
 use dynamo::hlc::{Clock, Hlc};
@@ -106,6 +107,8 @@ pub struct Replica {
     pub wait_queues: WaitQueueTable,
     /// Recently changed keys, for the invalidation of client-side caches.
     pub change_tracker: ChangeTracker,
+    /// The keys that this node's clients watch.
+    pub watchers: Arc<Watchers>,
     /// The read leases that this node holds or has granted. They allow reads without a quorum.
     pub read_leases: ReadLeases,
     /// The pauses of cross-slot transactions that backups request while they take snapshots.
@@ -259,6 +262,7 @@ impl Replica {
             last_reads: LastReads::new(limits.object_cache_bytes_max / 4),
             wait_queues: WaitQueueTable::default(),
             change_tracker: ChangeTracker::default(),
+            watchers: Arc::default(),
             read_leases: ReadLeases::default(),
             pauses: Pauses::default(),
             unreplicated: Unreplicated::default(),

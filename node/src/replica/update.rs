@@ -15,7 +15,7 @@ use annulus_redis::store::{Causality, Write};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Actor, Change, CodecError, Object, Outcome, Payload, Value, WriteContext};
-use dynamo::ring::DATA_LEVEL_MARKED_OVERWRITES;
+use dynamo::ring::{DATA_LEVEL_CLAIMS, DATA_LEVEL_MARKED_OVERWRITES};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
@@ -215,6 +215,17 @@ impl Replica {
         self.change_tracker.record(key);
         // The closure always stores a value, so `durable` is never `None`, and this error cannot occur.
         Ok((written, durable.ok_or(ReplicaError::RingChanged)?))
+    }
+
+    /// Whether a transaction has written or claimed a key, or may be about to. Always `false` below [`DATA_LEVEL_CLAIMS`].
+    #[must_use]
+    pub fn is_claimed(&self, token: Token, key: &[u8]) -> bool {
+        let is_stored = || {
+            let stored = self.stored(&storage_key(token, key)).ok().flatten();
+            stored.and_then(|stored| Object::decode(stored).ok()).is_some_and(|object| object.is_transactional())
+        };
+        // A batch moves from the record to the data, so check them in that order.
+        self.data_level() >= DATA_LEVEL_CLAIMS && (self.is_written_by_undecided(token, key) || is_stored())
     }
 
     /// Coordinates a write for a key that this node does not replicate. Nothing is read or stored locally, so the write becomes a

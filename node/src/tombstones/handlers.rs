@@ -128,7 +128,8 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
         (Ok(Some(proposed)), Some(entries)) => !has_replaced(&proposed, entries),
         _ => true,
     };
-    if may_resurrect || is_needed_by_intent(replica, object) {
+    let is_watched = object.context_to_prune.is_none() && replica.watchers.contains(&object.key);
+    if may_resurrect || is_watched || is_needed_by_intent(replica, object) {
         return Ok(false);
     }
     let local = replica.stored_hashed(&storage_key)?;

@@ -22,6 +22,7 @@ mod backlog;
 mod blocked;
 mod caching;
 mod checkpoint;
+mod claims;
 mod cluster;
 mod contention;
 mod converge;

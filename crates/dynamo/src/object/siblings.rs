@@ -239,7 +239,18 @@ impl Object {
         own.fold(None, |best, actor| if Some(actor) > best && is_trusted(actor) { Some(actor) } else { best })
     }
 
-    /// Returns whether a transaction has ever written this object.
+    /// Returns a copy that [is transactional](Self::is_transactional), with the same values and timestamps: it has an event of the
+    /// transaction actor `actor` without a value. Returns `None` if no change is needed.
+    #[must_use]
+    pub fn claimed(&self, actor: Actor, timestamp: Hlc) -> Option<Self> {
+        (!self.is_transactional() && self.counter_of(actor) == 0).then(|| {
+            let mut object = self.clone();
+            object.record_event(actor, timestamp);
+            object
+        })
+    }
+
+    /// Returns whether a transaction has ever written or [claimed](Self::claimed) this object.
     #[must_use]
     pub fn is_transactional(&self) -> bool {
         self.actors().any(Actor::is_transactional)

@@ -21,12 +21,11 @@ use crate::transaction::command::{block_on, execute_command, lookup_command};
 use crate::transaction::messages::{Command, KeyTimestamp, ObjectWrite, ProgramResult, Transfer, WatchedKey};
 use crate::transaction::program::{Commands, Program, RunOptions, Writes};
 use crate::transaction::snapshot_store::{ProgramEffects, SnapshotStore};
-use crate::transaction::watch::{content_hash, state_hash};
 use crate::users::acl_file;
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::Object;
+use dynamo::object::{Object, WriteContext};
 use prost::Message;
 use std::sync::Arc;
 use std::time::Instant;
@@ -52,6 +51,7 @@ impl ProgramRunner for Runner {
             Ok(Program::Transfer(transfer, options)) => self.run_transfer_step(&transfer, options, snapshot),
             Ok(Program::SweepPages(pages)) => return sweep::run(&pages, snapshot),
             Ok(Program::ExpireFields(key, options)) => self.expire_fields(&key, options, snapshot),
+            Ok(Program::Claim(key)) => claim(key, snapshot),
             Err(error) => Err(failure(format!("ERR the transaction cannot be read: {error}"))),
         };
         match outcome {
@@ -131,13 +131,20 @@ impl Runner {
     }
 }
 
+fn claim(key: Bytes, snapshot: &Snapshot) -> Run {
+    let object = snapshot.objects.get(&key).ok_or_else(|| ProgramOutcome::NeedsKeys(vec![key.clone()]))?;
+    let WriteContext { actor, timestamp, now_ms, level } = snapshot.write_context;
+    let claimed = object.claimed(actor, timestamp);
+    let watched = WatchedKey::of(key.clone(), claimed.as_ref().unwrap_or(&object), now_ms, level);
+    let result = ProgramResult { replies: vec![watched.encode_to_vec().into()], ..ProgramResult::default() };
+    Ok((result, claimed.map(|claimed| (key, claimed)).into_iter().collect()))
+}
+
 /// Ends the run unless all watched keys are in the snapshot and are unchanged.
 fn check_watched(watched: &[WatchedKey], snapshot: &Snapshot) -> Result<(), ProgramOutcome> {
     let objects = snapshot.read(watched.iter().map(|watched| &watched.key)).map_err(ProgramOutcome::NeedsKeys)?;
-    let is_unchanged = |(expected, current): (&WatchedKey, &Object)| {
-        let hash = if expected.is_content_hash { content_hash } else { state_hash };
-        hash(current, snapshot.write_context.now_ms) == expected.state
-    };
+    let now_ms = snapshot.write_context.now_ms;
+    let is_unchanged = |(watched, object): (&WatchedKey, &Object)| watched.is_unchanged(object, now_ms);
     if watched.iter().zip(&objects).all(is_unchanged) { Ok(()) } else { Err(watched_changed()) }
 }
 

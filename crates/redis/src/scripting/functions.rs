@@ -150,7 +150,7 @@ impl Libraries {
         let writes: Vec<ObjectWrite> = std::iter::once(index).chain(new).chain(old).chain(marker).collect();
         let keys = writes.iter().map(|write| write.key.clone()).collect();
         let watched =
-            vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.index_hash, is_content_hash: false }];
+            vec![WatchedKey { key: stored_key(INDEX_KEY), state: self.index_hash, ..WatchedKey::default() }];
         // A transaction that applies the writes only if the index is unchanged, like WATCH.
         let program = Program::Writes(Writes { watched, writes, sources: Vec::new() });
         let answer = store.transact(keys, program.encode(), Consistency::default()).await?;

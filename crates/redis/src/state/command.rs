@@ -7,7 +7,9 @@ use crate::database::Database;
 use crate::keyspace::Scope;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::transaction::messages::WatchedKey;
 use crate::users::user::User;
+use crate::watchers::Watcher;
 use bytes::Bytes;
 use dynamo::token::slot;
 use parking_lot::Mutex;
@@ -67,11 +69,18 @@ impl KeyFootprint {
     }
 }
 
-/// Maps each watched key and its database to a hash of the key's state. The hash is `None` until WATCH has read the key.
+/// Maps each watched key and its database to the key's state, which is `None` until WATCH has read the key.
 ///
 /// The map is shared with the WATCH commands in flight. UNWATCH replaces the map instead of clearing it, so that a WATCH that
 /// is still in flight cannot add its keys after the UNWATCH.
-pub(crate) type WatchedKeys = Arc<Mutex<BTreeMap<(Database, Bytes), Option<u64>>>>;
+pub(crate) type WatchedKeys = Arc<Mutex<BTreeMap<(Database, Bytes), Option<Watch>>>>;
+
+/// A key that `WATCH` has read.
+#[derive(Debug)]
+pub(crate) struct Watch {
+    pub(crate) state: WatchedKey,
+    pub(crate) _watcher: Option<Watcher>,
+}
 
 /// The queued commands and watched keys of a transaction.
 #[derive(Debug)]

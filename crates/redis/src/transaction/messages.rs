@@ -111,6 +111,9 @@ pub(crate) struct WatchedKey {
     /// 4 do not support this.
     #[prost(bool, tag = "3")]
     pub(crate) is_content_hash: bool,
+    /// Whether `state` is a hash of the key's version vector instead. Nodes below data level 6 do not support this.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_context_hash: bool,
 }
 
 /// A command of a program.

@@ -21,6 +21,9 @@ pub(crate) enum Program {
     SweepPages(Vec<Bytes>),
     /// Deletes a batch of expired fields from the hash with this stored key. The reply is the number of expired fields that remain.
     ExpireFields(Bytes, RunOptions),
+    /// [Claims](dynamo::object::Object::claimed) this stored key for `WATCH`, so that its plain writes become transactions. The reply
+    /// is the encoded [`WatchedKey`]. Requires [`DATA_LEVEL_CLAIMS`](dynamo::ring::DATA_LEVEL_CLAIMS).
+    Claim(Bytes),
 }
 
 /// A sequence of commands, such as those of an `EXEC`.
@@ -98,6 +101,8 @@ struct ProgramMessage {
     partial_listings: Vec<Listing>,
     #[prost(bool, tag = "15")]
     is_time_limited: bool,
+    #[prost(bytes = "bytes", optional, tag = "16")]
+    key_to_claim: Option<Bytes>,
 }
 
 impl Program {
@@ -114,6 +119,7 @@ impl Program {
             Self::Transfer(transfer, options) => ProgramMessage { transfer: Some(transfer), ..options.into() },
             Self::SweepPages(pages_to_sweep) => ProgramMessage { pages_to_sweep, ..empty() },
             Self::ExpireFields(expiring_hash, options) => ProgramMessage { expiring_hash, ..options.into() },
+            Self::Claim(key) => ProgramMessage { key_to_claim: Some(key), ..empty() },
         };
         message.encode_to_vec().into()
     }
@@ -136,7 +142,11 @@ impl Program {
             sources,
             partial_listings,
             is_time_limited,
+            key_to_claim,
         } = ProgramMessage::decode(encoded)?;
+        if let Some(key) = key_to_claim {
+            return Ok(Self::Claim(key));
+        }
         let listings = partial_listings.into_iter().chain(listings).collect();
         let options = RunOptions { protocol, multi_slot, seed, returns_events, listings };
         Ok(match transfer {
@@ -188,7 +198,7 @@ mod tests {
         let writes = vec![ObjectWrite { key: key.clone(), object: Bytes::new() }];
         let sources = vec![KeyTimestamp { key: key.clone(), timestamp: 0 }];
         let with_events = RunOptions { returns_events: true, ..RunOptions::default() };
-        let cases: [(Program, &[u8]); 5] = [
+        let cases: [(Program, &[u8]); 6] = [
             (
                 Program::Commands(commands),
                 b"\x08\x03\x12\x03\x0a\x01k\x1a\x03\x0a\x01k\x28\x01\x32\x01u\x3a\0\x41\x01\0\0\0\0\0\0\0\x72\x02\x20\x01\x78\x01",
@@ -199,6 +209,7 @@ mod tests {
             ),
             (Program::Transfer(Transfer::default(), with_events.clone()), b"\x5a\0\x60\x01"),
             (Program::SweepPages(vec![key.clone()]), b"\x4a\x01k"),
+            (Program::Claim(Bytes::new()), b"\x82\x01\0"),
             (Program::ExpireFields(key, with_events), b"\x52\x01k\x60\x01"),
         ];
         for (program, encoded) in cases {

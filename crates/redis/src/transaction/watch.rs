@@ -3,10 +3,38 @@
 //! An `Object` is everything that is stored for a key, including version metadata and tombstones. Its *visible* value is what a
 //! client reads at the time `now_ms`. A deleted or expired key has no visible value.
 
+use super::messages::WatchedKey;
+use bytes::Bytes;
 use dynamo::object::Object;
-use xxhash_rust::xxh3::Xxh3;
+use dynamo::ring::DATA_LEVEL_CLAIMS;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 const NO_TIMESTAMP: u64 = 0;
+
+impl WatchedKey {
+    /// Records the state of a key for `WATCH`, in a ring with this data level.
+    ///
+    /// A missing key is compared by its version vector, which changes with each write, but not when a flush passes over the key.
+    /// This relies on [`Watchers`](crate::watchers::Watchers) to keep the vector from being collected.
+    pub(crate) fn of(key: Bytes, object: &Object, now_ms: u64, level: u32) -> Self {
+        let is_context_hash = level >= DATA_LEVEL_CLAIMS && object.visible(now_ms).is_none();
+        let watched = Self { key, is_context_hash, ..Self::default() };
+        Self { state: watched.hash(object, now_ms), ..watched }
+    }
+
+    /// Whether `object`, the key's current object, is in the expected state.
+    pub(crate) fn is_unchanged(&self, object: &Object, now_ms: u64) -> bool {
+        self.hash(object, now_ms) == self.state
+    }
+
+    fn hash(&self, object: &Object, now_ms: u64) -> u64 {
+        match self {
+            Self { is_context_hash: true, .. } => xxh3_64(&object.context().encode()),
+            Self { is_content_hash: true, .. } => content_hash(object, now_ms),
+            _ => state_hash(object, now_ms),
+        }
+    }
+}
 
 /// Hashes the state of a key: its visible value and latest timestamp. Ignores the metadata of earlier deletions, because replicas
 /// garbage-collect that metadata at different times.
@@ -44,9 +72,29 @@ fn hash_with_timestamp(timestamp: u64, object: &Object, now_ms: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
     use dynamo::hlc::Hlc;
     use dynamo::object::{Actor, Payload, Value};
+
+    #[test]
+    fn claim_and_flush_change_a_watched_key_only_if_it_has_been_written() {
+        let (leader, replica) = (Actor { incarnation: 1 << 62, birth: 1 }, Actor { incarnation: 1, birth: 1 });
+        let watch = |object: &Object| WatchedKey::of(Bytes::new(), object, 0, DATA_LEVEL_CLAIMS);
+        let value = Value {
+            timestamp: Hlc::from_wall(2),
+            expires_at_ms: None,
+            payload: Payload::Bytes("x".into()),
+            is_overwrite: false,
+        };
+        let missing = Object::default().claimed(leader, Hlc::from_wall(1)).unwrap();
+        assert_eq!(Object::decode(missing.encode()), Ok(missing.clone()));
+        assert!(missing.is_transactional() && missing.claimed(leader, Hlc::from_wall(2)).is_none());
+        let flush = Hlc::from_wall(3);
+        assert!(watch(&missing).is_unchanged(&missing.clone().flushed(flush), 0));
+        assert!(!watch(&missing).is_unchanged(&missing.overwrite(replica, value.clone()).flushed(flush), 0));
+        let live = Object::default().overwrite(replica, value);
+        assert!(watch(&live).is_unchanged(&live.claimed(leader, flush).unwrap(), 0));
+        assert!(!watch(&live).is_unchanged(&live.clone().flushed(flush), 0));
+    }
 
     #[test]
     fn state_hash_ignores_superseded_tombstones() {

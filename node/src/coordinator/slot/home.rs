@@ -48,6 +48,8 @@ pub(super) struct Locks<'a> {
     age: Age,
     lock_timeout: Duration,
     deadline: Instant,
+    /// The number of other slots that earlier attempts have found a transaction of the batch to need.
+    expected_slots: usize,
     /// The presumed leader of each other slot that the attempt has needed so far.
     leaders: BTreeMap<u16, MemberIndex>,
     /// The nodes that have been sent a request, but not yet the outcome.
@@ -82,6 +84,7 @@ impl<'a> Locks<'a> {
             age: Age { since_ms, home },
             lock_timeout: LOCK_TIMEOUT * (1 << retries.min(LOCK_TIMEOUT_DOUBLINGS_MAX)),
             deadline: requests.iter().map(|request| request.deadline).min().unwrap_or_else(Instant::now),
+            expected_slots: requests.iter().map(|request| request.other_slots.len()).max().unwrap_or_default(),
             leaders: BTreeMap::new(),
             participants: BTreeSet::new(),
             read_bytes: 0,
@@ -93,9 +96,10 @@ impl<'a> Locks<'a> {
         self.age.home
     }
 
-    /// Returns the time at which the attempt is aborted, unless it has prepared all slots.
+    /// Returns the time at which the attempt is aborted, unless it has prepared all slots. A script discovers its slots again in
+    /// each attempt, so the time for those that earlier attempts have found counts from the start.
     pub(super) fn deadline(&self) -> Instant {
-        self.deadline + extra_timeout(self.len())
+        self.deadline + extra_timeout(self.len().max(self.expected_slots))
     }
 
     /// The number of slots that the attempt involves, not counting the home slot.
@@ -120,7 +124,7 @@ impl<'a> Locks<'a> {
         // This attempt may now wait for other locks, so younger batches that hold locks must not wait for the home slot's lock.
         self.coordinator.slot(self.age.home).lock.set_age(Some(self.age));
         // An attempt that locks so many slots is slow. Extend the timeouts of the transactions that are queued behind it.
-        if self.len() > OTHER_SLOTS_MAX {
+        if self.len().max(self.expected_slots) > OTHER_SLOTS_MAX {
             self.coordinator.extend_timeouts(self.age.home, self.deadline());
         }
         let (mut locked, mut bytes_left) =

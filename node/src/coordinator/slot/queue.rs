@@ -209,6 +209,8 @@ impl Coordinator {
                 }
                 Err(error) => error,
             };
+            // The time for the other slots also applies to the batch's retries.
+            batch.deadline = batch.deadline.max(other_locks.deadline());
             drop(other_locks);
             if let BallotError::InDoubt(condition) = error {
                 // This slot has an intent whose outcome is unknown. Release this slot's lock before asking the intent's home slot,

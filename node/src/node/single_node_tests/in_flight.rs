@@ -202,7 +202,8 @@ async fn write_does_not_stay_in_flight_while_a_newer_ring_is_missing() {
         Box::pin(async { response }) as BoxFuture<'static, _>
     };
     let node = with_responder(Arc::new(responder)).await;
-    let write = Write { payload: Payload::Tombstone, expires_at_ms: None, causality: Causality::Overwrite };
+    let payload = Payload::Bytes(Bytes::from_static(b"value"));
+    let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default()).await.unwrap();
     timeout(Duration::from_secs(30), node.parts.replica.grace_period().wait_for_in_flight()).await.unwrap();
 }

@@ -78,7 +78,7 @@ async fn start_with_leases() -> (TestNode, RequestLog) {
             match operation {
                 Operation::Store(_) if u128::from(HOLDER) == from => std::future::pending().await,
                 Operation::Store(_) => {
-                    reply::Result::Stored(Stored { lease_holders: vec![HOLDER], future_timestamp: 0 })
+                    reply::Result::Stored(Stored { lease_holders: vec![HOLDER], ..Stored::default() })
                 }
                 operation => {
                     in_sync_response(&operation).unwrap_or_else(|| reply::Result::Stored(Stored::default()))
@@ -260,7 +260,7 @@ async fn stored_reply_names_lease_holders_or_waits_until_there_are_none() {
     let (current_coordinator, old_coordinator) = (true, false);
     assert_eq!(
         store(current_coordinator, "new").await,
-        reply::Result::Stored(Stored { lease_holders: vec![HOLDER], future_timestamp: 0 })
+        reply::Result::Stored(Stored { lease_holders: vec![HOLDER], ..Stored::default() })
     );
     // A coordinator of version 0.4.0 ignores `lease_holders`, so before replying, the replica tells the holder to drop its lease.
     assert_eq!(store(old_coordinator, "newer").await, reply::Result::Stored(Stored::default()));

@@ -19,7 +19,6 @@ use crate::state::server::Server;
 use crate::store::{Consistency, ProgramOutcome, ProgramRunner, RequestError, Snapshot, placeholder_actor};
 use crate::transaction::messages::{self, Listing, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program};
-use crate::transaction::watch::state_hash;
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -284,9 +283,9 @@ async fn list_keys(server: &Server, listing: Listing, user: Option<&User>) -> Re
 
 /// Whether all watched keys are unchanged.
 pub(super) async fn are_unchanged(server: &Server, watched: &[WatchedKey]) -> Result<bool, CommandError> {
-    for WatchedKey { key, state, .. } in watched {
-        let object = read_majority(&*server.store, key).await?;
-        if state_hash(&object, server.store.now_ms()) != *state {
+    for watched in watched {
+        let object = read_majority(&*server.store, &watched.key).await?;
+        if !watched.is_unchanged(&object, server.store.now_ms()) {
             return Ok(false);
         }
     }

@@ -12,17 +12,19 @@ use super::program::{
 use super::run_without_blocking;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::config::CrossSlotTransactions;
-use crate::database::Database;
 use crate::keyspace::read_majority;
 use crate::protocol::error::{CommandError, ProgramFailure};
 use crate::protocol::reply::Reply;
-use crate::state::command::{Command, Transaction};
+use crate::state::command::{Command, Transaction, Watch};
 use crate::state::server::Server;
-use crate::store::{RequestError, SLOT_WRITTEN_BYTES_MAX};
-use crate::transaction::messages::WatchedKey;
-use crate::transaction::watch::state_hash;
+use crate::store::{Consistency, KeyValue, OPERATIONS_MAX, RequestError, SLOT_WRITTEN_BYTES_MAX};
+use crate::transaction::messages::{ProgramResult, WatchedKey};
+use crate::transaction::program::Program;
 use bytes::Bytes;
+use dynamo::ring::DATA_LEVEL_CLAIMS;
 use dynamo::token::slot;
+use futures::stream::{self, StreamExt};
+use prost::Message;
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -35,18 +37,41 @@ const BULK_COUNT: usize = 64;
 /// An `EXEC` whose arguments have more bytes than this is also a bulk `EXEC`.
 const BULK_BYTES: usize = 1 << 20;
 
-/// `WATCH key [key …]`: records a hash of the state of each key that is not watched yet. It reads from a majority, as a
-/// transaction does.
+/// `WATCH key [key …]`: records the state of each key that is not watched yet.
 pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, CommandError> {
-    let database = command.scope.database;
-    for key in &command.arguments[1..] {
-        let object = read_majority(&*server.store, &database.stored_key(key)).await?;
-        let state = state_hash(&object, server.store.now_ms());
-        if let Some(Transaction { watched, .. }) = command.transaction.as_deref() {
-            watched.lock().entry((database, key.clone())).or_default().get_or_insert(state);
-        }
+    let Some(Transaction { watched, .. }) = command.transaction.as_deref() else { return Ok(Reply::OK) };
+    let (store, database) = (&*server.store, command.scope.database);
+    let read = |key: Bytes| async move {
+        // Copy the key, so that it does not keep the read buffer allocated.
+        let stored_key = Bytes::copy_from_slice(&database.stored_key(&key));
+        let _watcher = store.watchers().map(|watchers| watchers.add(stored_key.clone()));
+        read_watched(store, stored_key).await.map(|state| (key, Watch { state, _watcher }))
+    };
+    let mut reads = stream::iter(command.arguments[1..].to_vec()).map(read).buffer_unordered(OPERATIONS_MAX);
+    while let Some((key, watch)) = reads.next().await.transpose()? {
+        watched.lock().entry((database, key)).or_default().get_or_insert(watch);
     }
     Ok(Reply::OK)
+}
+
+/// Reads the state of a key from a majority, as a transaction does. Claims the key if its plain writes would bypass the slot's leader,
+/// and so could overtake an `EXEC` that has already checked it.
+async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, CommandError> {
+    let (object, level) = (read_majority(store, &key).await?, store.level());
+    if level >= DATA_LEVEL_CLAIMS && !object.is_transactional() && !store.policy().read_only {
+        match store.transact(vec![key.clone()], Program::Claim(key.clone()).encode(), Consistency::default()).await
+        {
+            // Full disks still allow a transaction that only reads or deletes.
+            Err(RequestError::DiskFull(_)) => {}
+            reply => {
+                let state =
+                    ProgramResult::parse(reply?)?.replies.pop().and_then(|state| WatchedKey::decode(state).ok());
+                let state = state.ok_or(CommandError::Fixed("ERR the state of the watched key cannot be read"))?;
+                return Ok(WatchedKey { key, ..state });
+            }
+        }
+    }
+    Ok(WatchedKey::of(key, &object, store.now_ms(), level))
 }
 
 /// `EXEC`: executes the queued commands that need the store. The connection answers the other queued commands, such as `PING`,
@@ -54,12 +79,10 @@ pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, C
 pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply, CommandError> {
     let transaction = command.transaction.as_deref_mut();
     let Transaction { commands, watched } = transaction.ok_or(CommandError::Fixed("ERR EXEC without MULTI"))?;
-    let to_watched_key = |((database, key), state): (&(Database, Bytes), &Option<u64>)| {
-        state
-            .map(|state| WatchedKey { key: database.stored_key(key), state, is_content_hash: false })
-            .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))
-    };
-    let watched: Vec<WatchedKey> = watched.lock().iter().map(to_watched_key).collect::<Result<_, _>>()?;
+    let watched: Option<Vec<WatchedKey>> =
+        watched.lock().values().map(|watch| Some(watch.as_ref()?.state.clone())).collect();
+    let watched = watched
+        .ok_or(CommandError::Fixed("EXECABORT Transaction discarded because a watched key could not be read."))?;
     let has_ring = server.store.ring().is_some();
     let mode = server.cross_slot_transactions();
     // The keys include the watched keys. They are `None` if a command such as `KEYS` accesses keys that it does not name.
