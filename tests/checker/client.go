@@ -103,6 +103,12 @@ func (c *client) send(ctx context.Context, key string, op operation) (any, error
 		replies, err := c.transact(ctx, key, op.argument)
 		return transactionText(replies), err
 	}
+	switch op.command {
+	case produce:
+		return c.produce(ctx, key, op.argument)
+	case consume:
+		return c.consume(ctx, key)
+	}
 	return c.redis.Do(ctx, request(key, op)...).Result()
 }
 
@@ -111,6 +117,8 @@ func request(key string, op operation) []any {
 	switch op.command {
 	case set, rpush, incrBy:
 		return []any{op.command.String(), key, op.argument}
+	case countedDel:
+		return []any{"DEL", key}
 	case setNX:
 		return []any{"SET", key, op.argument, "NX"}
 	case unlock:
@@ -156,7 +164,7 @@ func outcomeOf(c command, message string) (outcome, error) {
 	case "UNCERTAIN", "IOERR":
 		return unknown, nil
 	case "CLUSTERDOWN":
-		if c.isPlainWrite() || c.isTransaction() {
+		if c.isPlainWrite() || c.isTransaction() || c == countedDel {
 			return unknown, nil
 		}
 		return refused, nil

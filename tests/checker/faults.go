@@ -20,6 +20,8 @@ const (
 	restart   fault = "restart"
 	partition fault = "partition"
 	scale     fault = "scale"
+	// none only lets the load run for a second.
+	none fault = "none"
 )
 
 // writeLifetime is the time after which a node no longer acknowledges a plain write. A long pause exceeds it.
@@ -44,6 +46,10 @@ func (e event) String() string {
 // inject causes a fault of a node and undoes it. It returns a description for the timeline.
 func inject(ctx context.Context, f fault, s system, node int, now func() time.Duration) (string, error) {
 	description := fmt.Sprintf("%s of node-%d", f, node)
+	if f == none {
+		sleep(ctx, time.Second)
+		return "no fault", nil
+	}
 	if f == pause {
 		return description, pauseProcess(ctx, s.pid(node), 0)
 	}

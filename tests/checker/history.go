@@ -25,11 +25,19 @@ const (
 	mset
 	mget
 	incrBy // only as a step of a transaction
+	// See pipeline.go.
+	countedDel // a DEL whose reply is checked
+	produce    // a pipeline that stores a job, and pushes it to a queue
+	consume    // reads a queue, and then its jobs
 	// Transactions on a group of keys in several slots: see transaction.go.
 	readLists   // reads every list of the group
 	appendLists // appends to some lists, and may read others
 	audit       // reads every counter of the group
 	transfer    // moves an amount from one counter to another
+	// The workload "watch" also uses a group of keys: see pipeline.go.
+	readLog    // a plain LRANGE of the log
+	overwrite  // a plain SET of the watched key
+	logWatched // reads the watched key, and appends to the log in a transaction
 	// unknownStart is a placeholder for the omitted operations at the start of a shortened history. After it, the key may have
 	// any value. No client sends it.
 	unknownStart
@@ -37,16 +45,17 @@ const (
 
 var commandNames = [...]string{
 	"GET", "SET", "DEL", "INCR", "SETNX", "UNLOCK", "RPUSH", "LRANGE", "MSET", "MGET", "INCRBY",
-	"READ", "APPEND", "AUDIT", "TRANSFER", "(any value)",
+	"DELCOUNT", "PRODUCE", "CONSUME",
+	"READ", "APPEND", "AUDIT", "TRANSFER", "READLOG", "OVERWRITE", "LOG", "(any value)",
 }
 
 func (c command) String() string { return commandNames[c] }
 
 func (c command) isRead() bool {
-	return slices.Contains([]command{get, lrange, mget, readLists, audit}, c)
+	return slices.Contains([]command{get, lrange, mget, readLists, audit, consume, readLog}, c)
 }
 
-func (c command) isTransaction() bool { return readLists <= c && c <= transfer }
+func (c command) isTransaction() bool { return readLists <= c && c <= logWatched }
 
 // isPlainWrite reports whether Annulus orders the command by timestamp rather than by consensus.
 func (c command) isPlainWrite() bool { return c == set || c == del || c == mset }

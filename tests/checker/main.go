@@ -50,8 +50,8 @@ func parseFlags(arguments []string) (options, error) {
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
 	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")
-	scenarioNames := flags.String("scenarios", "redis,weak,annulus,failover", "scenarios to run")
-	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair,append,bank", "workloads of the scenario annulus")
+	scenarioNames := flags.String("scenarios", "redis,weak,healthy,annulus,failover", "scenarios to run")
+	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair,append,bank,order,watch", "workloads of the scenario annulus")
 	faultNames := flags.String("faults", "pause,long-pause,kill,restart,partition,scale", "faults of the scenarios annulus and failover")
 	failovers := flags.Int("failovers", 1, "number of times that the scenario failover injects each kind of fault")
 	failoverNodes := flags.Int("failover-nodes", 3, "number of nodes in the scenario failover")
@@ -69,13 +69,18 @@ func parseFlags(arguments []string) (options, error) {
 	scenarios, scenarioError := choose(*scenarioNames, []scenario{
 		// A control: a single Redis server must pass, with no anomaly tolerated.
 		{
-			name: "redis", system: &redisServer{}, workloads: workloads, faults: []fault{pause, pause},
-			duration: 5 * time.Second, rate: 2000, checker: strict,
+			name: "redis", system: &redisServer{}, workloads: append(slices.Clip(workloads), tokenWorkload), faults: []fault{pause, pause},
+			duration: 8 * time.Second, rate: 2000, checker: strict,
 		},
 		// A control: with r = w = 1, the checker must find a violation in the first workload, "register".
 		{
 			name: "weak", system: &ring{program: *node, nodes: ringSize}, workloads: workloads[:1], faults: []fault{partition},
 			duration: 2 * time.Minute, rate: 200, checker: lenient, consistency: "1 1 STRICT", expectsViolation: true,
+		},
+		// Races are frequent at this rate, and DEL must count exactly.
+		{
+			name: "healthy", system: &ring{program: *node, nodes: ringSize}, faults: slices.Repeat([]fault{none}, 8),
+			workloads: append(slices.Clip(pipelineWorkloads), tokenWorkload), rate: 600, checker: strict,
 		},
 		// The actual test.
 		{

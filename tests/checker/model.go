@@ -27,8 +27,14 @@ func apply(value string, op operation) (string, bool) {
 		expectedReply = value
 	case set, mset:
 		next = op.argument
-	case del: // The reply is not checked, because the count that DEL returns is documented as approximate.
+	case del: // The reply is not checked, because the count may be wrong while a node fails.
 		next = absent
+	case countedDel:
+		if next, expectedReply = absent, "1"; value == absent {
+			expectedReply = "0"
+		}
+	case produce, consume:
+		return applyToQueue(value, op)
 	case incr:
 		number, _ := strconv.Atoi(value) // An absent key counts as 0.
 		next = strconv.Itoa(number + 1)
@@ -60,7 +66,9 @@ func applyToAnyValue(op operation) string {
 	switch {
 	case op.command.isPlainWrite(): // The argument of a DEL is absent.
 		return op.argument
-	case op.outcome == unknown:
+	case op.command == countedDel:
+		return absent
+	case op.outcome == unknown, op.command == consume:
 		return anyValue
 	case op.command.isRead(), op.command == incr, op.command == incrBy:
 		return op.reply

@@ -100,9 +100,11 @@ func (s scenario) injectFaults(ctx context.Context, l *load, r *report) error {
 	// After the initial faults, draw from the weighted list randomFaults, restricted to the kinds in this scenario.
 	repeatable := slices.DeleteFunc(slices.Clone(randomFaults), func(f fault) bool { return !slices.Contains(initial, f) })
 	for i := 0; i < len(initial) || l.now() < s.duration; i++ {
-		f := pick(repeatable)
+		var f fault
 		if i < len(initial) {
 			f = initial[i]
+		} else {
+			f = pick(repeatable)
 		}
 		if !sleep(ctx, randomDuration(0, time.Second)) || !l.awaitTick(ctx, faultDelayMax) {
 			return ctx.Err()

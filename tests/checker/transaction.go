@@ -135,6 +135,9 @@ func (c *client) transact(ctx context.Context, group, argument string) ([]any, e
 		arguments = append(arguments, slices.Concat(words[:1], words[2:], []any{"", ""})[:3]...)
 	}
 	switch form {
+	case formPlain:
+		reply, err := c.redis.Do(ctx, requests[0]...).Result()
+		return []any{reply}, err
 	case formScript:
 		return c.redis.Eval(ctx, stepsScript, keys, arguments...).Slice()
 	case formExec:

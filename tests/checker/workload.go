@@ -16,7 +16,7 @@ type workload struct {
 	commands []command
 }
 
-var workloads = []workload{
+var workloads = append([]workload{
 	{"register", []command{get, get, get, get, set, set, set, del}},
 	{"mixed", []command{get, get, get, get, set, set, incr, incr, incr, setNX, del}},
 	{"list", []command{lrange, rpush}},
@@ -25,7 +25,7 @@ var workloads = []workload{
 	// These two run transactions over several hash slots. audit reads all accounts, and transfer moves an amount between two.
 	{"append", []command{readLists, appendLists, appendLists}},
 	{"bank", []command{audit, transfer, transfer}},
-}
+}, pipelineWorkloads...)
 
 // historyLengths are the possible numbers of operations on one key. After that many, the key is retired, and the clients
 // move on to a new key. Short histories expose races on new keys, before a later write hides their result. Long histories
@@ -79,9 +79,11 @@ func (s *keySeries) start(node int) (*key, operation) {
 // newOperation returns an operation for a command. Commands that write no value ignore value.
 func newOperation(c command, value int) operation {
 	switch {
+	case c == readLog, c == overwrite, c == logWatched:
+		return operation{command: c, argument: drawWatchOperation(c, value)}
 	case c.isTransaction():
 		return operation{command: c, argument: drawTransaction(c, value)} // random steps, encoded as text
-	case slices.Contains([]command{set, setNX, rpush, mset}, c):
+	case slices.Contains([]command{set, setNX, rpush, mset, produce}, c):
 		return operation{command: c, argument: strconv.Itoa(value)}
 	}
 	return operation{command: c}
