@@ -26,6 +26,9 @@ const DATABASES: usize = Database::COUNT as usize;
 /// Interval between attempts to prune an oversized version vector, in milliseconds.
 pub const PRUNE_INTERVAL_MS: u64 = 10_000;
 
+/// Time after which a scan checks that a key refers to a new large collection, in milliseconds.
+const NEW_COLLECTION_CHECK_MS: u64 = 10_000;
+
 /// A due time in the past, for work that is due immediately.
 const DUE_NOW_MS: u64 = 0;
 
@@ -144,8 +147,8 @@ pub struct ObjectStats {
     dead_from_ms: Option<u64>,
     /// The object's position in the index, if it expires or has no value.
     position: Option<Position>,
-    /// When a scan is due for the object: its first hash field expires, a cross-slot transfer must be finished, or it lists unused
-    /// pages.
+    /// When a scan is due for the object: its first hash field expires, a cross-slot transfer must be finished, it lists unused
+    /// pages, or it starts a new collection.
     due_from_ms: Option<u64>,
     /// Number of obsolete version vector entries.
     obsolete_entries: usize,
@@ -194,12 +197,14 @@ impl ObjectStats {
         let collections = referenced_collections(object).filter(|_| live > 0).fold(0, |all, id| all ^ id);
         let page =
             (live > 0 && is_page(key)).then(|| PageKey::from_stored(&Bytes::copy_from_slice(key))).flatten();
+        let written = object.max_timestamp().unwrap_or_default();
         let due_from_ms = match page {
+            // If one transaction creates and deletes a collection, no stored key ever refers to its pages.
+            Some(page) if page.number == 0 => Some(written.millis().saturating_add(NEW_COLLECTION_CHECK_MS)),
             Some(page) => page.is_free_list().then_some(DUE_NOW_MS),
             None => object.first_field_expiry_ms().or_else(|| transfer_due_at_ms(key, object)),
         };
         let dead_from_ms = object.dead_from_ms();
-        let (obsolete_entries, written) = (object.obsolete_entries(), object.max_timestamp().unwrap_or_default());
         Self {
             live,
             live_other_dbs,
@@ -209,7 +214,7 @@ impl ObjectStats {
             dead_from_ms,
             position: dead_from_ms.map(|at_ms| Position::of(object, live > 0, at_ms)),
             due_from_ms,
-            obsolete_entries,
+            obsolete_entries: object.obsolete_entries(),
             written,
             collections,
         }

@@ -26,6 +26,7 @@ const HEADER_BYTES: usize = 10;
 const REBUILD_ITEMS_MAX: usize = 1024;
 const REBUILD_BYTES_MAX: usize = 2 << 20;
 const REBUILD_RETRY_DELAY: Duration = Duration::from_secs(1);
+const FULL_DISK_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// A part of the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,16 +196,8 @@ impl Replica {
     pub async fn rebuild_index(self: Arc<Self>) {
         // The first pass removes wrong entries, and the second adds the missing ones.
         for space in [Keyspace::Index, Keyspace::Data].into_iter().filter(|_| self.index.is_stale()) {
-            let mut range = Some(ScanRange::everything());
-            while let Some(rest) = &range {
-                match self.reindex_page(space, rest.clone()).await {
-                    Ok(next) => range = next,
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot rebuild the index of expiring keys; retrying");
-                        tokio::time::sleep(REBUILD_RETRY_DELAY).await;
-                    }
-                }
-                tokio::task::yield_now().await;
+            while !self.reindex_all(space).await {
+                tokio::time::sleep(FULL_DISK_RETRY_DELAY).await;
             }
         }
         if self.index.is_stale.swap(false, SeqCst) {
@@ -215,13 +208,40 @@ impl Replica {
         }
     }
 
-    /// Corrects the index for one page of entries or objects. Returns the rest of the range, if there is any.
-    async fn reindex_page(&self, space: Keyspace, range: ScanRange) -> Result<Option<ScanRange>, ReplicaError> {
+    /// Corrects the index for all entries or objects. Returns `false` if entries were left out because the disk was full.
+    async fn reindex_all(&self, space: Keyspace) -> bool {
+        let (mut range, mut is_complete) = (Some(ScanRange::everything()), true);
+        while let Some(rest) = &range {
+            // The reserve of a full disk is needed for deletions, so only garbage is indexed then.
+            let is_full = space == Keyspace::Data && !self.committer().has_disk_space();
+            is_complete &= !is_full;
+            match self.reindex_page(space, rest.clone(), if is_full { self.now_ms() } else { u64::MAX }).await {
+                Ok(next) => range = next,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot rebuild the index of expiring keys; retrying");
+                    tokio::time::sleep(REBUILD_RETRY_DELAY).await;
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        is_complete
+    }
+
+    /// Corrects the index for one page of entries or objects, without adding entries after `latest_ms`. Returns the rest of the range,
+    /// if there is any.
+    async fn reindex_page(
+        &self,
+        space: Keyspace,
+        range: ScanRange,
+        latest_ms: u64,
+    ) -> Result<Option<ScanRange>, ReplicaError> {
         let failed_commits = self.wait_for_rollbacks().await;
         let page = self.reader().scan(space, range.clone(), REBUILD_ITEMS_MAX, REBUILD_BYTES_MAX).await?;
         let to_check = |(key, value): &(Bytes, Bytes)| match space {
             Keyspace::Index => IndexEntry::decode(key).map(|entry| (entry.storage_key, Some(entry.position))),
-            _ => position_of(key, Some(value)).map(|_| (key.clone(), None)),
+            _ => position_of(key, Some(value))
+                .filter(|position| position.at_ms <= latest_ms)
+                .map(|_| (key.clone(), None)),
         };
         let to_check: Vec<(Bytes, Option<Position>)> = page.items.iter().filter_map(to_check).collect();
         self.prefetch_stored(to_check.iter().map(|(storage_key, _)| storage_key.clone())).await;

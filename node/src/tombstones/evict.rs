@@ -9,6 +9,7 @@
 use super::backpressure::Backpressure;
 use super::collector::Collector;
 use super::sample::{COLLECTIONS_MAX, Candidate, EVICTED_KEYS_MAX, Method, Sample};
+use super::shrink::Shrunk;
 use crate::config::Limits;
 use crate::replica::Replica;
 use crate::ring_state::InstalledRing;
@@ -209,8 +210,8 @@ impl Evictor {
         keys: Vec<(&'a Candidate, DeadObject)>,
     ) -> Vec<&'a Candidate> {
         let (mut evicted, objects): (Vec<&Candidate>, Vec<DeadObject>) = keys.into_iter().unzip();
-        let mut is_shrunk = self.collector.shrink(installed, &objects, |_| true).await.into_iter();
-        evicted.retain(|_| is_shrunk.next() == Some(true));
+        let mut shrunk = self.collector.shrink(installed, &objects, |_| true).await.into_iter();
+        evicted.retain(|_| shrunk.next() == Some(Shrunk::Confirmed));
         if store.broker().events.has_subscribers() {
             let events = evicted.iter().map(|candidate| KeyEvent::new(candidate.key().clone(), "evicted"));
             store.publish_keyspace_events(&events.collect::<Vec<_>>());

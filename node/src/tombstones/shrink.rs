@@ -17,6 +17,16 @@ use std::time::Duration;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Where an object was shrunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shrunk {
+    Nowhere,
+    /// The other replicas have refused, so the first replica's copy was probably stale, and the key may still exist.
+    OnlyOnFirstReplica,
+    /// On the first reachable replica, and on another if there is one.
+    Confirmed,
+}
+
 impl Collector {
     /// Shrinks the objects that have expired by the clocks of a majority of their replicas. Returns for each whether it was shrunk.
     pub(super) async fn shrink_expired(&self, installed: &InstalledRing, objects: &[DeadObject]) -> Vec<bool> {
@@ -31,10 +41,11 @@ impl Collector {
             majority_time_ms(list, |member| clocks.get(&member).copied()) >= Some(object.dead_from_ms)
                 || fault_injection::is_enabled("one-clock-decides-expiry")
         };
-        self.shrink(installed, objects, has_expired).await
+        let shrunk = self.shrink(installed, objects, has_expired).await;
+        shrunk.into_iter().map(|shrunk| shrunk != Shrunk::Nowhere).collect()
     }
 
-    /// Shrinks the selected objects, unless they have changed. Returns for each object whether it was shrunk.
+    /// Shrinks the selected objects, unless they have changed.
     ///
     /// The first reachable replica of each key decides, and the others follow. If two nodes evict the same key, only one of them
     /// therefore counts and reports it.
@@ -43,7 +54,7 @@ impl Collector {
         installed: &InstalledRing,
         objects: &[DeadObject],
         is_selected: impl Fn(&DeadObject) -> bool,
-    ) -> Vec<bool> {
+    ) -> Vec<Shrunk> {
         let up = self.reachable_members(installed);
         let reachable_replicas = |object: &DeadObject| {
             let mut replicas = installed.placement(installed.view.token(&object.key)).replicas();
@@ -54,10 +65,13 @@ impl Collector {
         let first = replicas.iter().enumerate().filter_map(|(at, replicas)| Some((*replicas.first()?, at)));
         let shrunk = self.request_shrinking(installed, objects, first.collect()).await;
         let others = shrunk.iter().flat_map(|&at| replicas[at][1..].iter().map(move |&member| (member, at)));
-        self.request_shrinking(installed, objects, others.collect()).await;
-        let mut is_shrunk = vec![false; objects.len()];
-        shrunk.into_iter().for_each(|at| is_shrunk[at] = true);
-        is_shrunk
+        let confirmed = self.request_shrinking(installed, objects, others.collect()).await;
+        let mut results = vec![Shrunk::Nowhere; objects.len()];
+        for at in shrunk {
+            results[at] = if replicas[at].len() > 1 { Shrunk::OnlyOnFirstReplica } else { Shrunk::Confirmed };
+        }
+        confirmed.into_iter().for_each(|at| results[at] = Shrunk::Confirmed);
+        results
     }
 
     /// Asks each member in `requests` to shrink the object at a position. Returns the positions of the requests that succeeded.

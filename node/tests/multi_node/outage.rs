@@ -151,3 +151,18 @@ async fn index_is_rebuilt_after_an_earlier_release_has_changed_the_objects() {
     assert_eq!(ring.engines[0].scan_stats(Keyspace::Data), scanned, "the index is rebuilt only once");
     ring.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn pages_of_a_collection_that_one_transaction_creates_and_deletes_are_collected() {
+    let mut ring = VirtualRing::with_size(3, 16);
+    ring.start().await;
+    // Let the scans that follow a start finish.
+    sleep(30 * SECOND).await;
+    let fields: Vec<(usize, String)> = (0..50).map(|field| (field, "v".repeat(VALUE_BYTES))).collect();
+    let mut transaction = redis::pipe();
+    transaction.atomic().hset_multiple("hash", &fields).del("hash");
+    transaction.exec_async(&mut ring.client(0).await).await.unwrap();
+    sleep(60 * SECOND).await;
+    assert_eq!(ring.max_object_count(), 0);
+    ring.stop().await;
+}
