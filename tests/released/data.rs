@@ -71,6 +71,12 @@ fn record() -> anyhow::Result<()> {
     ring.stop()?;
 
     let ring = Ring::start(&binary, &dir)?;
+    // A release may report that it is ready before its nodes have reconnected.
+    eventually(ring::WAIT_TIMEOUT, || {
+        let nodes: String = redis::from_redis_value(ring.client(0)?.execute_inline("CLUSTER NODES")?)?;
+        ensure!(!nodes.contains("disconnected"), "{nodes}");
+        Ok(())
+    })?;
     let pids = (0..usize::from(NODES)).map(|node| ring.pid_of(node)).collect::<anyhow::Result<Vec<_>>>()?;
     let supervisor = ring.supervisor()?;
     // Pause the ring's supervisor process, which would otherwise restart the nodes.
