@@ -94,7 +94,9 @@ impl FlushTimes {
     }
 
     fn is_flushed(&self, key: &[u8], object: &Object) -> bool {
-        object.max_timestamp().is_some_and(|newest| newest <= self.time_of(key))
+        // Both times are zero for the claim of a missing key in a database that has never been flushed.
+        let flush_time = self.time_of(key);
+        flush_time > Hlc::default() && object.max_timestamp().is_some_and(|newest| newest <= flush_time)
     }
 
     /// Returns whether any hash slot may still contain hidden keys.

@@ -128,7 +128,8 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
         (Ok(Some(proposed)), Some(entries)) => !has_replaced(&proposed, entries),
         _ => true,
     };
-    let is_watched = object.context_to_prune.is_none() && replica.watchers.contains(&object.key);
+    // Removal and pruning could both drop the claim that `WATCH` depends on.
+    let is_watched = replica.watchers.contains(&object.key);
     if may_resurrect || is_watched || is_needed_by_intent(replica, object) {
         return Ok(false);
     }

@@ -13,7 +13,7 @@ use crate::commands::multi_key;
 use crate::config::Limits;
 use crate::database::Database;
 use crate::keyspace::{ReadResult, Scope, Store};
-use crate::protocol::error::CommandError;
+use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
 use crate::protocol::reply::{Protocol, Reply};
 use crate::scripting::lua;
 use crate::store::{KeyValue, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes};
@@ -75,7 +75,7 @@ impl Runner {
         let deadline = is_time_limited.then(|| Instant::now() + lua::TIME_MAX);
         for Command { arguments, database } in &commands {
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
-                store.abort(lua::TIME_LIMIT_ERROR.to_owned());
+                store.abort(TIME_LIMIT_ERROR.to_owned());
                 break;
             }
             let database = Database::from_number(*database).unwrap_or_default();

@@ -8,6 +8,9 @@ use dynamo::object::Refusal;
 
 /// Maximum number of bytes of client input that an error quotes in one place, as in Redis.
 const QUOTED_BYTES_MAX: usize = 128;
+/// The error for a script that exceeds the time limit.
+pub(crate) const TIME_LIMIT_ERROR: &str =
+    "ERR the script was stopped: it ran for longer than a second; nothing was written";
 
 /// A failed command. The text is the whole error reply, its prefix included.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -90,6 +93,8 @@ pub(crate) enum CommandError {
 pub(crate) enum ProgramFailure {
     /// Nothing was written, because the program as a whole, or one of its keys, exceeds a limit.
     OverLimit,
+    /// Nothing was written, because the program has reached the time limit of a script.
+    TooSlow,
     /// Nothing was written, because the program did not get its locks or memory in time.
     Overloaded,
     /// Nothing was written, because some of the program's hash slots cannot be used.
@@ -102,6 +107,8 @@ impl CommandError {
     /// Classifies the error of a whole program.
     pub(crate) fn program_failure(&self) -> ProgramFailure {
         match self {
+            // The reason comes from the slot's leader, and older versions send only its text.
+            Self::Aborted(reason) if reason == TIME_LIMIT_ERROR => ProgramFailure::TooSlow,
             Self::Aborted(_) => ProgramFailure::OverLimit,
             Self::CrossSlot => ProgramFailure::Refused,
             Self::Request(error) => match error {

@@ -6,7 +6,7 @@
 
 use crate::memory::{MemoryStore, TestServer, exchange, open_connection, serve};
 use annulus_redis::config::{CrossSlotTransactions, Limits, RedisSettings};
-use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC};
+use dynamo::ring::{DATA_LEVEL_4, DATA_LEVEL_ATOMIC, DATA_LEVEL_CLAIMS};
 use dynamo::token::slot;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, cmd, pipe};
@@ -107,7 +107,7 @@ async fn below_the_atomic_level_a_conflict_in_the_second_watched_slot_returns_un
 
 #[tokio::test]
 async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() {
-    let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
+    let (server, mut connection) = start(DATA_LEVEL_CLAIMS, None).await;
     // Small requests with large writes, and further commands that make the `EXEC` large.
     let exec = |keys: &[&str], further_commands| {
         let mut exec = pipe();
@@ -133,6 +133,9 @@ async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() 
     assert_eq!(server.store.transactions.load(SeqCst), 1);
     connection.del::<_, ()>(&five_slots).await.unwrap();
     assert_eq!(exec(&five_slots, 64).query_async(&mut connection).await, Ok((vec![7_000_001; 5 + 64],)));
+    // Until the data level is raised, a small `EXEC` is split too.
+    let (_server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
+    assert_eq!(exec(&five_slots, 0).query_async(&mut connection).await, Ok((vec![7_000_001; 5],)));
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use annulus_redis::store::RequestError;
 use dynamo::token::slot;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
@@ -86,6 +86,19 @@ async fn merged_command_that_fails_does_not_affect_the_others() {
     let exec = "MULTI\r\nSETRANGE {large}KEY 7000000 x\r\nINCR {large}count\r\nEXEC\r\n";
     let reply = |count| format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:7000001\r\n:{count}\r\n");
     exchange(&mut client, for_keys(3, exec).as_bytes(), &String::from_iter((1..=3).map(reply))).await;
+}
+
+#[tokio::test]
+async fn merged_commands_execute_separately_after_a_slow_failure() {
+    let (server, mut client) = connect(Limits::default()).await;
+    *server.store.failure.lock().unwrap() = Some(RequestError::Overloaded("a hash slot is locked"));
+    client.write_all(for_keys(8, "RPUSH KEY x\r\n").as_bytes()).await.unwrap();
+    let mut replies = BufReader::new(client).lines();
+    for _ in 0..8 {
+        let reply = replies.next_line().await.unwrap().unwrap();
+        assert!(reply.contains("a hash slot is locked"), "{reply}");
+    }
+    assert_eq!(server.store.transactions.load(SeqCst), 1 + 8);
 }
 
 #[tokio::test]

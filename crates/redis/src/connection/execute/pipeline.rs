@@ -1,7 +1,7 @@
 //! Executes several commands of a pipeline as one program, which takes about as long as one command.
 //!
 //! The client has not asked for atomicity, so one command must not make the others fail. If the program fails without having
-//! written anything, its halves execute one after the other. An `EXEC` is never divided.
+//! written anything, it is divided, and its parts execute one after the other. An `EXEC` is never divided.
 
 use super::program::{Origin, fail_all, run_commands};
 use super::run_without_blocking;
@@ -31,18 +31,18 @@ pub(super) async fn run(server: &Server, commands: &mut [Command]) {
             commands.iter_mut().for_each(collect_replies);
             continue;
         };
-        let may_split = match error.program_failure() {
-            ProgramFailure::OverLimit => true,
-            ProgramFailure::Overloaded | ProgramFailure::Refused => Instant::now() < deadline,
-            ProgramFailure::Final => false,
+        let part_size = match error.program_failure() {
+            ProgramFailure::OverLimit => commands.len().div_ceil(2),
+            ProgramFailure::Refused if Instant::now() < deadline => commands.len().div_ceil(2),
+            // These failures take seconds, and halving would repeat them for each half that contains their cause.
+            ProgramFailure::TooSlow | ProgramFailure::Overloaded => 1,
+            ProgramFailure::Refused | ProgramFailure::Final => {
+                fail_all(commands, &error);
+                continue;
+            }
         };
-        if may_split {
-            flatten(commands).into_iter().for_each(|command| command.outcome = None);
-            let (first, second) = commands.split_at_mut(commands.len() / 2);
-            remaining.extend([second, first]);
-        } else {
-            fail_all(commands, &error);
-        }
+        flatten(commands).into_iter().for_each(|command| command.outcome = None);
+        remaining.extend(commands.chunks_mut(part_size).rev());
     }
 }
 

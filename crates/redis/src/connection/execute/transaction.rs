@@ -32,7 +32,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// timeout.
 const ATOMIC_KEYS_MAX: usize = 5000;
 /// An `EXEC` with more keys or commands than this is a *bulk* `EXEC`. If it exceeds a limit of transactions, a bulk `EXEC` falls
-/// back to executing slot by slot, whereas a smaller `EXEC` fails.
+/// back to executing slot by slot, whereas a smaller `EXEC` fails (at data level 6).
 const BULK_COUNT: usize = 64;
 /// An `EXEC` whose arguments have more bytes than this is also a bulk `EXEC`.
 const BULK_BYTES: usize = 1 << 20;
@@ -132,11 +132,15 @@ async fn try_atomically(
     }
     let watched = Vec::new();
     if key_count.max(commands.len()) <= BULK_COUNT && bytes <= BULK_BYTES {
-        return run_atomically(server, commands, watched).await;
+        return run_atomically(server, commands, watched).await.or_else(|error| match error.program_failure() {
+            // At these levels, the slot's leader may be an older version, which has lower limits.
+            ProgramFailure::OverLimit if server.store.level() < DATA_LEVEL_CLAIMS => Ok(false),
+            _ => Err(error),
+        });
     }
     run_commands(server, &mut Vec::from_iter(commands), watched, Origin::Bulk).await.or_else(|error| {
         match error.program_failure() {
-            ProgramFailure::OverLimit | ProgramFailure::Overloaded => Ok(false),
+            ProgramFailure::OverLimit | ProgramFailure::TooSlow | ProgramFailure::Overloaded => Ok(false),
             ProgramFailure::Refused | ProgramFailure::Final => Err(error),
         }
     })

@@ -395,7 +395,14 @@ impl CrossSlotExecutor {
         let program = Program::Writes(Writes { watched, writes, sources: oldest_keys(read_set, progress.now_ms) });
         let answer = self.store.transact(keys, program.encode(), progress.consistency).await;
         let ProgramResult { watched_changed, write_timestamps, .. } =
-            ProgramResult::parse(answer.map_err(|error| progress.classify_error(error))?)?;
+            ProgramResult::parse(answer.map_err(|error| progress.classify_error(error))?).map_err(|error| {
+                match error {
+                    CommandError::Aborted(reason) if !progress.slots.is_empty() => {
+                        progress.classify_error(RequestError::Invalid(reason)).into()
+                    }
+                    error => error,
+                }
+            })?;
         progress
             .timestamps
             .extend(write_timestamps.into_iter().map(|KeyTimestamp { key, timestamp }| (key, Hlc(timestamp))));

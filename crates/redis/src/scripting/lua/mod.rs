@@ -19,7 +19,7 @@ use crate::catalogue::subcommands;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::keyspace::Scope;
 use crate::protocol::REDIS_VERSION;
-use crate::protocol::error::CommandError;
+use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::transaction::command;
@@ -37,9 +37,6 @@ use std::time::{Duration, Instant};
 
 /// Maximum running time of a script.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(1);
-/// The error for a script that exceeds the time limit.
-pub(crate) const TIME_LIMIT_ERROR: &str =
-    "ERR the script was stopped: it ran for longer than a second; nothing was written";
 /// Maximum memory of an interpreter, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 /// Maximum size in bytes of the result of one built-in function, such as `string.rep`. The same limit applies to the total size of
