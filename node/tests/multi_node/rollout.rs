@@ -5,7 +5,8 @@ use annulus_node::config::Limits;
 use annulus_planner::{Action, Desired, Plan, Process, Processes, plan};
 use annulus_proto::v1::StatusRequest;
 use dynamo::token::HashKey;
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
 /// `NODES`, in the type that the planner uses.
@@ -52,8 +53,16 @@ async fn no_pod_is_restarted_while_two_idle_nodes_cannot_reach_each_other() {
         cluster.start(node, Limits { disk_reserve_bytes: 0, ..Limits::default() }).await;
     }
     wait_until("a pod may be restarted", TIMEOUT, async || restarts_a_pod(&plan_rollout(&cluster).await)).await;
-    // Send no requests for a while, so that the last heartbeats are too old to count as recent.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    // Wait until the last heartbeats and clock readings are too old to count as recent.
+    let (mut bytes, mut last_traffic) = (0, Instant::now());
+    wait_until("the nodes are idle", TIMEOUT, async || {
+        let current = cluster.wire_bytes.load(Relaxed);
+        if current != bytes {
+            (bytes, last_traffic) = (current, Instant::now());
+        }
+        last_traffic.elapsed() > Duration::from_secs(1)
+    })
+    .await;
     *cluster.partitioned_pair.lock().unwrap() = Some([0, 1]);
     let blocked = plan_rollout(&cluster).await;
     assert!(!restarts_a_pod(&blocked), "{blocked:?}");
