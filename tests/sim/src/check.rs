@@ -324,8 +324,11 @@ fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
         if dots.is_empty() && has_concurrent_write(op, ops.iter().copied()) {
             continue;
         }
-        if !dots.iter().any(|dot| present.contains(dot) || oracle.is_replaced(*dot, ops)) {
-            shared.report_violation("no-write-lost", format!("{} was acknowledged and is gone", describe(op)));
+        let has_lost = |dot| op.kind == Kind::Overwrite && oracle.is_collected_with_later_tombstone(&op.key, dot);
+        if !dots.iter().any(|dot| present.contains(dot) || oracle.is_replaced(*dot, ops) || has_lost(*dot)) {
+            let events: Vec<_> = oracle.events_of(&op.key).collect();
+            let message = format!("{} was acknowledged and is gone; the key's events: {events:?}", describe(op));
+            shared.report_violation("no-write-lost", message);
         }
         // Only an overwrite may be hidden by a later one.
         let is_hidden =

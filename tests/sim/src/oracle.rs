@@ -230,6 +230,24 @@ impl Oracle {
         })
     }
 
+    /// Whether the value of `dot` lost a race with a later tombstone, and was garbage-collected together with it.
+    #[must_use]
+    pub fn is_collected_with_later_tombstone(&self, key: &Bytes, dot: Dot) -> bool {
+        let Some(lost) = self.events.get(&(key.clone(), dot)) else { return false };
+        self.is_collected(key, dot)
+            && self.events_of(key).any(|(other, Event { value, .. })| {
+                value.payload == Payload::Tombstone
+                    && (value.timestamp, other) > (lost.value.timestamp, dot)
+                    && self.is_collected(key, other)
+            })
+    }
+
+    /// Returns all events of a key.
+    pub fn events_of(&self, key: &Bytes) -> impl Iterator<Item = (Dot, &Event)> {
+        let dots = self.by_key.get(key).into_iter().flatten();
+        dots.filter_map(|&dot| Some((dot, self.events.get(&(key.clone(), dot))?)))
+    }
+
     /// Returns an acknowledged write that has certainly seen the event `dot`, if any.
     #[must_use]
     pub fn acknowledged_replacement<'a>(&self, dot: Dot, ops_of_key: &[&'a Op]) -> Option<&'a Op> {
