@@ -20,6 +20,7 @@ run compare --only put,get --systems annulus,insecure,large --any-node --keys 20
 run transactions --seconds 3
 run pipelines
 run queues
+run databases
 run isolation --seconds 3 --timeouts 34000
 run moves
 run sessions --svg docs/sessions.svg

@@ -8,6 +8,7 @@
 mod cache;
 mod commands;
 mod compare;
+mod databases;
 mod isolation;
 mod keys;
 mod large;
@@ -52,6 +53,8 @@ enum Benchmark {
     Pipelines(pipelines::Arguments),
     /// Measure how a misbehaving client affects the throughput and errors of other clients, and the nodes' memory.
     Isolation(isolation::Arguments),
+    /// Compare DBSIZE and scans of a small database with and without many keys in another database.
+    Databases(databases::Arguments),
     /// Measure CPU and memory use in rings of several sizes, while idle and while keys are deleted.
     Sizes(sizes::Arguments),
     /// Scale a ring under load, and measure the bytes moved, the transfer rate and the clients' latency.
@@ -85,6 +88,7 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Expiry(arguments) => cache::run_expiry(&arguments),
         Benchmark::Eviction(arguments) => cache::run_eviction(&arguments),
         Benchmark::Isolation(arguments) => isolation::run(&arguments),
+        Benchmark::Databases(arguments) => databases::run(&arguments),
         Benchmark::Large(arguments) => large::run(&arguments),
         Benchmark::Transactions(arguments) => transactions::run(&arguments),
         Benchmark::Pipelines(arguments) => pipelines::run(&arguments),

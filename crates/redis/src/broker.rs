@@ -9,7 +9,9 @@
 //! report only its own subscribers and connections to that client.
 
 pub mod events;
+pub(crate) mod tenant;
 
+use crate::database::Database;
 use crate::glob;
 use bytes::Bytes;
 use events::{EventRegistry, EventSubscriptions, LocalSubscriptions, matches_command_events};
@@ -21,6 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
+use tenant::Tenant;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -41,6 +44,15 @@ pub struct Message {
     pub payload: Bytes,
     /// Whether the channel is a shard channel. Shard channels have separate subscribers, and match no patterns.
     pub sharded: bool,
+    /// The name of the publisher's tenant, or empty if it has none. Other tenants do not receive the message.
+    pub tenant: Bytes,
+}
+
+impl Message {
+    /// Creates a message that the server itself publishes.
+    pub(crate) fn from_server(channel: Bytes, payload: Bytes) -> Self {
+        Self { channel, payload, sharded: false, tenant: Bytes::new() }
+    }
 }
 
 /// Kind of a subscription.
@@ -80,6 +92,8 @@ pub struct Mailbox {
     bytes_max: usize,
     has_overflowed: AtomicBool,
     waker: AtomicWaker,
+    /// The tenant of the connection's user.
+    pub(crate) tenant: RwLock<Arc<Tenant>>,
 }
 
 impl Mailbox {
@@ -87,7 +101,7 @@ impl Mailbox {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (messages, bytes, has_overflowed) = (Mutex::default(), AtomicUsize::new(0), AtomicBool::new(false));
-        Self { messages, bytes, bytes_max, has_overflowed, waker: AtomicWaker::new() }
+        Self { messages, bytes, bytes_max, has_overflowed, waker: AtomicWaker::new(), tenant: RwLock::default() }
     }
 
     /// Registers a waker that is woken by the next message, or when the connection has to close.
@@ -163,6 +177,8 @@ type Listeners = HashMap<Bytes, Vec<Arc<Mailbox>>>;
 struct TrackingClient {
     /// Prefixes of the tracked keys. If empty, all keys are tracked.
     prefixes: Vec<Bytes>,
+    /// The databases that the client's user may not access.
+    hidden: Vec<Database>,
     /// The connection owns the mailbox, so this reference dies when the connection closes.
     mailbox: Weak<Mailbox>,
 }
@@ -237,13 +253,14 @@ impl Broker {
     pub fn deliver(&self, message: &Message) -> u64 {
         let (mut delivered, mut copied) = (0, None);
         let mut put = |mailboxes: &[Arc<Mailbox>], pattern: Option<&Bytes>| {
-            for mailbox in mailboxes {
+            for mailbox in mailboxes.iter().filter(|mailbox| mailbox.tenant.read().may_receive(message)) {
                 // Copy the message once. It is a slice of the publisher's read buffer, which would otherwise stay in memory until the
                 // slowest subscriber has read the message.
                 let message = copied.get_or_insert_with(|| Message {
                     channel: Bytes::copy_from_slice(&message.channel),
                     payload: Bytes::copy_from_slice(&message.payload),
                     sharded: message.sharded,
+                    tenant: Bytes::copy_from_slice(&message.tenant),
                 });
                 mailbox.put(Delivery { message: message.clone(), pattern: pattern.cloned() });
                 delivered += 1;
@@ -272,9 +289,9 @@ impl Broker {
     }
 
     /// Enables broadcast tracking: the mailbox gets a message for each changed key that has one of the prefixes, or for every
-    /// changed key if there are no prefixes.
-    pub fn enable_broadcast_tracking(&self, prefixes: &[Bytes], mailbox: &Arc<Mailbox>) {
-        let client = TrackingClient { prefixes: prefixes.to_vec(), mailbox: Arc::downgrade(mailbox) };
+    /// changed key if there are no prefixes. Keys of the `hidden` databases are omitted.
+    pub fn enable_broadcast_tracking(&self, prefixes: &[Bytes], hidden: Vec<Database>, mailbox: &Arc<Mailbox>) {
+        let client = TrackingClient { prefixes: prefixes.to_vec(), hidden, mailbox: Arc::downgrade(mailbox) };
         let mut tracking_clients = self.tracking_clients.write();
         tracking_clients
             .retain(|other| other.mailbox.strong_count() > 0 && !other.mailbox.ptr_eq(&client.mailbox));
@@ -295,15 +312,21 @@ impl Broker {
     }
 
     /// Sends an invalidation for a changed key to the clients with broadcast tracking. `None` invalidates all keys.
-    pub fn invalidate(&self, key: Option<&Bytes>) {
+    /// `database` is the key's database, if it is known.
+    pub fn invalidate(&self, key: Option<&Bytes>, database: Option<Database>) {
         let is_tracked = |prefixes: &[Bytes]| match key {
             Some(key) => prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix)),
             None => true,
         };
         for client in self.tracking_clients.read().iter().filter(|client| is_tracked(&client.prefixes)) {
             let Some(mailbox) = client.mailbox.upgrade() else { continue };
-            let payload = key.cloned().unwrap_or_default();
-            let message = Message { channel: Bytes::from_static(INVALIDATION_CHANNEL), payload, sharded: false };
+            let payload = match database {
+                Some(database) if client.hidden.contains(&database) => continue,
+                // The key may be in a hidden database, so invalidate all keys instead of naming it.
+                None if !client.hidden.is_empty() => Bytes::new(),
+                _ => key.cloned().unwrap_or_default(),
+            };
+            let message = Message::from_server(Bytes::from_static(INVALIDATION_CHANNEL), payload);
             mailbox.put(Delivery { message, pattern: None });
         }
     }
@@ -344,18 +367,20 @@ impl Broker {
     }
 
     /// Returns the channels or patterns that have subscribers on this node, each with its number of subscribers.
+    /// Unless `tenant` is empty, the subscribers of other tenants are omitted.
     #[must_use]
-    pub fn subscribers(&self, subscription: Subscription, names: &NameFilter) -> Vec<(Bytes, u64)> {
+    pub fn subscribers(&self, subscription: Subscription, names: &NameFilter, tenant: &[u8]) -> Vec<(Bytes, u64)> {
         let listeners = self.listeners(subscription).read();
-        let count = |mailboxes: &Vec<Arc<Mailbox>>| mailboxes.len() as u64;
+        let with_count = |(name, mailboxes): (&Bytes, &Vec<Arc<Mailbox>>)| {
+            let count = mailboxes.iter().filter(|mailbox| mailbox.tenant.read().shares_with(tenant)).count();
+            (count > 0).then(|| (name.clone(), count as u64))
+        };
         match names {
             NameFilter::Exact(names) => {
-                let subscribed = names.iter().filter_map(|name| Some((name.clone(), count(listeners.get(name)?))));
-                subscribed.collect()
+                names.iter().filter_map(|name| with_count(listeners.get_key_value(name)?)).collect()
             }
             NameFilter::Matching(pattern) => {
-                let matching = listeners.iter().filter(|(name, _)| glob::matches(pattern, name));
-                matching.map(|(name, mailboxes)| (name.clone(), count(mailboxes))).collect()
+                listeners.iter().filter(|(name, _)| glob::matches(pattern, name)).filter_map(with_count).collect()
             }
         }
     }
@@ -366,7 +391,7 @@ mod tests {
     use super::*;
 
     fn message(channel: &'static str, payload: &'static str) -> Message {
-        Message { channel: Bytes::from(channel), payload: Bytes::from(payload), sharded: false }
+        Message::from_server(Bytes::from(channel), Bytes::from(payload))
     }
 
     #[test]
@@ -383,9 +408,11 @@ mod tests {
         assert_eq!(mailbox.take().unwrap().pattern.unwrap(), "ne*");
         assert!(mailbox.take().is_none() && mailbox.bytes() == 0);
         broker.unsubscribe(Subscription::Channel, &Bytes::from("news"), &mailbox);
-        assert!(broker.subscribers(Subscription::Channel, &NameFilter::Matching(Bytes::from("*"))).is_empty());
+        assert!(
+            broker.subscribers(Subscription::Channel, &NameFilter::Matching(Bytes::from("*")), b"").is_empty()
+        );
         assert_eq!(
-            broker.subscribers(Subscription::Pattern, &NameFilter::Exact(vec![Bytes::from("ne*")])),
+            broker.subscribers(Subscription::Pattern, &NameFilter::Exact(vec![Bytes::from("ne*")]), b""),
             [(Bytes::from("ne*"), 1)]
         );
     }
@@ -395,7 +422,7 @@ mod tests {
         let (broker, mailbox) = (Broker::default(), Arc::new(Mailbox::new(1000)));
         broker.subscribe(Subscription::Channel, Bytes::from("a"), &mailbox);
         let buffer = Bytes::from(b"a message and what came with it".to_vec());
-        broker.deliver(&Message { channel: buffer.slice(..1), payload: buffer.slice(2..9), sharded: false });
+        broker.deliver(&Message::from_server(buffer.slice(..1), buffer.slice(2..9)));
         assert!(buffer.is_unique());
         assert_eq!(mailbox.take().unwrap().message, message("a", "message"));
     }

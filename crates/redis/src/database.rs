@@ -32,6 +32,11 @@ impl Database {
         (0..=Self::TRANSFERS.0).map(Self)
     }
 
+    /// Returns the databases that clients can select, in numeric order.
+    pub fn of_clients() -> impl Iterator<Item = Self> {
+        (0..Self::COUNT).map(Self)
+    }
+
     /// Returns the client database with this number, or `None` if the number is out of range.
     #[must_use]
     pub fn from_number(number: impl TryInto<u8>) -> Option<Self> {
@@ -96,10 +101,13 @@ impl Database {
     }
 }
 
-/// Whether a stored key belongs to a database other than 0. Also true for an escaped key of database 0: see `PREFIX`.
-#[must_use]
-pub fn is_in_other_database(stored: &[u8]) -> bool {
-    stored.starts_with(&PREFIX)
+/// The keys that a scan needs. The default selects all keys.
+#[derive(Clone, Debug, Default)]
+pub struct ScanFilter {
+    /// If set, only the keys of this database.
+    pub database: Option<Database>,
+    /// Unless empty, only the keys in these hash slots, which are in ascending order.
+    pub slots: Vec<u16>,
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, NameFilter, Subscription};
 use crate::collections::{PageKey, key_in_slot};
 use crate::config::Limits;
-use crate::database::Database;
+use crate::database::{Database, ScanFilter};
 use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -119,12 +119,13 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Returns the channels or patterns that have subscribers on any reachable node, each with its number of subscribers.
     ///
     /// `client` is the address of the client that asks. A cluster-aware client queries every node and adds up the results, so for
-    /// such a client, only this node's subscribers are counted.
+    /// such a client, only this node's subscribers are counted. Unless `tenant` is empty, those of other tenants are omitted.
     async fn subscribers(
         &self,
         subscription: Subscription,
         names: NameFilter,
         client: Option<IpAddr>,
+        tenant: Bytes,
     ) -> BTreeMap<Bytes, u64>;
 
     /// Returns the [`CLIENT LIST`](Broker::list_clients) of every other reachable node. Returns nothing if `client` is the address
@@ -154,14 +155,32 @@ pub trait KeyValue: Send + Sync + 'static {
     async fn scan(&self, partition: u32, after: Option<Bytes>, items_max: usize)
     -> Result<ScanPage, RequestError>;
 
-    /// Returns which hash slots may contain keys, so that a scan can skip the others, or `None` if that is unknown.
-    async fn occupied_slots(&self) -> Option<Vec<bool>> {
+    /// Like [`scan`](KeyValue::scan), but may omit the keys that the filter does not select.
+    async fn scan_filtered(
+        &self,
+        partition: u32,
+        after: Option<Bytes>,
+        items_max: usize,
+        _filter: &ScanFilter,
+    ) -> Result<ScanPage, RequestError> {
+        self.scan(partition, after, items_max).await
+    }
+
+    /// Returns which hash slots may contain keys of a database, or of any database for `None`, so that a scan can skip the others.
+    /// Returns `None` if that is unknown.
+    async fn occupied_slots(&self, _database: Option<Database>) -> Option<Vec<bool>> {
         None
     }
 
-    /// Returns the number of keys in database 0 across the cluster, as counted by the first responding replica of each partition.
-    /// Tombstones are excluded, and expired keys count until they are garbage-collected.
-    async fn key_count(&self) -> Result<u64, RequestError>;
+    /// Estimates whether a database has few keys among many others, so that even a short scan should skip slots.
+    fn is_sparse(&self, _database: Database) -> bool {
+        false
+    }
+
+    /// Returns the number of keys in a database across the cluster, as counted by the first responding replica of each partition.
+    /// Tombstones are excluded, and expired keys count until they are garbage-collected. Returns `None` if a node of version 0.6.0 or
+    /// earlier would have to count a database other than 0.
+    async fn key_count(&self, database: Database) -> Result<Option<u64>, RequestError>;
 
     /// Returns this node's current ring, or `None` until it has received one.
     fn ring(&self) -> Option<Arc<RingView>>;

@@ -7,10 +7,11 @@ use super::get::decode_error;
 use super::{Coordinator, RequestError, ScanPage};
 use crate::replica::{split_storage_key, storage_key};
 use crate::ring_state::InstalledRing;
-use crate::storage::{Keyspace, Page, ScanRange};
+use crate::storage::{Page, ScanRange};
 use crate::sync;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::PageRequest;
+use annulus_redis::database::ScanFilter;
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;
@@ -32,8 +33,9 @@ impl Coordinator {
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
+        filter: &ScanFilter,
     ) -> Result<ScanPage, RequestError> {
-        let mut page = self.with_timeout(self.scan_partition(partition, after, items_max)).await?;
+        let mut page = self.with_timeout(self.scan_partition(partition, after, items_max, filter)).await?;
         for (key, object) in &mut page.items {
             *object = self.parts.replica.without_flushed(key, std::mem::take(object));
         }
@@ -47,6 +49,7 @@ impl Coordinator {
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
+        filter: &ScanFilter,
     ) -> Result<ScanPage, RequestError> {
         // `installed` is the ring that this node currently uses. `installed.me` is this node's index among the members.
         let installed = self.installed()?;
@@ -58,8 +61,9 @@ impl Coordinator {
         let replicas = &placement.preference;
         let (read_quorum, _write_quorum) = installed.view.ring().quorums.for_list(replicas.len());
         let needed = read_quorum.max(1);
-        let read =
-            |member: MemberIndex| self.scan_replica(&installed, member, partition, after.clone(), items_max);
+        let read = |member: MemberIndex| {
+            self.scan_replica(&installed, member, partition, after.clone(), items_max, filter)
+        };
         let mut unqueried = self.query_order(&installed, replicas).into_iter();
         let mut reads: FuturesUnordered<_> = unqueried.by_ref().take(needed).map(read).collect();
         let (mut pages, mut failures) = (Vec::new(), Vec::new());
@@ -103,6 +107,7 @@ impl Coordinator {
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
+        filter: &ScanFilter,
     ) -> Result<Page, String> {
         let partition_count = installed.view.count();
         let (first, last) =
@@ -114,7 +119,8 @@ impl Coordinator {
                 stored.map_err(|error| error.to_string())?;
             }
             let range = ScanRange { after, ..ScanRange::tokens(first.0, last.0) };
-            let page = self.parts.replica.reader().scan(Keyspace::Data, range, items_max, PAGE_BYTES_MAX).await;
+            let page =
+                sync::read_page(&self.parts.replica, range, filter.clone(), items_max, PAGE_BYTES_MAX).await;
             return page.map_err(|error| error.to_string());
         }
         let request = PageRequest {
@@ -127,6 +133,8 @@ impl Coordinator {
             bytes_max: u32::try_from(PAGE_BYTES_MAX).unwrap_or(u32::MAX),
             // `fetch_page` fills in the peer's incarnation, the ID of its data directory.
             incarnation: Bytes::new(),
+            database: filter.database.map(|database| database.number().into()),
+            slots: filter.slots.iter().copied().map(u32::from).collect(),
         };
         let page = sync::fetch_page(&self.parts.peers, member, request).await;
         let mut page = page.map_err(|error| error.to_string())?;

@@ -16,7 +16,7 @@ use crate::services::{
 use annulus_proto::v1::NodeStatistics;
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
-use annulus_redis::database::Database;
+use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::store::{
     AwaitedKey, Consistency, KeyValue, Overview, RequestError, ScanPage, WaitPosition, Write, Written,
 };
@@ -149,8 +149,9 @@ impl KeyValue for Dispatcher {
         subscription: Subscription,
         names: NameFilter,
         client: Option<IpAddr>,
+        tenant: Bytes,
     ) -> BTreeMap<Bytes, u64> {
-        self.pubsub.count_subscribers(subscription, names, client).await
+        self.pubsub.count_subscribers(subscription, names, client, tenant).await
     }
 
     async fn clients_of_other_nodes(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
@@ -175,15 +176,29 @@ impl KeyValue for Dispatcher {
         after: Option<Bytes>,
         items_max: usize,
     ) -> Result<ScanPage, RequestError> {
-        self.coordinator.scan(partition, after, items_max).await
+        self.coordinator.scan(partition, after, items_max, &ScanFilter::default()).await
     }
 
-    async fn occupied_slots(&self) -> Option<Vec<bool>> {
-        self.coordinator.find_occupied_slots().await
+    async fn scan_filtered(
+        &self,
+        partition: u32,
+        after: Option<Bytes>,
+        items_max: usize,
+        filter: &ScanFilter,
+    ) -> Result<ScanPage, RequestError> {
+        self.coordinator.scan(partition, after, items_max, filter).await
     }
 
-    async fn key_count(&self) -> Result<u64, RequestError> {
-        self.coordinator.with_timeout(self.key_counter.count_keys()).await
+    async fn occupied_slots(&self, database: Option<Database>) -> Option<Vec<bool>> {
+        self.coordinator.find_occupied_slots(database).await
+    }
+
+    fn is_sparse(&self, database: Database) -> bool {
+        self.parts.replica.counters().is_sparse(database)
+    }
+
+    async fn key_count(&self, database: Database) -> Result<Option<u64>, RequestError> {
+        self.coordinator.with_timeout(self.key_counter.count_keys(database)).await
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

@@ -98,7 +98,7 @@ impl Dispatcher {
             Some(Operation::Listeners(listeners)) => {
                 self.keyspace_events.handle_listeners(listeners).map_err(invalid_request)
             }
-            Some(Operation::OccupiedSlots(_)) => Ok(reply::Result::OccupiedSlots(replica.occupied_slots())),
+            Some(Operation::OccupiedSlots(query)) => Ok(coordinator.handle_occupied_slots(query)),
             Some(Operation::GetStatistics(query)) => Ok(Box::pin(self.statistics.handle_request(&query)).await),
             // The first of the two steps of `FLUSHDB` and `FLUSHALL`: transactions must wait for the flush.
             Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),

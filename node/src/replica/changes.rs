@@ -73,7 +73,7 @@ impl ChangeTracker {
         if !self.has_subscribers.load(Ordering::SeqCst) || !Database::of_key(stored_key).is_client_database() {
             return;
         }
-        let (_, key) = Database::decode_key(&Bytes::copy_from_slice(stored_key));
+        let key = Bytes::copy_from_slice(stored_key);
         let mut changed = self.changed.lock();
         let [current, _] = &mut *changed;
         if current.bytes > BYTES_MAX {
@@ -124,7 +124,7 @@ mod tests {
         let reported = |report: (Vec<Uuid>, ChangedKeys)| {
             report.1.keys.into_iter().collect::<std::collections::BTreeSet<_>>()
         };
-        assert!(reported(changes.rotate(2000)).into_iter().eq(["a", "b"]));
+        assert!(reported(changes.rotate(2000)).into_iter().eq([Bytes::from("a"), key_in_database_3]));
         assert!(reported(changes.rotate(2500)).into_iter().eq(["c"]));
         assert_eq!(changes.rotate(1000 + SUBSCRIPTION_TTL_MS), (Vec::new(), ChangedKeys::default()));
         changes.record(b"d");

@@ -15,6 +15,7 @@
 use super::flushed::FlushTimes;
 use super::{Counters, Leaves, Replica, ReplicaError, counters_codec, index, ledger, recount};
 use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, ScanRange, SummaryLog, Work};
+use annulus_redis::database::Database;
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;
@@ -24,7 +25,7 @@ use std::time::Duration;
 const HEADER_KEY: &[u8] = b"sums";
 const CHECKPOINT_KEY: &[u8] = b"sums-checkpoint";
 const VERSION: u8 = 5;
-/// The version of the header that version 0.6.0 writes. Its checkpoint and log have the current format.
+/// The version of the header that version 0.6.0 writes. Its log can be replayed, and [`counters_codec`] knows its checkpoint.
 const VERSION_WITHOUT_INDEX: u8 = 4;
 /// Number of records at which the log is folded. It bounds the replay at startup.
 const RECORDS_MAX: u64 = 8192;
@@ -86,7 +87,7 @@ fn mark_index_if_stale(engine: &dyn Engine) -> Result<(), EngineError> {
     if changes.is_empty() { Ok(()) } else { engine.commit(&changes) }
 }
 
-/// Creates a checkpoint for a store that is new, was last opened by version 0.5.0 or earlier, or has a corrupt checkpoint.
+/// Creates a checkpoint for a store that is new, was last opened by version 0.5.0 or earlier, or has no usable checkpoint.
 fn first_checkpoint(
     engine: &dyn Engine,
     log: &SummaryLog,
@@ -96,8 +97,7 @@ fn first_checkpoint(
     let header = engine.get(Keyspace::Meta, HEADER_KEY)?;
     let legacy_counters = header.clone().and_then(counters_codec::decode);
     let (has_legacy_counters, folded) = (legacy_counters.is_some(), record_keys_from(engine, 0)?);
-    let (counters, leaves) =
-        legacy_counters.map_or_else(|| recount::count_all(engine, flushed.time_of_db0()), Ok)?;
+    let (counters, leaves) = legacy_counters.map_or_else(|| recount::count_all(engine, &flushed.times()), Ok)?;
     // Version 0.5.0 and earlier save their counters only if all keys that `FLUSHDB` deleted have been removed from the disk.
     let cleared_until = if has_legacy_counters { flushed.times() } else { Vec::new() };
     let first_record = folded.last().and_then(|key| SummaryLog::number(key)).unwrap_or(0) + 1;
@@ -220,7 +220,7 @@ impl Checkpoint {
         })?;
         if loaded.is_none() {
             tracing::warn!(
-                "cannot read the checkpoint of the counters; all objects are counted at the next start"
+                "the checkpoint of the counters is corrupt or outdated; all objects are counted at startup"
             );
         }
         Ok(loaded)
@@ -234,11 +234,12 @@ impl Checkpoint {
     }
 
     /// Schedules a scan of the hash slots that may still contain *hidden* keys: keys that `FLUSHDB` deleted, but that are still on
-    /// disk. If there is no such slot, records that all counted keys of database 0 were written after its last `FLUSHDB`.
+    /// disk. For each database without such keys, records that all its keys were written after its last `FLUSHDB`.
     fn schedule_hidden_key_scans(&self, flushed: &FlushTimes, now: Hlc) {
         flushed.mark_slots_with_hidden_keys(&self.counters, &self.cleared_until);
-        if !flushed.has_marked_slots() {
-            self.counters.assume_all_since_flush(flushed.time_of_db0(), now);
+        for (database, time) in Database::of_clients().zip(flushed.times()) {
+            let cleared_until = self.cleared_until.get(usize::from(database.number())).copied().unwrap_or(0);
+            self.counters.database(database).resume(Hlc(time), time <= cleared_until, now);
         }
     }
 

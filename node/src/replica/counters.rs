@@ -6,19 +6,17 @@
 //! if it has a value, even an expired one. Timestamps are those of a hybrid logical clock, [`Hlc`]. A *flush* is a `FLUSHDB`: it
 //! hides the keys that were written up to its timestamp, and garbage collection removes them later.
 
+use super::database_counters::{DatabaseCounters, decode_count};
 use super::index::Position;
 use annulus_redis::collections::{PageKey, is_page, referenced_collections};
-use annulus_redis::database::{self, Database};
+use annulus_redis::database::Database;
 use annulus_redis::transfer_due_at_ms;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::token::{PartitionCount, SLOTS, Token, slots};
 use std::ops::Range;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering, Ordering::SeqCst};
-
-/// `Counters::decode` accepts only counts below this limit, so that the sum over all slots cannot overflow.
-const COUNT_LIMIT: i64 = 1 << 48;
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 /// Number of databases that clients can select.
 const DATABASES: usize = Database::COUNT as usize;
@@ -37,8 +35,8 @@ const DUE_NOW_MS: u64 = 0;
 struct SlotCounters {
     /// Number of live keys.
     live: AtomicI64,
-    /// Number of live keys in databases other than 0.
-    live_other_dbs: AtomicI64,
+    /// Number of live keys in the internal databases.
+    live_internal: AtomicI64,
     /// Number of keys, including tombstones.
     items: AtomicI64,
     /// Total size of the keys and encoded objects.
@@ -49,75 +47,16 @@ struct SlotCounters {
     /// field expires, pages become unused, a version vector should be pruned, or an interrupted *transfer* must be finished. A
     /// transfer is a command such as `RENAME` that moves a value to another slot in several steps.
     due_ms: AtomicU64,
-    since_flush: SinceFlush,
-}
-
-/// Counts the keys written since the last `FLUSHDB`. Database 0 has one such counter per hash slot, and each other database has
-/// one in total.
-#[derive(Debug, Default)]
-struct SinceFlush {
-    /// The flush's sequence number in the high bits, and the number of keys in the low `KEY_COUNT_BITS`. The whole word is zero if
-    /// the number of keys is unknown. Each flush changes the sequence number, so a compare-and-swap that races with a flush retries.
-    packed: AtomicU64,
-    /// The highest timestamp of any write since the node started.
-    newest: AtomicU64,
-}
-
-/// Number of low bits of `SinceFlush::packed` that hold the number of keys.
-const KEY_COUNT_BITS: u32 = 48;
-
-impl SinceFlush {
-    /// Returns the number of keys written since the last flush, or `None` if it is unknown.
-    fn keys(&self) -> Option<u64> {
-        let packed = self.packed.load(SeqCst);
-        (packed > 0).then_some(packed & ((1 << KEY_COUNT_BITS) - 1))
-    }
-
-    /// Restarts the count for the flush with this sequence number. The count becomes unknown if a key newer than the flush has
-    /// already been written.
-    fn restart(&self, flush_number: u64, flushed_at: Hlc) {
-        // The order matters: either the load below sees a concurrent write, or that write sees the new sequence number.
-        self.packed.store(flush_number << KEY_COUNT_BITS, SeqCst);
-        if self.newest.load(SeqCst) > flushed_at.0 {
-            self.packed.store(0, SeqCst);
-        }
-    }
-
-    /// Updates the count of `database` for an object that changes from `before` to `after`.
-    fn replace(&self, database: u8, flush_time: &AtomicU64, before: ObjectStats, after: ObjectStats) {
-        // Update `newest` first. Then either a concurrent flush sees this write, or the closure below sees that flush.
-        self.newest.fetch_max(after.written.0, SeqCst);
-        let _ = self.packed.fetch_update(SeqCst, SeqCst, |packed| {
-            let flushed_at = Hlc(flush_time.load(SeqCst));
-            let contribution = |stats: ObjectStats| {
-                u64::from(stats.live > 0 && stats.database == database && stats.written > flushed_at)
-            };
-            let (before, after) = (contribution(before), contribution(after));
-            (packed > 0 && before != after).then(|| {
-                let updated = packed + after - before;
-                // An underflow changes the high bits, and makes the count unknown. It happens when a key is removed that was never
-                // counted: the key predates the flush, but a wrong clock gave it a later timestamp.
-                if updated >> KEY_COUNT_BITS == packed >> KEY_COUNT_BITS { updated } else { 0 }
-            })
-        });
-    }
 }
 
 /// The counters of all objects on this node.
 #[derive(Debug)]
 pub struct Counters {
     slots: Vec<SlotCounters>,
-    /// Number of live keys in each database. The entry for database 0 is unused, because its count is derived from the total.
-    databases: [AtomicI64; DATABASES],
+    databases: [DatabaseCounters; DATABASES],
     /// Objects with more [obsolete version vector entries](Object::obsolete_entries) than this are scheduled for pruning. An entry is
     /// obsolete once all its values have been replaced.
     obsolete_entries_max: AtomicUsize,
-    /// The keys written to each database since its last flush. The entry for database 0 is unused: see `SlotCounters::since_flush`.
-    databases_since_flush: [SinceFlush; DATABASES],
-    /// The timestamp of each database's last flush.
-    flush_times: [AtomicU64; DATABASES],
-    /// Number of flushes since the node started.
-    flushes: AtomicU64,
 }
 
 /// The sum of the counters of several hash slots.
@@ -125,22 +64,21 @@ pub struct Counters {
 pub struct Totals {
     /// Number of live keys. Expired keys count until they are garbage-collected.
     pub live: u64,
-    /// Number of live keys in databases other than 0.
-    pub live_other_dbs: u64,
     /// Number of keys, including tombstones.
     pub items: u64,
     /// Total size of the keys and encoded objects.
     pub bytes: u64,
 }
 
-/// The contribution of one stored object to the counters of its hash slot. `live`, `live_other_dbs` and `items` are 0 or 1. The
+/// The contribution of one stored object to the counters of its hash slot. `live` and `items` are 0 or 1. The
 /// default value stands for a missing object.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ObjectStats {
     live: i64,
-    live_other_dbs: i64,
     /// Number of the database.
     database: u8,
+    /// For a page, the number of its collection's database. Otherwise zero.
+    page_database: u8,
     items: i64,
     bytes: i64,
     /// When the object expires, or zero for a tombstone. `None` if it never expires, or there is no object.
@@ -163,8 +101,8 @@ pub struct ObjectStats {
 #[derive(Clone, Copy, Debug)]
 pub struct Delta {
     pub(super) live: i64,
-    pub(super) live_other_dbs: i64,
     pub(super) database: u8,
+    pub(super) page_database: u8,
     pub(super) items: i64,
     pub(super) bytes: i64,
     pub(super) dead: i64,
@@ -192,13 +130,11 @@ impl ObjectStats {
     pub fn of(key: &[u8], object: &Object, encoded_bytes: usize) -> Self {
         let live = i64::from(object.visible_ignoring_expiry().is_some());
         let bytes = i64::try_from(key.len() + encoded_bytes).unwrap_or(i64::MAX);
-        let live_other_dbs = if database::is_in_other_database(key) { live } else { 0 };
         let database = Database::of_key(key).number();
         let collections = referenced_collections(object).filter(|_| live > 0).fold(0, |all, id| all ^ id);
-        let page =
-            (live > 0 && is_page(key)).then(|| PageKey::from_stored(&Bytes::copy_from_slice(key))).flatten();
+        let page = is_page(key).then(|| PageKey::from_stored(&Bytes::copy_from_slice(key))).flatten();
         let written = object.max_timestamp().unwrap_or_default();
-        let due_from_ms = match page {
+        let due_from_ms = match page.filter(|_| live > 0) {
             // If one transaction creates and deletes a collection, no stored key ever refers to its pages.
             Some(page) if page.number == 0 => Some(written.millis().saturating_add(NEW_COLLECTION_CHECK_MS)),
             Some(page) => page.is_free_list().then_some(DUE_NOW_MS),
@@ -207,8 +143,8 @@ impl ObjectStats {
         let dead_from_ms = object.dead_from_ms();
         Self {
             live,
-            live_other_dbs,
             database,
+            page_database: page.map_or(0, |page| page.database().number()),
             items: 1,
             bytes,
             dead_from_ms,
@@ -231,20 +167,16 @@ impl Default for Counters {
     fn default() -> Self {
         let empty = |_| SlotCounters {
             live: AtomicI64::new(0),
-            live_other_dbs: AtomicI64::new(0),
+            live_internal: AtomicI64::new(0),
             items: AtomicI64::new(0),
             bytes: AtomicI64::new(0),
             dead: AtomicI64::new(0),
             due_ms: AtomicU64::new(u64::MAX),
-            since_flush: SinceFlush::default(),
         };
         Self {
             slots: (0..SLOTS).map(empty).collect(),
             databases: Default::default(),
             obsolete_entries_max: AtomicUsize::new(usize::MAX),
-            databases_since_flush: Default::default(),
-            flush_times: Default::default(),
-            flushes: AtomicU64::new(0),
         }
     }
 }
@@ -258,9 +190,9 @@ impl Counters {
         let orphans_pages = before.collections > 0 && before.collections != after.collections;
         let delta = Delta {
             live: after.live - before.live,
-            live_other_dbs: after.live_other_dbs - before.live_other_dbs,
             // `before` and `after` have the same database, unless one is a missing object, whose `database` is 0.
             database: after.database.max(before.database),
+            page_database: after.page_database.max(before.page_database),
             items: after.items - before.items,
             bytes: after.bytes - before.bytes,
             dead: after.dead() - before.dead(),
@@ -270,12 +202,9 @@ impl Counters {
                 .min(),
         };
         self.apply(token.slot(), &delta);
-        let counters = &self.slots[usize::from(token.slot())];
-        // The slot's own counter is for database 0.
-        counters.since_flush.replace(0, &self.flush_times[0], before, after);
-        let database = after.database.max(before.database);
-        if let Some(since_flush) = self.databases_since_flush.get(usize::from(database)).filter(|_| database > 0) {
-            since_flush.replace(database, &self.flush_times[usize::from(database)], before, after);
+        if let Some(database) = self.databases.get(usize::from(delta.database)) {
+            let [before, after] = [before, after].map(|stats| (stats.live > 0).then_some(stats.written));
+            database.record_write(token.slot(), before, after);
         }
         delta
     }
@@ -284,11 +213,13 @@ impl Counters {
     pub(super) fn apply(&self, slot: u16, delta: &Delta) {
         let Some(counters) = self.slots.get(usize::from(slot)) else { return };
         counters.live.fetch_add(delta.live, Ordering::Relaxed);
-        if delta.live_other_dbs != 0 {
-            counters.live_other_dbs.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
-            if let Some(live) = self.databases.get(usize::from(delta.database)) {
-                live.fetch_add(delta.live_other_dbs, Ordering::Relaxed);
-            }
+        match self.databases.get(usize::from(delta.database)) {
+            Some(database) => database.add_keys(slot, delta.live),
+            None => _ = counters.live_internal.fetch_add(delta.live, Ordering::Relaxed),
+        }
+        let charged = if delta.database < Database::COUNT { delta.database } else { delta.page_database };
+        if let Some(database) = self.databases.get(usize::from(charged)) {
+            database.add_bytes(delta.bytes);
         }
         counters.items.fetch_add(delta.items, Ordering::Relaxed);
         counters.bytes.fetch_add(delta.bytes, Ordering::Relaxed);
@@ -298,53 +229,22 @@ impl Counters {
         }
     }
 
-    /// Records that a database was flushed at `flushed_at`, and starts counting the keys written after that. A count becomes unknown
-    /// if a key that is newer than the flush has already been written.
-    pub(super) fn record_flush(&self, database: usize, flushed_at: Hlc) {
-        let Some(flush_time) = self.flush_times.get(database) else { return };
-        flush_time.fetch_max(flushed_at.0, SeqCst);
-        // The number must fit in the high 16 bits of `packed`. It must not be zero, or a count of zero would read as unknown.
-        let flush_number = self.flushes.fetch_add(1, SeqCst) % u64::from(u16::MAX) + 1;
-        match database {
-            0 => self.slots.iter().for_each(|counters| counters.since_flush.restart(flush_number, flushed_at)),
-            _ => self.databases_since_flush[database].restart(flush_number, flushed_at),
-        }
-    }
-
-    /// Returns empty counters for a store whose database 0 was flushed at `timestamp`.
-    pub(super) fn flushed_at(timestamp: Hlc) -> Self {
-        let counters = Self::default();
-        counters.record_flush(0, timestamp);
-        counters
-    }
-
-    /// Counts every live key of database 0 as written since the last flush. The caller must know that all these keys were written
-    /// between `flushed_at` and `now`.
-    pub(super) fn assume_all_since_flush(&self, flushed_at: Hlc, now: Hlc) {
-        self.record_flush(0, flushed_at);
-        for (slot, counters) in self.slots.iter().enumerate() {
-            counters.since_flush.newest.store(now.0, SeqCst);
-            counters.since_flush.packed.fetch_add(self.keys(slot), SeqCst);
-        }
-    }
-
-    /// Returns the number of keys in a hash slot that were written to database 0 since its last flush. Returns `None` if that is
-    /// unknown, as when the slot was written to during the flush.
+    /// Returns the counters of a database. Panics if it is internal.
     #[must_use]
-    pub fn keys_since_flush(&self, slot: usize) -> Option<u64> {
-        self.slots.get(slot)?.since_flush.keys()
+    pub fn database(&self, database: Database) -> &DatabaseCounters {
+        &self.databases[usize::from(database.number())]
     }
 
-    /// Returns the number of keys written to a database other than 0 since its last flush, if that is known.
-    pub(super) fn database_keys_since_flush(&self, database: usize) -> Option<u64> {
-        self.databases_since_flush.get(database)?.keys()
-    }
-
-    /// Returns the number of live keys of database 0 in a hash slot, including flushed keys that have not been removed yet.
+    /// Whether a database has less than one key per hash slot, and the others have more keys than it has.
     #[must_use]
-    pub fn keys(&self, slot: usize) -> u64 {
-        let Totals { live, live_other_dbs, .. } = Totals::sum_of(self.slots.get(slot));
-        live.saturating_sub(live_other_dbs)
+    pub fn is_sparse(&self, database: Database) -> bool {
+        let all_keys: u64 = self.databases.iter().map(DatabaseCounters::keys).sum();
+        database.is_client_database() && self.database(database).keys() < (all_keys / 2).min(SLOTS.into())
+    }
+
+    /// Records the flush time of each database. Does nothing for those whose time has not advanced.
+    pub(super) fn record_flushes(&self, times: &[u64]) {
+        self.databases.iter().zip(times).for_each(|(database, time)| database.record_flush(Hlc(*time)));
     }
 
     /// Returns the number of dead objects, such as tombstones, in these hash slots.
@@ -355,10 +255,14 @@ impl Counters {
             .unwrap_or(0)
     }
 
-    /// Returns whether a hash slot has live keys. Expired keys count until they are garbage-collected.
+    /// Returns whether a hash slot has live keys in a database, or in any database for `None`. The internal databases count as one.
     #[must_use]
-    pub fn has_live(&self, slot: u16) -> bool {
-        self.slots.get(usize::from(slot)).is_some_and(|counters| counters.live.load(Ordering::Relaxed) > 0)
+    pub fn has_live(&self, slot: u16, database: Option<Database>) -> bool {
+        self.slots.get(usize::from(slot)).is_some_and(|counters| match database {
+            None => counters.live.load(Ordering::Relaxed) > 0,
+            Some(database) if database.is_client_database() => self.database(database).keys_in(slot.into()) > 0,
+            Some(_) => counters.live_internal.load(Ordering::Relaxed) > 0,
+        })
     }
 
     /// Returns the hash slots in these ranges that have live keys.
@@ -403,16 +307,6 @@ impl Counters {
         }
     }
 
-    /// Returns the hash slots that have live keys in database 0 (if `in_db0`) or in another database (if `in_other_dbs`).
-    pub(super) fn slots_with_keys(&self, in_db0: bool, in_other_dbs: bool) -> impl Iterator<Item = u16> {
-        let has_keys = move |counters: &SlotCounters| {
-            let (live, live_other_dbs) =
-                (counters.live.load(Ordering::Relaxed), counters.live_other_dbs.load(Ordering::Relaxed));
-            (in_db0 && live > live_other_dbs) || (in_other_dbs && live_other_dbs > 0)
-        };
-        (0..).zip(&self.slots).filter(move |(_, counters)| has_keys(counters)).map(|(slot, _)| slot)
-    }
-
     /// Starts a garbage collection scan of a hash slot, and clears the slot's due time. The caller must visit every object, and
     /// call [`schedule_scan`](Counters::schedule_scan) for each one with future work. If the returned guard is dropped
     /// without a call to [`end`](SlotScan::end), the slot is due again immediately.
@@ -431,55 +325,44 @@ impl Counters {
         }
     }
 
-    /// Encodes the counters.
+    /// Encodes the counters of the hash slots, followed by those of the databases.
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
-        for SlotCounters { live, live_other_dbs, items, bytes: size, dead, due_ms, since_flush: _ } in &self.slots
-        {
-            [live, live_other_dbs, items, size, dead]
+        for SlotCounters { live, live_internal, items, bytes: size, dead, due_ms } in &self.slots {
+            [live, live_internal, items, size, dead]
                 .iter()
                 .for_each(|count| bytes.put_i64_le(count.load(Ordering::Relaxed)));
             bytes.put_u64_le(due_ms.load(Ordering::Relaxed));
         }
-        self.databases.iter().for_each(|count| bytes.put_i64_le(count.load(Ordering::Relaxed)));
+        self.databases.iter().for_each(|database| database.encode(bytes));
     }
 
-    /// Decodes the output of [`encode`](Counters::encode). `has_database_counts` is `false` for the format of versions 0.2.0 to
-    /// 0.4.0, which has no per-database counts. Returns `None` if the input is truncated or invalid. Also returns `None` for the
-    /// old format if any key is outside database 0, because the per-database counts are then unknown.
-    pub(super) fn decode(bytes: &mut Bytes, has_database_counts: bool) -> Option<Self> {
-        let is_valid = |count: &i64| (0..COUNT_LIMIT).contains(count);
-        let read_count = |bytes: &mut Bytes| bytes.try_get_i64_le().ok().filter(is_valid).map(AtomicI64::new);
-        let mut read_slot = || {
-            let (live, live_other_dbs) = (read_count(bytes)?, read_count(bytes)?);
-            let (items, size, dead) = (read_count(bytes)?, read_count(bytes)?, read_count(bytes)?);
-            let due_ms = AtomicU64::new(bytes.try_get_u64_le().ok()?);
-            Some(SlotCounters {
-                live,
-                live_other_dbs,
-                items,
-                bytes: size,
-                dead,
-                due_ms,
-                since_flush: SinceFlush::default(),
-            })
-        };
-        let slots = (0..SLOTS).map(|_| read_slot()).collect::<Option<_>>()?;
-        let mut counters = Self { slots, ..Self::default() };
-        if has_database_counts {
-            for database in &mut counters.databases {
-                *database = read_count(bytes)?;
-            }
+    /// Decodes the output of [`encode`](Counters::encode). Returns `None` if the input is truncated or invalid.
+    pub(super) fn decode(bytes: &mut Bytes) -> Option<Self> {
+        let counters = Self::decode_slots(bytes)?;
+        counters.databases.iter().try_for_each(|database| database.add_encoded(bytes))?;
+        Some(counters)
+    }
+
+    /// Decodes only the counters of the hash slots, and assumes that all keys of clients are in database 0.
+    pub(super) fn decode_as_database_0(bytes: &mut Bytes) -> Option<Self> {
+        let counters = Self::decode_slots(bytes)?;
+        for (slot, SlotCounters { live, live_internal, bytes, .. }) in (0..).zip(&counters.slots) {
+            let [live, live_internal, bytes] =
+                [live, live_internal, bytes].map(|count| count.load(Ordering::Relaxed));
+            counters.databases[0].add_keys(slot, live - live_internal);
+            counters.databases[0].add_bytes(bytes);
         }
-        (has_database_counts || counters.total().live_other_dbs == 0).then_some(counters)
+        Some(counters)
     }
 
-    /// Returns the number of live keys in each database. `total` is the result of [`total`](Counters::total).
-    #[must_use]
-    pub fn by_database(&self, total: &Totals) -> [u64; DATABASES] {
-        let mut counts =
-            self.databases.each_ref().map(|count| count.load(Ordering::Relaxed).try_into().unwrap_or(0));
-        counts[0] = total.live.saturating_sub(total.live_other_dbs);
-        counts
+    fn decode_slots(bytes: &mut Bytes) -> Option<Self> {
+        let mut read_slot = || {
+            let mut count = || decode_count(bytes).map(AtomicI64::new);
+            let (live, live_internal, items, size, dead) = (count()?, count()?, count()?, count()?, count()?);
+            let due_ms = AtomicU64::new(bytes.try_get_u64_le().ok()?);
+            Some(SlotCounters { live, live_internal, items, bytes: size, dead, due_ms })
+        };
+        Some(Self { slots: (0..SLOTS).map(|_| read_slot()).collect::<Option<_>>()?, ..Self::default() })
     }
 
     /// Returns the sum for one partition, in a ring of `count` partitions.
@@ -533,15 +416,15 @@ impl Drop for SlotScan<'_> {
 
 impl Totals {
     fn sum_of<'a>(slots: impl IntoIterator<Item = &'a SlotCounters>) -> Self {
-        let mut sums = [0_i64; 4];
+        let mut sums = [0_i64; 3];
         // Skip empty slots, which are the majority if there are few keys.
         for slot in slots.into_iter().filter(|slot| slot.items.load(Ordering::Relaxed) != 0) {
-            for (sum, count) in sums.iter_mut().zip([&slot.live, &slot.live_other_dbs, &slot.items, &slot.bytes]) {
+            for (sum, count) in sums.iter_mut().zip([&slot.live, &slot.items, &slot.bytes]) {
                 *sum += count.load(Ordering::Relaxed);
             }
         }
-        let [live, live_other_dbs, items, bytes] = sums.map(|sum| u64::try_from(sum).unwrap_or(0));
-        Self { live, live_other_dbs, items, bytes }
+        let [live, items, bytes] = sums.map(|sum| u64::try_from(sum).unwrap_or(0));
+        Self { live, items, bytes }
     }
 }
 
@@ -562,20 +445,20 @@ mod tests {
     #[test]
     fn keys_written_since_a_flush_are_counted() {
         let (counters, missing, token) = (Counters::default(), ObjectStats::default(), Token(0));
-        let database = 0;
-        let keys = || counters.keys_since_flush(token.slot().into());
+        let database = counters.database(Database::default());
+        let keys = || database.keys_since_flush(token.slot().into());
         counters.replace(token, missing, stats("a", 10));
         counters.replace(token, missing, stats("b", 10));
-        assert_eq!(keys(), None, "no flush has happened");
-        counters.record_flush(database, Hlc::from_wall(20));
+        assert_eq!(keys(), Some(2), "no flush has happened");
+        database.record_flush(Hlc::from_wall(20));
         assert_eq!(keys(), Some(0));
         counters.replace(token, stats("a", 10), stats("a", 30));
         counters.replace(token, missing, stats("late", 15));
         counters.replace(token, stats("b", 10), missing);
-        assert_eq!((keys(), counters.keys(token.slot().into())), (Some(1), 2));
-        counters.record_flush(database, Hlc::from_wall(25));
+        assert_eq!((keys(), database.keys_in(token.slot().into())), (Some(1), 2));
+        database.record_flush(Hlc::from_wall(25));
         assert_eq!(keys(), None, "key a is newer than this flush, so the count is unknown");
-        counters.record_flush(database, Hlc::from_wall(40));
+        database.record_flush(Hlc::from_wall(40));
         assert_eq!(keys(), Some(0));
     }
 }

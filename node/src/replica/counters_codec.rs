@@ -1,14 +1,17 @@
 //! Encodes a node's [`Counters`] (the number and size of the objects in each hash slot) and [`Leaves`] (the anti-entropy checksum of
 //! each token range). A [checkpoint](super::checkpoint) stores this encoding, so that a node can start without scanning its data.
-//! Version 0.5.0 has no checkpoints, but saves the same encoding at a clean shutdown.
+//! Version 0.5.0 has no checkpoints, but saves its counters at a clean shutdown.
 
 use super::{Counters, Leaves};
+use annulus_redis::database::Database;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The current format.
-const FORMAT: u8 = 3;
-/// The format that versions 0.2.0 to 0.4.0 save, which has no per-database counters.
-const PREVIOUS_FORMAT: u8 = 2;
+const FORMAT: u8 = 4;
+/// The format of versions 0.5.0 and 0.6.0, which has one key count for each database, instead of one for each database and slot.
+const FORMAT_WITH_TOTALS: u8 = 3;
+/// The format of versions 0.2.0 to 0.4.0, which has no per-database counters.
+const FORMAT_WITHOUT_DATABASES: u8 = 2;
 
 pub(super) fn encode(counters: &Counters, leaves: &Leaves) -> Bytes {
     let mut bytes = BytesMut::new();
@@ -20,15 +23,24 @@ pub(super) fn encode(counters: &Counters, leaves: &Leaves) -> Bytes {
     bytes.freeze()
 }
 
+/// Returns `None` if the input is invalid. Also returns `None` for an earlier format if clients may have keys outside database 0,
+/// because those formats count them together with the internal keys of their slots.
 pub(super) fn decode(mut bytes: Bytes) -> Option<(Counters, Leaves)> {
     let crc = bytes.split_off(bytes.len().checked_sub(4)?).get_u32_le();
     if crc != crc32fast::hash(&bytes) {
         return None;
     }
-    let format = bytes.try_get_u8().ok().filter(|format| [FORMAT, PREVIOUS_FORMAT].contains(format))?;
+    let format = bytes.try_get_u8().ok()?;
     let leaves = Leaves::decode(&mut bytes)?;
-    let has_database_counters = format == FORMAT;
-    let counters = Counters::decode(&mut bytes, has_database_counters)?;
+    let counters = match format {
+        FORMAT => Counters::decode(&mut bytes),
+        // The total of database 0 includes only its escaped keys.
+        FORMAT_WITH_TOTALS => Counters::decode_as_database_0(&mut bytes)
+            .filter(|_| Database::of_clients().all(|_| bytes.try_get_i64_le() == Ok(0))),
+        FORMAT_WITHOUT_DATABASES => Counters::decode_as_database_0(&mut bytes)
+            .filter(|counters| counters.database(Database::default()).keys() == counters.total().live),
+        _ => None,
+    }?;
     bytes.is_empty().then_some((counters, leaves))
 }
 
@@ -36,7 +48,6 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<(Counters, Leaves)> {
 mod tests {
     use super::*;
     use crate::replica::{ObjectStats, storage_key};
-    use annulus_redis::database::Database;
     use dynamo::hlc::Hlc;
     use dynamo::object::{Actor, Object, Payload, Value};
     use dynamo::token::Token;
@@ -61,36 +72,30 @@ mod tests {
         (counters, leaves)
     }
 
+    /// Encodes a store with five keys in slot 0, of which `outside_database_0` are in other or internal databases.
+    fn earlier_format(format: u8, outside_database_0: i64, database_totals: &[i64]) -> Bytes {
+        let mut bytes = BytesMut::from(&[format][..]);
+        Leaves::default().encode(&mut bytes);
+        let first_slot = [5, outside_database_0, 5, 500, 0, 0];
+        first_slot.into_iter().for_each(|count| bytes.put_i64_le(count));
+        bytes.put_bytes(0, 16383 * size_of_val(&first_slot));
+        database_totals.iter().for_each(|total| bytes.put_i64_le(*total));
+        bytes.put_u32_le(crc32fast::hash(&bytes));
+        bytes.freeze()
+    }
+
     #[test]
-    fn previous_format_is_accepted_only_if_all_keys_are_in_database_0() {
-        let (counters, leaves) = sample_counters();
-        // Converts to the previous format by cutting off the CRC (4 bytes) and the per-database counters (8 bytes each). Returns the
-        // number of keys in each database after decoding.
-        let via_previous_format = |counters: &Counters| {
-            let encoded = encode(counters, &leaves);
-            let mut bytes =
-                BytesMut::from(&encoded[..encoded.len() - 4 - 8 * counters.by_database(&counters.total()).len()]);
-            bytes[0] = PREVIOUS_FORMAT;
-            let crc = crc32fast::hash(&bytes);
-            bytes.put_u32_le(crc);
-            decode(bytes.freeze()).map(|(counters, _)| counters.by_database(&counters.total()))
-        };
-        assert_eq!(via_previous_format(&counters), Some(counters.by_database(&counters.total())));
-        let value = Value {
-            timestamp: Hlc::from_wall(1),
-            expires_at_ms: None,
-            payload: Payload::Bytes(Bytes::new()),
-            is_overwrite: false,
-        };
-        let object = Object::default().overwrite(WRITER, value);
-        // Add a key to database 9. The previous format has no per-database counters, so decoding it must now fail.
-        let db9_key = Database::from_number(9).unwrap().stored_key(&Bytes::from_static(b"key"));
-        counters.replace(Token(7), ObjectStats::default(), ObjectStats::of(&db9_key, &object, OBJECT_BYTES));
-        assert_eq!(
-            (counters.by_database(&counters.total())[9], via_previous_format(&counters)),
-            (1, None),
-            "with a key in database 9, the previous format must be rejected"
-        );
+    fn earlier_formats_are_accepted_only_if_all_keys_of_clients_are_in_database_0() {
+        let keys =
+            |encoded| decode(encoded).map(|(counters, _)| counters.database(Database::default()).keys_in(0));
+        assert_eq!(keys(earlier_format(FORMAT_WITHOUT_DATABASES, 0, &[])), Some(5));
+        assert_eq!(keys(earlier_format(FORMAT_WITHOUT_DATABASES, 1, &[])), None);
+        assert_eq!(keys(earlier_format(FORMAT_WITH_TOTALS, 1, &[0; 16])), Some(4), "one key is internal");
+        for database in [0, 9] {
+            let mut totals = [0; 16];
+            totals[database] = 1;
+            assert_eq!(keys(earlier_format(FORMAT_WITH_TOTALS, 1, &totals)), None);
+        }
     }
 
     #[test]

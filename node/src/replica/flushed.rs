@@ -9,12 +9,11 @@
 
 mod announced;
 
-use super::counters::Totals;
 use super::{Counters, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
 use crate::storage::{Change, Engine, EngineError, Keyspace, ScanRange, Submitted, Work};
 use announced::AnnouncedFlushes;
-use annulus_redis::database::{Database, is_in_other_database};
+use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
@@ -82,11 +81,6 @@ impl FlushTimes {
         Hlc(self.times.iter().map(|time| time.load(SeqCst)).max().unwrap_or(0))
     }
 
-    /// Returns the flush time of database 0.
-    pub(super) fn time_of_db0(&self) -> Hlc {
-        Hlc(self.times[0].load(SeqCst))
-    }
-
     /// Returns the flush time of a key's database.
     pub(super) fn time_of(&self, key: &[u8]) -> Hlc {
         let time = self.times.get(usize::from(Database::of_key(key).number()));
@@ -107,14 +101,15 @@ impl FlushTimes {
     /// Finds the databases whose flush times are later than `previous_times`. Marks the hash slots that may contain their keys, and
     /// schedules garbage collection of those slots.
     pub(super) fn mark_slots_with_hidden_keys(&self, counters: &Counters, previous_times: &[u64]) {
-        let is_newer = |(database, time): (usize, &AtomicU64)| {
-            time.load(SeqCst) > previous_times.get(database).copied().unwrap_or(0)
+        let is_newer = |database: &Database| {
+            let index = usize::from(database.number());
+            self.times[index].load(SeqCst) > previous_times.get(index).copied().unwrap_or(0)
         };
-        // A slot's counters distinguish only between database 0 and all other databases.
-        let [in_db0, in_other_dbs] = [0..1, 1..self.times.len()].map(|databases| {
-            self.times.iter().enumerate().filter(|(database, _)| databases.contains(database)).any(is_newer)
-        });
-        for slot in counters.slots_with_keys(in_db0, in_other_dbs) {
+        let flushed: Vec<Database> = Database::all().filter(is_newer).collect();
+        let occupied = (0..SLOTS).filter(|&slot| counters.has_live(slot, None));
+        for slot in
+            occupied.filter(|&slot| flushed.iter().any(|&database| counters.has_live(slot, Some(database))))
+        {
             self.mark_slot(slot);
             counters.schedule_scan(slot.into(), DUE_NOW_MS);
         }
@@ -196,9 +191,7 @@ impl Replica {
                 .iter()
                 .for_each(|&database| self.flushed.times[database].store(until[database], SeqCst));
             self.flushed.bump_version(&flushed_databases);
-            flushed_databases
-                .iter()
-                .for_each(|&database| self.counters.record_flush(database, Hlc(until[database])));
+            self.counters.record_flushes(until);
             self.flushed.mark_slots_with_hidden_keys(&self.counters, &previous_times);
             // Invalidate all client-side caches.
             self.change_tracker.record_any();
@@ -244,17 +237,22 @@ impl Replica {
         }
     }
 
-    /// Returns the number of visible keys of database 0 in the given hash slots. Uses the slots' key counters where possible.
+    /// Returns the number of visible keys of a database in the given hash slots. Uses the slots' key counters where possible.
     /// A marked slot is scanned if the number of keys written to it since the flush is unknown, for example because a write raced
     /// with the flush.
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub async fn count_visible_keys(&self, slots: impl IntoIterator<Item = usize>) -> Result<u64, ReplicaError> {
+    pub async fn count_visible_keys(
+        &self,
+        database: Database,
+        slots: impl IntoIterator<Item = usize>,
+    ) -> Result<u64, ReplicaError> {
         let (mut visible, mut slots_to_scan) = (0, Vec::new());
+        let counters = self.counters.database(database);
         for slot in slots {
-            match self.counters.keys_since_flush(slot) {
-                _ if self.flushed.marks[slot].load(SeqCst) == 0 => visible += self.counters.keys(slot),
+            match counters.keys_since_flush(slot) {
+                _ if self.flushed.marks[slot].load(SeqCst) == 0 => visible += counters.keys_in(slot),
                 Some(keys) => visible += keys,
                 None => slots_to_scan.push(slot),
             }
@@ -263,10 +261,9 @@ impl Replica {
             // Wait for pending writes, so that the scan finds them in the engine.
             self.committer().barrier().await?;
         }
-        let count_all = true;
         for slots in slots_to_scan.chunks(SLOTS_PER_YIELD) {
             for &slot in slots {
-                visible += self.scan_slot(slot, count_all).await?;
+                visible += self.scan_slot(slot, Some(database)).await?;
             }
             tokio::task::yield_now().await;
         }
@@ -274,17 +271,19 @@ impl Replica {
     }
 
     /// Returns the number of keys in each database on this node. Uses only the counters, so the result may include hidden keys if a
-    /// write raced with the flush, or if the node has restarted since the flush. `total` is the result of [`Counters::total`].
+    /// write raced with the flush, or if the node has restarted since the flush.
     #[must_use]
-    pub fn keys_by_database(&self, total: &Totals) -> [u64; Database::COUNT as usize] {
-        let mut keys = self.counters.by_database(total);
-        let has_hidden = |slot: &usize| self.flushed.marks[*slot].load(SeqCst) > 0;
-        let hidden = |slot| Some(self.counters.keys(slot).saturating_sub(self.counters.keys_since_flush(slot)?));
-        keys[0] = keys[0].saturating_sub((0..usize::from(SLOTS)).filter(has_hidden).filter_map(hidden).sum());
-        for (database, keys) in keys.iter_mut().enumerate().skip(1) {
-            *keys = self.counters.database_keys_since_flush(database).map_or(*keys, |since| since.min(*keys));
-        }
-        keys
+    pub fn keys_by_database(&self) -> [u64; Database::COUNT as usize] {
+        let marked: Vec<usize> = (0..SLOTS).filter(|&slot| self.may_have_flushed(slot)).map(usize::from).collect();
+        std::array::from_fn(|number| {
+            let counters = self.counters.database(Database::from_number(number).unwrap_or_default());
+            let hidden =
+                |&slot: &usize| Some(counters.keys_in(slot).saturating_sub(counters.keys_since_flush(slot)?));
+            match counters.keys() {
+                0 => 0,
+                keys => keys.saturating_sub(marked.iter().filter_map(hidden).sum()),
+            }
+        })
     }
 
     /// Scans the hash slots that are marked as containing hidden keys, and unmarks those in which none remain.
@@ -298,17 +297,16 @@ impl Replica {
         let marked = (0..usize::from(SLOTS)).filter(|&slot| self.flushed.marks[slot].load(SeqCst) > 0);
         let marked: Vec<usize> = marked.take(SLOTS_PER_CALL_MAX).collect();
         self.committer().barrier().await?;
-        let count_all = false;
         for slot in marked {
-            self.scan_slot(slot, count_all).await?;
+            self.scan_slot(slot, None).await?;
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    /// Scans a hash slot, and returns its number of visible keys in database 0. Unmarks the slot if it has no hidden keys.
-    /// Unless `count_all` is set, the scan stops at the first hidden key, so the number may be too low.
-    async fn scan_slot(&self, slot: usize, count_all: bool) -> Result<u64, EngineError> {
+    /// Scans a hash slot, and returns its number of visible keys in the database `counted`. Unmarks the slot if it has no hidden keys.
+    /// If `counted` is `None`, the scan stops at the first hidden key.
+    async fn scan_slot(&self, slot: usize, counted: Option<Database>) -> Result<u64, EngineError> {
         let marks = &self.flushed.marks[slot];
         let marks_before = marks.load(SeqCst);
         let (first, last) = slot_tokens(u16::try_from(slot).unwrap_or_default());
@@ -322,10 +320,12 @@ impl Replica {
                     let is_hidden = flushed.is_flushed(key, &object);
                     has_hidden |= is_hidden;
                     visible += u64::from(
-                        !is_hidden && !is_in_other_database(key) && object.visible_ignoring_expiry().is_some(),
+                        !is_hidden
+                            && counted == Some(Database::of_key(key))
+                            && object.visible_ignoring_expiry().is_some(),
                     );
                 }
-                if has_hidden && !count_all { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if has_hidden && counted.is_none() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             Ok::<_, EngineError>((visible, has_hidden))
         };

@@ -5,13 +5,13 @@
 //! still on disk.
 //!
 //! ```text
-//! entry = leaf:u16  hash:u64  bytes:i32  live:i8  live_other_dbs:i8  items:i8  dead:i8  flags:u8  [due_ms:u64]  little endian
+//! entry = leaf:u16  hash:u64  bytes:i32  live:i8  page_database:u8  items:i8  dead:i8  flags:u8  [due_ms:u64]  little endian
 //!         flags bits 0 to 5: the database; bit 6: due_ms is present; bit 7: the object is hidden
 //! ```
 //!
-//! `hash` is the change in the leaf's checksum. The next five fields are changes in the slot's counters: `bytes`, `live` (live keys),
-//! `live_other_dbs` (live keys outside database 0), `items` (all objects) and `dead` (dead objects, such as tombstones). `due_ms` is
-//! when the garbage collector must scan the slot.
+//! `hash` is the change in the leaf's checksum. Four fields are changes in the slot's counters: `bytes`, `live` (live keys), `items` (all
+//! objects) and `dead` (dead objects, such as tombstones). `due_ms` is when the garbage collector must scan the slot. For a page of a
+//! large collection, `page_database` is the collection's database plus `PAGE_DATABASE_OFFSET`.
 
 use super::counters::Delta;
 use super::flushed::FlushTimes;
@@ -24,6 +24,8 @@ use dynamo::token::Token;
 use std::sync::Arc;
 
 const DATABASE_MASK: u8 = 0x3f;
+/// Version 0.6.0 writes a redundant count of -1, 0 or 1 in place of `page_database`. With this offset, it is read as database 0.
+const PAGE_DATABASE_OFFSET: i64 = 1;
 const HAS_DUE: u8 = 0x40;
 const IS_HIDDEN: u8 = 0x80;
 
@@ -65,7 +67,7 @@ impl Ledger {
         log.put_u16_le(u16::try_from(leaf(token)).unwrap_or(u16::MAX));
         log.put_u64_le(hash_delta);
         log.put_int_le(delta.bytes, 4);
-        [delta.live, delta.live_other_dbs, delta.items, delta.dead]
+        [delta.live, i64::from(delta.page_database) + PAGE_DATABASE_OFFSET, delta.items, delta.dead]
             .into_iter()
             .for_each(|count| log.put_int_le(count, 1));
         log.put_u8(delta.database | delta.due_ms.map_or(0, |_| HAS_DUE) | if is_hidden { IS_HIDDEN } else { 0 });
@@ -87,11 +89,12 @@ pub(super) fn replay(
         let (leaf, hash_delta) = (usize::from(record.try_get_u16_le().ok()?), record.try_get_u64_le().ok()?);
         let bytes = record.try_get_i32_le().ok()?.into();
         let mut count = || record.try_get_i8().ok().map(i64::from);
-        let (live, live_other_dbs, items, dead) = (count()?, count()?, count()?, count()?);
+        let (live, page_database, items, dead) = (count()?, count()?, count()?, count()?);
+        let page_database = u8::try_from(page_database - PAGE_DATABASE_OFFSET).unwrap_or(0);
         let flags = record.try_get_u8().ok()?;
         let due_ms = if flags & HAS_DUE == 0 { None } else { Some(record.try_get_u64_le().ok()?) };
         leaves.add(leaf, hash_delta);
-        let delta = Delta { live, live_other_dbs, database: flags & DATABASE_MASK, items, bytes, dead, due_ms };
+        let delta = Delta { live, page_database, database: flags & DATABASE_MASK, items, bytes, dead, due_ms };
         counters.apply(Token(leaf_tokens(leaf).0).slot(), &delta);
         if let Some(until) = cleared_until.get_mut(usize::from(delta.database)).filter(|_| flags & IS_HIDDEN != 0)
         {

@@ -13,6 +13,7 @@ mod changes;
 mod checkpoint;
 mod counters;
 mod counters_codec;
+mod database_counters;
 mod disk_space;
 mod flushed;
 mod future_timestamps;
@@ -41,6 +42,7 @@ mod wait_queues;
 
 pub use changes::{ChangeTracker, ChangedKeys};
 pub use counters::{Counters, Delta, ObjectStats, PRUNE_INTERVAL_MS, SlotScan, Totals};
+pub use database_counters::DatabaseCounters;
 pub use future_timestamps::SKEW_TOLERANCE_MS;
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HintPage, Hints, StoredHint};
@@ -62,6 +64,7 @@ use crate::fault_injection;
 use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Reader, StorageError};
 use actors::Actors;
+use annulus_redis::database::Database;
 use annulus_redis::store::ObjectBounds;
 use annulus_redis::watchers::Watchers;
 use bytes::Bytes;
@@ -317,11 +320,12 @@ impl Replica {
     }
 
     /// Returns a bitmap of the hash slots that may have live keys on this node. It accounts for all writes that the node has
-    /// acknowledged so far.
+    /// acknowledged so far. If `database` is set, only its keys count.
     #[must_use]
-    pub fn occupied_slots(&self) -> Bytes {
+    pub fn occupied_slots(&self, database: Option<Database>) -> Bytes {
         let mut bits = vec![0_u8; usize::from(SLOTS) / 8];
-        for slot in (0..SLOTS).filter(|&slot| self.counters.has_live(slot) || self.records.may_be_undecided(slot))
+        for slot in (0..SLOTS)
+            .filter(|&slot| self.counters.has_live(slot, database) || self.records.may_be_undecided(slot))
         {
             bits[usize::from(slot) / 8] |= 1 << (slot % 8);
         }

@@ -8,17 +8,17 @@ use super::{Counters, Leaves, ObjectStats, Overlay, token_and_key};
 use crate::storage::{Engine, EngineError, Keyspace, ScanRange};
 use annulus_redis::collections::is_page;
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Computes the counters and checksums in one full scan, with the number of threads that the engine recommends. `db0_flushed_at`
-/// is the time of the last `FLUSHDB` or `FLUSHALL` of database 0.
+/// Computes the counters and checksums in one full scan, with the number of threads that the engine recommends. `flush_times`
+/// has the time of the last `FLUSHDB` or `FLUSHALL` of each database.
 ///
 /// # Errors
 /// Fails if the engine cannot be read.
-pub(super) fn count_all(engine: &dyn Engine, db0_flushed_at: Hlc) -> Result<(Counters, Leaves), EngineError> {
-    let (counters, leaves) = (Counters::flushed_at(db0_flushed_at), Leaves::default());
+pub(super) fn count_all(engine: &dyn Engine, flush_times: &[u64]) -> Result<(Counters, Leaves), EngineError> {
+    let (counters, leaves) = (Counters::default(), Leaves::default());
+    counters.record_flushes(flush_times);
     let ranges = token_ranges(engine.scan_concurrency());
     let count_one = |(first, last)| count_range(engine, first, last, &counters, &leaves);
     let (&first_range, other_ranges) = ranges.split_first().unwrap_or((&(0, u64::MAX), &[]));
@@ -94,6 +94,8 @@ mod tests {
     use super::*;
     use crate::replica::counters_codec;
     use crate::storage::{FjallEngine, FjallOptions, MemoryEngine};
+    use annulus_redis::database::Database;
+    use dynamo::hlc::Hlc;
     use dynamo::object::{Actor, Object, Payload, Value};
     use dynamo::token::SLOTS;
 
@@ -131,11 +133,12 @@ mod tests {
         memory.commit(&changes).unwrap();
         assert!(disk.scan_concurrency() >= 1);
         // The timestamps are 0 to 9999, so 6000 keys are newer than this flush.
-        let flushed = Hlc::from_wall(3999);
+        let flushed = &[Hlc::from_wall(3999).0];
         let ((parallel, parallel_leaves), (sequential, sequential_leaves)) =
             (count_all(&disk, flushed).unwrap(), count_all(&memory, flushed).unwrap());
         assert_eq!(sequential.total().items, 10_000);
-        let since_flush = |slot: u16| parallel.keys_since_flush(slot.into()).unwrap();
+        let since_flush =
+            |slot: u16| parallel.database(Database::default()).keys_since_flush(slot.into()).unwrap();
         assert_eq!((0..SLOTS).map(since_flush).sum::<u64>(), 6000);
         assert_eq!(
             counters_codec::encode(&parallel, &parallel_leaves),

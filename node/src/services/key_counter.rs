@@ -9,6 +9,7 @@ use crate::replica::{Replica, ReplicaError, slot_token};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::tombstones::Collector;
 use annulus_proto::v1::{GetStatistics, NodeStatistics, reply, request::Operation};
+use annulus_redis::database::Database;
 use annulus_redis::store::RequestError;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -41,8 +42,9 @@ impl KeyCounter {
     }
 
     /// Sums the key counts from the owners of all partitions. If a member does not respond, starts again with that member
-    /// marked as down, so that its partitions are counted by their next replicas.
-    pub(crate) async fn count_keys(&self) -> Result<u64, RequestError> {
+    /// marked as down, so that its partitions are counted by their next replicas. Returns `None` if a member's version has no count for
+    /// this database.
+    pub(crate) async fn count_keys(&self, database: Database) -> Result<Option<u64>, RequestError> {
         let installed_ring = &self.ring.load().ok_or(RequestError::NoRing)?;
         let (mut down, mut failures) = (BTreeSet::new(), Vec::new());
         loop {
@@ -55,12 +57,13 @@ impl KeyCounter {
             };
             let requests = counting_members.into_iter().map(|member| {
                 let down = &down;
-                async move { (member, self.count_keys_on(installed_ring, member, down).await) }
+                async move { (member, self.count_keys_on(installed_ring, member, database, down).await) }
             });
             let (mut sum, down_count_before) = (0, down.len());
             for (member, keys) in join_all(requests).await {
                 match keys {
-                    Ok(keys) => sum += keys,
+                    Ok(Some(keys)) => sum += keys,
+                    Ok(None) => return Ok(None),
                     Err(reason) => {
                         failures.push(format!("{} ({reason})", installed_ring.name(member)));
                         down.insert(member);
@@ -68,7 +71,7 @@ impl KeyCounter {
                 }
             }
             if down.len() == down_count_before {
-                return Ok(sum);
+                return Ok(Some(sum));
             }
         }
     }
@@ -78,23 +81,30 @@ impl KeyCounter {
         &self,
         installed_ring: &InstalledRing,
         member: MemberIndex,
+        database: Database,
         down: &BTreeSet<MemberIndex>,
-    ) -> Result<u64, String> {
+    ) -> Result<Option<u64>, String> {
         if installed_ring.me == Some(member) {
-            return self.count_local_keys(down).await.map_err(|error| error.to_string());
+            return self.count_local_keys(database, down).await.map(Some).map_err(|error| error.to_string());
         }
         let peer = self.peers.by_index(member).filter(|peer| peer.is_up()).ok_or("it is unreachable")?;
-        let request = GetStatistics { unreachable: down.iter().map(|member| member.0.into()).collect() };
+        let database = database.number().into();
+        let request = GetStatistics { database, unreachable: down.iter().map(|member| member.0.into()).collect() };
         // The request concerns no particular key or partition.
         let (no_key, no_placement_epoch) = (Bytes::new(), 0);
         let response = peer.request(no_key, no_placement_epoch, Operation::GetStatistics(request));
         let response =
             timeout(self.limits.replica_timeout, response).await.map_err(|elapsed| elapsed.to_string())?;
         match response.map_err(|error| error.to_string())? {
+            reply::Result::Statistics(statistics) if statistics.database != database => Ok(None),
             // This count includes the partitions that the peer counts in place of the members in `down`.
-            reply::Result::Statistics(NodeStatistics { keys_including_unreachable: Some(keys), .. }) => Ok(keys),
+            reply::Result::Statistics(NodeStatistics { keys_including_unreachable: Some(keys), .. }) => {
+                Ok(Some(keys))
+            }
             // Nodes of version 0.4.0 and earlier count only the partitions that they own.
-            reply::Result::Statistics(statistics) if down.is_empty() => Ok(statistics.keys),
+            reply::Result::Statistics(statistics) if down.is_empty() => {
+                Ok((database == 0).then_some(statistics.keys))
+            }
             reply::Result::Statistics(_) => {
                 Err(String::from("its version cannot count keys for unreachable nodes"))
             }
@@ -108,24 +118,28 @@ impl KeyCounter {
         let Some(installed_ring) = self.ring.load() else { return 0 };
         let none_down = BTreeSet::new();
         let partitions = partitions_counted_locally(&installed_ring, &none_down);
-        let sum =
-            self.replica.counters().sum(installed_ring.view.count(), |partition| partitions.contains(&partition));
-        sum.live.saturating_sub(sum.live_other_dbs)
+        let slots = partitions.iter().flat_map(|&partition| token::slots(partition, installed_ring.view.count()));
+        let counters = self.replica.counters().database(Database::default());
+        slots.map(|slot| counters.keys_in(slot)).sum()
     }
 
-    /// Counts the client-visible keys of database 0 in the partitions for which this node is the first replica that is not in
+    /// Counts the client-visible keys of a database in the partitions for which this node is the first replica that is not in
     /// `down`.
-    pub(crate) async fn count_local_keys(&self, down: &BTreeSet<MemberIndex>) -> Result<u64, ReplicaError> {
+    pub(crate) async fn count_local_keys(
+        &self,
+        database: Database,
+        down: &BTreeSet<MemberIndex>,
+    ) -> Result<u64, ReplicaError> {
         let Some(installed_ring) = self.ring.load() else { return Ok(0) };
         // Ask the peers for any `FLUSHDB` that this node has missed.
         self.coordinator.catch_up_on_flushes(&installed_ring).await;
         let partitions = partitions_counted_locally(&installed_ring, down);
         let partition_count = installed_ring.view.count();
         let slots = partitions.iter().flat_map(|&partition| token::slots(partition, partition_count));
-        let visible = self.replica.count_visible_keys(slots).await?;
+        let visible = self.replica.count_visible_keys(database, slots).await?;
         let is_counted = |slot| partitions.contains(&token::partition(slot_token(slot), partition_count));
         // `visible` still includes the expired keys that the collector cannot remove yet, so subtract them.
-        Ok(visible.saturating_sub(self.tombstone_collector.expired_keys(is_counted)))
+        Ok(visible.saturating_sub(self.tombstone_collector.expired_keys(database, is_counted)))
     }
 }
 

@@ -96,14 +96,18 @@ impl KeyspaceEvents {
     /// Whether any client on any reachable node subscribes to a keyspace channel, or to any pattern.
     async fn has_any_subscriber(&self) -> bool {
         // Without a requesting client, `count_subscribers` always includes the subscribers of all reachable nodes.
-        let client = None;
+        let (client, all_tenants) = (None, Bytes::new());
         let starting_with = |prefix: &[u8]| NameFilter::Matching([prefix, b"*"].concat().into());
         !self
             .pubsub
-            .count_subscribers(Subscription::Channel, starting_with(CHANNEL_PREFIX), client)
+            .count_subscribers(Subscription::Channel, starting_with(CHANNEL_PREFIX), client, all_tenants.clone())
             .await
             .is_empty()
-            || !self.pubsub.count_subscribers(Subscription::Pattern, starting_with(b""), client).await.is_empty()
+            || !self
+                .pubsub
+                .count_subscribers(Subscription::Pattern, starting_with(b""), client, all_tenants)
+                .await
+                .is_empty()
     }
 
     /// Periodically announces this node's keyspace subscriptions to the other nodes.
@@ -213,9 +217,9 @@ impl KeyspaceEvents {
             }
             let Some(peer) = self.peers.by_incarnation(node) else { continue };
             let Some(permit) = peer.reserve_events(messages.len()) else { continue };
-            for Message { channel, payload, sharded } in messages {
+            for Message { channel, payload, sharded, tenant } in messages {
                 let (publish, permit) =
-                    (Operation::Publish(Publish { channel, payload, sharded }), permit.clone());
+                    (Operation::Publish(Publish { channel, payload, sharded, tenant }), permit.clone());
                 let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, publish, move |_| drop(permit));
             }
         }

@@ -8,6 +8,7 @@ use crate::peers::ClockSkew;
 use crate::replica::Replica;
 use crate::sync::{AntiEntropy, Puller};
 use crate::tombstones;
+use annulus_redis::database::Database;
 use dynamo::token::SLOTS;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -40,6 +41,24 @@ impl NodeMetrics {
             statistics,
             clock_skew: parts.clock_skew.clone(),
         }
+    }
+
+    /// Encodes the gauges of database 0, and of the other databases that have data.
+    fn encode_databases(&self, encoder: &mut DescriptorEncoder, keys: &[u64]) -> Result<(), fmt::Error> {
+        let bytes: Vec<u64> =
+            Database::of_clients().map(|database| self.replica.counters().database(database).bytes()).collect();
+        let gauges = [
+            ("annulus_database_keys", "Keys of each database stored on this node", keys),
+            ("annulus_database_bytes", "Bytes of keys and objects of each database stored on this node", &bytes),
+        ];
+        for (name, help, values) in gauges {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for number in (0..values.len()).filter(|&number| number == 0 || keys[number] + bytes[number] > 0) {
+                let gauge = ConstGauge::new(i64::try_from(values[number]).unwrap_or(i64::MAX));
+                gauge.encode(family.encode_family(&[("database", number.to_string())])?)?;
+            }
+        }
+        Ok(())
     }
 
     /// Encodes the gauges that may be fractional, negative or infinite.
@@ -143,6 +162,7 @@ impl Collector for NodeMetrics {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
+        self.encode_databases(&mut encoder, &node.databases)?;
         self.encode_times(&mut encoder)
     }
 }

@@ -24,8 +24,9 @@ impl PubSub {
     /// not respond in time is not counted, but may have delivered the message.
     pub(crate) async fn publish_to_cluster(&self, message: Message) -> u64 {
         let local = self.broker.deliver(&message);
-        let Message { channel, payload, sharded } = message;
-        let responses = self.peers.broadcast(&Operation::Publish(Publish { channel, payload, sharded })).await;
+        let Message { channel, payload, sharded, tenant } = message;
+        let responses =
+            self.peers.broadcast(&Operation::Publish(Publish { channel, payload, sharded, tenant })).await;
         let counts = responses
             .into_iter()
             .map(|response| if let reply::Result::Delivered(count) = response { count } else { 0 });
@@ -42,9 +43,10 @@ impl PubSub {
         subscription: Subscription,
         names: NameFilter,
         client: Option<IpAddr>,
+        tenant: Bytes,
     ) -> BTreeMap<Bytes, u64> {
         let broker = &self.broker;
-        let local: BTreeMap<Bytes, u64> = broker.subscribers(subscription, &names).into_iter().collect();
+        let local: BTreeMap<Bytes, u64> = broker.subscribers(subscription, &names, &tenant).into_iter().collect();
         if client.is_some_and(|client| broker.is_cluster_client(client)) {
             return local;
         }
@@ -58,7 +60,7 @@ impl PubSub {
             NameFilter::Matching(pattern) => (Vec::new(), pattern),
         };
         let client = client.map_or_else(String::new, |client| client.to_string());
-        let request = Subscribers { kind: kind.into(), names, pattern, client };
+        let request = Subscribers { kind: kind.into(), names, pattern, client, tenant };
         let mut totals = local.clone();
         for response in self.peers.broadcast(&Operation::Subscribers(request)).await {
             let reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client }) = response
@@ -75,8 +77,8 @@ impl PubSub {
 
     /// Delivers a message that was published on another node.
     pub(crate) fn handle_publish(&self, message: &Publish) -> reply::Result {
-        let Publish { channel, payload, sharded } = message.clone();
-        reply::Result::Delivered(self.broker.deliver(&Message { channel, payload, sharded }))
+        let Publish { channel, payload, sharded, tenant } = message.clone();
+        reply::Result::Delivered(self.broker.deliver(&Message { channel, payload, sharded, tenant }))
     }
 
     /// Returns this node's subscriber counts, in reply to a peer's `count_subscribers`.
@@ -91,7 +93,7 @@ impl PubSub {
             false => NameFilter::Exact(request.names.clone()),
         };
         let broker = &self.broker;
-        let (names, counts) = broker.subscribers(subscription, &names).into_iter().unzip();
+        let (names, counts) = broker.subscribers(subscription, &names, &request.tenant).into_iter().unzip();
         let is_cluster_client = request.client.parse().is_ok_and(|client| broker.is_cluster_client(client));
         reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client })
     }

@@ -9,6 +9,7 @@ use crate::sync::PartitionCopier;
 use crate::tombstones::{Collector, Evictor};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{GetStatistics, NodeStatistics, reply, request::Operation};
+use annulus_redis::database::Database;
 use annulus_redis::store::{KeyValue, Overview};
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;
@@ -71,8 +72,8 @@ impl Statistics {
             self.overview();
         // The incarnation is the UUID of this node's data directory, and identifies the node in the ring.
         let (incarnation, keys) = (uuid_bytes(incarnation), self.key_counter.keys_owned());
-        // Only `handle_request` fills in this field.
-        let keys_including_unreachable = None;
+        // Only `handle_request` fills in these fields.
+        let (keys_including_unreachable, database) = (None, 0);
         NodeStatistics {
             incarnation,
             keys,
@@ -82,6 +83,7 @@ impl Statistics {
             disk_bytes_free,
             disk_bytes_total,
             keys_including_unreachable,
+            database,
         }
     }
 
@@ -92,8 +94,13 @@ impl Statistics {
     pub(crate) async fn handle_request(&self, request: &GetStatistics) -> reply::Result {
         let down =
             request.unreachable.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
-        let keys_including_unreachable = self.key_counter.count_local_keys(&down).await.ok();
-        reply::Result::Statistics(NodeStatistics { keys_including_unreachable, ..self.local_statistics() })
+        let database = Database::from_number(request.database).unwrap_or_default();
+        let keys_including_unreachable = self.key_counter.count_local_keys(database, &down).await.ok();
+        reply::Result::Statistics(NodeStatistics {
+            keys_including_unreachable,
+            database: database.number().into(),
+            ..self.local_statistics()
+        })
     }
 
     /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status that the operator polls also use them.
@@ -109,7 +116,7 @@ impl Statistics {
             name: self.name.clone(),
             epoch: installed_ring.as_ref().map_or(0, |ring| ring.view.epoch()),
             keys: stored.live,
-            databases: self.replica.keys_by_database(&stored),
+            databases: self.replica.keys_by_database(),
             bytes: stored.bytes,
             hints,
             hint_bytes,

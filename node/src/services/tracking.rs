@@ -13,6 +13,7 @@ use crate::ring_state::RingState;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Changed, Stored, failure, reply, request::Operation};
 use annulus_redis::broker::Broker;
+use annulus_redis::database::Database;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -79,7 +80,7 @@ impl Tracking {
             if is_tick {
                 if subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.check_for_gap(&self)) {
                     // `None` invalidates all keys.
-                    broker.invalidate(None);
+                    broker.invalidate(None, None);
                 }
                 self.report_changes();
             }
@@ -112,9 +113,9 @@ impl Tracking {
     fn report_changes(&self) {
         // `rotate` starts a new interval, and returns the changes that are due. `any` means that any key may have changed.
         let (subscribers, changed) = self.replica.change_tracker.rotate(self.replica.now_ms());
-        let mut messages = vec![Changed { keys: Vec::new(), any: changed.any }];
+        let mut messages = vec![Changed { any: changed.any, ..Changed::default() }];
         let mut bytes = 0;
-        for key in changed.keys {
+        for (database, key) in changed.keys.iter().map(Database::decode_key) {
             bytes += key.len();
             if bytes > REPORT_BYTES_MAX {
                 bytes = 0;
@@ -122,10 +123,11 @@ impl Tracking {
             }
             if let Some(message) = messages.last_mut() {
                 message.keys.push(key);
+                message.databases.push(database.number().into());
             }
         }
         messages.retain(|message| message.any || !message.keys.is_empty());
-        let invalidate_all = [Changed { keys: Vec::new(), any: true }];
+        let invalidate_all = [Changed { any: true, ..Changed::default() }];
         for node in subscribers {
             let messages =
                 if self.replica.change_tracker.take_gap(node) { &invalidate_all[..] } else { &messages };
@@ -153,9 +155,12 @@ impl Tracking {
 
     /// Sends invalidation messages for changed keys to this node's tracking clients.
     pub(crate) fn handle_changed(&self, changed: &Changed) -> reply::Result {
-        changed.keys.iter().for_each(|key| self.broker.invalidate(Some(key)));
+        for (index, key) in changed.keys.iter().enumerate() {
+            self.broker
+                .invalidate(Some(key), changed.databases.get(index).copied().and_then(Database::from_number));
+        }
         if changed.any {
-            self.broker.invalidate(None);
+            self.broker.invalidate(None, None);
         }
         reply::Result::Stored(Stored::default())
     }

@@ -32,6 +32,6 @@ pub use handover::Handover;
 pub(crate) use handover::handover_backlog;
 pub use hinted::HintedHandoff;
 pub(crate) use page::wait_until_stored;
-pub use page::{fetch_page, serve_page};
+pub use page::{fetch_page, read_page, serve_page};
 pub use pull::{PullError, Pulled, Puller};
 pub use snapshot::Snapshots;

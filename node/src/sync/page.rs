@@ -10,17 +10,23 @@ use super::pull::CALL_TIMEOUT;
 use crate::peers::{CallError, Peers, call, read_error_status};
 use crate::replica::{Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
-use crate::storage::{Engine, Keyspace, Page, ScanRange, Work};
+use crate::storage::{Engine, EngineError, Keyspace, Page, ScanRange, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{PageReply, PageRequest};
+use annulus_redis::database::{Database, ScanFilter};
+use bytes::Bytes;
 use dynamo::preference::MemberIndex;
-use dynamo::token::Token;
+use dynamo::token::{SLOTS, Token, slot_tokens};
 use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
 const PAGE_ITEMS_MAX: u32 = 16 << 10;
+/// Maximum number of keys of other databases that are skipped for one page.
+const SKIPPED_ITEMS_MAX: usize = 4096;
+/// Maximum total size of their objects.
+const SKIPPED_BYTES_MAX: usize = 4 << 20;
 /// How long to wait for in-flight transactions to be decided.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -72,20 +78,89 @@ pub async fn serve_page(ring: &RingState, replica: &Replica, request: PageReques
     let after = (!is_first_page).then(|| request.after.clone());
     let range = ScanRange { after, ..ScanRange::tokens(request.first_token, request.last_token) };
     let items_max = request.items_max.clamp(1, PAGE_ITEMS_MAX) as usize;
+    let slots = request.slots.iter().copied().flat_map(u16::try_from).filter(|&slot| slot < SLOTS).collect();
+    let filter = ScanFilter { database: request.database.and_then(Database::from_number), slots };
     let read = move |engine: &dyn Engine| {
-        let (mut packer, mut more) = (Packer::new(request.bytes_max.into()), false);
-        let visited = engine.visit(Keyspace::Data, &range, &mut |storage_key, object| {
-            if packer.items() >= items_max || packer.is_full() {
-                more = true;
-                return ControlFlow::Break(());
-            }
+        let mut packer = Packer::new(request.bytes_max.into());
+        let more = fill_page(engine, &range, &filter, |storage_key, object| {
             if let Some((_, key)) = token_and_key(storage_key) {
                 packer.push(key, object);
             }
-            ControlFlow::Continue(())
+            packer.items() >= items_max || packer.is_full()
         });
-        visited.map(|()| (packer.finish(), more))
+        more.map(|more| (packer.finish(), more))
     };
     let ((packed, checksum), more) = replica.reader().run(Work::Scan, read).await.map_err(read_error_status)?;
     Ok(PageReply { packed, checksum, more, epoch: ring.epoch() })
+}
+
+/// Reads one page of storage keys and objects from this node.
+///
+/// # Errors
+/// Fails if the engine cannot be read.
+pub async fn read_page(
+    replica: &Replica,
+    range: ScanRange,
+    filter: ScanFilter,
+    items_max: usize,
+    bytes_max: usize,
+) -> Result<Page, EngineError> {
+    let read = move |engine: &dyn Engine| {
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        let more = fill_page(engine, &range, &filter, |storage_key, object| {
+            items.push((Bytes::copy_from_slice(storage_key), Bytes::copy_from_slice(object)));
+            bytes += storage_key.len() + object.len();
+            items.len() >= items_max || bytes >= bytes_max
+        })?;
+        Ok(Page { items, more })
+    };
+    replica.reader().run(Work::Scan, read).await
+}
+
+/// Passes the selected items to `add`, until it returns that the page is full. Returns whether the range may have more of them.
+///
+/// A page that has skipped too many items ends with an item that is not selected, because its last item is the cursor.
+fn fill_page(
+    engine: &dyn Engine,
+    range: &ScanRange,
+    filter: &ScanFilter,
+    mut add: impl FnMut(&[u8], &[u8]) -> bool,
+) -> Result<bool, EngineError> {
+    let (mut skipped_items, mut skipped_bytes, mut is_full, mut more) = (0, 0, false, false);
+    for part in parts_in_slots(range, &filter.slots) {
+        engine.visit(Keyspace::Data, &part, &mut |storage_key, object| {
+            if is_full {
+                more = true;
+                return ControlFlow::Break(());
+            }
+            let database = token_and_key(storage_key).map(|(_, key)| Database::of_key(key));
+            if filter.database.is_none() || filter.database == database {
+                is_full = add(storage_key, object);
+            } else if skipped_items < SKIPPED_ITEMS_MAX && skipped_bytes < SKIPPED_BYTES_MAX {
+                skipped_items += 1;
+                skipped_bytes += object.len();
+            } else {
+                add(storage_key, object);
+                is_full = true;
+            }
+            ControlFlow::Continue(())
+        })?;
+        if more {
+            break;
+        }
+    }
+    Ok(more)
+}
+
+/// Returns the unread part of each run of consecutive slots, or the whole range if there are no slots. The slots must be in the range.
+fn parts_in_slots(range: &ScanRange, slots: &[u16]) -> Vec<ScanRange> {
+    if slots.is_empty() {
+        return vec![range.clone()];
+    }
+    let parts = slots.chunk_by(|slot, next| slot + 1 == *next).filter_map(|run| {
+        let part = ScanRange::tokens(slot_tokens(*run.first()?).0, slot_tokens(*run.last()?).1);
+        let is_read = part.until.is_some() && range.after >= part.until;
+        (!is_read).then(|| ScanRange { after: range.after.clone().filter(|after| *after >= part.first), ..part })
+    });
+    parts.collect()
 }

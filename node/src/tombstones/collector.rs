@@ -129,9 +129,9 @@ impl Collector {
         self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.now_ms())
     }
 
-    /// Returns how many expired keys cannot be removed yet. Counts only database 0, and only the slots that `is_selected` accepts.
-    pub fn expired_keys(&self, is_selected: impl Fn(u16) -> bool) -> u64 {
-        self.removals.expired_keys(self.replica.last_flush_version(Database::default()), is_selected)
+    /// Returns how many expired keys cannot be removed yet. Counts only one database, and only the slots that `is_selected` accepts.
+    pub fn expired_keys(&self, database: Database, is_selected: impl Fn(u16) -> bool) -> u64 {
+        self.removals.expired_keys(database, self.replica.last_flush_version(database), is_selected)
     }
 
     /// Returns the statistics since the node started.

@@ -3,6 +3,7 @@
 use super::leader::object_bytes;
 use super::scan::SlotSet;
 use annulus_proto::v1::DeadObject;
+use annulus_redis::database::Database;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -25,12 +26,12 @@ pub(super) struct Removals {
     pub next_pass: Notify,
 }
 
-/// The expired keys of database 0 that still have a value, because their slots are blocked.
+/// The expired keys that still have a value, because their slots are blocked.
 #[derive(Default)]
 pub(super) struct ExpiredCounts {
-    /// Identifies the last `FLUSHDB` or `FLUSHALL` of database 0 before the count. Another flush invalidates the count.
+    /// Identifies the last `FLUSHDB` or `FLUSHALL` before the count. A later flush invalidates the counts of its databases.
     pub flush: u64,
-    pub by_slot: BTreeMap<u16, u64>,
+    pub by_slot: BTreeMap<(u16, Database), u64>,
 }
 
 impl Removals {
@@ -48,12 +49,13 @@ impl Removals {
         self.next_pass.notify_one();
     }
 
-    /// Returns the number of expired keys in the blocked slots that `is_selected` accepts. `last_flush` identifies the latest flush
-    /// of database 0.
-    pub fn expired_keys(&self, last_flush: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
+    /// Returns the number of a database's expired keys in the blocked slots that `is_selected` accepts. `last_flush` identifies the latest flush
+    /// of the database.
+    pub fn expired_keys(&self, database: Database, last_flush: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
         let expired = self.expired.lock();
-        let selected =
-            expired.by_slot.iter().filter(|(slot, _)| expired.flush == last_flush && is_selected(**slot));
+        let selected = expired.by_slot.iter().filter(|((slot, counted), _)| {
+            *counted == database && expired.flush >= last_flush && is_selected(*slot)
+        });
         selected.map(|(_, count)| count).sum()
     }
 }

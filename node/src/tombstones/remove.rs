@@ -19,7 +19,7 @@ use crate::replica::{Follower, IndexEntry, Section};
 use crate::ring_state::InstalledRing;
 use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
-use annulus_redis::database::{Database, is_in_other_database};
+use annulus_redis::database::Database;
 use dynamo::ring::DATA_LEVEL_SHRINKING;
 use dynamo::token::slot;
 use std::collections::BTreeMap;
@@ -93,7 +93,7 @@ impl<'a> Remover<'a> {
             if self.cursors[Section::Expiring as usize].0.has_ended() {
                 *expired = take(&mut self.expired);
             }
-            expired.by_slot.retain(|&slot, _| pass.owned.contains(slot) && pass.is_blocked(slot));
+            expired.by_slot.retain(|&(slot, _), _| pass.owned.contains(slot) && pass.is_blocked(slot));
             let has_expired = !expired.by_slot.is_empty();
             drop(expired);
             self.collector.record_pass(pass.failure, has_expired);
@@ -123,7 +123,7 @@ impl<'a> Remover<'a> {
         let (cursor, budget) = &mut self.cursors[section as usize];
         budget.start_pass(&mut []);
         if cursor.start_cycle(replica, &pass.owned, 0, latest_ms) && section == Section::Expiring {
-            let flush = replica.last_flush_version(Database::default());
+            let flush = replica.flush_version();
             self.expired = ExpiredCounts { flush, by_slot: BTreeMap::new() };
         }
         loop {
@@ -184,8 +184,9 @@ impl<'a> Remover<'a> {
     /// Leaves the key of an entry for the next cycle.
     fn postpone(&mut self, pass: &Pass<'_>, section: Section, at_ms: u64, key: &[u8]) {
         self.cursors[section as usize].0.revisit(at_ms);
-        if section == Section::Expiring && !is_in_other_database(key) && pass.is_blocked(slot(key)) {
-            *self.expired.by_slot.entry(slot(key)).or_default() += 1;
+        if section == Section::Expiring && Database::of_key(key).is_client_database() && pass.is_blocked(slot(key))
+        {
+            *self.expired.by_slot.entry((slot(key), Database::of_key(key))).or_default() += 1;
         }
     }
 

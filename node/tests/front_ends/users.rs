@@ -7,8 +7,9 @@
 use super::memory::{MemoryStore, TestServer, acl_file, connect, exchange, is_closed, serve};
 use annulus_node::server::{Metrics, grpc};
 use annulus_proto::v1::key_value_client::KeyValueClient;
-use annulus_proto::v1::{GetRequest, GetResponse, PutRequest};
+use annulus_proto::v1::{GetRequest, GetResponse, PutRequest, ScanRequest};
 use annulus_redis::config::Limits;
+use annulus_redis::store::KeyValue;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use prometheus_client::registry::Registry;
@@ -89,6 +90,25 @@ async fn only_revoked_users_are_disconnected() {
     let metrics = server.metrics();
     assert!(metrics.contains("\nannulus_connections_revoked_total 5\n"), "{metrics}");
     assert!(metrics.contains("\nannulus_logins_failed_total 1\n"), "{metrics}");
+}
+
+#[tokio::test]
+async fn grpc_scan_cursor_reveals_no_key_of_another_user() {
+    let (_directory, limits) = acl_file("user admin on >a allkeys +@all\nuser shop on >a ~shop:* +@all\n");
+    let (server, mut admin) = connect(limits).await;
+    let request = b"AUTH admin a\r\nMSET {a}hidden1 x {a}hidden2 x shop:{a}1 x shop:{a}2 x\r\n";
+    exchange(&mut admin, request, "+OK\r\n+OK\r\n").await;
+    let mut client = KeyValueClient::new(channel(start_grpc(&server).await).await.unwrap());
+    let view = server.store.ring().unwrap();
+    let mut request =
+        ScanRequest { partition: view.partition(view.token(b"a")), items_max: 1, ..ScanRequest::default() };
+    let mut found = 0;
+    for _ in 0..4 {
+        let page = client.scan(as_user("shop:a", request.clone())).await.unwrap().into_inner();
+        assert!(!String::from_utf8_lossy(&page.next).contains("hidden"), "{page:?}");
+        (found, request.after) = (found + page.items.len(), page.next);
+    }
+    assert_eq!((found, request.after.len()), (2, 0));
 }
 
 #[tokio::test]

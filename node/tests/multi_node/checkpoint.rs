@@ -7,6 +7,7 @@ use super::virtual_time::{VirtualRing, command};
 use crate::counting::open_replica;
 use annulus_node::replica::Replica;
 use annulus_node::storage::{Change, Engine, Keyspace, MemoryEngine, ScanRange, SummaryLog};
+use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::token::SLOTS;
@@ -53,7 +54,6 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
     // The leaves are those of the anti-entropy Merkle tree.
     assert!(restored.leaves().checksums(0..LEAVES).eq(recounted.leaves().checksums(0..LEAVES)));
     let (actual, expected) = (restored.counters(), recounted.counters());
-    assert_eq!(actual.by_database(&actual.total()), expected.by_database(&expected.total()));
     for slot in 0..usize::from(SLOTS) {
         let slots = || slot..slot + 1;
         // For a range of hash slots, `of_slots` sums the counters, and `dead` counts the tombstones.
@@ -62,8 +62,19 @@ async fn assert_restored_exactly(engine: &MemoryEngine, now_ms: u64) {
             (expected.of_slots(slots()), expected.dead(slots()))
         );
     }
-    let visible_keys = async |replica: &Replica| replica.count_visible_keys(0..usize::from(SLOTS)).await.unwrap();
-    assert_eq!(visible_keys(&restored).await, visible_keys(&recounted).await);
+    for database in Database::of_clients().take(4) {
+        let counts = async |replica: &Replica| {
+            let (counters, slots) = (replica.counters().database(database), 0..usize::from(SLOTS));
+            let by_slot: Vec<u64> = slots.clone().map(|slot| counters.keys_in(slot)).collect();
+            (
+                counters.keys(),
+                counters.bytes(),
+                replica.count_visible_keys(database, slots).await.unwrap(),
+                by_slot,
+            )
+        };
+        assert_eq!(counts(&restored).await, counts(&recounted).await);
+    }
     let hour_later = now_ms + 3_600_000;
     // A slot is due if the garbage collector must scan it, for example for expired keys.
     let is_missed = |slot: &usize| expected.is_due(*slot, hour_later) && !actual.is_due(*slot, hour_later);

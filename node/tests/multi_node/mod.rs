@@ -26,6 +26,7 @@ mod claims;
 mod cluster;
 mod contention;
 mod converge;
+mod databases;
 mod events;
 mod evicting;
 mod exactly_once;

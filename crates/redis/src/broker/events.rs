@@ -85,10 +85,19 @@ impl KeyEvent {
         enabled
             .map(|(_, kind, suffix, payload)| {
                 let channel = [format!("__{kind}@{}__:", database.number()).as_bytes(), suffix].concat();
-                Message { channel: channel.into(), payload: payload.clone(), sharded: false }
+                Message::from_server(channel.into(), payload.clone())
             })
             .collect()
     }
+}
+
+/// Returns the database of a keyspace notification channel and, for `__keyspace@…`, its key. Returns `None` for other channels.
+pub(crate) fn parse_notification_channel(channel: &[u8]) -> Option<(Database, Option<&[u8]>)> {
+    let is_event = channel.starts_with(b"__keyevent@");
+    let rest = channel.strip_prefix(if is_event { b"__keyevent@" } else { b"__keyspace@" })?;
+    let end = rest.windows(3).position(|bytes| bytes == b"__:")?;
+    let number = std::str::from_utf8(&rest[..end]).ok().and_then(|number| number.parse::<u8>().ok());
+    Some((number.and_then(Database::from_number).unwrap_or_default(), (!is_event).then(|| &rest[end + 3..])))
 }
 
 /// The enabled event classes: the setting `notify-keyspace-events`.

@@ -183,7 +183,7 @@ const ALL_KEYS: Attributes = Attributes { access: Access::All, plan: Plan::PerKe
 /// * `at(i, flags)`: argument `i`.
 /// * `all(i, flags)`, `all_but_last(i, flags)`: the arguments from `i` on. With `with_values()`, each key is followed by a value.
 /// * `counted(i, flags)`: `n` arguments from `i` on, where `n` is the value of argument `i - 1`.
-/// * `streams(i, flags)`: the keys after the word STREAMS, which is searched for from argument `i` on.
+/// * `streams(i, flags)`: the keys after the word STREAMS, which is argument `i` or a later one.
 /// * `option(find, flags)`: the optional key that the function `find` returns, such as the destination after STORE.
 ///
 /// The flags stand for those of a Redis key specification:
@@ -329,7 +329,7 @@ macro_rules! for_commands {
     Psetex("psetex", 4, WRITE_SLOW, [at(1, OVERWRITE)], "string", "Sets a key's value and its time to live in milliseconds.") => set::setex(store, "psetex", args, Unit::Milliseconds),
     Psubscribe("psubscribe", -2, LOCAL_SLOW, [], "pubsub", "Subscribes to channels that match patterns."),
     Pttl("pttl", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's time to live in milliseconds.") => ttl::ttl(store, &args[1], Unit::Milliseconds),
-    Publish("publish", 3, WRITE, [], "pubsub", "Publishes a message to a channel.") => pubsub::publish(store.inner, Id::Publish, args).map(Ok),
+    Publish("publish", 3, WRITE, [], "pubsub", "Publishes a message to a channel.") => pubsub::publish(store, Id::Publish, args).map(Ok),
     Pubsub("pubsub", -2, READ_SLOW, [], "pubsub", "Returns information about channels and subscribers.") => pubsub::pubsub(store, args),
     Punsubscribe("punsubscribe", -1, LOCAL_SLOW, [], "pubsub", "Unsubscribes from channel patterns."),
     Quit("quit", -1, LOCAL, [], "connection", "Closes the connection."),
@@ -369,7 +369,7 @@ macro_rules! for_commands {
     Sort("sort", -2, ATOMIC_SLOW, [at(1, ACCESS), option(destination, OVERWRITE)], "generic", "Sorts a list, a set or a sorted set, and returns or stores the result.") => sort::sort(store, args, /* read_only */ false),
     SortRo("sort_ro", -2, READ_SLOW, [at(1, ACCESS)], "generic", "Returns the sorted elements of a list, a set or a sorted set.") => sort::sort(store, args, /* read_only */ true),
     Spop("spop", -2, ATOMIC, [at(1, TAKE)], "set", "Atomically removes and returns random members of a set.") => sets::spop(store, args),
-    Spublish("spublish", 3, WRITE, [], "pubsub", "Publishes a message to a shard channel.") => pubsub::publish(store.inner, Id::Spublish, args).map(Ok),
+    Spublish("spublish", 3, WRITE, [], "pubsub", "Publishes a message to a shard channel.") => pubsub::publish(store, Id::Spublish, args).map(Ok),
     Srandmember("srandmember", -2, READ_SLOW, [at(1, ACCESS)], "set", "Returns random members of a set.") => sets::srandmember(store, args),
     Srem("srem", -3, ATOMIC, [at(1, DELETE)], "set", "Removes members from a set.") => sets::srem(store, args),
     Sscan("sscan", -3, READ_SLOW, [at(1, ACCESS)], "set", "Iterates over the members of a set.") => sets::sscan(store, args),

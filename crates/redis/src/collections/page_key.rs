@@ -14,6 +14,9 @@ const TAG_BYTES: usize = 4;
 /// If this bit of a page number is set, the page is a *free list*: it contains the numbers of unused pages.
 const FREE_LIST_BIT: u64 = 1 << 63;
 
+/// The position of the four bits of a page number that name the database of the page's collection.
+const DATABASE_SHIFT: u32 = 56;
+
 /// For each hash slot, a two-byte hash tag that maps to it.
 static TAGS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     let mut tags = vec![[0; 2]; usize::from(SLOTS)];
@@ -60,6 +63,18 @@ impl PageKey {
     #[must_use]
     pub fn is_content_addressed(self) -> bool {
         self.number > 0 && !self.is_free_list()
+    }
+
+    /// Returns the lowest number for a new page of a collection in this database.
+    pub(crate) fn number_min(database: Database) -> u64 {
+        if database.is_client_database() { u64::from(database.number()) << DATABASE_SHIFT } else { 0 }
+    }
+
+    /// Returns the database whose size includes this page. Use it only for statistics: a page keeps its number when its collection
+    /// moves to another database, and version 0.6.0 and earlier number all pages as in database 0.
+    #[must_use]
+    pub fn database(self) -> Database {
+        Database::from_number((self.number & !FREE_LIST_BIT) >> DATABASE_SHIFT).unwrap_or_default()
     }
 
     /// Parses a stored key. Returns `None` if it is not the key of a page.

@@ -5,7 +5,6 @@
 use super::concurrent_reads::read_each;
 use super::scan;
 use crate::catalogue::help;
-use crate::database::Database;
 use crate::keyspace::{Store, kind_name};
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
@@ -57,12 +56,12 @@ pub(crate) async fn key_type(store: &Store<'_>, key: &Bytes) -> Result<Reply, Co
     Ok(Reply::Status(store.read(key).await?.visible().map_or("none", |visible| kind_name(visible.kind))))
 }
 
-/// `DBSIZE`: nodes maintain key counts for database 0. Other databases are counted by a scan.
+/// `DBSIZE`: uses the nodes' key counts, or a scan if some node has no count for the database.
 pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
-    if store.scope.database != Database::default() {
-        return Ok(Reply::count(scan::count(store).await?));
-    }
-    Ok(Reply::number(store.key_count().await?))
+    Ok(match store.key_count(store.scope.database).await? {
+        Some(keys) => Reply::number(keys),
+        None => Reply::count(scan::count(store).await?),
+    })
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`: the size in bytes of the key and its stored record on one replica.

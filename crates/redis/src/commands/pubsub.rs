@@ -9,6 +9,7 @@ use crate::keyspace::{Store, read_majority};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::store::{KeyValue, RequestError};
+use crate::users::user::tenant_name;
 use bytes::Bytes;
 
 /// The key that stores the enabled classes of keyspace events, as Redis's flag letters, such as `KEA`. The key is in
@@ -16,15 +17,24 @@ use bytes::Bytes;
 const EVENT_CLASSES_KEY: &str = "notify-keyspace-events";
 
 /// `PUBLISH channel message`, `SPUBLISH channel message`. `command` says which of the two was sent.
-pub(crate) async fn publish(store: &dyn KeyValue, command: Id, arguments: &[Bytes]) -> Reply {
+pub(crate) async fn publish(store: &Store<'_>, command: Id, arguments: &[Bytes]) -> Reply {
     let (channel, payload) = (arguments[1].clone(), arguments[2].clone());
-    Reply::number(store.publish(Message { channel, payload, sharded: command == Id::Spublish }).await)
+    Reply::number(
+        store
+            .publish(Message {
+                channel,
+                payload,
+                sharded: command == Id::Spublish,
+                tenant: tenant_name(store.user),
+            })
+            .await,
+    )
 }
 
 /// `PUBSUB CHANNELS [pattern] | NUMSUB [channel …] | NUMPAT | SHARDCHANNELS [pattern] | SHARDNUMSUB [channel …]`.
 ///
 /// Normally reports on the whole cluster. A cluster-aware client queries every node and sums the results, so it gets only this
-/// node's subscribers. Channels that the user may not access are omitted.
+/// node's subscribers. Channels that the user may not access are omitted, as are the subscribers of other tenants.
 pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     let everything = Bytes::from_static(b"*");
@@ -33,8 +43,8 @@ pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let subscribers = async |subscription, names| {
         // The store recognizes a cluster-aware client by its IP address.
         let client_ip = store.scope.client;
-        let mut found = store.inner.subscribers(subscription, names, client_ip).await;
-        found.retain(|name, _| store.user.is_none_or(|user| user.may_access_channel(name)));
+        let mut found = store.inner.subscribers(subscription, names, client_ip, tenant_name(store.user)).await;
+        found.retain(|name, _| store.user.is_none_or(|user| user.may_list_channel(name)));
         found
     };
     match (subcommand.as_slice(), &arguments[2..]) {

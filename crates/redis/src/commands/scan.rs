@@ -7,7 +7,7 @@
 //!
 //! The *stored form* of a key also encodes its database. A key is *live* if it is neither deleted nor expired.
 
-use crate::database::Database;
+use crate::database::{Database, ScanFilter};
 use crate::glob;
 use crate::keyspace::{Store, kind_name};
 use crate::protocol::error::CommandError;
@@ -253,8 +253,8 @@ impl Page {
 /// treated as deleted. If `database` is `None`, the scan covers all client databases and `Database::TRANSFERS`, the internal database
 /// for values that are being moved between hash slots.
 ///
-/// Partitions are scanned in concurrent batches. The batch size doubles while the batches return little data. Partitions known to be
-/// empty are skipped.
+/// Partitions are scanned in concurrent batches. The batch size doubles while the batches return little data. Hash slots known to
+/// have no keys of the database are skipped.
 pub(crate) async fn walk(
     store: &dyn KeyValue,
     database: Option<Database>,
@@ -264,10 +264,11 @@ pub(crate) async fn walk(
     partitions_max: u32,
 ) -> Result<Page, RequestError> {
     let (mut items, mut visited, mut concurrency, mut occupied) = (Vec::new(), 0, 1, None);
+    // Finding the occupied slots takes a request to every node, so first try to fill the page from one partition, unless that is unlikely.
+    let partitions_before_skipping = u32::from(!database.is_some_and(|database| store.is_sparse(database)));
     while visited < partitions_max {
-        // If the first partition did not fill the page, ask the store which slots have keys. The rest of the walk reuses the answer.
-        if visited == 1 {
-            occupied = store.occupied_slots().await;
+        if visited == partitions_before_skipping {
+            occupied = store.occupied_slots(database).await;
         }
         let partitions = next_partitions(view, block, concurrency, occupied.as_deref());
         if partitions.is_empty() {
@@ -277,7 +278,16 @@ pub(crate) async fn walk(
         let partition_pages = stream::iter(partitions.clone());
         let mut partition_pages = partition_pages
             .map(|partition| {
-                scan_partition(store, database, view, partition, from.max(first_block(view, partition)), remaining)
+                let is_occupied = |slot: &usize| occupied.as_ref().is_some_and(|occupied| occupied[*slot]);
+                let slots = slots(partition, view.count()).filter(is_occupied).flat_map(u16::try_from).collect();
+                scan_partition(
+                    store,
+                    ScanFilter { database, slots },
+                    view,
+                    partition,
+                    from.max(first_block(view, partition)),
+                    remaining,
+                )
             })
             .buffered(concurrency as usize);
         for partition in &partitions {
@@ -324,7 +334,7 @@ struct PartitionPage {
 /// Returns about `count` keys of one partition, starting at block `from`.
 async fn scan_partition(
     store: &dyn KeyValue,
-    database: Option<Database>,
+    filter: ScanFilter,
     view: &RingView,
     partition: u32,
     from: u64,
@@ -335,7 +345,7 @@ async fn scan_partition(
     let (mut items, mut bytes) = (Vec::new(), 0);
     loop {
         // Request one extra key, because the keys of the last block are dropped below: that block may be incomplete.
-        let page = store.scan(partition, after, count + 1).await?;
+        let page = store.scan_filtered(partition, after, count + 1, &filter).await?;
         let now_ms = store.now_ms();
         bytes += page.items.iter().map(|(key, object)| key.len() + object.encoded_len()).sum::<usize>();
         let in_range = page.items.iter().filter(|(key, _)| block_of(key) >= from);
@@ -343,7 +353,7 @@ async fn scan_partition(
         items.extend(in_range.map(|(key, object)| {
             let key_database = Database::of_key(key);
             let is_user_data = key_database.is_client_database() || key_database == Database::TRANSFERS;
-            let is_selected = database.map_or(is_user_data, |database| key_database == database);
+            let is_selected = filter.database.map_or(is_user_data, |database| key_database == database);
             let visible = object.visible(now_ms).filter(|_| is_selected);
             Item { key: Bytes::copy_from_slice(key), kind: visible.map(|visible| visible.kind) }
         }));

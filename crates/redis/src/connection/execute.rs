@@ -140,7 +140,7 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
 /// Executes a [plain write](is_plain_write), and publishes its keyspace events.
 async fn write_and_publish_events(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = command;
-    let store = Store::new(&*server.store, *scope);
+    let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref() };
     let (reply, deleted) = match spec.id {
         Id::Del | Id::Unlink => {
             let (deleted, outcome) = keys::delete_each(&store, &arguments[1..]).await;

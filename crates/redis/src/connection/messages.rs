@@ -8,13 +8,11 @@ use super::Connection;
 use super::client_timeout::Stall;
 use crate::catalogue::table::{Access, Spec};
 use crate::clients::ClientIo;
-use crate::database::Database;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::state::command::Command;
 use crate::state::monitors::is_monitor_line;
-use crate::state::subscriptions::{notified_key, to_push_reply};
+use crate::state::subscriptions::to_push_reply;
 use crate::state::tracking::Invalidation;
-use bytes::Bytes;
 use std::io;
 use std::task::Context;
 
@@ -63,15 +61,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             if is_monitor_line(&delivery) && !self.session.user.as_ref().is_some_and(|user| user.may_monitor()) {
                 continue;
             }
-            // A keyspace notification is sent only if the user may read its key. Other messages have no key.
-            let key = notified_key(&delivery.message);
-            let may_see = |(database, key): (Database, Bytes)| {
-                self.session
-                    .user
-                    .as_ref()
-                    .is_some_and(|user| user.may_access_database(database) && user.may_read(&key))
-            };
-            if key.is_none_or(may_see) {
+            if self.session.user.as_ref().is_some_and(|user| user.may_receive(&delivery.message)) {
                 to_push_reply(delivery, self.session.protocol)
                     .encode(self.session.protocol, &mut self.replies.output);
             }
@@ -116,7 +106,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             let push = match self.session.tracking.options.redirect {
                 None => Some(vec![Reply::Word("invalidate"), invalidation.into_reply()]),
-                Some(id) if self.server.redirect_invalidation(id, invalidation) => None,
+                Some(id) if self.server.redirect_invalidation(self.client, id, invalidation) => None,
                 // The redirect target has closed. Report that only once.
                 Some(_) if std::mem::replace(&mut self.session.tracking.is_redirect_broken, true) => None,
                 Some(id) => Some(vec![Reply::Word("tracking-redir-broken"), Reply::number(id)]),

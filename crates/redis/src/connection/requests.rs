@@ -112,6 +112,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let (now_ms, database) = (self.server.store.now_ms(), self.session.database);
             self.server.monitors.broadcast(now_ms, database, self.client, spec, &arguments);
         }
+        self.session.user_commands.fetch_add(1, Relaxed);
         self.client.last_command.store(spec.index(), Relaxed);
         let prepared = self.prepare(Command {
             number: self.replies.next_number(),
@@ -137,11 +138,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     /// Returns the connection's user if the command checks permissions while it runs. Scripts do, as do commands that list keys or
-    /// channels.
+    /// use channels.
     fn user_if_needed(&self, spec: &Spec) -> Option<Arc<User>> {
         // `Access::All` marks commands such as KEYS, which access keys that are not among their arguments.
-        let lists_names = spec.access == Access::All || matches!(spec.id, Id::Cluster | Id::Pubsub);
-        if lists_names || spec.group == "scripting" { self.session.user.clone() } else { None }
+        let lists_names = spec.access == Access::All || spec.id == Id::Cluster;
+        if lists_names || matches!(spec.group, "scripting" | "pubsub") { self.session.user.clone() } else { None }
     }
 
     /// Checks that the client may send this command in the connection's current state.

@@ -2,17 +2,19 @@
 
 use crate::broker::{NameFilter, Subscription};
 use crate::clients::statistics::CommandStats;
+use crate::database::Database;
 use crate::protocol::REDIS_VERSION;
 use crate::protocol::reply::Reply;
 use crate::state::clients::SessionSummary;
 use crate::state::server::Server;
 use crate::state::slots::{host_and_port, node_id};
 use crate::store::{Overview, eviction_policy};
+use crate::users::user::User;
 use bytes::Bytes;
 use std::fmt::Write as _;
 
 /// `INFO [section …]`
-pub(crate) fn answer(server: &Server, wanted: &[Bytes]) -> Reply {
+pub(crate) fn answer(server: &Server, user: Option<&User>, wanted: &[Bytes]) -> Reply {
     let selects_defaults = |wanted: &Bytes| {
         [&b"all"[..], b"default", b"everything"].iter().any(|name| wanted.eq_ignore_ascii_case(name))
     };
@@ -33,7 +35,7 @@ pub(crate) fn answer(server: &Server, wanted: &[Bytes]) -> Reply {
         }
     }
     if wants_defaults || is_requested(&["keyspace"]) {
-        append_section("Keyspace", keyspace(&overview));
+        append_section("Keyspace", keyspace(&overview, user));
     }
     if wants_defaults || is_requested(&["errorstats"]) {
         append_section("Errorstats", server.errors.info_lines());
@@ -145,7 +147,8 @@ fn counters(server: &Server, overview: &Overview) -> Fields {
     let (totals, rates) = (server.metrics.totals(), server.metrics.rates());
     let subscribed_count = |subscription| {
         let names = NameFilter::Matching(Bytes::from_static(b"*"));
-        server.broker.subscribers(subscription, &names).len().to_string()
+        let all_tenants = b"";
+        server.broker.subscribers(subscription, &names, all_tenants).len().to_string()
     };
     vec![
         ("total_connections_received", totals.accepted.to_string()),
@@ -204,9 +207,13 @@ fn annulus(overview: &Overview) -> Fields {
 
 /// Reports how many keys of each database this node stores. As in Redis Cluster, the counts cover only this node, whereas `DBSIZE`
 /// counts the whole cluster. `expires` is always 0, because keys with an expiry are not counted separately.
-fn keyspace(overview: &Overview) -> String {
-    let databases = overview.databases.iter().enumerate().filter(|(_, keys)| **keys > 0);
-    databases.map(|(number, keys)| format!("db{number}:keys={keys},expires=0,avg_ttl=0\r\n")).collect()
+/// Databases that the user may not access are omitted.
+fn keyspace(overview: &Overview, user: Option<&User>) -> String {
+    Database::of_clients()
+        .zip(overview.databases)
+        .filter(|&(database, keys)| keys > 0 && user.is_some_and(|user| user.may_access_database(database)))
+        .map(|(database, keys)| format!("db{}:keys={keys},expires=0,avg_ttl=0\r\n", database.number()))
+        .collect()
 }
 
 /// Returns the resident memory of this process in bytes, if the operating system reports it.

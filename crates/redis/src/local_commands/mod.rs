@@ -64,7 +64,7 @@ pub(crate) fn answer(
         Id::Command => command::answer(arguments),
         Id::Cluster => cluster::answer(server, client, arguments),
         Id::Config => config::answer(server, arguments),
-        Id::Info => Ok(info::answer(server, &arguments[1..])),
+        Id::Info => Ok(info::answer(server, session.user.as_deref(), &arguments[1..])),
         Id::Time => Ok(time(server.store.now_ms() * 1000)),
         Id::Wait => wait(server, arguments),
         Id::Waitaof => waitaof(server, arguments),

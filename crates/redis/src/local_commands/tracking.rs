@@ -1,6 +1,7 @@
 //! `CLIENT TRACKING` and related subcommands, which configure invalidations for client-side caching.
 
 use crate::broker::Mailbox;
+use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::{Protocol, Reply};
@@ -40,7 +41,10 @@ pub(super) fn track(
             if tracking.options.mode == Some(TrackingMode::Broadcast) {
                 let mailbox =
                     tracking.changed_keys.get_or_insert_with(|| Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)));
-                server.broker.enable_broadcast_tracking(&tracking.options.prefixes, mailbox);
+                let user = session.user.as_ref();
+                let hidden = Database::of_clients()
+                    .filter(|&database| !user.is_some_and(|user| user.may_access_database(database)));
+                server.broker.enable_broadcast_tracking(&tracking.options.prefixes, hidden.collect(), mailbox);
             }
         }
         b"off" => session.tracking = Tracking::default(),

@@ -253,8 +253,9 @@ impl Client {
 
     /// Sets the connection's login. `None` makes it unauthenticated.
     pub(crate) fn log_in(&self, login: Option<Login>) {
-        if login.is_some() {
+        if let Some(login) = &login {
             self.permit.log_in();
+            *self.mailbox.tenant.write() = login.user.tenant.clone();
         }
         *self.login.lock() = login;
     }

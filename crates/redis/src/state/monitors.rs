@@ -64,7 +64,7 @@ impl Monitors {
             bytes_left = left;
         }
         // `sharded` together with a pattern marks the message as MONITOR output: see `is_monitor_line`.
-        let message = Message { channel: Bytes::new(), payload: line.into(), sharded: true };
+        let message = Message { sharded: true, ..Message::from_server(Bytes::new(), line.into()) };
         let delivery = Delivery { message, pattern: Some(Bytes::new()) };
         self.mailboxes.read().iter().for_each(|mailbox| mailbox.put(delivery.clone()));
     }

@@ -2,7 +2,7 @@
 //!
 //! A *program* is a sequence of commands, such as an `EXEC` or a script, that the store executes as a transaction.
 
-use super::clients::Clients;
+use super::clients::{Client, Clients};
 use super::error_counts::ErrorCounts;
 use super::home_slots::HomeSlots;
 use super::monitors::Monitors;
@@ -105,17 +105,23 @@ impl Server {
     }
 
     /// Sends an invalidation to the connection `target_id`, for `CLIENT TRACKING … REDIRECT`. Omits keys that the target's user may
-    /// not read. Returns `false` if the target has disconnected.
-    pub(crate) fn redirect_invalidation(&self, target_id: u64, invalidation: Invalidation) -> bool {
+    /// not read, and sends nothing to another tenant. Returns `false` if the target has disconnected.
+    pub(crate) fn redirect_invalidation(
+        &self,
+        sender: &Client,
+        target_id: u64,
+        invalidation: Invalidation,
+    ) -> bool {
         let Some(client) = self.clients.find(target_id) else { return false };
-        let keys = match (invalidation, client.user()) {
+        let tenant = sender.mailbox.tenant.read().clone();
+        let keys = match (invalidation, client.user().filter(|user| user.tenant.shares_with(&tenant.name))) {
             (_, None) => Vec::new(),
             (Invalidation::Keys(keys), Some(user)) => keys.into_iter().filter(|key| user.may_read(key)).collect(),
             // An empty payload invalidates all keys.
             (Invalidation::All, Some(_)) => vec![Bytes::new()],
         };
         for payload in keys {
-            let message = Message { channel: Bytes::from_static(INVALIDATION_CHANNEL), payload, sharded: false };
+            let message = Message::from_server(Bytes::from_static(INVALIDATION_CHANNEL), payload);
             match client.protocol.load(Relaxed) {
                 // A RESP3 client can distinguish push messages from replies, so it need not subscribe.
                 3 => client.mailbox.put(Delivery { message, pattern: None }),

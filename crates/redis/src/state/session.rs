@@ -12,7 +12,7 @@ use crate::users::acl::Login;
 use crate::users::user::User;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The settings and session state of a connection.
 #[derive(Debug, Default)]
@@ -37,6 +37,8 @@ pub(crate) struct Session {
     address: Option<IpAddr>,
     /// The authenticated user, or `None` until the client has logged in.
     pub(crate) user: Option<Arc<User>>,
+    /// Counts the commands of all connections of that user.
+    pub(crate) user_commands: Arc<AtomicU64>,
 }
 
 /// Which replies are suppressed by `CLIENT REPLY`.
@@ -89,6 +91,7 @@ impl Session {
     pub(crate) fn log_in(&mut self, login: Option<Login>, client: &Client) {
         self.address = client.endpoints.remote.map(|remote| remote.ip());
         self.user = login.as_ref().map(|login| login.user.clone());
+        self.user_commands = login.as_ref().map(|login| login.commands.clone()).unwrap_or_default();
         client.log_in(login);
     }
 

@@ -7,9 +7,7 @@ use super::server::Server;
 use super::tracking::Invalidation;
 use crate::broker::{Broker, Delivery, INVALIDATION_CHANNEL, Message, Subscription};
 use crate::catalogue::table::Id;
-use crate::database::Database;
 use crate::protocol::error::CommandError;
-use crate::protocol::parse::integer;
 use crate::protocol::reply::{Protocol, Reply};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -153,23 +151,13 @@ pub(crate) fn update_subscriptions(
     Ok(Reply::Multiple(replies))
 }
 
-/// Returns the database and key that a keyspace notification refers to, or `None` for any other message.
-pub(crate) fn notified_key(message: &Message) -> Option<(Database, Bytes)> {
-    let Message { channel, payload, .. } = message;
-    let is_event = channel.starts_with(b"__keyevent@");
-    let rest = channel.strip_prefix(if is_event { b"__keyevent@" } else { b"__keyspace@" })?;
-    let end = rest.windows(3).position(|bytes| bytes == b"__:")?;
-    let database = integer(&rest[..end]).and_then(Database::from_number).unwrap_or_default();
-    Some((database, if is_event { payload.clone() } else { channel.slice_ref(&rest[end + 3..]) }))
-}
-
 /// Converts a queued message to the reply that its client receives. The message may also be a line of `MONITOR` output, or a
 /// `CLIENT TRACKING` invalidation.
 pub(crate) fn to_push_reply(delivery: Delivery, protocol: Protocol) -> Reply {
     if is_monitor_line(&delivery) {
         return Reply::StatusText(String::from_utf8_lossy(&delivery.message.payload).into_owned());
     }
-    let Delivery { message: Message { channel, payload, sharded }, pattern } = delivery;
+    let Delivery { message: Message { channel, payload, sharded, .. }, pattern } = delivery;
     if channel == INVALIDATION_CHANNEL {
         let invalidation = if payload.is_empty() { Invalidation::All } else { Invalidation::Keys(vec![payload]) };
         return Reply::Push(match protocol {

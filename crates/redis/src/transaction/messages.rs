@@ -8,6 +8,7 @@ use crate::broker;
 use crate::broker::events::KeyEvent;
 use crate::protocol::error::CommandError;
 use crate::store::{KeyValue, RequestError};
+use crate::users::user::{User, tenant_name};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
@@ -206,13 +207,16 @@ impl ProgramResult {
         if result.error.is_empty() { Ok(result) } else { Err(CommandError::Aborted(result.error)) }
     }
 
-    /// Publishes the program's keyspace events and the messages of its scripts.
-    pub(crate) async fn publish(&mut self, store: &dyn KeyValue) {
+    /// Publishes the program's keyspace events and the messages of its scripts, which ran as `user`.
+    pub(crate) async fn publish(&mut self, store: &dyn KeyValue, user: Option<&User>) {
         if !self.events.is_empty() {
             store.publish_keyspace_events(&std::mem::take(&mut self.events));
         }
         for Published { channel, payload, sharded } in std::mem::take(&mut self.published) {
-            store.publish(broker::Message { channel, payload, sharded }).await;
+            // The node that ran the script has the user's ACL rules, but does not know its tenant.
+            if user.is_none_or(|user| user.may_publish(&channel)) {
+                store.publish(broker::Message { channel, payload, sharded, tenant: tenant_name(user) }).await;
+            }
         }
     }
 }

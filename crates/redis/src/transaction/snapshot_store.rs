@@ -417,7 +417,7 @@ impl KeyValue for SnapshotStore {
     /// Buffers the message until the transaction commits. Returns 1 as the number of subscribers: the real number is not known
     /// yet, and some scripts stop if they get 0.
     async fn publish(&self, message: Message) -> u64 {
-        let Message { channel, payload, sharded } = message;
+        let Message { channel, payload, sharded, .. } = message;
         self.0.state.lock().effects.published.push(Published { channel, payload, sharded });
         1
     }
@@ -435,6 +435,7 @@ impl KeyValue for SnapshotStore {
         _: Subscription,
         _: NameFilter,
         _: Option<std::net::IpAddr>,
+        _: Bytes,
     ) -> BTreeMap<Bytes, u64> {
         BTreeMap::new()
     }
@@ -447,7 +448,7 @@ impl KeyValue for SnapshotStore {
         Err(RequestError::Invalid(String::from("a transaction cannot scan or count keys")))
     }
 
-    async fn key_count(&self) -> Result<u64, RequestError> {
+    async fn key_count(&self, _: Database) -> Result<Option<u64>, RequestError> {
         Err(RequestError::Invalid(String::from("a transaction cannot scan or count keys")))
     }
 

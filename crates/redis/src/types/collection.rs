@@ -480,11 +480,15 @@ impl<'a> Collection<'a> {
     async fn save_pages(&mut self, is_deleted: bool) -> Result<(), CommandError> {
         let (first_new, mut written) = (self.head.next_number, Vec::new());
         let mut unused = std::mem::take(&mut self.unused_pages);
+        let mut next_number = first_new.max(PageKey::number_min(self.store.scope.database));
         for tree in &mut self.trees {
             *tree = std::mem::take(tree).into_paged();
-            let changes = tree.take_changes(&mut self.head.next_number);
+            let changes = tree.take_changes(&mut next_number);
             written.extend(changes.written);
             unused.extend(changes.unused);
+        }
+        if !written.is_empty() {
+            self.head.next_number = next_number;
         }
         // An empty causal context declares that a page's key is new, so the transaction need not read the key before writing it.
         let first_write = || Causality::Context(Context::default());

@@ -12,11 +12,13 @@ use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
@@ -32,6 +34,8 @@ const TOKEN_LOGIN_MAX: Duration = Duration::from_secs(12 * 3600);
 pub struct Login {
     /// The user and its permissions.
     pub user: Arc<User>,
+    /// The number of commands that this node has accepted from the user, on all connections.
+    pub commands: Arc<AtomicU64>,
     credential: Credential,
 }
 
@@ -59,6 +63,8 @@ pub struct Acl {
     /// The public keys that verify `ServiceAccount` tokens.
     token_keys: Option<TokenKeys>,
     login_limiter: LoginLimiter,
+    /// The counter in the logins of each user, by name.
+    commands: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
 }
 
 #[derive(Debug, Default)]
@@ -88,6 +94,7 @@ impl Acl {
             operator_users: settings.operator_users_file.clone().map(OperatorUsers::new),
             token_keys: settings.token_keys.clone().map(TokenKeys::new),
             login_limiter: LoginLimiter::default(),
+            commands: Mutex::default(),
         }
     }
 
@@ -121,15 +128,25 @@ impl Acl {
     /// Returns the login of an unauthenticated client, or `None` if clients have to log in first.
     #[must_use]
     pub fn anonymous(&self) -> Option<Login> {
-        self.anonymous_among(&self.users())
+        let users = self.users();
+        Some(self.login(self.anonymous_among(&users)?, Credential::None, &users))
     }
 
-    fn anonymous_among(&self, users: &Users) -> Option<Login> {
-        let user = match self.login_optional {
-            true => self.unrestricted_user.clone(),
-            false => users.get("default").filter(|user| user.needs_no_password())?.clone(),
-        };
-        Some(Login { user, credential: Credential::None })
+    fn anonymous_among(&self, users: &Users) -> Option<Arc<User>> {
+        match self.login_optional {
+            true => Some(self.unrestricted_user.clone()),
+            false => users.get("default").filter(|user| user.needs_no_password()).cloned(),
+        }
+    }
+
+    fn login(&self, user: Arc<User>, credential: Credential, users: &Users) -> Login {
+        let mut counters = self.commands.lock();
+        let commands = counters.get(&user.name).cloned().unwrap_or_else(|| {
+            // Drop the counters of removed users, so that the number of counters is bounded.
+            counters.retain(|name, _| users.contains_key(name) || *name == self.unrestricted_user.name);
+            counters.entry(user.name.clone()).or_default().clone()
+        });
+        Login { user, commands, credential }
     }
 
     /// Authenticates a user name and password. Reloads the file if it has changed. For a `ServiceAccount`, the password may be a
@@ -158,7 +175,7 @@ impl Acl {
                 refusal = LoginError::Token(verification.err().unwrap_or(TokenError::NoPermissions));
                 verification.ok().map(|()| Credential::Token { until: Instant::now() + TOKEN_LOGIN_MAX })?
             };
-            Some(Login { user: user.filter(|user| user.is_enabled())?.clone(), credential })
+            Some(self.login(user.filter(|user| user.is_enabled())?.clone(), credential, &users))
         };
         let login = match from {
             None => try_login().ok_or(LoginError::Wrong),
@@ -190,7 +207,7 @@ impl Acl {
         move |login| {
             let current = users.get(&login.user.name);
             let current = match &login.credential {
-                Credential::None => self.anonymous_among(&users).map(|login| login.user),
+                Credential::None => self.anonymous_among(&users),
                 Credential::Password(password) => current.filter(|user| self.accepts(user, password)).cloned(),
                 Credential::Token { until } => {
                     current.filter(|user| user.is_enabled() && Instant::now() < *until).cloned()
@@ -227,6 +244,12 @@ impl Acl {
 
 impl Collector for Acl {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), std::fmt::Error> {
+        let help = "RESP commands and gRPC calls accepted from each user";
+        let mut family = encoder.encode_descriptor("annulus_user_commands", help, None, MetricType::Counter)?;
+        let counters = self.commands.lock().clone();
+        for (name, commands) in counters {
+            ConstCounter::new(commands.load(Relaxed)).encode(family.encode_family(&[("user", name)])?)?;
+        }
         let help = "1 while the ACL file cannot be loaded and the previous users remain in effect";
         let encoder = encoder.encode_descriptor("annulus_users_outdated", help, None, MetricType::Gauge)?;
         ConstGauge::new(i64::from(self.error().is_some())).encode(encoder)

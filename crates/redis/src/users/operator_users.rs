@@ -3,9 +3,14 @@
 //!
 //! These users belong to different teams, which must not disturb each other. A bad line therefore affects only its own user, and a
 //! changed file is loaded on a separate thread, while logins continue with the previous users.
+//!
+//! A line `namespace NAME TENANT [PREFIX]` assigns the users `NAME.*` to a [`Tenant`], and reserves the channels with that prefix.
+//! Version 0.6.0 and earlier skip these lines, whereas they would reject a user with an unknown rule.
 
 use super::acl_file::{Users, redact_rule};
 use super::user::{User, hash, to_hex};
+use crate::broker::tenant::Tenant;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -117,10 +122,16 @@ fn load(path: &Path) -> Option<Loaded> {
 
 fn parse(text: &str) -> Loaded {
     let (mut operator_users, mut refused) = (Users::new(), BTreeMap::new());
+    let tenants = parse_tenants(text);
     for line in text.lines() {
         let mut words = line.split_whitespace();
         let (Some("user"), Some(name)) = (words.next(), words.next()) else { continue };
-        let (user, unknown) = parse_user(name, words);
+        let (mut user, unknown) = parse_user(name, words);
+        if let Some(user) = &mut user
+            && let Some(tenant) = name.split_once('.').and_then(|(namespace, _)| tenants.get(namespace))
+        {
+            user.tenant = tenant.clone();
+        }
         operator_users.extend(user.map(|user| (name.to_owned(), Arc::new(user))));
         if let Some(rule) = unknown {
             let why = format!("unsupported ACL rule {}", redact_rule(rule));
@@ -130,6 +141,23 @@ fn parse(text: &str) -> Loaded {
     }
     let file_hash = to_hex(&hash(text.as_bytes()));
     Loaded { operator_users, report: OperatorUsersReport { file_hash, refused }, ..Loaded::default() }
+}
+
+/// Returns the tenant of each namespace that has one.
+fn parse_tenants(text: &str) -> BTreeMap<&str, Arc<Tenant>> {
+    let copy = |word: &str| Bytes::copy_from_slice(word.as_bytes());
+    let lines = text.lines().filter_map(|line| {
+        let mut words = line.strip_prefix("namespace ")?.split_whitespace();
+        Some((words.next()?, words.next()?, words.next().map(copy)))
+    });
+    let namespaces: Vec<(&str, &str, Option<Bytes>)> = lines.collect();
+    let tenants = namespaces.iter().map(|(namespace, tenant, own_prefix)| {
+        // The rules of a namespace with a prefix already limit its users to their own channels.
+        let others = namespaces.iter().filter(|(_, other, _)| own_prefix.is_none() && other != tenant);
+        let foreign_prefixes = others.filter_map(|(.., prefix)| prefix.clone()).collect();
+        (*namespace, Arc::new(Tenant { name: copy(tenant), foreign_prefixes }))
+    });
+    tenants.collect()
 }
 
 /// Builds a user from ACL rules. Returns the user and the last unknown rule seen, if any. An unknown `+` rule is skipped, because it

@@ -2,6 +2,11 @@
 //!
 //! `COMMANDS` is the table of all supported commands. Each entry is a `Spec`, which describes one command.
 
+mod channels;
+
+pub(crate) use channels::tenant_name;
+
+use crate::broker::tenant::Tenant;
 use crate::catalogue::categories::{CATEGORIES, categories};
 use crate::catalogue::keys::KeyFlags;
 use crate::catalogue::sort_options::reads_other_keys;
@@ -15,7 +20,7 @@ use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 /// SHA-256 of a password.
 pub(crate) type PasswordHash = [u8; 32];
@@ -41,6 +46,8 @@ pub struct User {
     channels: Vec<Bytes>,
     /// Bit mask of the databases that the user may use.
     databases: u16,
+    /// Only the operator assigns users to tenants. No ACL rule does.
+    pub(crate) tenant: Arc<Tenant>,
 }
 
 const ALL_DATABASES: u16 = u16::MAX >> (u16::BITS - Database::COUNT as u32);
@@ -126,6 +133,7 @@ impl User {
             keys: Vec::new(),
             channels: Vec::new(),
             databases: ALL_DATABASES,
+            tenant: Arc::default(),
         }
     }
 
@@ -160,6 +168,7 @@ impl User {
             && self.keys == other.keys
             && self.channels == other.channels
             && self.databases == other.databases
+            && self.tenant == other.tenant
     }
 
     /// Whether the user has all permissions.
@@ -266,11 +275,6 @@ impl User {
         }
     }
 
-    /// Whether the user may publish or subscribe to a channel.
-    pub(crate) fn may_access_channel(&self, channel: &[u8]) -> bool {
-        self.channels.iter().any(|allowed| glob::matches(allowed, channel))
-    }
-
     /// Whether the user may read this key.
     pub(crate) fn may_read(&self, key: &[u8]) -> bool {
         self.keys.iter().any(|key_pattern| key_pattern.read && glob::matches(&key_pattern.pattern, key))
@@ -295,11 +299,6 @@ impl User {
         let uses_selected = match spec.id {
             Id::Flushall => return false,
             Id::Select => return arguments_from(1).iter().all(may_use_number),
-            // Broadcast tracking reveals the names of keys that change in any database.
-            Id::Client => {
-                return !(arguments_from(1).first().is_some_and(|word| is_keyword(word, "tracking"))
-                    && arguments_from(2).iter().any(|word| is_keyword(word, "bcast")));
-            }
             Id::Move if !arguments_from(2).iter().all(may_use_number) => return false,
             Id::Copy
                 if arguments_from(3)
@@ -360,7 +359,7 @@ impl User {
         if !self.may_access_databases(selected, spec, arguments) {
             return Err(CommandError::Fixed("NOPERM No permissions to access database"));
         }
-        if !channels_of(spec, arguments).iter().all(|channel| self.may_use_channel_argument(spec, channel)) {
+        if !self.may_use_channels(spec, arguments) {
             return Err(CommandError::Fixed("NOPERM No permissions to access a channel"));
         }
         if self.keys.contains(&KeyPattern::any()) {
@@ -383,15 +382,6 @@ impl User {
             Ok(())
         } else {
             Err(CommandError::Fixed("NOPERM No permissions to access a key"))
-        }
-    }
-
-    /// Whether the user may use a channel in this command. A `PSUBSCRIBE` pattern must equal an allowed pattern, unless all
-    /// channels are allowed.
-    fn may_use_channel_argument(&self, spec: &Spec, channel: &Bytes) -> bool {
-        match spec.id {
-            Id::Psubscribe => self.channels.iter().any(|allowed| allowed == channel || *allowed == MATCH_ALL),
-            _ => self.may_access_channel(channel),
         }
     }
 
@@ -461,16 +451,6 @@ impl User {
         words.push(self.command_rules());
         words.join(" ")
     }
-}
-
-/// Returns the channels that a command publishes or subscribes to.
-fn channels_of<'a>(spec: &Spec, arguments: &'a [Bytes]) -> &'a [Bytes] {
-    let channels = match spec.id {
-        Id::Publish | Id::Spublish => arguments.get(1..2),
-        Id::Subscribe | Id::Psubscribe | Id::Ssubscribe => arguments.get(1..),
-        _ => None,
-    };
-    channels.unwrap_or_default()
 }
 
 /// Parses a list such as `1,2` into a bit mask. Returns `None` if an item is not a database number.

@@ -346,8 +346,9 @@ impl KeyValue for MemoryStore {
         subscription: Subscription,
         names: NameFilter,
         _: Option<std::net::IpAddr>,
+        tenant: Bytes,
     ) -> BTreeMap<Bytes, u64> {
-        self.broker.subscribers(subscription, &names).into_iter().collect()
+        self.broker.subscribers(subscription, &names, &tenant).into_iter().collect()
     }
 
     fn broker(&self) -> Arc<Broker> {
@@ -383,16 +384,14 @@ impl KeyValue for MemoryStore {
         .await
     }
 
-    async fn key_count(&self) -> Result<u64, RequestError> {
+    async fn key_count(&self, database: Database) -> Result<Option<u64>, RequestError> {
         let now_ms = self.now_ms();
         let count = || {
             let objects = self.objects.lock().unwrap();
-            let in_database_0 = objects
-                .iter()
-                .filter(|(key, _)| !annulus_redis::database::is_in_other_database(&key[TOKEN_BYTES..]));
-            in_database_0.filter(|(_, object)| object.visible(now_ms).is_some()).count() as u64
+            let in_database = objects.iter().filter(|(key, _)| Database::of_key(&key[TOKEN_BYTES..]) == database);
+            in_database.filter(|(_, object)| object.visible(now_ms).is_some()).count() as u64
         };
-        self.simulate(count).await
+        self.simulate(count).await.map(Some)
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

@@ -191,7 +191,7 @@ async fn tracking_bcast_invalidates_changed_keys_by_name() {
     // Wait for more than a second, to check that the server does not invalidate all keys.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
     // Simulates a write by another client. The broker passes changed keys to the tracking clients.
-    let report_change = |key| server.store.broker().invalidate(Some(&Bytes::from_static(key)));
+    let report_change = |key| server.store.broker().invalidate(Some(&Bytes::from_static(key)), None);
     [&b"a1"[..], b"c1", b"b1"].into_iter().for_each(report_change);
     exchange(&mut connection, b"", ">2\r\n$10\r\ninvalidate\r\n*2\r\n$2\r\na1\r\n$2\r\nb1\r\n").await;
     exchange(&mut connection, b"CLIENT TRACKING OFF\r\n", "+OK\r\n").await;

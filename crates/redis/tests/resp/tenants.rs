@@ -115,7 +115,7 @@ async fn invalidations_are_not_redirected_to_a_user_that_may_not_read_the_key() 
 /// `app` may use only databases 1 and 2, because its second `db=` rule replaces the first.
 const DATABASE_USERS: &str = "user admin on >secret ~* &* +@all\nuser app on >secret ~* &* +@all db=5 db=1,2\n";
 
-/// The `db=` rule behaves as in Valkey 9.1, except that Annulus also refuses `CLIENT TRACKING ON BCAST`. `app` starts in database 0.
+/// The `db=` rule behaves as in Valkey 9.1. `app` starts in database 0.
 #[tokio::test]
 async fn a_user_is_limited_to_its_databases() {
     let (_directory, config) = acl_file(DATABASE_USERS);
@@ -144,7 +144,6 @@ async fn a_user_is_limited_to_its_databases() {
         ("EVAL redis.call('select',2)redis.call('get','k') 0", true),
         ("EVAL redis.call('get','x')redis.call('select',0) 2 a b", false),
         ("EVAL redis.call('copy','a','b','db',0) 2 a b", false),
-        ("CLIENT TRACKING ON BCAST", false),
         ("MONITOR", false),
         ("FLUSHALL", false),
         ("FLUSHDB", true),

@@ -91,7 +91,7 @@ async fn flush_hides_old_copies_and_new_writes_get_later_timestamps() {
     assert!(found.visible(NOW_MS).is_none(), "a local read still returns the key");
     let after = hashes();
     assert!(before[0] != after[0] && before[1] != after[1], "the flush must change the hashes");
-    let count = || replica.count_visible_keys(0..usize::from(SLOTS));
+    let count = || replica.count_visible_keys(Database::default(), 0..usize::from(SLOTS));
     assert_eq!(count().await.unwrap(), 0);
     assert!(write_other_key(&node).await > ahead_by(AHEAD_MS));
     assert_eq!(count().await.unwrap(), 1);

@@ -256,7 +256,7 @@ async fn replicas_know_of_tracking_clients_after_the_announcement() {
         with_hello(Hello { supports_change_subscriptions: true, ..Hello::default() }, Arc::new(responder)).await;
     let mailbox = Arc::new(Mailbox::new(MAILBOX_BYTES));
     // An empty list of prefixes tracks all keys.
-    node.parts.broker.enable_broadcast_tracking(&[], &mailbox);
+    node.parts.broker.enable_broadcast_tracking(&[], Vec::new(), &mailbox);
     timeout(TIMEOUT, node.dispatcher.announce_listeners()).await.unwrap();
     assert_eq!(notified_peers.lock().len(), 2);
     // `rotate` returns the nodes that have subscribed to this replica's changes, and the changed keys to report.

@@ -9,6 +9,7 @@ use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::{Acl, User};
 use bytes::Bytes;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
@@ -41,6 +42,7 @@ impl Interceptor for Authentication {
             // Mark the connection as authenticated, so that the connection limiter never closes it in favor of a new one.
             client.permit.log_in();
         }
+        login.commands.fetch_add(1, Relaxed);
         request.extensions_mut().insert(Caller(login.user));
         Ok(request)
     }

@@ -3,6 +3,7 @@
 use super::access::Caller;
 use super::convert::{consistency, delete_write, get_response, put_write, scan_item};
 use super::status::to_status;
+use crate::replica::{split_storage_key, storage_key};
 use annulus_proto::v1::key_value_server;
 use annulus_proto::v1::operation::Operation as AnyOperation;
 use annulus_proto::v1::operation_result::Result as AnyResult;
@@ -16,6 +17,7 @@ use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
 use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
 use bytes::Bytes;
+use dynamo::token::Token;
 use futures::stream::{self, StreamExt};
 use prost::Message;
 use std::pin::pin;
@@ -182,13 +184,20 @@ impl Service {
         let page = self.store.scan(request.partition, after, items_max as usize).await;
         let page = page.map_err(|error| to_status(&error))?;
         let now_ms = self.store.now_ms();
-        let items = page.items.into_iter().filter_map(|(key, object)| {
-            let (database, key) = Database::decode_key(&key);
-            (database == Database::default()).then_some((key, object))
-        });
-        let items = items.filter(|(key, _)| caller.authorize(&[GET, key.clone()]).is_ok());
+        let readable_key = |stored: &Bytes| {
+            let (database, key) = Database::decode_key(stored);
+            (database == Database::default() && caller.authorize(&[GET, key.clone()]).is_ok()).then_some(key)
+        };
+        // The cursor contains the last key that was scanned. If the caller may not see that key, resume at the next token instead.
+        let next = match page.next.as_ref().and_then(split_storage_key) {
+            Some((token, key)) if readable_key(&key).is_none() => {
+                token.0.checked_add(1).map(|next| storage_key(Token(next), &[]))
+            }
+            _ => page.next,
+        };
+        let items = page.items.into_iter().filter_map(|(key, object)| Some((readable_key(&key)?, object)));
         let items = items.filter_map(|(key, object)| scan_item(key, &object, now_ms, request.keys_only));
-        Ok(ScanResponse { items: items.collect(), next: page.next.unwrap_or_default() })
+        Ok(ScanResponse { items: items.collect(), next: next.unwrap_or_default() })
     }
 
     /// Records a request in the metrics, and wraps its result in a response. `method` is one of the `…_METRICS` constants.

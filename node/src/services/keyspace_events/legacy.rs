@@ -7,7 +7,9 @@ use annulus_redis::broker::Message;
 /// Wraps the Pub/Sub messages of `expired` events in ordinary `Publish` requests, for peers of version 0.5.0 or earlier. Those peers
 /// do not support the `Expired` request. Newer peers get `Expired`, so that they can drop duplicates if two nodes report one expiry.
 pub(super) fn publish_requests(messages: impl Iterator<Item = Message>) -> impl Iterator<Item = Operation> {
-    messages.map(|Message { channel, payload, sharded }| Operation::Publish(Publish { channel, payload, sharded }))
+    messages.map(|Message { channel, payload, sharded, tenant }| {
+        Operation::Publish(Publish { channel, payload, sharded, tenant })
+    })
 }
 
 /// Returns whether all reachable peers support keyspace events for commands, such as `set` and `del`. Version 0.4.0 and earlier do

@@ -139,7 +139,7 @@ pub(super) async fn run_commands(
         let mut result =
             run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only, origin).await?;
         // Publish the program's keyspace events and messages.
-        result.publish(&*server.store).await;
+        result.publish(&*server.store, user.as_deref()).await;
         if result.watched_changed {
             return Ok(false);
         }

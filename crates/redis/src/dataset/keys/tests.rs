@@ -114,6 +114,7 @@ impl KeyValue for TransactionStore {
         _: Subscription,
         _: NameFilter,
         _: Option<std::net::IpAddr>,
+        _: Bytes,
     ) -> BTreeMap<Bytes, u64> {
         unimplemented!()
     }
@@ -126,7 +127,7 @@ impl KeyValue for TransactionStore {
         unimplemented!()
     }
 
-    async fn key_count(&self) -> Result<u64, RequestError> {
+    async fn key_count(&self, _: Database) -> Result<Option<u64>, RequestError> {
         unimplemented!()
     }
 
