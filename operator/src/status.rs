@@ -38,6 +38,8 @@ pub struct StatusInput<'a> {
     pub ring: Option<&'a Ring>,
     /// Size of the largest volume.
     pub volume_size: Option<&'a Quantity>,
+    /// The storage class of the volumes, if it is known not to allow expansion.
+    pub fixed_size_class: Option<&'a str>,
     /// The `PersistentVolume` of each responding node, by incarnation.
     pub volumes_in_use: &'a BTreeMap<Uuid, String>,
     /// Volumes that hold the data of an earlier cluster with the same name, and that this cluster did not take over.

@@ -7,7 +7,9 @@
 //! A cluster is new until its status records a *ring*, the document that assigns partitions to nodes.
 
 use crate::build;
-use crate::crd::{CrossSlotTransactions, EvictionPolicy, KeyValueCluster, NAME_LENGTH_MAX, VolumePolicy};
+use crate::crd::{
+    CrossSlotTransactions, EvictionPolicy, KeyValueCluster, NAME_LENGTH_MAX, ServiceType, VolumePolicy,
+};
 use crate::location::{Location, LocationError, is_backup_name};
 use crate::quantity;
 use crate::schedule::{self, ScheduleError};
@@ -253,6 +255,7 @@ fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, SpecError> {
 
 fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Eviction>, SpecError> {
     let Some(requested) = cluster.spec.eviction else { return Ok(None) };
+    let Some(order) = eviction_order(requested.policy) else { return Ok(None) };
     let percent = requested.threshold_percent.unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT.into());
     let percent = check_range("eviction.thresholdPercent", percent, 1, Eviction::THRESHOLD_PERCENT_MAX.into())?;
     let threshold_percent = u8::try_from(percent).unwrap_or(Eviction::THRESHOLD_PERCENT_DEFAULT);
@@ -260,16 +263,17 @@ fn eviction(cluster: &KeyValueCluster, volume_bytes: u128) -> Result<Option<Evic
     // `spec.storage.maxSize`, which enables that growth, has since been removed.
     let actual_bytes = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
     let volume_bytes = u64::try_from(volume_bytes.max(actual_bytes.unwrap_or(0))).ok();
-    Ok(Some(Eviction { order: eviction_order(requested.policy), threshold_percent, volume_bytes }))
+    Ok(Some(Eviction { order, threshold_percent, volume_bytes }))
 }
 
-fn eviction_order(policy: EvictionPolicy) -> EvictionOrder {
-    match policy {
+fn eviction_order(policy: EvictionPolicy) -> Option<EvictionOrder> {
+    Some(match policy {
+        EvictionPolicy::Noeviction => return None,
         EvictionPolicy::VolatileTtl => EvictionOrder::VolatileTtl,
         EvictionPolicy::AllkeysLrm => EvictionOrder::AllkeysLrm,
         EvictionPolicy::VolatileLru | EvictionPolicy::VolatileLfu => EvictionOrder::VolatileLru,
         EvictionPolicy::AllkeysLru | EvictionPolicy::AllkeysLfu => EvictionOrder::AllkeysLru,
-    }
+    })
 }
 
 /// Checks that the data level supports the eviction policy. An error here does not prevent the rest of the spec from being
@@ -282,12 +286,30 @@ pub fn check_eviction(cluster: &KeyValueCluster, ring: Option<&Ring>) -> Result<
     let (Some(eviction), Some(level)) = (cluster.spec.eviction, ring.map(|ring| ring.level).max(requested)) else {
         return Ok(());
     };
-    let order = eviction_order(eviction.policy);
+    let Some(order) = eviction_order(eviction.policy) else { return Ok(()) };
     match order.at_level(level) {
         _ if level < DATA_LEVEL_POLICY => Err(SpecError::EvictionLevel),
         supported if supported != order => Err(SpecError::LruLevel(supported.name())),
         _ => Ok(()),
     }
+}
+
+/// Describes the fields that cannot work as intended, although the cluster is healthy. `fixed_size_class` is the volumes' storage class,
+/// if it does not allow expansion.
+#[must_use]
+pub fn ineffective_fields(cluster: &KeyValueCluster, fixed_size_class: Option<&str>) -> Option<String> {
+    let spec = &cluster.spec;
+    let max_size = fixed_size_class.filter(|_| spec.storage.max_size.is_some()).map(|class| {
+        format!("spec.storage.maxSize has no effect, because StorageClass {class} does not allow volume expansion; set allowVolumeExpansion in the class, or remove maxSize and add nodes for more space")
+    });
+    let load_balancer = spec.service.as_ref().filter(|service| service.type_ == ServiceType::LoadBalancer);
+    let ranges = load_balancer.and_then(|service| service.load_balancer_source_ranges.as_ref());
+    let ranges = ranges.is_some_and(Vec::is_empty).then(|| {
+        String::from("spec.service.loadBalancerSourceRanges is empty, so the load balancer accepts no clients; list their address ranges, or remove the field to accept all")
+    });
+    let template = spec.auth.as_ref().and_then(|auth| build::template_problem(auth.secret_template.as_ref()?));
+    let problems = [max_size, ranges, template.map(|problem| format!("spec.auth.{problem}"))];
+    problems.into_iter().flatten().reduce(|all, problem| format!("{all}. {problem}"))
 }
 
 fn data_level(cluster: &KeyValueCluster) -> Result<Option<u32>, SpecError> {

@@ -94,6 +94,8 @@ async fn user_rules_may_cover_only_keys_channels_and_commands() -> anyhow::Resul
         ("\n  %R~a\n  %RW~b AllKeys resetchannels\n  nocommands +config|get\n", true),
         ("", false),
         (" ", false),
+        ("~a db=8,9", true),
+        ("~a db=8-9", false),
         ("on", false),
         ("~a nopass", false),
         ("~a >secret", false),
@@ -109,8 +111,8 @@ async fn user_rules_may_cover_only_keys_channels_and_commands() -> anyhow::Resul
         println!("{rules:?}: {message:?}");
         ensure!(message.is_none() == is_valid, "{rules:?}: {message:?}");
         // The error must explain why a rule is not allowed, unless `rules` is empty.
-        let is_explained =
-            |message: &String| rules.is_empty() || message.contains("the operator sets the password");
+        let remedy = if rules.contains("db=") { "list each number" } else { "the operator sets the password" };
+        let is_explained = |message: &String| rules.is_empty() || message.contains(remedy);
         ensure!(message.as_ref().is_none_or(is_explained), "{rules:?}: {message:?}");
     }
     Ok(())
@@ -122,6 +124,8 @@ fn valid_specs() -> Vec<Value> {
         json!({"replicas": 5, "replicationFactor": 5, "consistency": {"read": 5, "write": 1}}),
         json!({"replicas": 1, "replicationFactor": 1}),
         json!({"partitions": 16384}),
+        json!({"eviction": {"policy": "noeviction"}}),
+        json!({"auth": {"namespaces": [{"name": "a", "databases": [], "tenant": "b"}, {"name": "c", "unrestricted": true}]}}),
         json!({"replaceAfter": "1h30m"}),
         json!({"zones": {"topologyKey": "zone", "weights": {"a": 2}}}),
         json!({"storage": {"size": "1.5Ti", "storageClassName": "fast"}}),
@@ -161,6 +165,9 @@ fn invalid_clusters() -> Vec<(String, Value, &'static str)> {
         (json!({"auth": {"namespaces": [{"name": "team-a", "keyPrefix": "shop:*"}]}}), "not a pattern"),
         (json!({"storage": {"size": "ten"}}), "a size of at least 512Mi"),
         (json!({"storage": {"size": 1000}}), "a size of at least 512Mi"),
+        (json!({"storage": {"maxSize": "10gi"}}), "correct the unit"),
+        (json!({"storage": {"maxSize": "10GB"}}), "correct the unit"),
+        (json!({"storage": {"maxSize": "200%"}}), "correct the unit"),
         (json!({"storage": {"onScaleIn": "Burn"}}), "onScaleIn"),
         (json!({"resources": {"limits": {"memory": "100Mi"}}}), "at least 256Mi"),
         (json!({"backup": {"to": "http://backups/demo"}}), "spec.backup.to must be s3://"),

@@ -95,15 +95,12 @@ async fn disk_use_is_reported_volumes_grow_and_a_cache_evicts() -> anyhow::Resul
     println!("{table}");
     ensure!(table.contains("DISK") && table.contains('%'), "no disk use is shown");
 
-    // At first, the storage class does not allow volume expansion, so the cluster must be degraded and not ready, but still available.
-    let degraded = kvc.wait_until("degraded", WAIT_TIMEOUT, |cluster| has_phase(cluster, "Degraded")).await?;
-    println!("{:#?}", degraded.status.as_ref().map(|status| &status.conditions));
-    ensure!(
-        has_condition(&degraded, "Degraded")
-            && has_condition(&degraded, "Available")
-            && !has_condition(&degraded, "Ready"),
-        "expected the conditions Degraded and Available, but not Ready"
-    );
+    // At first, the storage class does not allow volume expansion. The status reports that, and the operator attempts none.
+    let is_reported =
+        |cluster: &KeyValueCluster| has_phase(cluster, "Running") && !has_condition(cluster, "Valid");
+    kvc.wait_until("reporting that maxSize has no effect", WAIT_TIMEOUT, is_reported).await?;
+    let events = kubectl_ok(&["-n", "growing", "get", "events"], "").await?;
+    ensure!(!events.contains("VolumeGrown"), "{events}");
     // Once expansion is allowed, the PVCs request more space. The test environment does not actually resize the volumes.
     allow_expansion(true).await?;
     let get_pvc_sizes =

@@ -70,6 +70,7 @@ async fn users_work_only_in_namespaces_that_the_cluster_allows() -> anyhow::Resu
     }
     wait_until_user_is_ready("team-a").await?;
     println!("{}", kubectl_ok(&["get", "kvuser", "--all-namespaces", "-o", "wide"], NO_STDIN).await?);
+    kubectl_ok(&["-n", namespace, "wait", "kvc", "--all", "--for=condition=TenantsIsolated"], NO_STDIN).await?;
     let old_url = redis_url("team-a").await?;
     for _ in 0..CONNECTIONS {
         ensure!(command_error(&old_url, "SET shop:1 x").await?.is_empty(), "a node rejects a user that is ready");

@@ -21,5 +21,6 @@ mod reference; // The pages in `docs/reference`, and links in the documentation.
 mod released; // Compatibility with earlier releases.
 mod restart;
 mod sidecar;
+mod tenants;
 mod version;
 mod waiting; // Clients in blocking commands.

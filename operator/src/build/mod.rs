@@ -30,7 +30,7 @@ pub use jobs::{
 pub use network_policy::{jobs_network_policy, jobs_network_policy_name, network_policy};
 pub use pdb::pod_disruption_budget;
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
-pub use secret_template::apply_template;
+pub use secret_template::{apply_template, template_problem};
 pub use services::{
     PEER_PORT, RESP_PORT, client_service, is_awaiting_restore, is_closed_to_clients, is_following, node_address,
     nodes_service, promoted_standby, restore_would_delete_writes,

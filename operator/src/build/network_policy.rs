@@ -44,6 +44,8 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
         None if is_exposed => None,
         None => Some(vec![any_pod.clone()]),
     };
+    // An empty `from` would also accept any source.
+    let has_sources = client_sources.as_ref().is_none_or(|sources| !sources.is_empty());
     let client_rule = NetworkPolicyIngressRule { ports: Some(ports(&["resp", "grpc"])), from: client_sources };
     let other_rules = [
         NetworkPolicyIngressRule { ports: Some(ports(&["http"])), from: Some(vec![any_pod]) },
@@ -51,7 +53,11 @@ pub fn network_policy(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<
     ];
     // A standby, which continuously restores a primary cluster's backups, is closed to clients. So is a former primary whose standby
     // has been promoted. Omitting the client rule blocks even the clients that bypass the Service and connect to nodes by name.
-    let rules = (!is_closed_to_clients(cluster)).then_some(client_rule).into_iter().chain(other_rules).collect();
+    let rules = (has_sources && !is_closed_to_clients(cluster))
+        .then_some(client_rule)
+        .into_iter()
+        .chain(other_rules)
+        .collect();
     Some(NetworkPolicy {
         metadata: metadata(cluster, name.clone()),
         spec: Some(NetworkPolicySpec {

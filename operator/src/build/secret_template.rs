@@ -51,8 +51,28 @@ fn replace_entries<T>(map: &mut Option<BTreeMap<String, T>>, removed: &[String],
     *map = (!entries.is_empty()).then_some(entries);
 }
 
-/// Replaces variables in one pass, so that a password that looks like a variable is not expanded. Unknown variables are left
-/// unchanged.
+/// Describes the first placeholder of a template that is not a variable, and how to correct it.
+#[must_use]
+pub fn template_problem(template: &SecretTemplate) -> Option<String> {
+    template.data.iter().find_map(|(key, text)| {
+        let unescaped = text.match_indices("$(").filter(|(at, _)| !text[..*at].ends_with('$'));
+        let name = unescaped.map(|(at, start)| &text[at + start.len()..]).find_map(unknown_placeholder)?;
+        Some(format!(
+            "secretTemplate.data.{key} has the unknown placeholder $({name}), which was copied literally; use $({}) or $(urlPassword), which are case-sensitive, or write $$({name}) to keep the text",
+            VARIABLES.join("), $(")
+        ))
+    })
+}
+
+/// Given the text after `$(`, returns the name of the placeholder, unless it is a variable or does not look like one.
+fn unknown_placeholder(text: &str) -> Option<&str> {
+    let (name, _) = text.split_once(')')?;
+    let is_name = name.trim().chars().all(|letter| letter.is_ascii_alphanumeric() || "_-.".contains(letter));
+    (is_name && !VARIABLES.contains(&name) && name != "urlPassword").then_some(name)
+}
+
+/// Replaces variables in one pass, so that a password that looks like a variable is not expanded. Unknown placeholders are copied,
+/// without the `$` that may escape them.
 fn expand(template: &str, secret: &Secret) -> String {
     let read = |key: &str| Some(String::from_utf8_lossy(&secret.data.as_ref()?.get(key)?.0).into_owned());
     let value = |name: &str| match name {
@@ -61,9 +81,10 @@ fn expand(template: &str, secret: &Secret) -> String {
     };
     let mut parts = template.split("$(");
     let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |text, part| {
+    parts.zip(template.split("$(")).fold(first, |text, (part, previous)| {
         match part.split_once(')').and_then(|(name, rest)| Some((value(name)?, rest))) {
             Some((value, rest)) => text + &value + rest,
+            None if previous.ends_with('$') && unknown_placeholder(part).is_some() => text + "(" + part,
             None => text + "$(" + part,
         }
     })

@@ -6,7 +6,7 @@
 //! * A primary is *fenced* once it finds that its standby has been promoted.
 
 use super::{metadata, selector};
-use crate::crd::{ClientService, JobPhase, KeyValueCluster, Restore, RestoreStatus};
+use crate::crd::{ClientService, JobPhase, KeyValueCluster, Restore, RestoreStatus, ServiceType};
 use crate::location::Location;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -37,6 +37,9 @@ pub fn nodes_service(cluster: &KeyValueCluster) -> Service {
         ..Service::default()
     }
 }
+
+/// An address range from which no client can connect.
+const NO_SOURCE_RANGE: &str = "255.255.255.255/32";
 
 /// A label that no pod has. Adding it to the Service's selector blocks clients.
 const BLOCK_CLIENTS_LABEL: &str = "annulus.dev/opens-after-restore";
@@ -123,8 +126,11 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
         } = desired;
         spec.type_ = Some(format!("{type_:?}"));
         spec.load_balancer_class = load_balancer_class.clone();
-        let ranges = load_balancer_source_ranges;
-        spec.load_balancer_source_ranges = (!ranges.is_empty()).then(|| ranges.clone());
+        spec.load_balancer_source_ranges = match load_balancer_source_ranges.as_deref() {
+            // In a Service, an empty list would accept all addresses.
+            Some([]) => (*type_ == ServiceType::LoadBalancer).then(|| vec![NO_SOURCE_RANGE.to_owned()]),
+            _ => load_balancer_source_ranges.clone(),
+        };
         spec.external_traffic_policy = external_traffic_policy.map(|policy| format!("{policy:?}"));
         service.metadata.annotations = (!annotations.is_empty()).then(|| annotations.clone());
     }

@@ -174,6 +174,9 @@ fn compare_objects(
     if let Ok(desired) = desired {
         // An old CRD has no `status.lostData`, so data loss cannot be recorded.
         desired.records_losses = !crd_lacks_lost_data;
+        if snapshot.stable.fixed_size_class.is_some() {
+            desired.volume_bytes_max = 0;
+        }
         if rejections.has_rejected_resize() {
             // Zero disables resizing.
             (desired.volume_bytes, desired.volume_bytes_max) = (0, 0);

@@ -59,6 +59,9 @@ pub(super) async fn record_action(
         );
         operator.publish_separate_event(cluster, &events::warning("ObjectPutBack", note)).await;
     }
+    if matches!(action, annulus_planner::Action::GrowVolume { .. }) && !applied.rejections.is_empty() {
+        return;
+    }
     for event in events::for_action(action, &snapshot.observed, &cluster.name_any()) {
         operator.publish_separate_event(cluster, &event).await;
     }
@@ -85,6 +88,7 @@ pub(super) async fn report_status(
         failed: apply_error,
         ring: published_ring.or(snapshot.observed.ring()),
         volume_size: snapshot.volume_size.as_ref(),
+        fixed_size_class: snapshot.stable.fixed_size_class.as_deref(),
         volumes_in_use: &snapshot.volumes_in_use,
         // Volumes that an earlier cluster with the same name left behind.
         left_volumes: &snapshot.leftover.names,

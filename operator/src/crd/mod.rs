@@ -3,6 +3,7 @@
 //! CEL rules reject invalid specs at admission, with messages that say how to fix them. [`crate::validate`] repeats the checks,
 //! because an object that was stored before a rule was added is not checked against that rule until the object changes.
 
+mod auth;
 mod backup;
 mod legacy; // Reads the status that operator version 0.1.0 wrote.
 mod pod_template;
@@ -11,13 +12,13 @@ mod spec;
 mod status;
 mod user;
 
+pub use auth::{Auth, AuthMode, UserNamespace};
 pub use backup::{Backup, BackupStatus, JobPhase, JobStatus, RequestStatus, Restore, RestoreStatus};
 pub use pod_template::PodTemplate;
 pub use service::{ClientService, ExternalTrafficPolicy, ServiceType};
 pub use spec::{
-    Auth, AuthMode, ClientTls, Consistency, CrossSlotTransactions, Eviction, EvictionPolicy, ImagePullPolicy,
-    IssuerRef, KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Storage, Tls, UserNamespace,
-    VolumePolicy, Zones,
+    ClientTls, Consistency, CrossSlotTransactions, Eviction, EvictionPolicy, ImagePullPolicy, IssuerRef,
+    KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Storage, Tls, VolumePolicy, Zones,
 };
 pub use status::{
     DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume, RebalanceStatus,
@@ -128,7 +129,8 @@ fn add_quantity_pattern(fields: &mut Map<String, Value>) {
     for (name, field) in fields {
         let quantity = match name.as_str() {
             "limits" | "requests" => field.get_mut("additionalProperties"),
-            "divisor" | "sizeLimit" | "size" | "maxSize" => Some(field),
+            // The sizes in `spec.storage` have rules instead, whose messages are easier to read.
+            "divisor" | "sizeLimit" => Some(field),
             _ => None,
         };
         let is_quantity = |quantity: &&mut Value| quantity.get("x-kubernetes-int-or-string").is_some();

@@ -24,10 +24,11 @@ pub struct ClientService {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub load_balancer_class: Option<String>,
-    /// Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. Default: all addresses.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. An empty list accepts none. Default: all
+    /// addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 100))]
-    pub load_balancer_source_ranges: Vec<String>,
+    pub load_balancer_source_ranges: Option<Vec<String>>,
     /// With `Local`, each host forwards external connections only to its own pods, which preserves client IP addresses. Default:
     /// `Cluster`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,6 +1,6 @@
 //! The spec of a `KeyValueCluster`.
 
-use super::{Backup, ClientService, KeyValueClusterStatus, PodTemplate, Restore, SecretTemplate};
+use super::{Auth, Backup, ClientService, KeyValueClusterStatus, PodTemplate, Restore};
 use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -192,7 +192,7 @@ pub struct Consistency {
 #[x_kube(
     validation = Rule::new("has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
         .message("spec.storage.storageClassName may not be changed, because a volume's class is immutable; create another cluster with the new class and copy the data"),
-    validation = Rule::new("!has(self.maxSize) || !isQuantity(string(self.size)) || isQuantity(string(self.maxSize)) && quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0")
+    validation = Rule::new("!has(self.maxSize) || !isQuantity(string(self.size)) || !isQuantity(string(self.maxSize)) || quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0")
         .message("spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or remove it")
 )]
 pub struct Storage {
@@ -208,6 +208,10 @@ pub struct Storage {
     /// Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
     /// must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(
+        validation = Rule::new("isQuantity(string(self))")
+            .message("spec.storage.maxSize must be a Kubernetes quantity, such as 10Gi or 10G; correct the unit, which is case-sensitive, has no B, and cannot be a percentage")
+    )]
     pub max_size: Option<Quantity>,
     /// Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
     /// volumes without a class. Cannot be changed.
@@ -228,7 +232,8 @@ pub struct Storage {
 #[serde(rename_all = "camelCase")]
 pub struct Eviction {
     /// Evicts any key (`allkeys`), or only keys with an expiry (`volatile`). The order is least recently used (`lru`), least recently
-    /// modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it.
+    /// modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it. `noeviction`
+    /// is the same as omitting `spec.eviction`.
     pub policy: EvictionPolicy,
     /// A node evicts while its live data exceeds this percentage of its usable space. A higher value means more compaction.
     /// Default: 70.
@@ -248,6 +253,7 @@ pub enum EvictionPolicy {
     AllkeysLru,
     VolatileLfu,
     AllkeysLfu,
+    Noeviction,
 }
 
 /// Whether to retain or delete a volume that is no longer used.
@@ -267,68 +273,6 @@ pub enum ImagePullPolicy {
     Always,
     IfNotPresent,
     Never,
-}
-
-/// Authentication of clients.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct Auth {
-    /// Whether clients must authenticate. With `None`, unauthenticated clients can read and write all data.
-    #[serde(default)]
-    pub mode: AuthMode,
-    /// Secret in the cluster's namespace that defines your own users. Nodes do not start until it exists. Changes to its contents
-    /// take effect within two minutes, without a restart. If unset, the operator generates one user.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253))]
-    pub secret_name: Option<String>,
-    /// Key of the Secret that holds the users, in Redis ACL file format, such as `user app on >secret ~app:* +@all`.
-    #[serde(default = "default_users_key")]
-    #[schemars(length(min = 1, max = 253))]
-    pub key: String,
-    /// Extra labels, annotations and keys for the Secret `NAME-user`, which exists unless `secretName` is set.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub secret_template: Option<SecretTemplate>,
-    /// Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, an optional `keyPrefix` such as `shop:`, which
-    /// restricts its users to keys with that prefix, and optional `databases`, which restricts them to those databases. By default,
-    /// only KeyValueUsers in the cluster's own namespace may log in. Changes take effect within two minutes, without a restart.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 1000))]
-    #[x_kube(merge_strategy = ListMerge::Map(vec![String::from("name")]))]
-    pub namespaces: Vec<UserNamespace>,
-}
-
-/// A namespace whose `KeyValueUser`s may log in.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[serde(rename_all = "camelCase")]
-pub struct UserNamespace {
-    /// Name of the namespace.
-    #[schemars(length(min = 1, max = 63))]
-    pub name: String,
-    /// Required prefix of all keys and channels that the namespace's users access, such as `shop:`. If set, these users also
-    /// cannot run administrative commands, `FLUSHALL`, `FLUSHDB`, `FUNCTION` or `SCRIPT FLUSH`. If unset, they can be granted any
-    /// permission.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 256))]
-    #[x_kube(
-        validation = Rule::new(r"self.matches(r'^[^\s*?\[\]\\]*$')")
-            .message("spec.auth.namespaces[].keyPrefix must be a literal prefix, such as 'shop:', not a pattern; remove spaces, '*' and other glob characters")
-    )]
-    pub key_prefix: String,
-    /// Limits the namespace's users to these databases, for applications that cannot prefix their keys. Such users may not run administrative
-    /// commands, `FLUSHALL`, `FUNCTION` or `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 16), inner(range(min = 0, max = 15)))]
-    pub databases: Vec<i32>,
-}
-
-/// Whether clients must authenticate.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum AuthMode {
-    /// Requests from unauthenticated clients are rejected.
-    #[default]
-    Required,
-    /// Unauthenticated clients have all permissions.
-    None,
 }
 
 /// TLS settings for client connections.
@@ -457,18 +401,6 @@ pub struct Rebalance {
     pub parallel_moves: Option<i32>,
 }
 
-impl Default for Auth {
-    fn default() -> Self {
-        Self {
-            mode: AuthMode::Required,
-            secret_name: None,
-            key: default_users_key(),
-            secret_template: None,
-            namespaces: Vec::new(),
-        }
-    }
-}
-
 impl Default for Storage {
     fn default() -> Self {
         Self {
@@ -504,10 +436,6 @@ fn default_issuer_kind() -> String {
 
 fn default_issuer_group() -> String {
     "cert-manager.io".to_owned()
-}
-
-fn default_users_key() -> String {
-    "users.acl".to_owned()
 }
 
 fn default_size() -> String {

@@ -24,7 +24,7 @@ pub struct KeyValueClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
     /// Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
-    /// CertificatesValid and UsersValid.
+    /// CertificatesValid, UsersValid and TenantsIsolated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
     /// Generation of the spec that this status reflects.

@@ -44,8 +44,10 @@ pub struct KeyValueUserSpec {
     /// `db=1,2` restricts the user to those databases. Changes take effect within two minutes, without a restart.
     #[schemars(length(min = 1, max = 4096))]
     #[x_kube(
-        validation = Rule::new(r"(self + ' ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=[0-9,]+))\s+)+$')")
-            .message("spec.rules must contain only rules for keys, channels, databases and commands, such as '~shop:* &shop:* +@all -@dangerous'; remove other rules, because the operator sets the password")
+        validation = Rule::new(r"(self + ' ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=\S*))\s+)+$')")
+            .message("spec.rules must contain only rules for keys, channels, databases and commands, such as '~shop:* &shop:* +@all -@dangerous'; remove other rules, because the operator sets the password"),
+        validation = Rule::new(r"!(' ' + self + ' ').matches(r'(?i)\sdb=(\s|[0-9,]*[^0-9,\s])')")
+            .message("db= in spec.rules must be followed by a list of database numbers, such as db=8,9; ranges are not supported, so list each number")
     )]
     pub rules: String,
     /// Takes the password from a Secret in the user's namespace, so that it can be the same in a standby cluster. Changes take effect
@@ -79,7 +81,8 @@ fn default_password_key() -> String {
 #[serde(rename_all = "camelCase")]
 pub struct SecretTemplate {
     /// Additional keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
-    /// `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Other text is left unchanged.
+    /// `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Any other `$(NAME)` is reported as a mistake:
+    /// write `$$(NAME)` to get that text.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[x_kube(
         validation = Rule::new("['host', 'port', 'user', 'password', 'REDIS_URL', 'ca.crt', 'acl'].all(key, !(key in self))")

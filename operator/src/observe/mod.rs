@@ -141,6 +141,9 @@ pub async fn observe(
         |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
     let predecessors = pods.extract_if(.., belongs_to_other_cluster).map(|pod| pod.name_any()).collect();
     stable.add_zones(client, cluster, &pods).await?;
+    if cached.is_none() && cluster.spec.storage.max_size.is_some() {
+        stable.check_storage_class(client, &claims).await;
+    }
     // A `StatefulSet` that an earlier cluster with the same name left behind.
     let orphaned_workload = stateful_set.as_ref().filter(|found| ownership::is_leftover(cluster, &found.metadata));
     let orphaned_workload = orphaned_workload.map(|found| objects::orphaned_workload(found, &claims));

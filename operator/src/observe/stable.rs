@@ -1,5 +1,5 @@
 //! Reads and caches the Kubernetes objects that rarely change: a cluster's Services, `PodDisruptionBudget`, `NetworkPolicy` and
-//! default user's Secret, and the zones of its hosts (Kubernetes Nodes).
+//! default user's Secret, its storage class, and the zones of its hosts (Kubernetes Nodes).
 //!
 //! During an operation such as scaling, the cluster is reconciled every second. Without a cache, these objects would account for half
 //! of the API reads. They are cached for a few seconds, so the operator may take a few seconds longer to revert a manual edit.
@@ -8,9 +8,10 @@ use super::{ObserveError, read_error};
 use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
 use crate::crd::KeyValueCluster;
 use crate::ownership;
-use k8s_openapi::api::core::v1::{Node, Pod, Secret, Service};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
@@ -25,6 +26,8 @@ pub struct StableObjects {
     topology_key: Option<String>,
     /// Zone of each host that runs a pod of the cluster. `None` for a host without a zone.
     zones: BTreeMap<String, Option<String>>,
+    /// The storage class of the volumes, if the spec has a `maxSize` and the class is known not to allow expansion.
+    pub fixed_size_class: Option<String>,
 }
 
 impl StableObjects {
@@ -99,6 +102,16 @@ impl StableObjects {
         let zone = |node: Option<PartialObjectMeta<Node>>| node?.labels().get(topology_key).cloned();
         self.zones.extend(nodes.into_iter().map(|(host, node)| (host, zone(node))));
         Ok(())
+    }
+
+    /// Sets `fixed_size_class`. If the class cannot be read, a rejected expansion reveals the problem later.
+    pub(super) async fn check_storage_class(&mut self, client: &Client, claims: &[PersistentVolumeClaim]) {
+        let class = claims.iter().find_map(|claim| claim.spec.as_ref()?.storage_class_name.clone());
+        let Some(name) = class.filter(|name| !name.is_empty()) else { return };
+        match Api::<StorageClass>::all(client.clone()).get(&name).await {
+            Ok(class) => self.fixed_size_class = (class.allow_volume_expansion != Some(true)).then_some(name),
+            Err(error) => tracing::debug!(%error, class = name, "cannot check whether volumes can be expanded"),
+        }
     }
 
     pub(super) fn zone(&self, host: &str) -> Option<String> {

@@ -7,10 +7,11 @@
 use super::{Health, StatusInput, responding};
 use crate::build;
 use crate::crd::{AuthMode, DATA_LOST, RebalanceStatus};
-use crate::validate::quorums;
+use crate::users::tenants::{self, TenantProblem};
+use crate::validate::{ineffective_fields, quorums};
 use annulus_planner::{Reason, rebind_command};
 use annulus_proto::v1::NodeStatus;
-use dynamo::ring::Quorums;
+use dynamo::ring::{DATA_LEVEL_ATOMIC, Quorums};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 
@@ -42,6 +43,7 @@ pub(super) fn conditions(
         auth_required(input),
         certificates(input),
         users(input),
+        tenants_isolated(input),
     ]
     .into_iter()
     .map(|value| {
@@ -280,6 +282,29 @@ fn users(input: &StatusInput<'_>) -> ConditionValue {
     ConditionValue { type_: "UsersValid", is_true, reason, message }
 }
 
+/// The `TenantsIsolated` condition: each tenant has its own keys and channels.
+fn tenants_isolated(input: &StatusInput<'_>) -> ConditionValue {
+    // Nodes that support no higher data level have version 0.6.0 or earlier.
+    let outdated = input
+        .observed
+        .pods
+        .iter()
+        .find(|pod| pod.serving().is_some_and(|node| node.status.level <= DATA_LEVEL_ATOMIC));
+    let problem = tenants::problem(input.cluster, outdated.map(|pod| pod.name.as_str()));
+    let reason = match problem {
+        None => "Isolated",
+        Some(TenantProblem::Empty { .. }) => "EmptyRestriction",
+        Some(TenantProblem::Overlap { .. }) => "TenantsOverlap",
+        Some(TenantProblem::Unrestricted(_)) => "UnrestrictedNamespace",
+        Some(TenantProblem::Open) => "Open",
+        Some(TenantProblem::OutdatedNode(_)) => "NodesOutdated",
+    };
+    let message = problem
+        .as_ref()
+        .map_or_else(|| "no tenant can reach the keys or channels of another".to_owned(), ToString::to_string);
+    ConditionValue { type_: "TenantsIsolated", is_true: problem.is_none(), reason, message }
+}
+
 /// Formats the error of the first node that reports one, and the number of other nodes with an error.
 fn first_node_error(input: &StatusInput<'_>, error: impl Fn(&NodeStatus) -> &String) -> Option<String> {
     let pods = input.observed.pods.iter().filter_map(|pod| Some((&pod.name, error(&pod.serving()?.status))));
@@ -295,6 +320,9 @@ fn valid(input: &StatusInput<'_>) -> ConditionValue {
     let rebalance = input.cluster.spec.rebalance.as_ref();
     let (is_true, reason, message) = match input.invalid {
         Some(invalid) => (false, "SpecRefused", invalid.to_string()),
+        None if let Some(problem) = ineffective_fields(input.cluster, input.fixed_size_class) => {
+            (false, "FieldIneffective", problem)
+        }
         None if rebalance.is_some_and(|rebalance| rebalance.parallel_moves.is_some()) => (
             true,
             "FieldDeprecated",

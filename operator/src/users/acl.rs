@@ -1,20 +1,19 @@
 //! Builds the Redis ACL line for a `KeyValueUser`, if the cluster admits the user. Performs no I/O.
 //!
 //! A line has the form `user NAMESPACE.NAME on RULES... #PASSWORD_HASH [#PREVIOUS_PASSWORD_HASH]`. A cluster *admits* the users of
-//! its own namespace, and of the namespaces in `spec.auth.namespaces`. Each entry there is a `UserNamespace`, which may limit the
-//! namespace's users to a key prefix or to certain databases.
+//! its own namespace, and of the namespaces in `spec.auth.namespaces`. [`tenants`] decides to which key prefix and databases
+//! each namespace is limited.
 
 use super::UserNotReady;
+use super::tenants::{self, DATABASES, Grant};
 use crate::build::{login_name, sha256};
-use crate::crd::{KeyValueCluster, KeyValueUser, UserNamespace};
+use crate::crd::{KeyValueCluster, KeyValueUser};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 /// How long the previous password stays valid after a rotation. Nodes need up to two minutes to load the new password, and
 /// then applications have to restart.
 const OVERLAP_SECONDS: i64 = 300;
-/// The number of databases.
-const DATABASES: i32 = 16;
 /// Rules appended for users that are restricted to a key prefix. They deny the commands that affect all keys or other clients.
 const PREFIX_RESTRICTIONS: &str = "-@admin -flushall -flushdb -function -script|flush";
 /// Rules appended for users that are restricted to certain databases, but not to a key prefix. These users may run `FLUSHDB`.
@@ -25,16 +24,26 @@ const DATABASE_RESTRICTIONS: &str = "-@admin -flushall -function -script|flush";
 /// # Errors
 /// Fails with [`UserNotReady`] if the cluster does not admit the user, or does not allow its rules.
 pub fn rules(cluster: &KeyValueCluster, user: &KeyValueUser) -> Result<String, UserNotReady> {
-    let limits = namespace_limits(cluster, &user.namespace().unwrap_or_default())
+    let grant = tenants::grant(cluster, &user.namespace().unwrap_or_default())
         .ok_or_else(|| UserNotReady::missing(user))?;
     // Split on all whitespace and rejoin with spaces, so that a rule cannot inject another line.
     let mut rules: Vec<&str> = user.spec.rules.split_whitespace().collect();
-    rules.iter().try_for_each(|rule| check_rule(&limits, rule))?;
-    let allowed_databases_rule = database_rule(&limits.databases);
-    if !limits.databases.is_empty() && rules.iter().all(|rule| databases_of(rule).is_none()) {
-        rules.push(&allowed_databases_rule);
+    let is_all = |rule: &str| rule.eq_ignore_ascii_case("alldbs");
+    let last_database_rule = rules.iter().copied().rfind(|rule| databases_of(rule).is_some());
+    // Reject a user whose default database is withheld, instead of silently pointing its URL to another one.
+    if let Some(problem) = &grant.problem
+        && (grant.databases.is_empty() || last_database_rule.is_none_or(is_all))
+    {
+        return Err(UserNotReady::Tenant(problem.clone()));
     }
-    rules.extend(appended_rules(&limits));
+    let granted_databases = database_rule(&grant);
+    if grant.databases.len() < DATABASES.len() {
+        // Without a list of databases, `alldbs` must keep working when a database is assigned to another tenant.
+        rules.retain(|rule| grant.lists_databases || !is_all(rule));
+        rules.extend(last_database_rule.is_none_or(is_all).then_some(granted_databases.as_str()));
+    }
+    rules.iter().try_for_each(|rule| check_rule(&grant, rule))?;
+    rules.extend(appended_rules(&grant));
     Ok(rules.join(" "))
 }
 
@@ -49,34 +58,21 @@ pub fn first_database(rules: &str) -> i32 {
         .unwrap_or(0)
 }
 
-/// Returns the limits on a namespace's users, or `None` if the cluster does not admit the namespace.
-fn namespace_limits(cluster: &KeyValueCluster, namespace: &str) -> Option<UserNamespace> {
-    if cluster.namespace().as_deref() == Some(namespace) {
-        return Some(UserNamespace::default());
-    }
-    cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces).find(|allowed| allowed.name == namespace).cloned()
-}
-
-/// The rules that are appended for users with these limits.
-fn appended_rules(limits: &UserNamespace) -> Option<&'static str> {
-    match (limits.key_prefix.is_empty(), limits.databases.is_empty()) {
-        (false, _) => Some(PREFIX_RESTRICTIONS),
-        (true, false) => Some(DATABASE_RESTRICTIONS),
-        (true, true) => None,
+/// The rules that are appended for users with this grant.
+fn appended_rules(grant: &Grant<'_>) -> Option<&'static str> {
+    match grant.key_prefix {
+        "" => grant.lists_databases.then_some(DATABASE_RESTRICTIONS),
+        _ => Some(PREFIX_RESTRICTIONS),
     }
 }
 
-fn check_rule(limits: &UserNamespace, rule: &str) -> Result<(), UserNotReady> {
-    let UserNamespace { key_prefix, databases, .. } = limits;
+fn check_rule(grant: &Grant<'_>, rule: &str) -> Result<(), UserNotReady> {
     match databases_of(rule) {
-        Some(requested)
-            if databases.is_empty() || requested.iter().all(|requested| databases.contains(requested)) =>
-        {
-            Ok(())
-        }
-        Some(_) => Err(UserNotReady::Databases { rule: rule.to_owned(), allowed: database_rule(databases) }),
-        None if stays_within_prefix(key_prefix, rule).ok_or(UserNotReady::UnsupportedRule)? => Ok(()),
-        None => Err(UserNotReady::Prefix { rule: rule.to_owned(), prefix: key_prefix.clone() }),
+        Some(requested) if requested.iter().all(|requested| grant.databases.contains(requested)) => Ok(()),
+        Some(_) => Err(UserNotReady::Databases { rule: rule.to_owned(), allowed: database_rule(grant) }),
+        None if rule.to_ascii_lowercase().starts_with("db=") => Err(UserNotReady::DatabaseSyntax(rule.to_owned())),
+        None if stays_within_prefix(grant.key_prefix, rule).ok_or(UserNotReady::UnsupportedRule)? => Ok(()),
+        None => Err(UserNotReady::Prefix { rule: rule.to_owned(), prefix: grant.key_prefix.to_owned() }),
     }
 }
 
@@ -84,17 +80,17 @@ fn check_rule(limits: &UserNamespace, rule: &str) -> Result<(), UserNotReady> {
 /// earlier database rules.
 fn databases_of(rule: &str) -> Option<Vec<i32>> {
     match rule.to_ascii_lowercase().as_str() {
-        "alldbs" => Some((0..DATABASES).collect()),
+        "alldbs" => Some(DATABASES.collect()),
         "resetdbs" => Some(Vec::new()),
         rule => {
-            let number = |text: &str| text.parse().ok().filter(|number| (0..DATABASES).contains(number));
+            let number = |text: &str| text.parse().ok().filter(|number| DATABASES.contains(number));
             rule.strip_prefix("db=")?.split(',').map(number).collect()
         }
     }
 }
 
-fn database_rule(databases: &[i32]) -> String {
-    format!("db={}", databases.iter().map(i32::to_string).collect::<Vec<_>>().join(","))
+fn database_rule(grant: &Grant<'_>) -> String {
+    format!("db={}", grant.databases.iter().map(i32::to_string).collect::<Vec<_>>().join(","))
 }
 
 /// Returns whether a rule grants access only to keys and channels that start with `prefix`. Returns `None` for a rule that is not
@@ -157,11 +153,13 @@ pub(super) fn namespace_of(line: &str) -> &str {
 /// Returns whether the cluster's current spec still permits an existing ACL line.
 #[must_use]
 pub fn is_permitted(cluster: &KeyValueCluster, line: &str) -> bool {
-    namespace_limits(cluster, namespace_of(line)).is_some_and(|limits| {
-        let has_database_rule = rules_of(line).any(|rule| databases_of(rule).is_some());
-        appended_rules(&limits).is_none_or(|appended| line.contains(appended))
-            && (has_database_rule || limits.databases.is_empty())
-            && rules_of(line).all(|rule| check_rule(&limits, rule).is_ok())
+    tenants::grant(cluster, namespace_of(line)).is_some_and(|grant| {
+        let rules: Vec<&str> = rules_of(line).collect();
+        let has_database_rule = rules.iter().any(|rule| databases_of(rule).is_some());
+        !grant.databases.is_empty()
+            && appended_rules(&grant).is_none_or(|appended| rules.join(" ").ends_with(&format!(" {appended}")))
+            && (has_database_rule || grant.databases.len() == DATABASES.len())
+            && rules.iter().all(|rule| check_rule(&grant, rule).is_ok())
     })
 }
 

@@ -8,5 +8,6 @@ pub mod acl;
 mod quota;
 pub(crate) mod reconcile;
 mod status;
+pub mod tenants;
 
 pub use status::{LoadedUsers, UserNotReady, status};

@@ -6,7 +6,7 @@
 //! Adding a restriction such as `-del` makes a line longer. If the quota rejected that change, the user would keep revoked
 //! permissions. Small changes to existing users may therefore use a *reserve* beyond the pool.
 
-use super::acl::namespace_of;
+use super::acl::{namespace_of, rules_of, without_previous_password};
 use crate::crd::KeyValueCluster;
 use kube::ResourceExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +21,8 @@ const FILE_BYTES_MAX: usize = 3 * HALF_BYTES;
 const RESERVE_BYTES: usize = 64 << 10;
 /// A change may use the reserve only if it lengthens an existing line by at most this many bytes.
 const SMALL_CHANGE_BYTES: usize = 256;
+/// Length of the rule that lists all databases.
+const DATABASE_RULE_BYTES_MAX: usize = 40;
 
 /// The lines of the ACL file, and the space that each namespace uses.
 pub(super) struct UserFile {
@@ -32,9 +34,12 @@ pub(super) struct UserFile {
 }
 
 /// Returns the size that a line counts toward the quota, including its newline. During a password rotation, the line ends with a
-/// second ` #HASH` for the previous password. That hash is not counted, so that the quota never blocks a rotation.
+/// second ` #HASH` for the previous password. That hash is not counted, so that the quota never blocks a rotation. Nor is the
+/// `db=` rule, which the operator may have to add or change because of another tenant.
 pub(super) fn quota_bytes(line: &str) -> usize {
-    line.match_indices(" #").nth(1).map_or(line.len(), |(end, _)| end) + 1
+    let database_rule = rules_of(line).filter(|rule| rule.starts_with("db=")).last();
+    without_previous_password(line).len() + 1
+        - database_rule.map_or(0, |rule| rule.len().min(DATABASE_RULE_BYTES_MAX) + 1)
 }
 
 impl UserFile {

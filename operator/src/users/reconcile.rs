@@ -10,6 +10,7 @@ use super::acl::{
 };
 use super::quota::{UserFile, quota_bytes};
 use super::status::had_secret;
+use super::tenants::namespace_lines;
 use super::{LoadedUsers, UserNotReady};
 use crate::api_server::describe_error;
 use crate::apply::{create_or_replace, generate_password};
@@ -73,8 +74,11 @@ impl UserReconciler<'_> {
         let (ca_certificates, old_file) =
             (entry_text(&nodes_secret, build::CA_CERTIFICATE_KEY), entry_text(&nodes_secret, build::USERS_KEY));
         let login_of = |line: &str| line.split(' ').nth(1).unwrap_or_default().to_owned();
-        let old_lines: BTreeMap<String, String> =
-            old_file.lines().map(|line| (login_of(line), line.to_owned())).collect();
+        let old_lines: BTreeMap<String, String> = old_file
+            .lines()
+            .filter(|line| line.starts_with("user "))
+            .map(|line| (login_of(line), line.to_owned()))
+            .collect();
         let (file, results) = self.build_file(users, &ca_certificates, &old_lines).await;
         let file_hash = build::sha256(&file);
         let is_pending = !file.is_empty() && self.loaded.file_hash.as_ref() != Some(&file_hash);
@@ -159,7 +163,8 @@ impl UserReconciler<'_> {
                 not_ready.get_or_insert(UserNotReady::QuotaExceeded);
             }
         }
-        (file.into_text(), results)
+        let users = file.into_text();
+        (if users.is_empty() { users } else { users + &namespace_lines(self.cluster) }, results)
     }
 
     /// Ensures that a user has its Secret, and returns its ACL line.

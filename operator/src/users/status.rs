@@ -3,7 +3,8 @@
 //! The operator turns each user into one line of the *users file*, a Redis ACL file that the cluster's nodes load. It also writes the
 //! user's credentials to a Secret.
 
-use crate::build::{key_value_user_secret_name, login_name};
+use super::tenants::TenantProblem;
+use crate::build::{key_value_user_secret_name, login_name, template_problem};
 use crate::crd::{KeyValueUser, KeyValueUserStatus};
 use annulus_planner::{Observed, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -33,6 +34,17 @@ pub enum UserNotReady {
         "spec.rules must contain only rules for keys, channels, databases from 0 to 15, and commands; remove other rules, because the operator sets the password"
     )]
     UnsupportedRule,
+    /// A `db=` rule is malformed.
+    #[error(
+        "spec.rules has {0}, but db= takes database numbers from 0 to 15, and no ranges; list each number, such as db=8,9"
+    )]
+    DatabaseSyntax(String),
+    /// The cluster's spec leaves the namespace without its default database.
+    #[error("the cluster's owner must correct the cluster: {0}")]
+    Tenant(TenantProblem),
+    /// `spec.secretTemplate` has an unknown placeholder. The user can still log in.
+    #[error("spec.{0}")]
+    Template(String),
     /// A rule grants access outside the namespace's key prefix.
     #[error(
         "users of this namespace may only use keys and channels that begin with {prefix}, and spec.rules has {rule}; correct it, or ask the cluster's owner to change spec.auth.namespaces"
@@ -121,7 +133,11 @@ impl UserNotReady {
         match self {
             Self::NoCluster(_) => "NoCluster",
             Self::NotAllowed { .. } => "NotAllowed",
-            Self::UnsupportedRule | Self::Prefix { .. } | Self::Databases { .. } => "RulesRefused",
+            Self::Tenant(_) => "NamespaceRefused",
+            Self::Template(_) => "UnknownPlaceholder",
+            Self::UnsupportedRule | Self::DatabaseSyntax(_) | Self::Prefix { .. } | Self::Databases { .. } => {
+                "RulesRefused"
+            }
             Self::NoPassword { .. } => "NoPassword",
             Self::RejectedByNodes(_) => "RefusedByNodes",
             Self::ForeignObject { .. } => "ObjectNotOwned",
@@ -155,12 +171,12 @@ impl LoadedUsers {
         }
     }
 
-    /// Returns an error if nodes have rejected the user. The caller must first check `file_hash`, because the result is
-    /// meaningful only once the nodes have loaded the current users file.
+    /// Returns an error if nodes have rejected the user, or its template is wrong. The caller must first check `file_hash`, because
+    /// the result is meaningful only once the nodes have loaded the current users file.
     pub(super) fn readiness(&self, user: &KeyValueUser) -> Result<(), UserNotReady> {
-        self.rejected
-            .get(&login_name(user))
-            .map_or(Ok(()), |message| Err(UserNotReady::RejectedByNodes(message.clone())))
+        let rejection = self.rejected.get(&login_name(user)).cloned().map(UserNotReady::RejectedByNodes);
+        let template = user.spec.secret_template.as_ref().and_then(template_problem).map(UserNotReady::Template);
+        rejection.or(template).map_or(Ok(()), Err)
     }
 }
 
@@ -174,7 +190,12 @@ pub fn status(user: &KeyValueUser, not_ready: Option<&UserNotReady>, now: Timest
         .map(|condition| condition.last_transition_time.clone());
     let has_secret = matches!(
         not_ready,
-        None | Some(UserNotReady::Pending | UserNotReady::RejectedByNodes(_) | UserNotReady::QuotaExceeded)
+        None | Some(
+            UserNotReady::Pending
+                | UserNotReady::RejectedByNodes(_)
+                | UserNotReady::QuotaExceeded
+                | UserNotReady::Template(_)
+        )
     );
     // In these cases, the operator has not written the Secret, but an existing Secret remains valid.
     let keeps_secret = matches!(

@@ -28,7 +28,7 @@ const API_GROUP_PATH: &str = "/apis/annulus.dev/v1alpha1";
 const RUN_MIN: Duration = Duration::from_secs(2);
 const RUN_MAX: Duration = Duration::from_secs(60);
 
-fn cluster(spec: Value) -> KeyValueCluster {
+pub fn cluster(spec: Value) -> KeyValueCluster {
     serde_json::from_value(json!({
         "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueCluster",
         "metadata": {"name": "demo", "namespace": "default", "uid": UID, "generation": 1}, "spec": spec,
@@ -36,12 +36,12 @@ fn cluster(spec: Value) -> KeyValueCluster {
     .unwrap()
 }
 
-fn defaults() -> Defaults {
+pub fn defaults() -> Defaults {
     Defaults { node_image: Some("node:1".to_owned()), operator_namespace: "default".to_owned(), user: Some(65532) }
 }
 
 /// Stores a cluster in the fake API server.
-fn store_cluster(server: &ApiServer, cluster: &KeyValueCluster) {
+pub fn store_cluster(server: &ApiServer, cluster: &KeyValueCluster) {
     let path = format!("{API_GROUP_PATH}/namespaces/default/keyvalueclusters/demo");
     server.insert(&path, serde_json::to_value(cluster).unwrap());
     let list =
@@ -69,7 +69,7 @@ async fn exercise_controller(server: &ApiServer) {
 
 /// Starts a new operator, and runs it until `is_done` returns true for the operator's metrics. The run lasts at least `RUN_MIN` and at
 /// most `RUN_MAX`. Returns the final metrics.
-async fn run_operator(server: &ApiServer, is_done: impl Fn(&str) -> bool) -> String {
+pub async fn run_operator(server: &ApiServer, is_done: impl Fn(&str) -> bool) -> String {
     let (timeout, metrics) = (Duration::from_millis(100), Arc::new(Metrics::default()));
     let mut operator = Operator::new(server.client(), timeout, defaults(), metrics.clone());
     operator.requeue_interval = Duration::from_millis(20);
@@ -196,7 +196,7 @@ fn add_problem_pods(server: &ApiServer) {
         {"metadata": {"name": "demo-0", "uid": "0"}, "spec": {"containers": []}, "status": {"conditions": [unscheduled]}},
         {"metadata": {"name": "demo-1", "uid": "1"}, "spec": {"containers": [], "nodeName": "host"}},
     ]);
-    let claims = json!([{"metadata": {"name": "data-demo-0", "uid": "2"}, "spec": {"volumeName": "volume"}}]);
+    let claims = json!([{"metadata": {"name": "data-demo-0", "uid": "2"}, "spec": {"volumeName": "volume", "storageClassName": "standard"}}]);
     server.insert("/api/v1/namespaces/default/pods", list(pods));
     server.insert("/api/v1/namespaces/default/persistentvolumeclaims", list(claims));
 }
@@ -231,7 +231,7 @@ async fn chart_grants_exactly_the_permissions_in_use() {
     let server = ApiServer::default();
     exercise_controller(&server).await;
     add_problem_pods(&server);
-    let zones = json!({"zones": {"topologyKey": "zone"}});
+    let zones = json!({"zones": {"topologyKey": "zone"}, "storage": {"maxSize": "1Ti"}});
     let world = converged_world();
     let ring = || Box::new(world.ring().unwrap().clone());
     let (name, uid) = ("demo-0".to_owned(), "0".to_owned());

@@ -79,6 +79,7 @@ fn compute_status_with_leftovers(
         failed: None,
         ring,
         volume_size: None,
+        fixed_size_class: None,
         volumes_in_use: &volumes_in_use,
         left_volumes,
         is_rotating_ca: false,

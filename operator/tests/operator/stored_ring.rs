@@ -117,6 +117,7 @@ async fn regenerated_password_is_reported() {
         failed: None,
         ring: Some(&ring),
         volume_size: None,
+        fixed_size_class: None,
         volumes_in_use: &snapshot.volumes_in_use,
         left_volumes: &snapshot.leftover.names,
         is_rotating_ca: false,

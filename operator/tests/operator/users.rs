@@ -24,17 +24,17 @@ const API: &str = "/apis/annulus.dev/v1alpha1";
 /// The Secret that the nodes mount. It contains the users file.
 const NODES_SECRET: &str = "/api/v1/namespaces/stores/secrets/demo-peers";
 
-struct Fixture {
+pub struct Fixture {
     server: ApiServer,
     operator: Operator,
-    cluster: Value,
-    users: Vec<Value>,
+    pub cluster: Value,
+    pub users: Vec<Value>,
 }
 
 impl Fixture {
     /// Creates the cluster `demo` in the namespace `stores`, which also admits users from `team-a`, for keys that start with
     /// `shop:`.
-    fn new() -> Self {
+    pub fn new() -> Self {
         let server = ApiServer::default();
         let namespaces = json!([{"name": "team-a", "keyPrefix": "shop:"}]);
         let cluster = json!({
@@ -49,7 +49,7 @@ impl Fixture {
         Self { server, operator, cluster, users: Vec::new() }
     }
 
-    fn add_user(&mut self, namespace: &str, name: &str, rules: &str) {
+    pub fn add_user(&mut self, namespace: &str, name: &str, rules: &str) {
         self.users.push(json!({
             "apiVersion": "annulus.dev/v1alpha1", "kind": "KeyValueUser",
             "metadata": {"name": name, "namespace": namespace, "uid": format!("{namespace}/{name}"), "generation": 1},
@@ -58,7 +58,7 @@ impl Fixture {
     }
 
     /// Reconciles all users, and returns the reason in each user's status, in the order in which the users were added.
-    async fn reconcile(&mut self) -> Vec<String> {
+    pub async fn reconcile(&mut self) -> Vec<String> {
         let list = |items: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items});
         self.server.insert(&format!("{API}/keyvalueclusters"), list(json!([self.cluster])));
         self.server.insert(&format!("{API}/keyvalueusers"), list(json!(self.users)));
@@ -79,7 +79,7 @@ impl Fixture {
         self.users.iter().map(reason).collect()
     }
 
-    fn secret_entry(&self, path: &str, key: &str) -> String {
+    pub fn secret_entry(&self, path: &str, key: &str) -> String {
         let value = self.server.get(path)["data"][key].take();
         let value: Option<ByteString> = serde_json::from_value(value).unwrap();
         String::from_utf8(value.unwrap_or_default().0).unwrap()
@@ -97,8 +97,8 @@ impl Fixture {
             .any(|(_, written, secret)| *written == path && secret["metadata"]["name"] == format!("{name}-kvuser"))
     }
 
-    /// Simulates nodes loading the users file, and returns the file. The nodes reject the rule `+nonsense`.
-    fn load_on_nodes(&self) -> String {
+    /// Simulates nodes loading the users file, and returns the lines of its users. The nodes reject the rule `+nonsense`.
+    pub fn load_on_nodes(&self) -> String {
         let file = self.secret_entry(NODES_SECRET, "users.acl");
         let rejected = file.lines().filter(|line| line.contains("+nonsense"));
         let rejected = rejected.map(|line| (line.split(' ').nth(1).unwrap().to_owned(), "+nonsense".to_owned()));
@@ -106,7 +106,7 @@ impl Fixture {
             LoadedUsers { file_hash: Some(sha256(&file)), rejected: rejected.collect::<BTreeMap<_, _>>() };
         let cluster: KeyValueCluster = serde_json::from_value(self.cluster.clone()).unwrap();
         self.operator.record_loaded_users(&cluster, loaded);
-        file
+        file.split_inclusive('\n').filter(|line| line.starts_with("user ")).collect()
     }
 }
 
@@ -132,6 +132,7 @@ async fn only_users_that_the_cluster_admits_get_permissions() {
             sha256(&shop)
         )
     );
+    assert_eq!(fixture.secret_entry(NODES_SECRET, "users.acl"), format!("{file}namespace team-a team-a shop:\n"));
     assert!(!file.contains(&shop), "nodes get only password hashes");
     for (namespace, name) in [("team-a", "greedy"), ("team-b", "shop"), ("stores", "lost")] {
         assert!(!fixture.has_secret(namespace, name), "{namespace}/{name}");
@@ -333,7 +334,7 @@ async fn foreign_secrets_and_users_of_unreadable_namespaces_are_left_unchanged()
 }
 
 /// Rules of about 4,000 characters.
-fn long_rules() -> String {
+pub fn long_rules() -> String {
     format!("~shop:{} +@all", "x".repeat(3980))
 }
 

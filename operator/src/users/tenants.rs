@@ -1,0 +1,172 @@
+//! Decides what each entry of `spec.auth.namespaces` grants, so that no tenant reaches the keys of another. Performs no I/O.
+//!
+//! A *tenant* consists of the restricted entries with the same tenant name. An entry *claims* its `databases`, or database 0 if it has
+//! only a prefix. Two entries of different tenants *compete* if some key matches both their prefixes. An entry may not use the databases
+//! that a competitor claims. If both claim a database, neither gets it, because it may already hold the keys of either.
+
+use crate::crd::{AuthMode, KeyValueCluster, UserNamespace};
+use kube::ResourceExt;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// The numbers of all databases.
+pub(super) const DATABASES: Range<i32> = 0..16;
+
+/// Why tenants are not isolated, or why a tenant lacks something that the spec lists for it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TenantProblem {
+    /// A restriction is present, but empty.
+    #[error(
+        "{field} of {namespace} in spec.auth.namespaces is empty, so its users have no access; set a value, or remove the field to lift this restriction"
+    )]
+    Empty {
+        /// Name of the entry.
+        namespace: String,
+        /// Name of the field.
+        field: &'static str,
+    },
+    /// Two competing entries claim the same database.
+    #[error("spec.auth.namespaces assigns the same keys of database {database} to {} and {}, so neither may use that database; give them separate databases or prefixes, or the same tenant to share the keys", .namespaces[0], .namespaces[1])]
+    Overlap {
+        /// Names of the entries.
+        namespaces: [String; 2],
+        /// A database that both claim.
+        database: i32,
+    },
+    /// An entry has no restrictions, and does not confirm that.
+    #[error(
+        "{0} in spec.auth.namespaces has neither keyPrefix nor databases, so its users can access the data of all tenants; restrict it, or set unrestricted: true"
+    )]
+    Unrestricted(String),
+    /// Clients need not authenticate.
+    #[error(
+        "spec.auth.mode is None, so any client can access the data of all tenants without logging in; remove it"
+    )]
+    Open,
+    /// A node does not know tenants.
+    #[error(
+        "{0} runs version 0.6.0 or earlier, which separates the keys of tenants, but not all their channels; upgrade the nodes"
+    )]
+    OutdatedNode(String),
+}
+
+/// What the users of a namespace may be granted.
+pub(super) struct Grant<'a> {
+    /// Empty if any key is allowed.
+    pub key_prefix: &'a str,
+    /// Whether the entry has `databases`.
+    pub lists_databases: bool,
+    pub databases: BTreeSet<i32>,
+    /// Why the entry's lowest claimed database is not among `databases`. Applications use that one by default.
+    pub problem: Option<TenantProblem>,
+}
+
+/// Returns what a cluster grants to a namespace, or `None` if it does not admit the namespace.
+pub(super) fn grant<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option<Grant<'a>> {
+    let Some(entry) = restricted(cluster).find(|entry| entry.name == namespace) else {
+        let is_admitted = cluster.namespace().as_deref() == Some(namespace)
+            || entries(cluster).any(|entry| entry.name == namespace);
+        return is_admitted.then(|| Grant {
+            key_prefix: "",
+            lists_databases: false,
+            databases: DATABASES.collect(),
+            problem: None,
+        });
+    };
+    let competitors: Vec<&UserNamespace> = competitors(cluster, entry).collect();
+    let is_usable = |database: &i32| {
+        // No database separates two entries that list none.
+        let is_taken = |other: &&UserNamespace| {
+            claims(other).contains(database) || (entry.databases.is_none() && other.databases.is_none())
+        };
+        entry.databases.as_ref().is_none_or(|listed| listed.contains(database))
+            && !competitors.iter().any(is_taken)
+    };
+    let empty = empty_restriction(entry);
+    Some(Grant {
+        key_prefix: prefix(entry),
+        lists_databases: entry.databases.is_some(),
+        databases: DATABASES.filter(|database| empty.is_none() && is_usable(database)).collect(),
+        problem: empty.or_else(|| overlap(cluster, entry, *claims(entry).iter().min()?)),
+    })
+}
+
+/// Returns the most serious problem of a cluster's tenants. `outdated_pod` is a node of version 0.6.0 or earlier, if there is one.
+#[must_use]
+pub fn problem(cluster: &KeyValueCluster, outdated_pod: Option<&str>) -> Option<TenantProblem> {
+    restricted(cluster).next()?;
+    if cluster.spec.auth.as_ref().is_some_and(|auth| auth.mode == AuthMode::None) {
+        return Some(TenantProblem::Open);
+    }
+    let is_own = |entry: &UserNamespace| cluster.metadata.namespace.as_ref() == Some(&entry.name);
+    let unconfirmed =
+        entries(cluster).find(|entry| !is_restricted(entry) && !entry.unrestricted && !is_own(entry));
+    let first_overlap = |entry| claims(entry).iter().find_map(|&database| overlap(cluster, entry, database));
+    let has_competitors = || restricted(cluster).any(|entry| competitors(cluster, entry).next().is_some());
+    unconfirmed
+        .map(|entry| TenantProblem::Unrestricted(entry.name.clone()))
+        .or_else(|| restricted(cluster).find_map(empty_restriction))
+        .or_else(|| restricted(cluster).find_map(first_overlap))
+        .or_else(|| {
+            outdated_pod.filter(|_| has_competitors()).map(|pod| TenantProblem::OutdatedNode(pod.to_owned()))
+        })
+}
+
+/// Returns the lines of the users file from which nodes learn the tenants, in the form `namespace NAME TENANT [PREFIX]`.
+#[must_use]
+pub fn namespace_lines(cluster: &KeyValueCluster) -> String {
+    let lines = restricted(cluster).map(|entry| ["namespace", &entry.name, tenant(entry), prefix(entry)]);
+    // An entry with whitespace in its name or prefix cannot have users with keys or channels.
+    let lines = lines.filter(|words| !words.iter().any(|word| word.contains(char::is_whitespace)));
+    lines.map(|words| words.join(" ").trim_end().to_owned() + "\n").collect()
+}
+
+fn entries(cluster: &KeyValueCluster) -> impl Iterator<Item = &UserNamespace> {
+    cluster.spec.auth.iter().flat_map(|auth| &auth.namespaces)
+}
+
+fn restricted(cluster: &KeyValueCluster) -> impl Iterator<Item = &UserNamespace> {
+    entries(cluster).filter(|entry| is_restricted(entry))
+}
+
+fn is_restricted(entry: &UserNamespace) -> bool {
+    entry.key_prefix.is_some() || entry.databases.is_some()
+}
+
+fn tenant(entry: &UserNamespace) -> &str {
+    entry.tenant.as_ref().unwrap_or(&entry.name)
+}
+
+fn prefix(entry: &UserNamespace) -> &str {
+    entry.key_prefix.as_deref().unwrap_or_default()
+}
+
+fn claims(entry: &UserNamespace) -> &[i32] {
+    entry.databases.as_deref().unwrap_or(&[0])
+}
+
+/// An entry with an empty restriction competes with none, so that its mistake locks out no other tenant.
+fn competitors<'a>(
+    cluster: &'a KeyValueCluster,
+    entry: &'a UserNamespace,
+) -> impl Iterator<Item = &'a UserNamespace> {
+    restricted(cluster).filter(move |other| {
+        (prefix(entry).starts_with(prefix(other)) || prefix(other).starts_with(prefix(entry)))
+            && tenant(entry) != tenant(other)
+            && empty_restriction(other).is_none()
+    })
+}
+
+fn overlap(cluster: &KeyValueCluster, entry: &UserNamespace, database: i32) -> Option<TenantProblem> {
+    let other = competitors(cluster, entry).find(|other| claims(other).contains(&database))?;
+    Some(TenantProblem::Overlap { namespaces: [entry.name.clone(), other.name.clone()], database })
+}
+
+fn empty_restriction(entry: &UserNamespace) -> Option<TenantProblem> {
+    let field = match (entry.key_prefix.as_deref(), entry.databases.as_deref()) {
+        (Some(""), _) => "keyPrefix",
+        (_, Some([])) => "databases",
+        _ => return None,
+    };
+    Some(TenantProblem::Empty { namespace: entry.name.clone(), field })
+}
