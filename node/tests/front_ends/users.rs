@@ -109,6 +109,11 @@ async fn grpc_scan_cursor_reveals_no_key_of_another_user() {
         (found, request.after) = (found + page.items.len(), page.next);
     }
     assert_eq!((found, request.after.len()), (2, 0));
+    let mut resume_after = async |guess: &[u8]| {
+        let after = annulus_node::replica::storage_key(view.token(b"{a}hidden1"), guess);
+        client.scan(as_user("shop:a", ScanRequest { after, ..request.clone() })).await.unwrap().into_inner()
+    };
+    assert_eq!(resume_after(b"{a}g").await, resume_after(b"{a}i").await);
 }
 
 #[tokio::test]

@@ -145,7 +145,7 @@ fn claims(entry: &UserNamespace) -> &[i32] {
     entry.databases.as_deref().unwrap_or(&[0])
 }
 
-/// An entry with an empty restriction competes with none, so that its mistake locks out no other tenant.
+/// An entry that has only an empty prefix is no competitor, so that this mistake locks out no other tenant.
 fn competitors<'a>(
     cluster: &'a KeyValueCluster,
     entry: &'a UserNamespace,
@@ -153,7 +153,7 @@ fn competitors<'a>(
     restricted(cluster).filter(move |other| {
         (prefix(entry).starts_with(prefix(other)) || prefix(other).starts_with(prefix(entry)))
             && tenant(entry) != tenant(other)
-            && empty_restriction(other).is_none()
+            && (other.databases.is_some() || !prefix(other).is_empty())
     })
 }
 

@@ -40,6 +40,7 @@ fn users_get_only_databases_that_no_other_tenant_claims() {
         (prefix("a:"), databases(&[1, 2]), "+@all", all_but_1_and_2),
         (prefix("a:"), databases(&[1, 2]), "db=3 alldbs", all_but_1_and_2),
         (prefix("a:"), databases(&[1, 2]), "db=1", "RulesRefused"),
+        (prefix("a:"), json!({"keyPrefix": "", "databases": [1, 2]}), "+@all", all_but_1_and_2),
         (prefix("a:"), databases(&[0]), "+@all", "the same keys of database 0 to a and b"),
         (prefix("a:"), prefix("a:b:"), "db=5", "NamespaceRefused"),
         (prefix("a:"), json!({"keyPrefix": "a:b:", "tenant": "a"}), "+@all", "+@all -@admin"),

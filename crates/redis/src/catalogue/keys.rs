@@ -23,7 +23,7 @@ pub(super) const CHANGE: KeyFlags = &["RW", "access", "update"];
 /// A key specification: a group of key arguments with the same access flags.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeySpec {
-    /// Index of the first key. For [`Extent::Streams`], it is the lowest possible index of STREAMS. For
+    /// Index of the first key. For [`Extent::Streams`], it is the index at which the search for STREAMS starts. For
     /// [`Extent::Option`], it does not locate the key, and is 0.
     pub(crate) first: usize,
     /// Which of the following arguments are also keys.
@@ -105,23 +105,15 @@ impl KeySpec {
                 let count = count.and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
                 Some(&rest[..count.saturating_mul(self.step).min(rest.len())])
             }
-            Extent::Streams => stream_keys(arguments),
+            Extent::Streams => {
+                let keyword_index = rest.iter().position(|word| word.eq_ignore_ascii_case(b"streams"));
+                keyword_index
+                    .map(|index| &rest[index + 1..])
+                    .map(|keys_and_ids| &keys_and_ids[..keys_and_ids.len() / 2])
+            }
             Extent::Option(find) => find(arguments).map(std::slice::from_ref),
         };
         keys.unwrap_or_default().iter().step_by(self.step)
-    }
-}
-
-/// Returns the keys of XREAD or XREADGROUP.
-fn stream_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
-    let mut options = arguments.get(1..)?;
-    loop {
-        let (option, rest) = options.split_first()?;
-        if option.eq_ignore_ascii_case(b"streams") {
-            return Some(&rest[..rest.len() / 2]);
-        }
-        // Skip the names of the group and the consumer, because either may be `streams`.
-        options = if option.eq_ignore_ascii_case(b"group") { rest.get(2..)? } else { rest };
     }
 }
 

@@ -183,7 +183,7 @@ const ALL_KEYS: Attributes = Attributes { access: Access::All, plan: Plan::PerKe
 /// * `at(i, flags)`: argument `i`.
 /// * `all(i, flags)`, `all_but_last(i, flags)`: the arguments from `i` on. With `with_values()`, each key is followed by a value.
 /// * `counted(i, flags)`: `n` arguments from `i` on, where `n` is the value of argument `i - 1`.
-/// * `streams(i, flags)`: the keys after the word STREAMS, which is argument `i` or a later one.
+/// * `streams(i, flags)`: the keys after the word STREAMS, which is searched for from argument `i` on.
 /// * `option(find, flags)`: the optional key that the function `find` returns, such as the destination after STORE.
 ///
 /// The flags stand for those of a Redis key specification:

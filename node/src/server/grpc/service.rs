@@ -180,14 +180,18 @@ impl Service {
             0 => PAGE_ITEMS_DEFAULT,
             requested => requested.min(PAGE_ITEMS_MAX),
         };
-        let after = (!request.after.is_empty()).then_some(request.after);
-        let page = self.store.scan(request.partition, after, items_max as usize).await;
-        let page = page.map_err(|error| to_status(&error))?;
-        let now_ms = self.store.now_ms();
         let readable_key = |stored: &Bytes| {
             let (database, key) = Database::decode_key(stored);
             (database == Database::default() && caller.authorize(&[GET, key.clone()]).is_ok()).then_some(key)
         };
+        // Ignore an unreadable key in the cursor. Otherwise the caller could find the name of such a key by bisection.
+        let after = match split_storage_key(&request.after) {
+            Some((token, key)) if readable_key(&key).is_none() => Some(storage_key(token, &[])),
+            _ => (!request.after.is_empty()).then_some(request.after),
+        };
+        let page = self.store.scan(request.partition, after, items_max as usize).await;
+        let page = page.map_err(|error| to_status(&error))?;
+        let now_ms = self.store.now_ms();
         // The cursor contains the last key that was scanned. If the caller may not see that key, resume at the next token instead.
         let next = match page.next.as_ref().and_then(split_storage_key) {
             Some((token, key)) if readable_key(&key).is_none() => {
