@@ -7,20 +7,20 @@
 //! write needs a quorum in both. The *placement epoch* is the version of the ring in which these lists last changed. Requests carry
 //! it, so that a replica can detect an outdated ring. An *incarnation* is a member's unique ID.
 
+mod hints;
+
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use crate::peers::{Outage, PeerError, PeerResult};
+use crate::peers::{PeerError, PeerResult};
 use crate::replica::{NodeId, OperationGuard, ReplicaError};
 use crate::ring_state::InstalledRing;
 use crate::storage::{CommitListener, StorageError, Submitted};
-use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{Hint, RevokeLeases, Stored, failure, reply, request::Operation};
+use annulus_proto::v1::{RevokeLeases, Stored, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::{Outcome, Progress, WriteQuorum};
 use dynamo::token::Token;
-use futures::future::join_all;
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -30,8 +30,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long a write that is otherwise complete waits for nodes with a read lease on its key, before it asks to revoke the leases.
 const LEASE_HOLDER_TIMEOUT: Duration = Duration::from_millis(5);
-/// Delay before an object is sent again to a replica that has missed it and is not confirmed to be down.
-const RESEND_DELAY: Duration = Duration::from_millis(20);
 
 /// The replication of one object. It lives until its last message has completed.
 pub(super) struct Replication {
@@ -195,39 +193,6 @@ impl Replication {
         }
         // Boxed to keep the future small for writes without hints.
         timeout_at(deadline, Box::pin(self.confirm_outage())).await.map_err(|_| timed_out)
-    }
-
-    /// Waits until it is safe to acknowledge a write whose quorum includes hints: either the replicas that lack the object are
-    /// confirmed to be down, or enough replicas have stored it after a resend.
-    async fn confirm_outage(self: &Arc<Self>) {
-        let peers = &self.coordinator.parts.peers;
-        loop {
-            let missing = self.state.lock().quorum.members_without_copy();
-            let is_down = |member: MemberIndex| async move {
-                (peers.check_outage(&peers.by_index(member)?).await == Outage::Confirmed).then_some(member)
-            };
-            let mut down: Vec<_> =
-                join_all(missing.iter().copied().map(is_down)).await.into_iter().flatten().collect();
-            {
-                let mut state = self.state.lock();
-                down.extend(&state.refused);
-                if state.quorum.progress() == Progress::Done && state.quorum.may_rely_on_hints(&down) {
-                    return;
-                }
-                for member in missing.into_iter().filter(|member| !down.contains(member)) {
-                    self.resend(&mut state, member);
-                }
-            }
-            tokio::time::sleep(RESEND_DELAY).await;
-        }
-    }
-
-    /// Sends the object to a member again, if the last attempt has failed.
-    fn resend(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
-        if state.failures.extract_if(.., |(failed, _)| *failed == member).count() > 0 {
-            let placement_epoch = state.installed.view.placement_epoch(self.token);
-            self.send(state, member, placement_epoch);
-        }
     }
 
     /// Returns the latest timestamp of the key that a replica has reported as possibly
@@ -466,104 +431,6 @@ impl Replication {
     fn local_stored_event(&self, member: MemberIndex) -> Event {
         let lease_holders = self.coordinator.parts.replica.read_leases.holders(self.token.slot(), Instant::now());
         Event::Stored { member, lease_holders, future_timestamp: Hlc::default(), is_claimed: false }
-    }
-
-    /// Finds fallbacks for members that have not responded within the replica timeout.
-    fn request_hints_for_missing(self: &Arc<Self>) {
-        let mut state = self.state.lock();
-        for member in state.quorum.members_without_copy_or_hint() {
-            self.request_hint(&mut state, member);
-        }
-        self.request_skipped_hints(&mut state);
-    }
-
-    /// Asks the next fallback to store a hint for a member. The fallback may be this node. If no fallback is left, this node
-    /// stores a hint that updates the member later but does not count toward the quorum.
-    fn request_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
-        if state.hinted.contains(&target) || state.quorum.has(target) {
-            return;
-        }
-        state.hinted.push(target);
-        // From now on, fallbacks may substitute for the member, even if the first fallback does not respond.
-        state.quorum.add_result(target, Outcome::Failed);
-        let installed = state.installed.clone();
-        let partition = installed.view.partition(self.token);
-        while let Some(fallback) = installed.view.fallbacks(partition).nth(state.fallbacks_used) {
-            state.fallbacks_used += 1;
-            if self.send_hint(state, target, fallback) {
-                return;
-            }
-        }
-        let as_fallback = None;
-        self.store_hint_locally(state, target, as_fallback);
-    }
-
-    fn request_another_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex) {
-        state.hinted.retain(|member| *member != target);
-        self.request_hint(state, target);
-    }
-
-    /// Repeats the optional hints that were not stored, once the quorum needs them. They may then use a fallback's whole limit.
-    fn request_skipped_hints(self: &Arc<Self>, state: &mut State) {
-        if state.skipped_hints.is_empty() || !state.quorum.needs_hints() {
-            return;
-        }
-        for (target, fallback) in std::mem::take(&mut state.skipped_hints) {
-            if !self.send_hint(state, target, fallback) {
-                self.request_another_hint(state, target);
-            }
-        }
-    }
-
-    /// Asks a fallback to store a hint for `target`. Returns `false` if the fallback is unreachable.
-    fn send_hint(self: &Arc<Self>, state: &mut State, target: MemberIndex, fallback: MemberIndex) -> bool {
-        if state.installed.me == Some(fallback) {
-            self.store_hint_locally(state, target, Some(fallback));
-            return true;
-        }
-        let peer = self.coordinator.parts.peers.by_index(fallback).filter(|peer| peer.is_up());
-        let Some((peer, member)) = peer.zip(state.installed.view.member(target)) else { return false };
-        let (replication, is_optional) = (self.clone(), !state.quorum.needs_hints());
-        let hint = Hint { incarnation: uuid_bytes(member.incarnation), object: self.object.clone(), is_optional };
-        let on_reply = move |response: PeerResult| {
-            replication.on_event(match response {
-                Ok(reply::Result::Stored(_)) => Event::HintStored { target, fallback },
-                _ => Event::HintFailed { target, fallback, is_optional },
-            });
-        };
-        let placement_epoch = state.installed.view.placement_epoch(self.token);
-        let is_sent = peer.send(self.key.clone(), placement_epoch, Operation::Hint(hint), on_reply).is_ok();
-        state.outstanding += usize::from(is_sent);
-        is_sent
-    }
-
-    /// Stores a hint on this node for `target`. If this node acts as a fallback, `as_fallback` is its index, and the hint counts
-    /// toward the quorum.
-    fn store_hint_locally(
-        self: &Arc<Self>,
-        state: &mut State,
-        target: MemberIndex,
-        as_fallback: Option<MemberIndex>,
-    ) {
-        let Some(incarnation) = state.installed.view.member(target).map(|member| member.incarnation) else {
-            return;
-        };
-        let (replica, is_optional) =
-            (self.coordinator.parts.replica.clone(), as_fallback.is_none() || !state.quorum.needs_hints());
-        let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
-        self.spawn(state, async move {
-            let is_stored = match replica.hints.store(incarnation, token, &key, object, is_optional).await {
-                Ok(Some(durable)) => durable.await.is_ok(),
-                Ok(None) => true,
-                Err(_) => false,
-            };
-            match (is_stored, as_fallback) {
-                (true, Some(fallback)) => Event::HintStored { target, fallback },
-                (false, Some(fallback)) => Event::HintFailed { target, fallback, is_optional },
-                // The member already counts as failed. The hint only serves for later delivery.
-                (_, None) => Event::NothingToCount,
-            }
-        });
     }
 }
 

@@ -216,8 +216,7 @@ impl Oracle {
             return true;
         }
         let Some(key) = ops_of_key.first().map(|op| &op.key) else { return false };
-        let others = self.by_key.get(key).into_iter().flatten().filter(|other| **other != dot);
-        others.filter_map(|other| self.events.get(&(key.clone(), *other))).any(|other| {
+        self.events_of(key).filter(|(other, _)| *other != dot).any(|(_, other)| {
             // Writes with a context were checked above. A write without one replaces what its coordinator had seen.
             let writer = other.op.and_then(|op| ops_of_key.iter().find(|candidate| candidate.id == op));
             writer.is_none_or(|op| op.sent_context.is_none())
