@@ -12,6 +12,7 @@ use super::span::{Span, combined_checksum};
 use crate::ring_state::InstalledRing;
 use crate::storage::Purpose;
 use dynamo::preference::MemberIndex;
+use dynamo::ring::RingView;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +22,8 @@ use uuid::Uuid;
 
 /// Maximum interval between passes while replicas differ only by in-flight writes.
 const INTERVAL_MAX: Duration = Duration::from_secs(16);
+/// How long a leaf must differ before it is pulled.
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(500);
 /// After this time, replicas that were equal are compared again even if neither has changed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -39,16 +42,6 @@ pub struct AntiEntropy {
 struct LastMatch {
     checksum: u64,
     at: Instant,
-}
-
-/// The result of a comparison.
-enum Comparison {
-    Equal,
-    /// The checksums differed, but the pull found nothing new. This is attributed to in-flight writes, although the neighbour may
-    /// also lack data that this node has.
-    InFlightWrites,
-    /// This node lacked data, or the comparison failed.
-    StaleOrFailed,
 }
 
 /// Anti-entropy statistics since the node started.
@@ -95,14 +88,16 @@ impl AntiEntropy {
         }
     }
 
-    /// Pulls once from every neighbour whose data may differ. Returns whether any of them differed only by in-flight writes.
+    /// Pulls once from every neighbour whose data may differ. Returns whether any of them differed, but had nothing new. That is
+    /// attributed to in-flight writes, although the neighbour may also lack data that this node has.
+    ///
     /// `last_matches` is keyed by the neighbour's *incarnation*, the UUID of its data directory.
     async fn run_pass(&self, last_matches: &mut BTreeMap<Uuid, LastMatch>) -> bool {
         let Some(ring) = self.puller.ring.load() else { return false };
         // The neighbours whose own comparisons with this node have found a difference since the last pass.
         let differing = self.puller.take_differing();
         last_matches.retain(|id, last| !differing.contains(id) && last.at.elapsed() < RECHECK_INTERVAL);
-        let mut has_in_flight_writes = false;
+        let (mut has_in_flight_writes, mut to_pull) = (false, Vec::new());
         for (member, partitions) in ring.neighbours() {
             let peer = self.puller.peers.by_index(member).filter(|peer| peer.is_up());
             let Some(incarnation) =
@@ -115,63 +110,61 @@ impl AntiEntropy {
                 continue;
             }
             last_matches.remove(&incarnation);
-            match self.sync_with(&ring, partitions, checksum, member).await {
-                Comparison::Equal => {
-                    last_matches.insert(incarnation, LastMatch { checksum, at: Instant::now() });
-                }
-                Comparison::InFlightWrites => has_in_flight_writes = true,
-                Comparison::StaleOrFailed => {}
+            self.stats.lock().comparisons += 1;
+            match self.compare(&ring.view, partitions, checksum, member).await {
+                Ok(None) => drop(last_matches.insert(incarnation, LastMatch { checksum, at: Instant::now() })),
+                Ok(Some(leaves)) if leaves.is_empty() => has_in_flight_writes = true,
+                Ok(Some(leaves)) => to_pull.push((member, incarnation, leaves)),
+                Err(error) => self.record_failure(&ring, member, &error),
+            }
+        }
+        // Under load, most leaves differ only until a write or a removal has reached both nodes. Pulling them would read all their
+        // keys on both, and copy back garbage that was just removed. So wait: the pull compares the leaves again. A node with a full
+        // disk does not wait, because it may need the tombstones to free space.
+        if !to_pull.is_empty() && self.puller.replica.committer().has_disk_space() {
+            tokio::time::sleep(self.interval.min(IN_FLIGHT_DELAY)).await;
+        }
+        for (member, incarnation, leaves) in to_pull {
+            if !self.puller.is_catching_up(incarnation) {
+                has_in_flight_writes |= self.pull(&ring, leaves, member).await == Some(0);
             }
         }
         has_in_flight_writes
     }
 
-    /// Pulls the data that a member has and this node lacks. `checksum` covers this node's data in `partitions`.
-    async fn sync_with(
+    /// Returns the leaves in which a member may have data that this node lacks, or `None` if their data is equal. `checksum` covers
+    /// this node's data in `partitions`.
+    async fn compare(
         &self,
-        ring: &InstalledRing,
+        view: &RingView,
         partitions: &[u32],
         checksum: u64,
         member: MemberIndex,
-    ) -> Comparison {
-        let pulled = Mutex::new(Pulled::default());
-        let outcome = self.compare_and_pull(ring, partitions, checksum, member, &pulled).await;
-        let pulled = pulled.into_inner();
-        let name = ring.name(member);
-        if let Err(error) = &outcome {
-            tracing::debug!(peer = name, %error, "anti-entropy failed");
-        }
-        if pulled.new_items > 0 {
-            tracing::info!(peer = name, objects = pulled.new_items, "repaired");
-        }
-        let mut stats = self.stats.lock();
-        stats.comparisons += 1;
-        stats.failed += u64::from(outcome.is_err());
-        stats.pulled += pulled;
-        match outcome {
-            Ok(true) => Comparison::Equal,
-            Ok(false) if pulled.new_items == 0 => Comparison::InFlightWrites,
-            _ => Comparison::StaleOrFailed,
-        }
-    }
-
-    /// Compares checksums with a member, and pulls if they differ. Returns whether they were equal.
-    async fn compare_and_pull(
-        &self,
-        ring: &InstalledRing,
-        partitions: &[u32],
-        checksum: u64,
-        member: MemberIndex,
-        pulled: &Mutex<Pulled>,
-    ) -> Result<bool, PullError> {
-        let view = &ring.view;
+    ) -> Result<Option<Vec<Span>>, PullError> {
         if self.puller.is_equal(view, checksum, member).await? {
-            return Ok(true);
+            return Ok(None);
         }
         // A span is a range of Merkle tree leaves.
         let spans = partitions.iter().map(|&partition| Span::of_partition(view, partition)).collect();
+        self.puller.differing_leaves(view, spans, member).await.map(Some)
+    }
+
+    /// Pulls leaves from a member. Returns how many objects this node lacked, or `None` if the pull failed.
+    async fn pull(&self, ring: &InstalledRing, leaves: Vec<Span>, member: MemberIndex) -> Option<u64> {
+        let pulled = Mutex::new(Pulled::default());
         // `Purpose::NewData` marks the writes as new data, which a full disk rejects.
-        self.puller.pull(view, spans, member, Purpose::NewData, |more| *pulled.lock() += more).await?;
-        Ok(false)
+        let outcome =
+            self.puller.pull(&ring.view, leaves, member, Purpose::NewData, |more| *pulled.lock() += more).await;
+        let pulled = pulled.into_inner();
+        if pulled.new_items > 0 {
+            tracing::info!(peer = ring.name(member), objects = pulled.new_items, "repaired");
+        }
+        self.stats.lock().pulled += pulled;
+        outcome.inspect_err(|error| self.record_failure(ring, member, error)).ok().map(|()| pulled.new_items)
+    }
+
+    fn record_failure(&self, ring: &InstalledRing, member: MemberIndex, error: &PullError) {
+        tracing::debug!(peer = ring.name(member), %error, "anti-entropy failed");
+        self.stats.lock().failed += 1;
     }
 }

@@ -174,6 +174,19 @@ impl Puller {
         Ok(session.request_comparison(CompareRequest { all, ..CompareRequest::default() }).await?.is_empty())
     }
 
+    /// Returns the leaves of these spans in which the peer has different data. Neither node reads its disk.
+    ///
+    /// # Errors
+    /// Fails with a [`PullError`] if a call fails.
+    pub(super) async fn differing_leaves(
+        &self,
+        view: &RingView,
+        spans: Vec<Span>,
+        peer: MemberIndex,
+    ) -> Result<Vec<Span>, PullError> {
+        Session::new(self, view, peer, Purpose::NewData).await?.differing_leaves(spans).await
+    }
+
     /// Durably copies to this node all data that a peer has in these spans. `on_page` is called for each page.
     ///
     /// `purpose` determines what a full disk still accepts. With [`Purpose::NewData`], the pull skips the objects that a full disk

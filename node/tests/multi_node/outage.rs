@@ -127,6 +127,24 @@ async fn garbage_is_found_without_reading_the_keys_that_stay() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn anti_entropy_reads_no_keys_because_of_writes_in_flight() {
+    let mut ring = VirtualRing::with_size(3, 16);
+    ring.limits.anti_entropy_interval = 2 * SECOND;
+    ring.start().await;
+    let mut client = ring.client(1).await;
+    for number in 0..100 {
+        // Node 2 gets each write from node 1 late, and meanwhile compares its data with node 0.
+        ring.network.cut.send_replace(vec![[1, 2]]);
+        let () = query(&mut client, &format!("SET key:{number} value")).await;
+        sleep(SECOND / 7).await;
+        ring.network.cut.send_replace(Vec::new());
+        sleep(SECOND / 100).await;
+    }
+    assert_eq!(ring.engines.iter().map(|engine| engine.scan_stats(Keyspace::Data).items).sum::<u64>(), 0);
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn index_is_rebuilt_after_an_earlier_release_has_changed_the_objects() {
     let mut ring = VirtualRing::with_size(3, 16);
     ring.start().await;
@@ -149,6 +167,26 @@ async fn index_is_rebuilt_after_an_earlier_release_has_changed_the_objects() {
     let scanned = ring.engines[0].scan_stats(Keyspace::Data);
     ring.start().await;
     assert_eq!(ring.engines[0].scan_stats(Keyspace::Data), scanned, "the index is rebuilt only once");
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_indexes_only_garbage_until_it_has_space() {
+    let mut ring = VirtualRing::with_size(3, 16);
+    ring.limits.disk_reserve_bytes = 128 << 20;
+    for (prefix, expires_at_ms) in [("expired", START_MS - 1), ("live", START_MS + 3_600_000)] {
+        let payload = Payload::Bytes(Bytes::from_static(b"value"));
+        let object = with_payload(&Object::default(), 1, START_MS - 60_000, Some(expires_at_ms), payload);
+        ring.preload((0..KEYS).map(|number| format!("{prefix}:{number}")), &object);
+    }
+    let disk = |bytes_free| DiskSpace { bytes_free, bytes_total: 1 << 30 };
+    ring.engines.iter().for_each(|engine| engine.set_disk(disk(100 << 20)));
+    ring.start().await;
+    sleep(20 * SECOND).await;
+    assert_eq!((ring.max_object_count(), ring.engines[0].len(Keyspace::Index)), (KEYS, 0));
+    ring.engines.iter().for_each(|engine| engine.set_disk(disk(500 << 20)));
+    sleep(70 * SECOND).await;
+    assert_eq!(ring.engines[0].len(Keyspace::Index), KEYS);
     ring.stop().await;
 }
 
