@@ -13,7 +13,7 @@ const IMMEDIATE_DIVISOR: u64 = 3;
 /// tree therefore occupies at most 1.2 times the size of its live data.
 const DELAYED_DIVISOR: u64 = 6;
 const GARBAGE_DELAY: Duration = Duration::from_secs(60);
-/// Replaces `IMMEDIATE_DIVISOR` while space is short: the garbage of all trees exceeds the space that clients may still fill.
+/// Replaces `IMMEDIATE_DIVISOR` while space is short: the reclaimable garbage exceeds the space that clients may still fill.
 const URGENT_DIVISOR: u64 = 128;
 /// Minimum amount of garbage that justifies a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
@@ -54,7 +54,7 @@ pub(super) struct FreeSpace {
 pub(super) struct FullCompaction {
     pub(super) id: u64,
     pub(super) needed_bytes: u64,
-    /// Whether the garbage of all trees exceeds the space that clients may still fill. An urgent compaction is not
+    /// Whether the reclaimable garbage exceeds the space that clients may still fill. An urgent compaction is not
     /// rate-limited.
     pub(super) is_urgent: bool,
 }
@@ -78,19 +78,19 @@ impl Candidate {
 
 /// Chooses the tree with the highest garbage ratio, among those that are due for compaction and fit into the free space.
 pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<FullCompaction> {
-    let is_urgent = candidates.iter().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
-    let is_due = |tree: &&Candidate| {
-        tree.has_garbage_fraction(if is_urgent { URGENT_DIVISOR } else { IMMEDIATE_DIVISOR })
-            || tree.is_wasteful() && tree.wasteful_for >= GARBAGE_DELAY
-            || tree.needs_rewrite
-    };
     // Unless the disk is already full, a compaction must leave a quarter of the writable space to clients.
     let bytes_max = match free.writable_bytes {
         0 => free.available_bytes,
         writable => free.available_bytes.min(free.reserved_bytes + writable / 4 * 3),
     };
-    let eligible = candidates.iter().filter(is_due).filter(|tree| tree.needed_bytes <= bytes_max);
-    let eligible = eligible.filter(|tree| free.writable_bytes == 0 || tree.can_absorb_writes());
+    let fitting = candidates.iter().filter(|tree| tree.needed_bytes <= bytes_max);
+    let is_urgent = fitting.clone().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
+    let is_due = |tree: &&Candidate| {
+        tree.has_garbage_fraction(if is_urgent { URGENT_DIVISOR } else { IMMEDIATE_DIVISOR })
+            || tree.is_wasteful() && tree.wasteful_for >= GARBAGE_DELAY
+            || tree.needs_rewrite
+    };
+    let eligible = fitting.filter(is_due).filter(|tree| free.writable_bytes == 0 || tree.can_absorb_writes());
     // Compare the garbage ratios in fixed-point arithmetic.
     let best =
         eligible.max_by_key(|tree| (u128::from(tree.garbage_bytes) << 32) / u128::from(tree.disk_bytes.max(1)))?;
@@ -138,6 +138,7 @@ mod tests {
         assert_eq!(chosen(&trees, 300, 30), None);
         assert_eq!(chosen(&trees, 300, 29), Some((2, true)));
         assert_eq!(chosen(&[tree(1, 300, 2)], 300, 0), None, "not worth rewriting the tree");
+        assert_eq!(chosen(&[trees[0], tree(3, 2000, 500)], 300, 30), None, "most garbage cannot be reclaimed");
     }
 
     #[test]

@@ -8,7 +8,8 @@
 use crate::inspection::list_journals;
 use crate::layout::{SHARDS, SplitBoundary};
 use crate::{
-    Change, Engine, EngineError, FjallEngine, FjallOptions, Keyspace, LiveData, LiveDataReport, ScanRange,
+    Change, Engine, EngineError, FjallEngine, FjallOptions, INDEX_PREFIX, Keyspace, LiveData, LiveDataReport,
+    ScanRange,
 };
 use bytes::Bytes;
 use fjall::AbstractTree;
@@ -186,6 +187,24 @@ fn tree_without_garbage_reports_none() {
         assert_eq!(tree.garbage_bytes(), 0, "values of {value_bytes} bytes");
         assert!(tree.full_compaction_bytes() >= tree.keyspace.disk_space() * 9 / 10);
     }
+}
+
+#[test]
+fn space_of_removed_index_entries_is_reclaimed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (model, space) = (Model::new(temp_dir.path(), UNSHARDED), Keyspace::Index);
+    let keys = (0..15_000).map(|number| Bytes::from([&[INDEX_PREFIX], &*random_bytes(number, 48)].concat()));
+    let record = Change::Put { space: Keyspace::Slots, key: vec![0, 1].into(), value: random_bytes(0, 300_000) };
+    let puts = keys.clone().map(|key| Change::Put { space, key, value: Bytes::new() }).chain([record]).collect();
+    let removals: Vec<Change> = keys.map(|key| Change::Remove { space, key }).collect();
+    let (store, tree) = (model.engine.store(), model.engine.store().tree(space));
+    for changes in [puts, removals] {
+        model.engine.commit(&changes).unwrap();
+        assert!(store.flush(tree).unwrap());
+    }
+    model.wait_until("the entries are freed", |_| tree.keyspace.disk_space() < 400_000);
+    assert!(tree.garbage_bytes() < 1000, "the tree would be compacted again");
+    assert_eq!(model.engine.get(Keyspace::Slots, &[0, 1]).unwrap(), Some(random_bytes(0, 300_000)));
 }
 
 #[test]

@@ -47,6 +47,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 10;
 const BLOCK_OVERHEAD_BYTES: u64 = 48;
 /// Lower bound of an entry's size: the 8-byte token (key hash) at the start of its key, and the entry's header.
 const ENTRY_BYTES_MIN: u64 = 16;
+/// The size that is assumed at most for a removed entry of the index. The other entries of its tree can be far larger.
+const INDEX_ENTRY_BYTES_MAX: u64 = 128;
 
 /// An LSM tree, with the state that the maintenance thread needs for it.
 pub(super) struct Tree {
@@ -61,7 +63,7 @@ pub(super) struct Tree {
     pub(super) written_bytes: AtomicU64,
     pub(super) is_compacting_fully: AtomicBool,
     /// The number and size of the tree's live keys and values, as last reported by the node. While this is `None`, the tree is never
-    /// fully compacted.
+    /// fully compacted, unless it holds the index.
     pub(super) live: Mutex<Option<LiveData>>,
     /// Requests a full compaction even if the tree has no garbage.
     pub(super) needs_rewrite: AtomicBool,
@@ -222,6 +224,9 @@ impl Tree {
     ///
     /// Live data is compared with the uncompressed size of the tables, so that compression does not hide garbage.
     pub(super) fn garbage_bytes(&self) -> u64 {
+        if &**self.keyspace.name() == Keyspace::Slots.name() {
+            return self.removed_index_bytes();
+        }
         let Some(live) = *self.live.lock() else { return 0 };
         let (version, mut cached) = (self.keyspace.tree.current_version(), self.uncompressed_bytes.lock());
         let mut current = HashMap::with_capacity(version.table_count());
@@ -244,6 +249,17 @@ impl Tree {
         // Scale by the compression ratio.
         let on_disk = (garbage * u128::from(disk_bytes)).checked_div(stored_bytes.into()).unwrap_or(0);
         u64::try_from(on_disk).unwrap_or(disk_bytes)
+    }
+
+    /// Estimates the garbage in the tree of the index, whose live data the node does not count. An entry of the index is written once
+    /// and removed once, so each tombstone stands for two entries of garbage.
+    fn removed_index_bytes(&self) -> u64 {
+        let removed_bytes = |table: &Table| {
+            let mean_entry_bytes = table.metadata.file_size / table.metadata.item_count.max(1);
+            2 * table.tombstone_count() * mean_entry_bytes.min(INDEX_ENTRY_BYTES_MAX)
+        };
+        let bytes: u64 = self.keyspace.tree.current_version().iter_tables().map(removed_bytes).sum();
+        bytes.min(self.keyspace.disk_space())
     }
 
     /// Returns the total size of the table files that are not in the current version: the output of a running compaction, and replaced
