@@ -9,7 +9,7 @@ use crate::dispatcher::Dispatcher;
 use crate::fault_injection;
 use crate::net::{self, Connector, Incoming};
 use crate::parts::NodeParts;
-use crate::peers::{FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
+use crate::peers::{ClockSkew, FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
 use crate::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallClock};
 use crate::ring_state::RingState;
 use crate::server;
@@ -217,6 +217,7 @@ pub(crate) fn assemble(
     let copier = PartitionCopier::open(puller.clone())?;
     let anti_entropy = AntiEntropy::new(puller.clone(), limits.anti_entropy_interval);
     let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), &limits);
+    let clock_skew = Arc::<ClockSkew>::default();
     Ok(NodeParts {
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
         name: identity.name,
@@ -224,10 +225,11 @@ pub(crate) fn assemble(
         evictor: Evictor::new(
             collector.clone(),
             Backpressure::new(peers.clone(), limits.request_timeout),
+            clock_skew.clone(),
             &limits,
         ),
         broker: Arc::default(),
-        clock_skew: Arc::default(),
+        clock_skew,
         coordinator: Coordinator::new(
             limits.clone(),
             ring.clone(),

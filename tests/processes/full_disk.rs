@@ -50,16 +50,16 @@ struct SmallRing {
 
 impl SmallRing {
     fn start() -> anyhow::Result<Self> {
-        Self::with_disks([DISK_BYTES; 3], &[])
+        Self::with_disks([DISK_BYTES; 3], &ENVIRONMENT, &[])
     }
 
     /// Starts a ring whose disks have these sizes. The client connects to the first node.
-    fn with_disks(sizes: [u64; 3], flags: &[&str]) -> anyhow::Result<Self> {
+    fn with_disks(sizes: [u64; 3], environment: &[(&str, &str)], flags: &[&str]) -> anyhow::Result<Self> {
         let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
         let disks = (0..3).map(|node| Disk::mount(dir.path().join(format!("node-{node}")), sizes[node]));
         let disks = disks.collect::<anyhow::Result<_>>()?;
         // Run `annulus-node dev`, which starts the nodes.
-        let supervisor = supervise(dir.path(), resp_port, &ENVIRONMENT, &[&["--nodes", "3"], flags].concat())?;
+        let supervisor = supervise(dir.path(), resp_port, environment, &[&["--nodes", "3"], flags].concat())?;
         let ring = Ring { supervisor, dir, resp_port };
         Ok(Self { filler: Filler::connect(&ring.address(0))?, disks, ring })
     }
@@ -160,8 +160,11 @@ fn expiry_frees_the_disks_and_writes_resume() -> anyhow::Result<()> {
 fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
     // The client's node has a larger disk and never runs short of space. It must still delay writes, so that the two other nodes
     // can evict fast enough.
-    let mut ring =
-        SmallRing::with_disks([4 * DISK_BYTES, DISK_BYTES, DISK_BYTES], &["--eviction", "allkeys-lrm"])?;
+    let mut ring = SmallRing::with_disks(
+        [4 * DISK_BYTES, DISK_BYTES, DISK_BYTES],
+        &ENVIRONMENT,
+        &["--eviction", "allkeys-lrm"],
+    )?;
     for _ in 0..5 {
         ring.filler.write(DISK_BYTES, 2 * TIMEOUT)?;
         assert_eq!(ring.filler.bytes_at_first_refusal, None);
@@ -172,6 +175,23 @@ fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
     for node in 0..3 {
         let metrics = Metrics::read(&format!("127.0.0.1:{}", ring.ring.resp_port + HTTP_PORT_OFFSET + node))?;
         ensure!(metrics.get("annulus_stored_bytes")? > DISK_BYTES / 5, "too much was evicted: {metrics:?}");
+    }
+    Ok(())
+}
+
+/// The memtables of a node with much memory can hold more than a small disk. They must neither displace keys nor fill the disk.
+#[test]
+fn a_cache_with_more_memory_than_disk_space_retains_its_keys() -> anyhow::Result<()> {
+    const MEGABYTE: u64 = 1_000_000;
+    let environment = [("ANNULUS_MEMORY_BYTES", "4294967296")];
+    let mut ring = SmallRing::with_disks([300 * MEGABYTE; 3], &environment, &["--eviction", "allkeys-lru"])?;
+    ring.filler.write(40 * MEGABYTE, TIMEOUT)?;
+    for _ in 0..20 {
+        ring.filler.write(8 * MEGABYTE, TIMEOUT)?;
+        assert_eq!(ring.filler.bytes_at_first_refusal, None);
+        let metrics = Metrics::read(&format!("127.0.0.1:{}", ring.ring.resp_port + HTTP_PORT_OFFSET))?;
+        let bytes = metrics.get("annulus_stored_bytes")?;
+        ensure!(bytes > 20 * MEGABYTE, "only {bytes} bytes are left");
     }
     Ok(())
 }

@@ -22,6 +22,8 @@ use std::time::Instant;
 
 /// The space reserved for deletions is the size of the largest shard divided by this number.
 const DELETIONS_DIVISOR: u64 = 4;
+/// The size that a journal usually reaches at most. fjall seals it at the first flush after 64 MB.
+const JOURNAL_BYTES_MAX: u64 = 80_000_000;
 /// Time constant of the moving average of a tree's write rate.
 const RATE_WINDOW_SECONDS: f64 = 20.0;
 
@@ -112,6 +114,7 @@ impl Accounting {
         let candidates = self.candidates(store);
         let (running_reserved_bytes, running_used_bytes) = compactions.measure(store);
         let disk = disk_space(&store.directory)?;
+        let journal_bytes = journal_bytes(store);
         let available_bytes = disk.bytes_free.saturating_sub(store.memtable_bytes());
         // Returns the space that is free beyond a reservation. The output of running compactions is part of the reservation, but is
         // already missing from `available_bytes`, so it must not be subtracted again.
@@ -141,10 +144,14 @@ impl Accounting {
             .map(|tree| tree.transient_bytes(first_table_id))
             .sum();
         let current_bytes: u64 = store.trees().map(|tree| tree.keyspace.disk_space()).sum();
+        let journal_growth_bytes = JOURNAL_BYTES_MAX.saturating_sub(journal_bytes);
+        let table_bytes = current_bytes + replaced_bytes.max(running_used_bytes);
+        let set_aside_bytes = reserved_bytes + deletion_bytes + journal_growth_bytes;
         let usage = DiskUsage {
-            table_bytes: current_bytes + replaced_bytes.max(running_used_bytes),
+            capacity_bytes: Some((table_bytes + disk.bytes_free).saturating_sub(set_aside_bytes)),
+            table_bytes,
             index_bytes: store.tree(Keyspace::Index).keyspace.disk_space(),
-            journal_bytes: journal_bytes(store),
+            journal_bytes,
             garbage_bytes: candidates.iter().map(|tree| tree.garbage_bytes).sum(),
             reserved_bytes: reserved_bytes + deletion_bytes,
             shards: store.view().boundary.complete_shards() as u64,

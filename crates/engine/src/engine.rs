@@ -183,6 +183,9 @@ pub struct DiskSpace {
 /// An engine's disk usage, as measured about a second ago.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
+    /// The size that tables and memtables can reach before [`Engine::disk`] reports no free space, if the engine knows it. It leaves
+    /// room for a whole journal, so it does not fall as the current journal fills.
+    pub capacity_bytes: Option<u64>,
     /// Size of all SST files, including those that a compaction is writing or has replaced.
     pub table_bytes: u64,
     /// The part of `table_bytes` that holds [`Keyspace::Index`] and [`Keyspace::Slots`].

@@ -22,6 +22,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of bytes committed between two calls of [`release_obsolete`](Store::release_obsolete), which starts new journals
 /// and lets flushes drop overwritten values.
 const RELEASE_BYTES_MAX: u64 = 16 << 20;
+/// Replaces `RELEASE_BYTES_MAX` on a full disk.
+const RELEASE_BYTES_MIN: u64 = 256 << 10;
+/// A memtable is flushed for lack of disk space only if it has this size, and 1/`EARLY_FLUSH_DIVISOR` of the size of its tree.
+const EARLY_FLUSH_BYTES_MIN: u64 = 128 << 10;
+const EARLY_FLUSH_DIVISOR: u64 = 32;
 /// When the same sealed journal has been the oldest for this long, all memtables are flushed. Otherwise an idle tree would keep
 /// that journal from being deleted.
 const JOURNAL_AGE_MAX: Duration = Duration::from_secs(30);
@@ -95,7 +100,9 @@ impl Maintenance {
 
     fn is_release_due(&self) -> bool {
         let unreleased_bytes = self.store.committed_bytes.load(Relaxed) - self.released_at_bytes;
-        unreleased_bytes >= self.store.write_buffer_bytes.min(RELEASE_BYTES_MAX)
+        // A journal that is due must be sealed before it has filled the disk.
+        let bytes_max = (self.accounting.latest().writable_bytes / 4).clamp(RELEASE_BYTES_MIN, RELEASE_BYTES_MAX);
+        unreleased_bytes >= self.store.write_buffer_bytes.min(bytes_max)
     }
 
     fn release_obsolete(&mut self) -> Result<(), fjall::Error> {
@@ -128,10 +135,26 @@ impl Maintenance {
                 {
                     self.release_obsolete()?;
                 }
+                self.flush_if_space_is_short()?;
             }
         }
         self.record_needed_journal();
         self.accounting.measure(&store, &self.compactions)
+    }
+
+    /// Flushes memtables that take much of the remaining disk space. A memtable counts as used space, including its overwritten and
+    /// removed values, and no compaction can free those. On a full disk, no write would ever trigger the flush.
+    fn flush_if_space_is_short(&self) -> Result<(), fjall::Error> {
+        if self.store.memtable_bytes() <= self.accounting.latest().writable_bytes / 2 {
+            return Ok(());
+        }
+        for tree in self.store.managed_trees().filter(|tree| !tree.is_behind()) {
+            let bytes_min = EARLY_FLUSH_BYTES_MIN.max(tree.keyspace.disk_space() / EARLY_FLUSH_DIVISOR);
+            if tree.memtable_bytes.load(Relaxed) >= bytes_min {
+                self.store.flush(tree)?;
+            }
+        }
+        Ok(())
     }
 
     /// If the sealed journals are too old or too large, flushes all trees so that fjall can delete those journals. Returns whether

@@ -11,6 +11,7 @@ use super::collector::Collector;
 use super::sample::{COLLECTIONS_MAX, Candidate, EVICTED_KEYS_MAX, Method, Sample};
 use super::shrink::Shrunk;
 use crate::config::Limits;
+use crate::peers::ClockSkew;
 use crate::replica::Replica;
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{DeadObject, GetIdleTimes, IdleTimes, reply};
@@ -40,7 +41,7 @@ const TRANSACTION_BYTES_MIN: usize = IN_FLIGHT_BYTES_MAX / 128;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between checks while there is no eviction policy.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Writes are delayed when less than 1/`DELAY_DIVISOR` of the space above the threshold is free.
+/// Writes are delayed when less than 1/`DELAY_DIVISOR` of the space above the threshold and the overhead is free.
 const DELAY_DIVISOR: u64 = 3;
 
 /// Evicts keys for one node.
@@ -50,6 +51,7 @@ pub struct Evictor {
     /// The free disk space below which the node rejects writes.
     reserve_bytes: u64,
     backpressure: Arc<Backpressure>,
+    clock_skew: Arc<ClockSkew>,
     evicted: AtomicU64,
     /// Whether the last pass over all data found nothing to evict. Delaying writes does not help then.
     is_exhausted: AtomicBool,
@@ -68,13 +70,19 @@ struct Unswept {
 impl Evictor {
     /// Creates an evictor, which does nothing until it is [run](Evictor::run).
     #[must_use]
-    pub fn new(collector: Arc<Collector>, backpressure: Arc<Backpressure>, limits: &Limits) -> Arc<Self> {
+    pub fn new(
+        collector: Arc<Collector>,
+        backpressure: Arc<Backpressure>,
+        clock_skew: Arc<ClockSkew>,
+        limits: &Limits,
+    ) -> Arc<Self> {
         Arc::new(Self {
             replica: collector.replica.clone(),
             collector,
             tombstone_bytes: AtomicU64::new(0),
             reserve_bytes: limits.disk_reserve_bytes,
             backpressure,
+            clock_skew,
             evicted: AtomicU64::new(0),
             is_exhausted: AtomicBool::new(false),
         })
@@ -182,7 +190,9 @@ impl Evictor {
         candidates: Vec<Candidate>,
         unswept: &mut Vec<Unswept>,
     ) -> bool {
-        let (mut to_delete, mut to_shrink, now_ms) = (Vec::new(), Vec::new(), self.replica.now_ms());
+        // A tombstone is not collected before the time of its eviction, so that time must not come from a clock that is ahead.
+        let now_ms = self.replica.now_ms().saturating_sub(self.clock_skew.ahead_ms().max(0).unsigned_abs());
+        let (mut to_delete, mut to_shrink) = (Vec::new(), Vec::new());
         for candidate in &candidates {
             match &candidate.method {
                 Method::Transaction(version) => to_delete.push((candidate, version)),
@@ -230,9 +240,10 @@ impl Evictor {
 
     fn space(&self, policy: Eviction) -> Option<CacheSpace> {
         let engine = self.replica.engine();
-        let writable_bytes = engine.disk().ok()?.bytes_free.saturating_sub(self.reserve_bytes);
-        let volume_limit = policy.volume_bytes.unwrap_or(u64::MAX).saturating_sub(self.reserve_bytes);
-        let (counters, usage) = (self.replica.counters(), engine.usage());
+        let (counters, usage, free_bytes) =
+            (self.replica.counters(), engine.usage(), engine.disk().ok()?.bytes_free);
+        let capacity_bytes =
+            usage.capacity_bytes.unwrap_or(free_bytes).min(policy.volume_bytes.unwrap_or(u64::MAX));
         let stored_bytes = counters.total().bytes;
         let tombstone_bytes = counters.dead(0..usize::from(SLOTS)) * self.tombstone_bytes.load(Relaxed);
         let live_bytes = stored_bytes.saturating_sub(tombstone_bytes);
@@ -240,8 +251,8 @@ impl Evictor {
         Some(CacheSpace {
             live_bytes,
             overhead_bytes: stored_bytes - live_bytes + hint_bytes + usage.index_bytes,
-            usable_bytes: (usage.table_bytes + writable_bytes).min(volume_limit),
-            writable_bytes,
+            usable_bytes: capacity_bytes.saturating_sub(self.reserve_bytes),
+            writable_bytes: free_bytes.saturating_sub(self.reserve_bytes),
             threshold_percent: policy.threshold_percent.min(Eviction::THRESHOLD_PERCENT_MAX).into(),
         })
     }
@@ -304,7 +315,7 @@ struct CacheSpace {
     overhead_bytes: u64,
     /// Maximum size of the LSM tables before writes are refused.
     usable_bytes: u64,
-    /// The free part of `usable_bytes`. Garbage counts as used until it has been compacted.
+    /// The space that clients may still fill. Garbage counts as used until it has been compacted.
     writable_bytes: u64,
     threshold_percent: u64,
 }
@@ -322,13 +333,13 @@ impl CacheSpace {
     }
 
     fn is_nearly_full(self) -> bool {
-        // Cap `spare_percent` at its value for the default threshold. Otherwise a low threshold would delay writes while there is
+        // Cap `spare_bytes` at its value for the default threshold. Otherwise a low threshold would delay writes while there is
         // still so much free space that the engine does not treat compaction as urgent.
-        let spare_percent =
-            (100 - self.threshold_percent).min(100 - u64::from(Eviction::THRESHOLD_PERCENT_DEFAULT));
+        let spare_bytes_max = self.usable_bytes / 100 * (100 - u64::from(Eviction::THRESHOLD_PERCENT_DEFAULT));
+        let spare_bytes = self.usable_bytes.saturating_sub(self.threshold_bytes() + self.overhead_bytes);
         let left_bytes =
             self.writable_bytes.min(self.usable_bytes.saturating_sub(self.live_bytes + self.overhead_bytes));
-        left_bytes < self.usable_bytes / 100 * spare_percent / DELAY_DIVISOR
+        left_bytes < spare_bytes.min(spare_bytes_max) / DELAY_DIVISOR
     }
 }
 
@@ -354,6 +365,17 @@ mod tests {
             };
             assert_eq!((space.excess_bytes(), space.is_nearly_full()), (excess_bytes, is_delayed), "{space:?}");
         }
+    }
+
+    /// Compaction becomes urgent only when there is more garbage than free space. Until then, a delayed write would wait for nothing.
+    #[test]
+    fn overhead_does_not_delay_writes_before_compaction_is_urgent() {
+        let is_delayed = |writable_bytes| {
+            let (live_bytes, overhead_bytes, usable_bytes) = (600, 200, 1000);
+            CacheSpace { live_bytes, overhead_bytes, usable_bytes, writable_bytes, threshold_percent: 70 }
+                .is_nearly_full()
+        };
+        assert_eq!([95, 60].map(is_delayed), [false, true]);
     }
 
     #[test]

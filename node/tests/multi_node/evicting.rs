@@ -1,9 +1,11 @@
 //! Cache mode: which keys nodes evict, and how clients are notified.
 
-use super::cluster::{Cluster, wait_until};
-use super::virtual_time::query;
+use super::cluster::{Cluster, wait_until, with_value};
+use super::virtual_time::{START_MS, VirtualRing, query};
 use crate::front_ends::memory::open_connection;
 use annulus_node::config::Limits;
+use annulus_node::storage::{DiskSpace, Engine, Keyspace, ScanRange};
+use dynamo::object::Object;
 use dynamo::ring::{DATA_LEVEL_5, DATA_LEVEL_MAX, Eviction, EvictionOrder, Policy, Quorums, Ring, RingView};
 use futures::StreamExt;
 use redis::aio::MultiplexedConnection;
@@ -169,4 +171,54 @@ async fn allkeys_lru_retains_the_keys_that_are_read() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volatile_lru_also_retains_the_keys_without_an_expiry() {
     assert_eq!(survivors_of_reads(EvictionOrder::VolatileLru).await, [CAPACITY / 10; 2]);
+}
+
+/// Returns a stopped cache with large disks, which stores the object under `2 * CAPACITY` keys.
+fn virtual_cache(object: &Object) -> VirtualRing {
+    let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
+    let eviction = Eviction { order: EvictionOrder::AllkeysLrm, threshold_percent: 10, volume_bytes: None };
+    let policy = Policy { eviction: Some(eviction), ..Policy::default() };
+    ring.view = RingView::new(Ring { policy, ..ring.view.ring().clone() }).unwrap();
+    ring.preload((0..2 * CAPACITY).map(|number| format!("key:{number}")), object);
+    ring
+}
+
+/// Leaves node 0 room for half of the keys, waits while it evicts, and returns how many values it has left.
+async fn evict_on_first_node(ring: &VirtualRing) -> usize {
+    let bytes = (CAPACITY * VALUE_BYTES * 10) as u64;
+    ring.engines[0].set_disk(DiskSpace { bytes_free: bytes, bytes_total: bytes });
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let stored = ring.engines[0].scan(Keyspace::Data, &ScanRange::everything(), usize::MAX, usize::MAX).unwrap();
+    let values = stored.items.iter().filter(|(_, object)| object.len() > VALUE_BYTES).count();
+    assert!(values < 2 * CAPACITY, "nothing was evicted");
+    values
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_evicted_by_a_node_whose_clock_is_ahead_are_collected() {
+    let mut ring = virtual_cache(&with_value(&Object::default(), 1, START_MS, &[7; VALUE_BYTES]));
+    ring.start().await;
+    *ring.stopped_clock.lock().unwrap() = Some((0, START_MS + 86_400_000));
+    // Let the node measure its skew.
+    tokio::time::sleep(Duration::from_secs(35)).await;
+    let values = evict_on_first_node(&ring).await;
+    *ring.stopped_clock.lock().unwrap() = None;
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(ring.max_object_count(), values);
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn evicting_a_stale_copy_is_not_reported_and_keeps_the_newer_value() {
+    let stale = with_value(&Object::default(), 1, START_MS - 1000, &[7; VALUE_BYTES]);
+    let mut ring = virtual_cache(&with_value(&stale, 1, START_MS, b"newer"));
+    ring.engines[0] = virtual_cache(&stale).engines.remove(0);
+    ring.start().await;
+    evict_on_first_node(&ring).await;
+    let mut client = ring.client(0).await;
+    let info: redis::InfoDict = query(&mut client, "INFO stats").await;
+    assert_eq!(info.get::<usize>("evicted_keys"), Some(0));
+    let () = query(&mut client, "ANNULUS CONSISTENCY 2 2 STRICT").await;
+    assert_eq!(count_existing(&mut client, 0..2 * CAPACITY).await, 2 * CAPACITY);
+    ring.stop().await;
 }
