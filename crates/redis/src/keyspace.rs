@@ -8,7 +8,7 @@ use crate::broker::events::KeyEvent;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Protocol;
-use crate::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
+use crate::store::{Causality, Consistency, KeyValue, ReadAhead, RequestError, Write, Written};
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::object::{
@@ -29,6 +29,8 @@ pub(crate) struct Store<'a> {
     pub(crate) scope: Scope,
     /// If set, listings of keys and channels include only those that this user may read.
     pub(crate) user: Option<&'a User>,
+    /// If set, reading a collection's key may also fetch the pages that the command needs.
+    pub(crate) read_ahead: Option<&'a dyn ReadAhead>,
 }
 
 /// The settings that a connection has chosen for its commands.
@@ -68,7 +70,7 @@ impl Deref for Store<'_> {
 impl<'a> Store<'a> {
     /// Creates a view with a connection's settings, whose listings are not filtered by user.
     pub(crate) fn new(inner: &'a dyn KeyValue, scope: Scope) -> Self {
-        Self { inner, scope, user: None }
+        Self { inner, scope, user: None, read_ahead: None }
     }
 
     /// Creates a view of a database with the cluster's default consistency.
@@ -94,7 +96,11 @@ impl<'a> Store<'a> {
 
     /// Reads a key.
     pub(crate) async fn read(&self, key: &Bytes) -> Result<ReadResult, RequestError> {
-        let object = self.inner.get(self.stored_key(key), self.scope.consistency).await?;
+        let (key, consistency) = (self.stored_key(key), self.scope.consistency);
+        let object = match self.read_ahead {
+            Some(read_ahead) => self.inner.get_with_pages(key, consistency, read_ahead).await?,
+            None => self.inner.get(key, consistency).await?,
+        };
         Ok(ReadResult { object, now_ms: self.inner.now_ms() })
     }
 

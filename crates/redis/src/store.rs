@@ -32,6 +32,16 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Returns all concurrent values of a key, merged from r replicas. A missing key is an empty object.
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError>;
 
+    /// Like [`get`](KeyValue::get). If the key is a large collection on other nodes, the store may also fetch pages for `read_ahead`.
+    async fn get_with_pages(
+        &self,
+        key: Bytes,
+        options: Consistency,
+        _read_ahead: &dyn ReadAhead,
+    ) -> Result<Object, RequestError> {
+        self.get(key, options).await
+    }
+
     /// Reads a key without waiting, if this node may serve it from its local copy. Otherwise returns `None`, and the caller
     /// must use [`get`](KeyValue::get).
     fn try_get(&self, _key: &Bytes, _options: Consistency) -> Option<Object> {
@@ -218,6 +228,18 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Returns the node status that `INFO` and `CLUSTER` report.
     fn overview(&self) -> Overview;
+}
+
+/// A command that is about to read pages of a collection.
+pub trait ReadAhead: Sync {
+    /// Returns the command as a program, from which a replica can tell the pages.
+    fn program(&self) -> Bytes;
+
+    /// Stores a copy of a page, which may be stale.
+    fn supply(&self, key: Bytes, page: Object);
+
+    /// Removes and returns a page that was supplied.
+    fn take(&self, key: &Bytes) -> Option<Object>;
 }
 
 /// The key and condition that a blocked client waits for.

@@ -2,36 +2,40 @@
 //! query contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads).
 //! Keys that are requested together and have the same replicas share these messages. An *object* is the stored state of one key.
 //!
+//! `query` exchanges the messages. On a node that is not a replica, `leaseholder` saves one of them, and `pages` fetches parts of a
+//! large collection in advance.
+//!
 //! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few
 //! replicas are up. `large` fetches large objects a few at a time. `fault_injection` enables deliberate bugs, in tests only.
 
 mod fallbacks;
 mod large;
+mod leaseholder;
+mod pages;
+mod query;
 mod repair;
+
+pub(super) use leaseholder::LeasePredictor;
 
 use super::attempt::AttemptError;
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use crate::peers::{Outage, Peer, PeerError, PeerResult};
-use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReplicaError};
+use crate::peers::Peer;
+use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard};
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::{Read, failure, found, read, reply, request::Operation};
+use annulus_proto::v1::{KeyObject, found};
+use annulus_redis::store::ReadAhead;
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;
-use dynamo::quorum::{Progress, ReadQuorum};
+use dynamo::quorum::ReadQuorum;
 use dynamo::token::Token;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
-
-/// Interval between checks for a stalled replica. A stall triggers a hedged read from another replica.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+use std::task::Waker;
+use tokio::time::Instant;
 
 /// A key to read, and its placement.
 struct KeyRead {
@@ -43,6 +47,10 @@ struct KeyRead {
     needed: usize,
     /// Whether this node is eligible for a read lease on the key.
     is_lease_eligible: bool,
+    /// Whether this node is not a replica, and accepts the response of a leaseholder in place of a quorum.
+    accepts_lease: bool,
+    /// A program whose pages the first queried replica should return too. Empty if there is none.
+    program: Bytes,
     /// `None` if this node is not a replica, or if it has not learned in time whether a transaction on the key has committed.
     read_permit: Option<ReadPermit>,
 }
@@ -74,6 +82,14 @@ struct State {
     quorum: ReadQuorum,
     /// Members that have not been queried yet.
     unqueried: Vec<MemberIndex>,
+    /// The member that was queried first.
+    first_queried: Option<MemberIndex>,
+    /// Whether one query is being held back, because the first replica probably has a read lease.
+    expects_lease: bool,
+    /// Whether a replica has responded under a read lease. That response completes the read.
+    is_leased: bool,
+    /// The pages that a replica has returned for [`KeyRead::program`].
+    pages: Vec<KeyObject>,
     /// Each member's objects that differ from the local copies.
     responses: Vec<(MemberIndex, Vec<found::Object>)>,
     /// The nodes to which the responding replicas have granted a read lease on any of the keys.
@@ -103,20 +119,40 @@ struct State {
 impl Coordinator {
     /// Reads a key from r replicas, and returns the object as clients see it.
     pub(crate) async fn read(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
-        self.retry_on_new_ring(|| self.attempt_read(&key, options)).await
+        self.retry_on_new_ring(|| self.attempt_read(&key, options, None)).await
     }
 
-    async fn attempt_read(&self, key: &Bytes, options: Consistency) -> Result<Object, AttemptError> {
+    /// Like [`Self::read`]. If this node is not a replica, also fetches the pages for `read_ahead`.
+    pub(crate) async fn read_with_pages(
+        &self,
+        key: Bytes,
+        options: Consistency,
+        read_ahead: &dyn ReadAhead,
+    ) -> Result<Object, RequestError> {
+        self.retry_on_new_ring(|| self.attempt_read(&key, options, Some(read_ahead))).await
+    }
+
+    async fn attempt_read(
+        &self,
+        key: &Bytes,
+        options: Consistency,
+        read_ahead: Option<&dyn ReadAhead>,
+    ) -> Result<Object, AttemptError> {
         self.parts.replica.prefetch([key]).await;
         let read_permit = self.wait_for_read_permit(key).await;
         self.check_key(key)?;
         let installed = self.installed()?;
-        let key_read = self.key_read(&installed, key, options, read_permit);
+        let mut key_read = self.key_read(&installed, key, options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
             return Ok(object);
         }
+        let read_ahead = read_ahead.filter(|_| key_read.read_permit.is_none());
+        key_read.program = read_ahead.map(ReadAhead::program).unwrap_or_default();
         let quorum_read = QuorumRead::start(self, installed, vec![key_read], options);
         quorum_read.wait_for_quorum().await?;
+        if let Some(read_ahead) = read_ahead {
+            quorum_read.supply_pages(read_ahead);
+        }
         let key_index = 0;
         Ok(quorum_read.merge(key_index, &quorum_read.responses()).finish().await?)
     }
@@ -233,16 +269,17 @@ impl Coordinator {
         let read_permit = read_permit.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
         // Use no lease if the client specifies r, or asks for strict reads, which must not rely on clocks. Also use none if the key
         // may have an *unreplicated* write: a write that this node has coordinated and stored, but that no quorum has stored yet.
-        let may_use_lease = read_permit.is_some()
-            && options.read.is_none()
-            && !options.strict
-            && !self.parts.replica.may_be_unreplicated(token);
+        let allows_lease = options.read.is_none() && !options.strict && self.parts.limits.read_leases;
+        let may_use_lease =
+            read_permit.is_some() && allows_lease && !self.parts.replica.may_be_unreplicated(token);
         KeyRead {
             key: key.clone(),
             token,
             placement_epoch: placement.epoch,
             needed,
             is_lease_eligible: may_use_lease && self.is_lease_eligible(installed, list, needed),
+            accepts_lease: allows_lease && needed == 2 && installed.me.is_some_and(|me| !list.contains(&me)),
+            program: Bytes::new(),
             read_permit,
         }
     }
@@ -263,245 +300,6 @@ impl Coordinator {
         let is_valid = is_replicated && self.parts.replica.failed_commits() == failed_commits;
         // `without_flushed` hides the values that `FLUSHDB` or `FLUSHALL` has deleted.
         is_valid.then(|| self.parts.replica.without_flushed(&key_read.key, object))
-    }
-}
-
-impl QuorumRead {
-    fn start(
-        coordinator: &Coordinator,
-        installed: Arc<InstalledRing>,
-        keys: Vec<KeyRead>,
-        options: Consistency,
-    ) -> Arc<Self> {
-        // Take the guard before reading anything. The read may see a deleted value, whose tombstone must outlive read repair.
-        let operation = coordinator.parts.replica.grace_period_guard();
-        let KeyRead { token, needed, read_permit, .. } = keys[0];
-        let list = &installed.placement(token).preference;
-        let mut state = State {
-            quorum: ReadQuorum::new(list, needed),
-            unqueried: list.iter().copied().filter(|member| installed.me != Some(*member)).collect(),
-            responses: Vec::with_capacity(needed),
-            lease_holders: Vec::new(),
-            failures: Vec::new(),
-            storage_failed: Vec::new(),
-            is_any_waiting: read_permit.is_none() && installed.me.is_some_and(|me| list.contains(&me)),
-            is_any_overloaded: false,
-            has_fallbacks: false,
-            outstanding: 0,
-            queried: Vec::with_capacity(needed),
-            disconnected: Vec::new(),
-            newer_epoch: None,
-            waker: None,
-        };
-        let local_objects = installed.me.zip(read_permit).and_then(|(me, ReadPermit { failed_commits })| {
-            let read_hashed = |KeyRead { key, token, placement_epoch, .. }: &KeyRead| {
-                let hashed = coordinator.parts.replica.read_hashed(*token, key, *placement_epoch);
-                hashed.map(Option::unwrap_or_default)
-            };
-            match keys.iter().map(read_hashed).collect::<Result<Vec<_>, _>>() {
-                // A disk commit has failed since the permit was issued. Restart the read, as after a ring change.
-                Ok(_) if coordinator.parts.replica.failed_commits() != failed_commits => {
-                    state.newer_epoch = Some(coordinator.parts.ring.epoch());
-                }
-                Ok(local_objects) => {
-                    state.lease_holders = coordinator.lease_holders(keys.iter().map(|key_read| &key_read.key));
-                    state.responses.push((me, Vec::new()));
-                    state.quorum.add_response(me);
-                    return Some(local_objects);
-                }
-                Err(ReplicaError::RingChanged | ReplicaError::RingBehind) => {
-                    state.newer_epoch = Some(coordinator.parts.ring.epoch());
-                }
-                Err(error) => {
-                    state.failures.push(format!("this node ({error})"));
-                    state.storage_failed.push(me);
-                    state.quorum.add_failure(me);
-                }
-            }
-            None
-        });
-        let sloppy = installed.view.ring().quorums.sloppy && keys.len() == 1;
-        let quorum_read = Arc::new(Self {
-            coordinator: coordinator.clone(),
-            installed,
-            keys,
-            started: Instant::now(),
-            sloppy: sloppy && (!options.strict || fault_injection::is_enabled("strict-ignored-by-reads")),
-            local_objects,
-            state: Mutex::new(state),
-            operation,
-        });
-        {
-            let mut state = quorum_read.state.lock();
-            for _ in state.responses.len()..needed {
-                quorum_read.query_next(&mut state);
-            }
-        }
-        quorum_read
-    }
-
-    /// Waits until enough replicas have responded. If a replica stalls, queries an additional replica.
-    async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), AttemptError> {
-        let limits = &self.coordinator.parts.limits;
-        let deadline = self.started + limits.request_timeout;
-        let mut next_check = self.started;
-        while next_check < deadline {
-            next_check = deadline.min(next_check + STALL_CHECK_INTERVAL);
-            // `failure` is `None` if the read is still in progress at `next_check`.
-            let failure = match timeout_at(next_check, self.outcome()).await {
-                Ok(Err(AttemptError::Request(failure))) => Some(failure),
-                Ok(outcome) => return outcome,
-                Err(_) => None,
-            };
-            {
-                let mut state = self.state.lock();
-                let stalled = |peer: &Arc<Peer>| peer.health().stalled_for() >= STALL_CHECK_INTERVAL;
-                if next_check - self.started >= limits.replica_timeout / 2 || state.queried.iter().any(stalled) {
-                    self.query_next(&mut state);
-                }
-            }
-            // Probe whether the replicas that have not responded are down. If so, fallbacks may respond in their place.
-            // `query_fallbacks` returns whether the quorum was reached. Both futures are boxed to keep this function's future small.
-            let outage = Box::pin(self.check_outage()).await;
-            if outage == Some(Outage::Confirmed) && Box::pin(self.query_fallbacks()).await {
-                return Ok(());
-            }
-            if let Some(failure) = failure {
-                let State { is_any_waiting, is_any_overloaded, .. } = *self.state.lock();
-                let may_succeed = (is_any_waiting || outage == Some(Outage::Unconfirmed)) && !is_any_overloaded;
-                return Err(if may_succeed { AttemptError::Retry } else { failure.into() });
-            }
-        }
-        Err(RequestError::TimedOut(limits.request_timeout).into())
-    }
-
-    /// Waits until the quorum is complete or can no longer be reached.
-    async fn outcome(&self) -> Result<(), AttemptError> {
-        poll_fn(|cx| {
-            let mut state = self.state.lock();
-            if let Some(epoch) = state.newer_epoch {
-                return Poll::Ready(Err(AttemptError::RingChanged(epoch)));
-            }
-            match state.quorum.progress() {
-                Progress::Done => Poll::Ready(Ok(())),
-                _ if state.outstanding == 0 => Poll::Ready(Err(state.unavailable().into())),
-                _ => {
-                    state.waker = Some(cx.waker().clone());
-                    Poll::Pending
-                }
-            }
-        })
-        .await
-    }
-
-    /// Queries the next reachable member. If none is reachable, queries the next member anyway, because that member may be
-    /// about to reconnect.
-    fn query_next(self: &Arc<Self>, state: &mut State) {
-        let Some(&first) = state.unqueried.first() else { return };
-        let peers = &self.coordinator.parts.peers;
-        let if_up = |(index, &member): (usize, &MemberIndex)| {
-            Some((index, peers.by_index(member).filter(|peer| peer.is_up())?))
-        };
-        let (index, peer) = match state.unqueried.iter().enumerate().find_map(if_up) {
-            Some((index, peer)) => (index, Some(peer)),
-            None => (0, peers.by_index(first)),
-        };
-        let member = state.unqueried.remove(index);
-        let Some(peer) = peer else {
-            return self.record_failure(state, member, &PeerError::Down);
-        };
-        if self.keys[0].is_lease_eligible {
-            // With a lease from this peer, the query would be unnecessary. After repeated misses, the coordinator requests a lease.
-            self.coordinator.record_lease_miss(&peer);
-        }
-        let (quorum_read, queried) = (self.clone(), peer.clone());
-        let on_reply = move |response| match response {
-            Ok(reply::Result::TooLarge(bytes)) => quorum_read.fetch_large(member, queried, bytes),
-            response => quorum_read.on_response(member, response),
-        };
-        match self.send(&peer, large::SMALL_BYTES_MAX, on_reply) {
-            Ok(()) => {
-                state.queried.push(peer);
-                state.outstanding += 1;
-            }
-            Err(error) => {
-                state.is_any_overloaded |= error == PeerError::Overloaded;
-                self.record_failure(state, member, &error);
-            }
-        }
-    }
-
-    /// Sends the read to a replica. If the objects exceed `bytes_max`, the replica returns only their size. A `bytes_max` of zero
-    /// means no limit.
-    fn send(
-        &self,
-        peer: &Arc<Peer>,
-        bytes_max: u64,
-        on_reply: impl FnOnce(PeerResult) + Send + 'static,
-    ) -> Result<(), PeerError> {
-        let item = |(index, key_read): (usize, &KeyRead)| read::Item {
-            key: key_read.key.clone(),
-            placement_epoch: key_read.placement_epoch,
-            requester_hash: self.local_objects.as_ref().map(|local_objects| local_objects[index].hash),
-        };
-        let read = Read { items: self.keys.iter().enumerate().map(item).collect(), bytes_max };
-        let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
-        // The keys are in the items, so the request's own key is empty.
-        peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply)
-    }
-
-    /// Records that a member has failed, and queries the next one.
-    fn record_failure(self: &Arc<Self>, state: &mut State, member: MemberIndex, reason: &dyn std::fmt::Display) {
-        state.failures.push(format!("{} ({reason})", self.installed.name(member)));
-        state.quorum.add_failure(member);
-        self.query_next(state);
-    }
-
-    /// Records a member's response.
-    fn on_response(self: &Arc<Self>, member: MemberIndex, response: PeerResult) {
-        let mut state = self.state.lock();
-        state.outstanding -= 1;
-        match response {
-            // A replica omits the objects that equal the local copies. Without local copies, it must send an object for each key.
-            Ok(reply::Result::Found(found))
-                if self.local_objects.is_some() || found.objects.len() == self.keys.len() =>
-            {
-                state.responses.push((member, found.objects));
-                state.lease_holders.extend(found.lease_holders);
-                state.quorum.add_response(member);
-            }
-            Ok(reply::Result::StaleEpoch(stale)) => state.newer_epoch = Some(stale.epoch),
-            Ok(reply::Result::Failure(failure)) => {
-                match failure.code() {
-                    failure::Code::Storage => state.storage_failed.push(member),
-                    failure::Code::Unavailable | failure::Code::NotAReplica => state.is_any_waiting = true,
-                    _ => state.is_any_overloaded = true,
-                }
-                self.record_failure(&mut state, member, &failure.message);
-            }
-            Err(PeerError::Lost) if !state.disconnected.contains(&member) => {
-                state.disconnected.push(member);
-                state.unqueried.push(member);
-                self.query_next(&mut state);
-            }
-            response => self.record_failure(&mut state, member, &response.err().unwrap_or(PeerError::Protocol)),
-        }
-        let decided =
-            state.newer_epoch.is_some() || state.outstanding == 0 || state.quorum.progress() == Progress::Done;
-        if let Some(waker) = state.waker.take_if(|_| decided) {
-            drop(state);
-            waker.wake();
-        }
-    }
-}
-
-impl State {
-    fn unavailable(&self) -> RequestError {
-        RequestError::Unavailable {
-            got: self.responses.len(),
-            need: self.quorum.needed(),
-            missing: self.failures.join(", "),
-        }
     }
 }
 

@@ -75,7 +75,7 @@ impl Coordinator {
         hints.prefetch(target, token, key).await;
         let object = hints.read(target, token, key).map_err(|error| self.error_reply(error.into()))?;
         let object = found::Object { index: 0, object: object.unwrap_or_default() };
-        Ok(reply::Result::Found(Found { objects: vec![object], lease_holders: Vec::new() }))
+        Ok(reply::Result::Found(Found { objects: vec![object], ..Found::default() }))
     }
 
     /// Stores a hint for an unreachable member.
@@ -113,18 +113,35 @@ impl Coordinator {
             for read::Item { key, .. } in &read.items {
                 self.parts.replica.wait_until_readable(key).await?;
             }
-            let found = self.read_differing(installed, read)?;
+            let mut reply = self.read_differing(installed, read, failed_commits)?;
             // Use the result only if no commit failed during the read. The rollback of a failed commit can remove the local
             // writes of an acknowledged transaction.
-            if self.parts.replica.failed_commits() == failed_commits {
-                return Ok(found);
+            if self.parts.replica.failed_commits() != failed_commits {
+                continue;
             }
+            if let (reply::Result::Found(found), [item]) = (&mut reply, &read.items[..])
+                && let Some(head) = found.objects.first().filter(|_| !read.program.is_empty())
+            {
+                found.pages = Box::pin(self.pages_read_by(&read.program, &item.key, head.object.clone())).await;
+            }
+            return Ok(reply);
         }
         Err(ReplicaError::Undecided)
     }
 
     /// Reads the requested keys, and omits each object whose hash matches the requester's copy.
-    fn read_differing(&self, installed: &InstalledRing, read: &Read) -> Result<reply::Result, ReplicaError> {
+    fn read_differing(
+        &self,
+        installed: &InstalledRing,
+        read: &Read,
+        failed_commits: u64,
+    ) -> Result<reply::Result, ReplicaError> {
+        let leased_key = match &read.items[..] {
+            [read::Item { key, .. }] if read.accepts_lease => {
+                self.has_lease_for_peer(installed, key, failed_commits).then_some(key)
+            }
+            _ => None,
+        };
         let (replica, mut objects, mut bytes) = (&self.parts.replica, Vec::new(), 0);
         for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
             if let Err(error) = self.check_key(key) {
@@ -153,7 +170,8 @@ impl Coordinator {
             return Ok(reply::Result::TooLarge(bytes as u64));
         }
         let lease_holders = self.lease_holders(read.items.iter().map(|item| &item.key));
-        Ok(reply::Result::Found(Found { objects, lease_holders }))
+        let is_leased = leased_key.is_some_and(|key| !replica.may_be_unreplicated(installed.view.token(key)));
+        Ok(reply::Result::Found(Found { objects, lease_holders, is_leased, pages: Vec::new() }))
     }
 
     /// Coordinates a write that another node has forwarded to this replica.

@@ -35,6 +35,7 @@ use crate::replica::{Replica, ReplicaError};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::StorageError;
 use annulus_redis::store::{Causality, Consistency, ProgramRunner, RequestError, ScanPage, Write, Written};
+use get::LeasePredictor;
 use slot::Slots;
 use std::future::Future;
 use std::sync::Arc;
@@ -56,6 +57,7 @@ pub(crate) struct CoordinatorParts {
     pub programs: Arc<dyn ProgramRunner>,
     /// Leader state for each hash slot.
     slots: Slots,
+    lease_predictor: LeasePredictor,
 }
 
 impl Coordinator {
@@ -67,7 +69,15 @@ impl Coordinator {
         programs: Arc<dyn ProgramRunner>,
     ) -> Self {
         Self {
-            parts: Arc::new(CoordinatorParts { limits, ring, replica, peers, programs, slots: Slots::default() }),
+            parts: Arc::new(CoordinatorParts {
+                limits,
+                ring,
+                replica,
+                peers,
+                programs,
+                slots: Slots::default(),
+                lease_predictor: LeasePredictor::default(),
+            }),
         }
     }
 

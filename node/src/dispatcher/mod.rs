@@ -18,7 +18,7 @@ use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::store::{
-    AwaitedKey, Consistency, KeyValue, Overview, RequestError, ScanPage, WaitPosition, Write, Written,
+    AwaitedKey, Consistency, KeyValue, Overview, ReadAhead, RequestError, ScanPage, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use bytes::Bytes;
@@ -68,6 +68,15 @@ impl Dispatcher {
 impl KeyValue for Dispatcher {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         self.coordinator.read(key, options).await
+    }
+
+    async fn get_with_pages(
+        &self,
+        key: Bytes,
+        options: Consistency,
+        read_ahead: &dyn ReadAhead,
+    ) -> Result<Object, RequestError> {
+        self.coordinator.read_with_pages(key, options, read_ahead).await
     }
 
     fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {

@@ -51,6 +51,8 @@ fn random_request(rng: &mut FuzzRng) -> Request {
         0 => None,
         1 => Some(Operation::Store(random_bytes(rng))),
         2 => Some(Operation::Read(Read {
+            accepts_lease: rng.below(2) == 0,
+            program: random_bytes(rng),
             bytes_max: 0,
             items: (0..rng.below(3))
                 .map(|_| read::Item {
@@ -119,6 +121,8 @@ fn random_reply(rng: &mut FuzzRng) -> Reply {
             is_claimed: rng.below(2) == 0,
         }),
         1 => reply::Result::Found(Found {
+            is_leased: rng.below(2) == 0,
+            pages: Vec::new(),
             objects: (0..rng.below(3))
                 .map(|_| found::Object { index: rng.below(9) as u32, object: random_bytes(rng) })
                 .collect(),

@@ -467,16 +467,25 @@ impl Replica {
     ) -> Result<(), ReplicaError> {
         loop {
             let failed_commits = self.wait_for_rollbacks().await;
-            let undecided = slots.clone().filter(|&slot| self.records.may_be_undecided(slot));
-            let decided = undecided
-                .map(|slot| self.wait_while_undecided(slot, deadline, move || self.undecided_batch(slot)));
-            try_join_all(decided).await?;
+            self.wait_until_decided(slots.clone(), deadline).await?;
             self.committer().barrier().await?;
             // Retry if a commit has failed, because the merged writes may have been rolled back.
             if self.failed_commits() == failed_commits {
                 return Ok(());
             }
         }
+    }
+
+    /// Waits until the batches that are now undecided in `slots` are decided or replaced. Fails at `deadline`.
+    pub(crate) async fn wait_until_decided(
+        &self,
+        slots: impl Iterator<Item = u16>,
+        deadline: Instant,
+    ) -> Result<(), ReplicaError> {
+        let undecided = slots.filter(|&slot| self.records.may_be_undecided(slot));
+        let decided =
+            undecided.map(|slot| self.wait_while_undecided(slot, deadline, move || self.undecided_batch(slot)));
+        try_join_all(decided).await.map(drop)
     }
 
     /// Waits until the local copy of a key may be served: if an undecided batch writes the key, until that batch is decided or

@@ -17,7 +17,12 @@ use dynamo::token;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// How long a count waits for undecided transactions. A client gets the reply to a cross-slot transaction before all slots have
+/// applied its writes.
+const UNDECIDED_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Counts the keys of this node and of the cluster.
 pub(crate) struct KeyCounter {
@@ -133,6 +138,7 @@ impl KeyCounter {
         let Some(installed_ring) = self.ring.load() else { return Ok(0) };
         // Ask the peers for any `FLUSHDB` that this node has missed.
         self.coordinator.catch_up_on_flushes(&installed_ring).await;
+        let _ = self.replica.wait_until_decided(0..token::SLOTS, Instant::now() + UNDECIDED_TIMEOUT).await;
         let partitions = partitions_counted_locally(&installed_ring, down);
         let partition_count = installed_ring.view.count();
         let slots = partitions.iter().flat_map(|&partition| token::slots(partition, partition_count));

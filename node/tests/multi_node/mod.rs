@@ -44,6 +44,7 @@ mod outage;
 mod peer_auth;
 mod quorum;
 mod rollout;
+mod round_trips;
 mod scans;
 mod sender;
 mod slow_disk;

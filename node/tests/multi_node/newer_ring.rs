@@ -39,7 +39,7 @@ async fn only_requests_for_changed_partitions_wait_for_the_newer_ring() {
     sender.send(Frame { epoch: newer.epoch, requests, ..Frame::default() }).await;
     let key_not_found = |id| {
         let objects = vec![found::Object::default()];
-        vec![Reply { id, result: Some(reply::Result::Found(Found { objects, lease_holders: Vec::new() })) }]
+        vec![Reply { id, result: Some(reply::Result::Found(Found { objects, ..Found::default() })) }]
     };
     assert_eq!(
         tokio::time::timeout(TIMEOUT, sender.replies()).await.unwrap(),

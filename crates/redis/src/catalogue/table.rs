@@ -100,6 +100,14 @@ impl Spec {
         self.plan == Plan::Blocking
     }
 
+    /// Whether the command only reads, without blocking, and its first argument is its only key.
+    #[must_use]
+    pub fn is_single_key_read(&self) -> bool {
+        (self.access, self.plan) == (Access::Read, Plan::PerKey)
+            && matches!(self.keys, [KeySpec { first: 1, extent: Extent::One, .. }])
+            && self.id != Id::SortRo
+    }
+
     /// Whether clients may send the command before they authenticate.
     pub(crate) fn allows_unauthenticated(&self) -> bool {
         matches!(self.id, Id::Auth | Id::Hello | Id::Quit | Id::Reset)

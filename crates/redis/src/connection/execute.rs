@@ -5,6 +5,7 @@ mod blocking;
 mod pipeline;
 pub(super) mod plan;
 mod program;
+mod read_ahead;
 mod transaction;
 
 use crate::catalogue::categories::may_write;
@@ -22,6 +23,7 @@ use crate::state::command::Command;
 use crate::state::server::Server;
 use bytes::Bytes;
 use program::run_as_transaction;
+use read_ahead::CollectionRead;
 use std::collections::HashSet;
 use transaction::{exec, watch};
 
@@ -124,7 +126,9 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     // The semaphore is never closed, so acquiring a permit cannot fail.
     let permit = if is_scan { server.scan_permits.acquire().await.ok() } else { None };
     for _ in 0..PER_KEY_ATTEMPTS_MAX {
-        let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref() };
+        let read = CollectionRead::new(spec, arguments, scope.database);
+        let read_ahead = read.as_ref().map(|read| read as _);
+        let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref(), read_ahead };
         match dispatch::execute(&store, spec, arguments).await {
             // A large collection is stored as several pages, and it changed while they were being read.
             Err(CommandError::MissingPages) => {}
@@ -140,7 +144,7 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
 /// Executes a [plain write](is_plain_write), and publishes its keyspace events.
 async fn write_and_publish_events(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let Command { spec, arguments, scope, .. } = command;
-    let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref() };
+    let store = Store { inner: &*server.store, scope: *scope, user: command.user.as_deref(), read_ahead: None };
     let (reply, deleted) = match spec.id {
         Id::Del | Id::Unlink => {
             let (deleted, outcome) = keys::delete_each(&store, &arguments[1..]).await;

@@ -7,13 +7,15 @@
 //! In a transaction, a page that has not been read yet aborts the command, and the transaction is retried with that page. Outside a
 //! transaction, a page may change after the head was read. Its hash then fails to match its parent page, and the command restarts.
 
+mod fetch;
+
 use super::legacy;
 use crate::collections::{
-    Entry, Head, MissingPages, PageKey, PageRef, Tree, cursor_of, first_key_at_cursor, hash_prefixed,
+    Entry, Head, MissingPages, PageKey, Tree, cursor_of, first_key_at_cursor, hash_prefixed,
 };
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
-use crate::store::{Causality, Consistency, Write};
+use crate::store::{Causality, Write};
 use bytes::Bytes;
 use dynamo::object::{Context, FieldExpiry, Kind, Payload, Visible, pack_expiring_hash, pack_string, pack_tree};
 use dynamo::token::slot;
@@ -21,8 +23,6 @@ use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Maximum number of pages to read in one batch.
-const BATCH_PAGES_MAX: usize = 256;
 /// Number of entries that `walk_ranges` reads in its first batch.
 const WALK_ENTRIES: u64 = 256;
 /// Maximum number of entries that `walk_ranges` reads in one batch.
@@ -302,38 +302,6 @@ impl<'a> Collection<'a> {
             }
             end = end.saturating_add(count);
         }
-    }
-
-    /// Fetches pages from the nearest replica. If a page is missing or has the wrong hash there, reads it from a quorum, without
-    /// fallbacks or read leases.
-    async fn fetch(&mut self, tree: usize, mut pages: Vec<PageRef>) -> Result<(), CommandError> {
-        let bytes_max = self.store.limits().connection_reply_bytes_max;
-        let nearest = Consistency { read: Some(1), ..Consistency::default() };
-        for consistency in [nearest, Consistency { strict: true, ..Consistency::default() }] {
-            let mut not_found = Vec::new();
-            for pages in pages.chunks(BATCH_PAGES_MAX) {
-                let keys = pages.iter().map(|page| self.page_key(page.number)).collect();
-                let objects = self.store.get_all(keys, consistency).await;
-                for (&page, object) in pages.iter().zip(objects) {
-                    let object = if consistency == nearest { object.unwrap_or_default() } else { object? };
-                    self.read_bytes += object.encoded_len();
-                    // The page's key may have several concurrent values (siblings). `supply` accepts any that has the expected hash.
-                    let is_found = object.siblings().any(|(_, value)| match &value.payload {
-                        Payload::Bytes(content) => self.trees[tree].supply(page, content.clone()),
-                        Payload::Tombstone => false,
-                    });
-                    not_found.extend((!is_found).then_some(page));
-                }
-                if self.read_bytes > bytes_max {
-                    return Err(CommandError::ReplyTooLarge { bytes_max });
-                }
-            }
-            if not_found.is_empty() {
-                return Ok(());
-            }
-            pages = not_found;
-        }
-        Err(CommandError::MissingPages)
     }
 
     fn page(&self, number: u64) -> PageKey {

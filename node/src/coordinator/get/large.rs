@@ -6,6 +6,7 @@
 
 use super::QuorumRead;
 use crate::peers::Peer;
+use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;
 use tokio::time::timeout_at;
@@ -31,7 +32,8 @@ impl QuorumRead {
                 drop(permit);
                 pending_read.on_response(member, response);
             };
-            if let Err(error) = quorum_read.send(&peer, NO_SIZE_LIMIT, on_reply) {
+            let no_program = Bytes::new();
+            if let Err(error) = quorum_read.send(&peer, NO_SIZE_LIMIT, no_program, on_reply) {
                 quorum_read.on_response(member, Err(error));
             }
         });

@@ -47,6 +47,9 @@ pub(super) struct Locks<'a> {
     /// The batch's priority in wait-die deadlock prevention.
     age: Age,
     lock_timeout: Duration,
+    /// Whether participants may reply with local copies that they have yet to verify. Results that are computed from these copies
+    /// count only once [`Self::prepare`] or [`Self::confirm_ballots`] has succeeded.
+    accepts_local_copies: bool,
     deadline: Instant,
     /// The number of other slots that earlier attempts have found a transaction of the batch to need.
     expected_slots: usize,
@@ -83,6 +86,7 @@ impl<'a> Locks<'a> {
             id: rand::random(),
             age: Age { since_ms, home },
             lock_timeout: LOCK_TIMEOUT * (1 << retries.min(LOCK_TIMEOUT_DOUBLINGS_MAX)),
+            accepts_local_copies: retries == 0,
             deadline: requests.iter().map(|request| request.deadline).min().unwrap_or_else(Instant::now),
             expected_slots: requests.iter().map(|request| request.other_slots.len()).max().unwrap_or_default(),
             leaders: BTreeMap::new(),
@@ -113,6 +117,16 @@ impl<'a> Locks<'a> {
 
     /// Locks the slots of the keys, unless the attempt already holds those locks, and reads the keys.
     pub(super) async fn read(&mut self, keys: BTreeSet<Bytes>) -> Result<LockedReads, Blocked> {
+        // A stale copy may have led a script to these keys, so only a retry can tell whether it really needs them.
+        let may_be_misled = self.accepts_local_copies && !self.is_empty();
+        self.lock_and_read(keys).await.map_err(|blocked| match blocked {
+            Blocked::Slots { slots, .. } if may_be_misled => Blocked::retry(slots),
+            Blocked::TooLarge if may_be_misled => Blocked::retry(self.leaders.keys().copied()),
+            blocked => blocked,
+        })
+    }
+
+    async fn lock_and_read(&mut self, keys: BTreeSet<Bytes>) -> Result<LockedReads, Blocked> {
         let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
         for &slot in keys_by_slot.keys() {
@@ -180,6 +194,7 @@ impl<'a> Locks<'a> {
                 since_ms: self.age.since_ms,
                 keys: Vec::new(),
                 slot_bytes_max: slot_bytes_max as u64,
+                accepts_local_copies: self.accepts_local_copies,
             });
             request.keys.extend_from_slice(keys);
         }
@@ -234,18 +249,11 @@ impl<'a> Locks<'a> {
         self.call_all(steps, self.deadline()).await.map(drop)
     }
 
-    /// Ends the attempt. After a commit, waits briefly for the participants to apply their writes, so that `DBSIZE` counts
-    /// the new keys. Reads of those keys are correct without this wait, because a read waits until the key's intent is resolved.
-    pub(super) async fn finish(mut self) {
+    /// Ends the attempt, without waiting for the participants to apply their writes. Clients cannot miss those writes, because a read
+    /// waits until the intent on its key is resolved.
+    pub(super) fn finish(self) {
         if self.outcome == Outcome::Committed && !self.is_empty() {
             self.coordinator.parts.slots.statistics.commits.inc();
-            let end = |&member| self.call(member, Step::End(Outcome::Committed.into()));
-            let ended = futures::future::join_all(self.participants.iter().map(end));
-            if let Ok(ended) = Box::pin(timeout_at(Instant::now() + LOCK_TIMEOUT, ended)).await {
-                // Keep the participants that did not reply, so that `drop` sends them the outcome again.
-                let mut ended = ended.into_iter();
-                self.participants.retain(|_| ended.next().flatten().is_none());
-            }
         }
     }
 

@@ -4,20 +4,25 @@
 //! that it leads, and then *prepares* them: a quorum accepts each slot's writes as an *intent*, which takes effect only if the attempt
 //! commits. Each intent names its attempt with a `CommitCondition`. The home node requests each *step*, such as `Lock` or `Prepare`.
 //!
+//! In a first attempt, this node answers `Lock` with its local copies, and *verifies* them with quorum reads while the reply travels.
+//! It executes no further step unless they match, so no client sees a result that was computed from a stale copy.
+//!
 //! One task serves each attempt and owns its locks. The task exits when the outcome arrives, on the first failure, when the
 //! stream that requested the locks closes, or when the home node is down. A timeout never decides an outcome: a leftover intent is
 //! resolved by asking the home slot (`outcome.rs`).
 
+use super::extra_timeout;
 use super::leader::{Leader, Prepared};
 use super::lock::{Age, SlotGuard};
 use super::replicas::SlotPlacement;
+use super::run::ReadFrom;
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
 use crate::coordinator::forward::failure_code;
-use crate::coordinator::get::encode_object;
+use crate::coordinator::get::{decode_error, decode_object, encode_object};
 use crate::fault_injection;
 use crate::peers::Caller;
-use crate::replica::NodeId;
+use crate::replica::{NodeId, Replica, ReplicaError};
 use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
 use annulus_proto::v1::{Attempt, AttemptReply, Failure, KeyObject, attempt_reply};
@@ -29,6 +34,7 @@ use dynamo::transaction::{CommitCondition, Item};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -40,6 +46,9 @@ const ATTEMPTS_MAX: usize = 32_768;
 const CONCURRENT_SLOTS_MAX: usize = 512;
 /// Interval at which an idle participant checks that the home node is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the next step may have to wait for the verification of local copies, plus [`extra_timeout`]. The attempt's other slots are
+/// blocked meanwhile.
+const VERIFY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The value of `is_committed` with which the cache of outcomes records an abort.
 const ABORTED: bool = false;
 
@@ -75,7 +84,15 @@ struct HeldSlot<'a> {
     /// Whether the slot has been read. The first read starts or continues a Paxos ballot, and all later steps fail unless
     /// that ballot is still current.
     has_ballot: bool,
+    unverified: Option<LocalCopies>,
     prepared: Option<Prepared>,
+}
+
+/// Objects that were sent to the home node without a quorum read.
+struct LocalCopies {
+    objects: BTreeMap<Bytes, Bytes>,
+    /// The value of `Replica::flush_version` before they were read.
+    flush_version: u64,
 }
 
 impl Coordinator {
@@ -131,7 +148,7 @@ impl Coordinator {
             let reply = participant.execute(step).await.unwrap_or_else(refusal_reply);
             let is_finished = is_end || reply.refusal.is_some();
             let _ = reply_tx.send(reply);
-            if is_finished {
+            if is_finished || !participant.verify_copies(&mut requests).await {
                 break;
             }
         }
@@ -198,8 +215,9 @@ impl Participant<'_> {
         Ok(AttemptReply::default())
     }
 
-    /// Locks the slots of some keys, and reads the keys from quorums.
-    async fn lock(&mut self, Lock { keys, slot_bytes_max, .. }: Lock) -> Result<AttemptReply, Blocked> {
+    /// Locks the slots of some keys, and reads the keys.
+    async fn lock(&mut self, lock: Lock) -> Result<AttemptReply, Blocked> {
+        let Lock { keys, slot_bytes_max, accepts_local_copies, .. } = lock;
         let (coordinator, mut reply) = (self.coordinator, AttemptReply::default());
         let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
@@ -227,17 +245,39 @@ impl Participant<'_> {
             }
             let guard = self.ended.run_until_cancelled(coordinator.slot(slot).lock.lock_for(self.age)).await;
             let guard = guard.flatten().ok_or_else(|| Blocked::retry([slot]))?;
-            self.slots.insert(slot, HeldSlot { guard, placement, has_ballot: false, prepared: None });
+            self.slots
+                .insert(slot, HeldSlot { guard, placement, has_ballot: false, unverified: None, prepared: None });
         }
         reply.now = coordinator.parts.replica.now().0;
         let bytes_max = usize::try_from(slot_bytes_max).unwrap_or(usize::MAX);
+        let from = if accepts_local_copies { ReadFrom::LocalCopies } else { ReadFrom::Quorum };
         let mut reads = Vec::new();
         for (&slot, held) in &mut self.slots {
-            reads.extend(keys_by_slot.remove(&slot).map(|keys| (slot, held.read(coordinator, keys, bytes_max))));
+            reads.extend(
+                keys_by_slot.remove(&slot).map(|keys| (slot, held.read(coordinator, keys, bytes_max, from))),
+            );
         }
         let read = for_all_slots(reads, &mut self.in_doubt).await?;
         reply.slots.extend(read.into_iter().map(|(slot, objects)| slot_reply(slot, objects)));
         Ok(reply)
+    }
+
+    /// Verifies the local copies that the last step has returned, if any. Returns whether the attempt may continue.
+    async fn verify_copies(&mut self, requests: &mut mpsc::Receiver<Request>) -> bool {
+        let (coordinator, mut reads) = (self.coordinator, Vec::new());
+        for (&slot, held) in &mut self.slots {
+            reads.extend(held.unverified.take().map(|copies| (slot, held.verify(coordinator, copies))));
+        }
+        let time_limit = VERIFY_TIMEOUT + extra_timeout(reads.len());
+        let mut verified = pin!(for_all_slots(reads, &mut self.in_doubt));
+        if let Ok(verified) = timeout(time_limit, &mut verified).await {
+            return verified.is_ok();
+        }
+        // Refuse the next step now, but finish the reads, because cancelling them would end their ballots.
+        requests.close();
+        while requests.try_recv().is_ok() {}
+        let _ = verified.await;
+        false
     }
 
     /// Confirms with quorums that no other leader has taken over any of the locked slots.
@@ -300,12 +340,13 @@ impl Participant<'_> {
 }
 
 impl HeldSlot<'_> {
-    /// Reads keys from a quorum. If their stored size exceeds `bytes_max`, returns only that size.
+    /// Reads keys. If their stored size exceeds `bytes_max`, returns only that size.
     async fn read(
         &mut self,
         coordinator: &Coordinator,
         keys: Vec<Bytes>,
         bytes_max: usize,
+        from: ReadFrom,
     ) -> Result<Found, BallotError> {
         let (placement, leadership) = (&self.placement, &mut *self.guard.leadership);
         keys.iter().try_for_each(|key| coordinator.check_key(key))?;
@@ -320,15 +361,40 @@ impl HeldSlot<'_> {
         let found = if bytes > bytes_max {
             Found::WithheldBytes(bytes as u64)
         } else {
-            let objects = leader.read(keys.into_iter().collect()).await?;
-            let objects =
-                objects.into_iter().map(|(key, object)| KeyObject { key, object: encode_object(&object) });
+            let objects = if from == ReadFrom::LocalCopies && is_quorum_up(coordinator, placement) {
+                let copies = LocalCopies::read(&coordinator.parts.replica, keys).await?;
+                self.unverified.insert(copies).objects.clone()
+            } else {
+                let objects = leader.read(keys.into_iter().collect()).await?;
+                objects.into_iter().map(|(key, object)| (key, encode_object(&object))).collect()
+            };
+            let objects = objects.into_iter().map(|(key, object)| KeyObject { key, object });
             let (actor_incarnation, actor_birth) = (actor.incarnation, actor.birth);
             Found::Objects(Objects { objects: objects.collect(), actor_incarnation, actor_birth })
         };
         // Dropping a `Leader` would end its ballot.
         leader.keep_ballot();
         Ok(found)
+    }
+
+    /// Fails unless a quorum read returns the same objects as `copies`.
+    async fn verify(&mut self, coordinator: &Coordinator, copies: LocalCopies) -> Result<(), BallotError> {
+        let mut leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
+        let found = leader.read(copies.objects.keys().cloned().collect()).await?;
+        leader.keep_ballot();
+        // A flush hides objects without changing them. This node may have learned of it only from the quorum, after the home node
+        // has made its own check.
+        let mut is_current = coordinator.parts.replica.flush_version() == copies.flush_version;
+        for (key, object) in found {
+            let copy = copies.objects.get(&key).cloned().unwrap_or_default();
+            if decode_object(copy).map_err(decode_error)? != object {
+                is_current = false;
+                // Without read repair, a stale key that transactions only read would fail every first attempt.
+                let (token, epoch) = (self.placement.installed.view.token(&key), self.placement.placement_epoch);
+                let _ = coordinator.parts.replica.merge(token, &key, object.encode(), epoch).await;
+            }
+        }
+        if is_current { Ok(()) } else { Err(BallotError::CopiesDiffer) }
     }
 
     async fn confirm_ballot(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
@@ -359,6 +425,23 @@ impl HeldSlot<'_> {
         let prepared = self.prepared.take().ok_or(BallotError::Preempted)?;
         Leader::commit(coordinator, &self.placement, &mut self.guard.leadership, prepared).await
     }
+}
+
+impl LocalCopies {
+    async fn read(replica: &Replica, keys: Vec<Bytes>) -> Result<Self, ReplicaError> {
+        // A flush that is in progress would fail the verification.
+        replica.announced_flushes().wait(keys.iter()).await;
+        let flush_version = replica.flush_version();
+        let objects = keys.into_iter().map(|key| replica.local_copy(&key).map(|copy| (key, copy.item.object)));
+        Ok(Self { objects: objects.collect::<Result<_, _>>()?, flush_version })
+    }
+}
+
+/// Whether a quorum read can be expected to succeed. If not, it is better to fail in `Lock`, before other slots have prepared.
+fn is_quorum_up(coordinator: &Coordinator, placement: &SlotPlacement) -> bool {
+    let ((replicas, needed), peers) = (placement.lists().reading, &coordinator.parts.peers);
+    let is_up = |member| coordinator.is_me(member) || peers.by_index(member).is_some_and(|peer| peer.is_up());
+    replicas.iter().filter(|&&member| is_up(member)).count() >= needed
 }
 
 /// Runs one operation for each slot. All run to completion, because cancelling one would end its ballot. If an operation finds

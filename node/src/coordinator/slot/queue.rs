@@ -193,7 +193,7 @@ impl Coordinator {
                     // If the batch was too large, only its first transactions have executed.
                     self.requeue(slot, batch.requests.split_off(replies.len()));
                     drop(guard);
-                    other_locks.finish().await;
+                    other_locks.finish();
                     return batch
                         .requests
                         .into_iter()

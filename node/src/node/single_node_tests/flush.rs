@@ -52,7 +52,7 @@ async fn node_with_peer_value(written: Hlc) -> TestNode {
                 let object = with_value(&Object::default(), mock_writer(), written, "value").encode();
                 reply::Result::Found(Found {
                     objects: vec![found::Object { index: 0, object }],
-                    lease_holders: Vec::new(),
+                    ..Found::default()
                 })
             }
             _ => reply::Result::Stored(Stored::default()),

@@ -93,9 +93,7 @@ async fn run_mock_peer(io: DuplexStream, peer: u128, hello: Hello, responder: Re
 pub(super) fn default_response(request: &Request, peer: u128) -> reply::Result {
     let empty = found::Object { index: 0, object: Bytes::new() };
     match &request.operation {
-        Some(Operation::Read(_)) => {
-            reply::Result::Found(Found { objects: vec![empty], lease_holders: Vec::new() })
-        }
+        Some(Operation::Read(_)) => reply::Result::Found(Found { objects: vec![empty], ..Found::default() }),
         Some(Operation::Paxos(paxos)) => match Message::decode(paxos.message.clone()).unwrap() {
             Message::Prepare(_) if peer == 3 => reply::Result::Failure(Failure::default()),
             Message::Prepare(_) => reply::Result::PaxosAnswer(Answer::Promised(None).encode()),

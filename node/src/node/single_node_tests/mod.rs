@@ -271,8 +271,11 @@ impl TestNode {
             requester_hash: None,
         };
         let unlimited = 0;
-        let pending =
-            self.request(Operation::Read(Read { items: keys.iter().map(item).collect(), bytes_max: unlimited }));
+        let pending = self.request(Operation::Read(Read {
+            items: keys.iter().map(item).collect(),
+            bytes_max: unlimited,
+            ..Read::default()
+        }));
         Box::pin(async move {
             let response = pending.await;
             let reply::Result::Found(found) = response else { panic!("{response:?}") };

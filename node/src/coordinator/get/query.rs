@@ -1,0 +1,304 @@
+//! Sends the queries of a quorum read, and collects the responses. It queries as few replicas as it needs, and another one whenever
+//! a replica fails or stalls.
+
+use super::{KeyRead, QuorumRead, ReadPermit, State, large};
+use crate::coordinator::attempt::AttemptError;
+use crate::coordinator::{Consistency, Coordinator, RequestError};
+use crate::fault_injection;
+use crate::peers::{Outage, Peer, PeerError, PeerResult};
+use crate::replica::ReplicaError;
+use crate::ring_state::InstalledRing;
+use annulus_proto::v1::{Read, failure, read, reply, request::Operation};
+use bytes::Bytes;
+use dynamo::preference::MemberIndex;
+use dynamo::quorum::{Progress, ReadQuorum};
+use parking_lot::Mutex;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Interval between checks for a stalled replica. A stall triggers a hedged read from another replica.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl QuorumRead {
+    pub(super) fn start(
+        coordinator: &Coordinator,
+        installed: Arc<InstalledRing>,
+        keys: Vec<KeyRead>,
+        options: Consistency,
+    ) -> Arc<Self> {
+        // Take the guard before reading anything. The read may see a deleted value, whose tombstone must outlive read repair.
+        let operation = coordinator.parts.replica.grace_period_guard();
+        let KeyRead { token, needed, read_permit, .. } = keys[0];
+        let list = &installed.placement(token).preference;
+        let mut state = State {
+            quorum: ReadQuorum::new(list, needed),
+            unqueried: list.iter().copied().filter(|member| installed.me != Some(*member)).collect(),
+            first_queried: None,
+            expects_lease: false,
+            is_leased: false,
+            pages: Vec::new(),
+            responses: Vec::with_capacity(needed),
+            lease_holders: Vec::new(),
+            failures: Vec::new(),
+            storage_failed: Vec::new(),
+            is_any_waiting: read_permit.is_none() && installed.me.is_some_and(|me| list.contains(&me)),
+            is_any_overloaded: false,
+            has_fallbacks: false,
+            outstanding: 0,
+            queried: Vec::with_capacity(needed),
+            disconnected: Vec::new(),
+            newer_epoch: None,
+            waker: None,
+        };
+        let local_objects = installed.me.zip(read_permit).and_then(|(me, ReadPermit { failed_commits })| {
+            let read_hashed = |KeyRead { key, token, placement_epoch, .. }: &KeyRead| {
+                let hashed = coordinator.parts.replica.read_hashed(*token, key, *placement_epoch);
+                hashed.map(Option::unwrap_or_default)
+            };
+            match keys.iter().map(read_hashed).collect::<Result<Vec<_>, _>>() {
+                // A disk commit has failed since the permit was issued. Restart the read, as after a ring change.
+                Ok(_) if coordinator.parts.replica.failed_commits() != failed_commits => {
+                    state.newer_epoch = Some(coordinator.parts.ring.epoch());
+                }
+                Ok(local_objects) => {
+                    state.lease_holders = coordinator.lease_holders(keys.iter().map(|key_read| &key_read.key));
+                    state.responses.push((me, Vec::new()));
+                    state.quorum.add_response(me);
+                    return Some(local_objects);
+                }
+                Err(ReplicaError::RingChanged | ReplicaError::RingBehind) => {
+                    state.newer_epoch = Some(coordinator.parts.ring.epoch());
+                }
+                Err(error) => {
+                    state.failures.push(format!("this node ({error})"));
+                    state.storage_failed.push(me);
+                    state.quorum.add_failure(me);
+                }
+            }
+            None
+        });
+        let sloppy = installed.view.ring().quorums.sloppy && keys.len() == 1;
+        let quorum_read = Arc::new(Self {
+            coordinator: coordinator.clone(),
+            installed,
+            keys,
+            started: Instant::now(),
+            sloppy: sloppy && (!options.strict || fault_injection::is_enabled("strict-ignored-by-reads")),
+            local_objects,
+            state: Mutex::new(state),
+            operation,
+        });
+        quorum_read.send_first_queries();
+        quorum_read
+    }
+
+    fn send_first_queries(self: &Arc<Self>) {
+        let (mut state, KeyRead { needed, accepts_lease, .. }) = (self.state.lock(), &self.keys[0]);
+        let is_likely_leased =
+            |member| self.coordinator.parts.lease_predictor.predicts_lease(member, self.started);
+        for _ in state.responses.len()..*needed {
+            state.expects_lease = *accepts_lease && state.first_queried.is_some_and(is_likely_leased);
+            if !state.expects_lease {
+                self.query_next(&mut state);
+            }
+        }
+    }
+
+    /// Sends the query that was held back, if any.
+    fn stop_expecting_lease(self: &Arc<Self>, state: &mut State) {
+        if std::mem::take(&mut state.expects_lease) {
+            self.query_next(state);
+        }
+    }
+
+    /// Waits until enough replicas have responded. If a replica stalls, queries an additional replica.
+    pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), AttemptError> {
+        let limits = &self.coordinator.parts.limits;
+        let deadline = self.started + limits.request_timeout;
+        let mut next_check = self.started;
+        while next_check < deadline {
+            next_check = deadline.min(next_check + STALL_CHECK_INTERVAL);
+            // `failure` is `None` if the read is still in progress at `next_check`.
+            let failure = match timeout_at(next_check, self.outcome()).await {
+                Ok(Err(AttemptError::Request(failure))) => Some(failure),
+                Ok(outcome) => return outcome,
+                Err(_) => None,
+            };
+            {
+                let mut state = self.state.lock();
+                self.stop_expecting_lease(&mut state);
+                let stalled = |peer: &Arc<Peer>| peer.health().stalled_for() >= STALL_CHECK_INTERVAL;
+                if next_check - self.started >= limits.replica_timeout / 2 || state.queried.iter().any(stalled) {
+                    self.query_next(&mut state);
+                }
+            }
+            // Probe whether the replicas that have not responded are down. If so, fallbacks may respond in their place.
+            // `query_fallbacks` returns whether the quorum was reached. Both futures are boxed to keep this function's future small.
+            let outage = Box::pin(self.check_outage()).await;
+            if outage == Some(Outage::Confirmed) && Box::pin(self.query_fallbacks()).await {
+                return Ok(());
+            }
+            if let Some(failure) = failure {
+                let State { is_any_waiting, is_any_overloaded, .. } = *self.state.lock();
+                let may_succeed = (is_any_waiting || outage == Some(Outage::Unconfirmed)) && !is_any_overloaded;
+                return Err(if may_succeed { AttemptError::Retry } else { failure.into() });
+            }
+        }
+        Err(RequestError::TimedOut(limits.request_timeout).into())
+    }
+
+    /// Waits until the quorum is complete or can no longer be reached.
+    async fn outcome(&self) -> Result<(), AttemptError> {
+        poll_fn(|cx| {
+            let mut state = self.state.lock();
+            if let Some(epoch) = state.newer_epoch {
+                return Poll::Ready(Err(AttemptError::RingChanged(epoch)));
+            }
+            match state.quorum.progress() {
+                Progress::Done => Poll::Ready(Ok(())),
+                _ if state.is_leased => Poll::Ready(Ok(())),
+                _ if state.outstanding == 0 => Poll::Ready(Err(state.unavailable().into())),
+                _ => {
+                    state.waker = Some(cx.waker().clone());
+                    Poll::Pending
+                }
+            }
+        })
+        .await
+    }
+
+    /// Queries the next reachable member. If none is reachable, queries the next member anyway, because that member may be
+    /// about to reconnect.
+    fn query_next(self: &Arc<Self>, state: &mut State) {
+        let Some(&first) = state.unqueried.first() else { return };
+        let peers = &self.coordinator.parts.peers;
+        let if_up = |(index, &member): (usize, &MemberIndex)| {
+            Some((index, peers.by_index(member).filter(|peer| peer.is_up())?))
+        };
+        let (index, peer) = match state.unqueried.iter().enumerate().find_map(if_up) {
+            Some((index, peer)) => (index, Some(peer)),
+            None => (0, peers.by_index(first)),
+        };
+        let member = state.unqueried.remove(index);
+        let Some(peer) = peer else {
+            return self.record_failure(state, member, &PeerError::Down);
+        };
+        if self.keys[0].is_lease_eligible {
+            // With a lease from this peer, the query would be unnecessary. After repeated misses, the coordinator requests a lease.
+            self.coordinator.record_lease_miss(&peer);
+        }
+        let (quorum_read, queried) = (self.clone(), peer.clone());
+        let on_reply = move |response| match response {
+            Ok(reply::Result::TooLarge(bytes)) => quorum_read.fetch_large(member, queried, bytes),
+            response => quorum_read.on_response(member, response),
+        };
+        let program = if state.first_queried.is_none() { self.keys[0].program.clone() } else { Bytes::new() };
+        match self.send(&peer, large::SMALL_BYTES_MAX, program, on_reply) {
+            Ok(()) => {
+                state.first_queried.get_or_insert(member);
+                state.queried.push(peer);
+                state.outstanding += 1;
+            }
+            Err(error) => {
+                state.is_any_overloaded |= error == PeerError::Overloaded;
+                self.record_failure(state, member, &error);
+            }
+        }
+    }
+
+    /// Sends the read to a replica. If the objects exceed `bytes_max`, the replica returns only their size. A `bytes_max` of zero
+    /// means no limit.
+    pub(super) fn send(
+        &self,
+        peer: &Arc<Peer>,
+        bytes_max: u64,
+        program: Bytes,
+        on_reply: impl FnOnce(PeerResult) + Send + 'static,
+    ) -> Result<(), PeerError> {
+        let item = |(index, key_read): (usize, &KeyRead)| read::Item {
+            key: key_read.key.clone(),
+            placement_epoch: key_read.placement_epoch,
+            requester_hash: self.local_objects.as_ref().map(|local_objects| local_objects[index].hash),
+        };
+        let items = self.keys.iter().enumerate().map(item).collect();
+        let read = Read { items, bytes_max, accepts_lease: self.keys[0].accepts_lease, program };
+        let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
+        // The keys are in the items, so the request's own key is empty.
+        peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply)
+    }
+
+    /// Records that a member has failed, and queries the next one.
+    fn record_failure(self: &Arc<Self>, state: &mut State, member: MemberIndex, reason: &dyn std::fmt::Display) {
+        state.failures.push(format!("{} ({reason})", self.installed.name(member)));
+        state.quorum.add_failure(member);
+        self.query_next(state);
+    }
+
+    /// Records a member's response.
+    pub(super) fn on_response(self: &Arc<Self>, member: MemberIndex, response: PeerResult) {
+        let mut state = self.state.lock();
+        state.outstanding -= 1;
+        let accepts_lease = self.keys[0].accepts_lease;
+        let is_leased = accepts_lease && matches!(&response, Ok(reply::Result::Found(found)) if found.is_leased);
+        if accepts_lease && state.first_queried == Some(member) {
+            self.coordinator.parts.lease_predictor.record(member, is_leased, self.started);
+        }
+        if state.is_leased {
+            return;
+        }
+        match response {
+            // A replica omits the objects that equal the local copies. Without local copies, it must send an object for each key.
+            Ok(reply::Result::Found(found))
+                if self.local_objects.is_some() || found.objects.len() == self.keys.len() =>
+            {
+                if is_leased {
+                    // Another replica's newer value would need a write-back. It is not acknowledged yet, so it can be ignored.
+                    state.responses.clear();
+                    state.lease_holders.clear();
+                    (state.is_leased, state.expects_lease) = (true, false);
+                }
+                state.pages.extend(found.pages);
+                state.responses.push((member, found.objects));
+                state.lease_holders.extend(found.lease_holders);
+                state.quorum.add_response(member);
+            }
+            Ok(reply::Result::StaleEpoch(stale)) => state.newer_epoch = Some(stale.epoch),
+            Ok(reply::Result::Failure(failure)) => {
+                match failure.code() {
+                    failure::Code::Storage => state.storage_failed.push(member),
+                    failure::Code::Unavailable | failure::Code::NotAReplica => state.is_any_waiting = true,
+                    _ => state.is_any_overloaded = true,
+                }
+                self.record_failure(&mut state, member, &failure.message);
+            }
+            Err(PeerError::Lost) if !state.disconnected.contains(&member) => {
+                state.disconnected.push(member);
+                state.unqueried.push(member);
+                self.query_next(&mut state);
+            }
+            response => self.record_failure(&mut state, member, &response.err().unwrap_or(PeerError::Protocol)),
+        }
+        self.stop_expecting_lease(&mut state);
+        let decided = state.is_leased
+            || state.newer_epoch.is_some()
+            || state.outstanding == 0
+            || state.quorum.progress() == Progress::Done;
+        if let Some(waker) = state.waker.take_if(|_| decided) {
+            drop(state);
+            waker.wake();
+        }
+    }
+}
+
+impl State {
+    fn unavailable(&self) -> RequestError {
+        RequestError::Unavailable {
+            got: self.responses.len(),
+            need: self.quorum.needed(),
+            missing: self.failures.join(", "),
+        }
+    }
+}
