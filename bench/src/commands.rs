@@ -2,8 +2,9 @@
 //! client is `redis-benchmark`, connected to the first server.
 
 use crate::process::cpu_time;
-use crate::report::median;
+use crate::report::{median, median_and_range};
 use crate::ring::Ring;
+use crate::rounds::Rounds;
 use crate::systems::{Process, connect, is_installed, node_binary};
 use anyhow::{Context, ensure};
 use std::any::Any;
@@ -31,7 +32,7 @@ pub struct Arguments {
     /// Approximate duration of each measurement, in seconds.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Number of measurements of each workload on each system. The median is reported.
+    /// Number of measurements of each workload on each system. The median and the range are reported.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Workloads to run, by name. Default: all.
@@ -92,15 +93,20 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         arguments.fill(system)?;
     }
     let names: String = systems.iter().map(|system| format!(" {} | CPU, µs |", system.name)).collect();
-    println!("| requests per second |{names}\n|---|{}", "---:|---:|".repeat(systems.len()));
+    let ratios: String = systems[1..].iter().map(|system| format!(" Annulus ÷ {} |", system.name)).collect();
+    println!("| requests per second |{names}{ratios}\n|---|{}", "---:|".repeat(3 * systems.len() - 1));
     let is_selected =
         |workload: &Workload| arguments.only.is_empty() || arguments.only.iter().any(|name| name == workload.name);
     for workload in workloads().into_iter().filter(is_selected) {
-        let measurements = arguments.measure_alternately(&systems, &workload)?;
-        let cells = measurements
-            .iter()
-            .map(|measurement| format!(" {:.0} | {:.0} |", measurement.rate, measurement.cpu_micros));
-        println!("| {} |{}", workload.name, cells.collect::<String>());
+        let rounds = arguments.measure_alternately(&systems, &workload)?;
+        let cells = (0..systems.len()).map(|system| {
+            let rate = median_and_range(rounds.iter().map(|round| round[system].rate), 0);
+            format!(" {rate} | {:.0} |", median(rounds.iter().map(|round| round[system].cpu_micros).collect()))
+        });
+        let ratios = (1..systems.len()).map(|system| {
+            format!(" {} |", median_and_range(rounds.iter().map(|round| round[0].rate / round[system].rate), 2))
+        });
+        println!("| {} |{}", workload.name, cells.chain(ratios).collect::<String>());
     }
     Ok(())
 }
@@ -166,26 +172,22 @@ impl Arguments {
             .map(drop)
     }
 
-    /// Measures a workload on each system in turn, `rounds` times. Returns the medians for each system, excluding the probe.
-    fn measure_alternately(&self, systems: &[System], workload: &Workload) -> anyhow::Result<Vec<Measurement>> {
-        let probe =
-            |system| Ok(vec![self.measure(system, workload, PROBE_REQUESTS * f64::from(workload.pipeline))?]);
-        let mut measurements = systems.iter().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
-        for _ in 0..self.rounds {
-            for (system, measurements) in systems.iter().zip(&mut measurements) {
-                let requests = measurements.last().map_or(0.0, |last| last.rate * self.seconds);
-                measurements.push(self.measure(system, workload, requests)?);
+    /// Measures a workload on each system in turn, `rounds` times. Returns the measurements of each round, excluding the probe.
+    fn measure_alternately(
+        &self,
+        systems: &[System],
+        workload: &Workload,
+    ) -> anyhow::Result<Vec<Vec<Measurement>>> {
+        let probe = |system| self.measure(system, workload, PROBE_REQUESTS * f64::from(workload.pipeline));
+        let mut latest = systems.iter().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut rounds = Rounds::start(self.rounds as usize)?;
+        while rounds.needs_more() {
+            for (system, latest) in systems.iter().zip(&mut latest) {
+                *latest = self.measure(system, workload, latest.rate * self.seconds)?;
             }
+            rounds.record(latest.clone())?;
         }
-        let medians = |measurements: &Vec<Measurement>| {
-            let median_of =
-                |metric: fn(&Measurement) -> f64| median(measurements[1..].iter().map(metric).collect());
-            Measurement {
-                rate: median_of(|measurement| measurement.rate),
-                cpu_micros: median_of(|measurement| measurement.cpu_micros),
-            }
-        };
-        Ok(measurements.iter().map(medians).collect())
+        Ok(rounds.finish(workload.name))
     }
 
     fn measure(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<Measurement> {

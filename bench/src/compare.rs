@@ -6,6 +6,7 @@
 use crate::keys::KeySpace;
 use crate::load::{self, Distribution, Mix, Outcome, RunSettings, Workload, WriteCommand};
 use crate::report::{self, Row};
+use crate::rounds::Rounds;
 use crate::systems::{self, Annulus, FsyncPolicy, System, WaitMode};
 use anyhow::Context;
 use std::path::PathBuf;
@@ -244,9 +245,10 @@ async fn measure_alternately(
     rounds: usize,
     rows: &mut Vec<Row>,
 ) -> anyhow::Result<()> {
-    let mut outcomes: Vec<Vec<Outcome>> = vec![Vec::new(); systems.len()];
-    for _ in 0..rounds {
-        for (system, outcomes) in systems.iter().zip(&mut outcomes) {
+    let (mut rounds, mut failures) = (Rounds::start(rounds)?, vec![(0, None); systems.len()]);
+    while rounds.needs_more() {
+        let mut outcomes = vec![None; systems.len()];
+        for (index, system) in systems.iter().enumerate() {
             // Skip the second Redis variant where it is redundant: reads send no `WAIT`, and pipelined workloads always pipeline it.
             let is_duplicate =
                 system.name == systems::REDIS_PIPELINED_WAIT && (load.mix == Mix::Get || load.pipeline_depth > 1);
@@ -258,13 +260,27 @@ async fn measure_alternately(
             if is_duplicate || is_irrelevant || is_unsupported || (is_non_cluster && load.mix.is_atomic()) {
                 continue;
             }
-            outcomes.push(load::run(system, keys, load, settings).await?);
+            let outcome = load::run(system, keys, load, settings).await?;
+            // Errors count even if their round is discarded.
+            let (errors, first_error) = &mut failures[index];
+            *errors += outcome.errors;
+            *first_error = first_error.take().or_else(|| outcome.first_error.clone());
+            outcomes[index] = Some(outcome);
         }
+        rounds.record(outcomes)?;
     }
-    for (system, outcomes) in systems.iter().zip(outcomes) {
+    let rounds = rounds.finish(&load.name());
+    for (index, (system, (errors, first_error))) in systems.iter().zip(failures).enumerate() {
+        let outcomes: Vec<Outcome> = rounds.iter().filter_map(|round| round[index].clone()).collect();
+        let rates = outcomes.iter().map(Outcome::rate).collect();
         if let Some(outcome) = Outcome::median(outcomes) {
             report::print_progress(system.name, load, &outcome);
-            rows.push(Row { system: system.name, load, outcome });
+            rows.push(Row {
+                system: system.name,
+                load,
+                outcome: Outcome { errors, first_error, ..outcome },
+                rates,
+            });
         }
     }
     Ok(())

@@ -9,6 +9,7 @@ mod cache;
 mod commands;
 mod compare;
 mod databases;
+mod growth;
 mod isolation;
 mod keys;
 mod large;
@@ -20,10 +21,12 @@ mod proto;
 mod queues;
 mod report;
 mod ring;
+mod rounds;
 mod sessions;
 mod sizes;
 mod systems;
 mod transactions;
+mod trips;
 
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
@@ -57,6 +60,10 @@ enum Benchmark {
     Databases(databases::Arguments),
     /// Measure CPU and memory use in rings of several sizes, while idle and while keys are deleted.
     Sizes(sizes::Arguments),
+    /// Count the round trips between nodes and the disk syncs for which a client waits.
+    Trips(trips::Arguments),
+    /// Measure throughput and CPU time by ring size, for plain, sidecar and cluster clients. Needs root.
+    Growth(growth::Arguments),
     /// Scale a ring under load, and measure the bytes moved, the transfer rate and the clients' latency.
     Moves(moves::Arguments),
     /// Compare disk use with the size of the live data, while expiring keys are written at full speed.
@@ -93,6 +100,8 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Transactions(arguments) => transactions::run(&arguments),
         Benchmark::Pipelines(arguments) => pipelines::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
+        Benchmark::Trips(arguments) => trips::run(&arguments),
+        Benchmark::Growth(arguments) => runtime()?.block_on(growth::run(&arguments)),
         Benchmark::Compare(arguments) => runtime()?.block_on(compare::run(&arguments)),
         Benchmark::Queues(arguments) => runtime()?.block_on(queues::run(&arguments)),
     }

@@ -176,15 +176,12 @@ impl Outcome {
         self.driver_seconds * 1e6 / self.operations.max(1) as f64
     }
 
-    /// Combines `rounds`, the outcomes of repeating one measurement. Returns the outcome with the median rate, except that its
-    /// error fields cover all rounds. Returns `None` if `rounds` is empty.
+    /// Returns the outcome with the median rate, or `None` if `rounds` is empty.
     #[must_use]
     pub fn median(mut rounds: Vec<Self>) -> Option<Self> {
-        let errors = rounds.iter().map(|round| round.errors).sum();
-        let first_error = rounds.iter().find_map(|round| round.first_error.clone());
         rounds.sort_by(|a, b| a.rate().total_cmp(&b.rate()));
         let middle = rounds.len() / 2;
-        rounds.into_iter().nth(middle).map(|round| Self { errors, first_error, ..round })
+        rounds.into_iter().nth(middle)
     }
 }
 

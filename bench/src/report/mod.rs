@@ -3,7 +3,7 @@
 
 mod chart;
 
-pub use chart::{chart, disk_chart};
+pub use chart::{chart, disk_chart, growth_chart};
 
 use crate::load::{Outcome, Workload};
 
@@ -15,12 +15,21 @@ pub struct Row {
     pub load: Workload,
     /// The measurements.
     pub outcome: Outcome,
+    /// The operations per second in each round.
+    pub rates: Vec<f64>,
 }
 
 /// Returns the median. For an even number of values, that is the higher of the two middle values. Returns NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+}
+
+/// Formats the median of some values with their range, as in `12 (10–15)`.
+pub fn median_and_range(values: impl IntoIterator<Item = f64>, decimals: usize) -> String {
+    let values: Vec<f64> = values.into_iter().collect();
+    let [min, max] = [f64::min, f64::max].map(|pick| values.iter().copied().fold(f64::NAN, pick));
+    format!("{:.decimals$} ({min:.decimals$}–{max:.decimals$})", median(values))
 }
 
 /// Prints the parameters of the run and the number of CPUs.
@@ -48,12 +57,12 @@ pub fn print_table(rows: &[Row]) {
         "| load | system | ops/s | p50 ms | p99 ms | p99.9 ms | errors | server CPU µs/op | driver CPU µs/op | servers' memory MB |"
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|---:|---:|");
-    for Row { system, load, outcome } in rows {
+    for Row { system, load, outcome, rates } in rows {
         let latency_ms = |quantile| outcome.latency.value_at_quantile(quantile) as f64 / 1000.0;
         println!(
-            "| {} | {system} | {:.0} | {:.2} | {:.2} | {:.2} | {} | {:.1} | {:.1} | {} |",
+            "| {} | {system} | {} | {:.2} | {:.2} | {:.2} | {} | {:.1} | {:.1} | {} |",
             load.name(),
-            outcome.rate(),
+            median_and_range(rates.iter().copied(), 0),
             latency_ms(0.5),
             latency_ms(0.99),
             latency_ms(0.999),

@@ -82,6 +82,21 @@ impl Annulus {
     }
 }
 
+/// Starts a sidecar on `port`, for the ring in `directory` whose nodes have these addresses.
+///
+/// # Errors
+/// Fails if the sidecar does not reach the ring.
+pub fn start_sidecar(directory: &Path, nodes: &[String], port: u16) -> anyhow::Result<Process> {
+    let mut command = Command::new(node_binary()?);
+    command.args(["sidecar", "--port", &port.to_string(), "--http", "127.0.0.1:0", "--store", &nodes.join(",")]);
+    command.arg("--credentials").arg(directory.join("tls"));
+    let mut sidecar = Process::start(&command, &directory.join(format!("sidecar-{port}.log")))?;
+    sidecar.wait_until_ready("the sidecar", || {
+        Ok(redis::cmd("PING").exec(&mut connect(&format!("127.0.0.1:{port}"))?)?)
+    })?;
+    Ok(sidecar)
+}
+
 /// Returns the path of the node binary: `ANNULUS_NODE` if set, or else `annulus-node` next to this binary.
 ///
 /// # Errors

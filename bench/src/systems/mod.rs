@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::redis::FsyncPolicy;
-pub use annulus::{Annulus, node_binary};
+pub use annulus::{Annulus, node_binary, start_sidecar};
 pub use child::{Process, is_installed, wait_until_ready};
 
 /// A node that does not reply to `PING` within this time counts as down.
@@ -110,7 +110,8 @@ impl System {
         self.with_clients(name, |target| RespTarget { is_cluster_aware: false, ..target })
     }
 
-    fn with_clients(&self, name: &'static str, change: impl FnOnce(RespTarget) -> RespTarget) -> Self {
+    /// Returns a view of this system whose clients use the target that `change` returns.
+    pub fn with_clients(&self, name: &'static str, change: impl FnOnce(RespTarget) -> RespTarget) -> Self {
         let target = match &self.target {
             Target::Resp(target) => Target::Resp(change(target.clone())),
             Target::Etcd(endpoints) => Target::Etcd(endpoints.clone()),
