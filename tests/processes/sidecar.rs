@@ -4,6 +4,7 @@
 //! connection. `Ring` runs the nodes as local processes.
 
 mod outages;
+mod routing;
 
 use annulus_pki::{Authority, Role, Subject, UnixTime};
 use annulus_redis::protocol::encode_request;

@@ -38,6 +38,8 @@ pub use catalogue::table::{Access, Id, Plan, Spec};
 pub use commands::available_items;
 // The classes of keyspace events that are enabled cluster-wide.
 pub use commands::pubsub::stored_classes;
+// The hash slot of a key.
+pub use dynamo::token::slot;
 // `legacy` executes commands across hash slots below data level 5, without atomicity.
 pub use execution::legacy::across_slots::CrossSlotExecutor;
 pub use execution::legacy::backups::BackupRegistry;

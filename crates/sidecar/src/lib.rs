@@ -1,11 +1,13 @@
 //! The sidecar: a proxy that makes an Annulus cluster available on localhost to the other containers of a pod.
 //!
 //! On its first request, each application connection gets its own encrypted and authenticated connection to an Annulus node. Bytes
-//! are relayed unchanged, so all commands work, and the nodes enforce the user's permissions.
+//! are relayed unchanged, so all commands work, and the nodes enforce the user's permissions. Where it is safe, reads go directly to a
+//! replica of their key instead (`router`).
 
 mod credentials;
 mod pool;
 mod relay;
+mod router;
 mod session;
 
 use anyhow::{Context, bail};
@@ -16,6 +18,7 @@ use pool::ConnectionPool;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use router::Router;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -72,6 +75,7 @@ struct Metrics {
 pub struct Sidecar {
     incoming: SelectAll<TcpListenerStream>,
     pool: Arc<ConnectionPool>,
+    router: Arc<Router>,
     metrics: Metrics,
     connections_max: usize,
 }
@@ -88,9 +92,11 @@ impl Sidecar {
                  authentication; remove hostNetwork from the pod, or connect to the store directly"
             );
         }
+        let pool = Arc::new(ConnectionPool::new(Credentials::new(arguments.credentials, arguments.store)));
         Ok(Self {
             incoming: listen_on_loopback(arguments.port).await?,
-            pool: Arc::new(ConnectionPool::new(Credentials::new(arguments.credentials, arguments.store))),
+            router: Router::new(pool.clone()),
+            pool,
             metrics: Metrics::default(),
             connections_max: arguments.connections_max,
         })
@@ -106,6 +112,8 @@ impl Sidecar {
         registry.register("annulus_sidecar_connections_accepted", help, accepted.clone());
         let help = "Application connections that failed because no node was available or the connection limit was reached";
         registry.register("annulus_sidecar_connections_failed", help, failed.clone());
+        let help = "Reads that were sent directly to the first replica of their key, and answered there";
+        registry.register("annulus_sidecar_reads_routed", help, self.router.routed.clone());
         registry
     }
 
@@ -132,8 +140,8 @@ impl Sidecar {
             match accepted {
                 Ok(application) if connections.len() < self.connections_max => {
                     self.metrics.accepted.inc();
-                    let pool = self.pool.clone();
-                    connections.spawn(async move { relay::serve(application, &pool).await });
+                    let (pool, router) = (self.pool.clone(), self.router.clone());
+                    connections.spawn(async move { relay::serve(application, &pool, &router).await });
                 }
                 Ok(application) => {
                     self.metrics.failed.inc();

@@ -2,7 +2,7 @@
 //! node, which returns to the pool when the application disconnects.
 
 use super::credentials::{ConnectSettings, Credentials, Login};
-use super::session::ReplayBudget;
+use super::session::{ReplayBudget, Session};
 use annulus_redis::protocol::encode_request;
 use anyhow::{Context, bail, ensure};
 use futures::FutureExt;
@@ -23,6 +23,8 @@ use tokio_rustls::client::TlsStream;
 
 /// Timeout for connecting and authenticating to one node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for replaying the setup requests of an application connection.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node is considered down if its host has not responded for this long.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of consecutive failed attempts after which the store is considered down.
@@ -61,6 +63,37 @@ pub struct NodeConnection {
 }
 
 impl NodeConnection {
+    /// Returns the user as which the sidecar has authenticated.
+    pub fn user(&self) -> Option<Arc<str>> {
+        self.login.as_ref().map(|login| login.user.as_str().into())
+    }
+
+    /// Sends the setup requests that another node has accepted, and fails unless this node accepts them too.
+    pub async fn set_up(&mut self, setup_requests: &[u8]) -> anyhow::Result<()> {
+        if setup_requests.is_empty() {
+            return Ok(());
+        }
+        let replay = async {
+            self.stream.write_all(setup_requests).await?;
+            self.stream.flush().await?;
+            // A temporary session parses the replies, and retains only the setup requests that succeed.
+            let (mut replayed, mut buffer) =
+                (Session::new(&ReplayBudget::new(usize::MAX), Instant::now()), [0; 1024]);
+            replayed.record_requests(setup_requests, Instant::now());
+            while replayed.is_waiting() {
+                let bytes = self.stream.read(&mut buffer).await?;
+                ensure!(bytes > 0, "the node closed the connection");
+                replayed.record_replies(&buffer[..bytes], Instant::now());
+            }
+            ensure!(
+                replayed.setup_requests() == setup_requests,
+                "the new node rejected a connection setup command, such as AUTH, that the previous node had accepted"
+            );
+            Ok(())
+        };
+        tokio::time::timeout(SETUP_TIMEOUT, replay).await?
+    }
+
     /// Returns whether a pooled connection is still usable.
     fn is_usable(&mut self) -> bool {
         // No request is in flight, so a read completes immediately only if the connection has been closed.
@@ -145,6 +178,16 @@ impl ConnectionPool {
                 Err(error) => self.record_failure(format!("{error:#}"), retry_lock.is_some()),
             }
         }
+    }
+
+    /// Makes one attempt to connect to the node at `host:port`. Its certificate must be valid for the store's name.
+    pub async fn connect_to(&self, node: &str) -> anyhow::Result<NodeConnection> {
+        let settings = self.credentials.settings()?;
+        let connected = async {
+            let address = lookup_host(node).await?.next().context("the name does not resolve to an address")?;
+            self.open(&settings, settings.addresses.first().context("the store has no address")?, address).await
+        };
+        tokio::time::timeout(CONNECT_TIMEOUT, connected).await?
     }
 
     /// Returns why the last connection attempt failed.

@@ -2,18 +2,22 @@
 //!
 //! The connection's `Session` parses the traffic in both directions. It records the unanswered requests and the *setup requests*,
 //! such as `AUTH` and `SELECT`, so that they can be replayed on the next node.
+//!
+//! Reads may take a shortcut through the `Router`. The session records them and their replies like any others.
 
 use super::pool::{ConnectionPool, NodeConnection};
-use super::session::{Disconnect, Recovery, ReplayBudget, Session};
-use anyhow::ensure;
+use super::router::Router;
+use super::session::{Disconnect, Read, ReadSettings, Recovery, Session};
 use parking_lot::Mutex;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink, split};
 use tokio::net::{TcpStream, tcp};
+use tokio::sync::mpsc;
 
-/// How long a request waits for a usable node. Also the timeout for replaying the setup requests, and for writing error replies.
+/// How long a request waits for a usable node. Also the timeout for writing error replies.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request waits for a usable node if the previous request found none in time.
 const REPEATED_NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,7 +32,7 @@ const READ_BYTES: usize = 8 << 10;
 
 /// Serves an application connection. Stops when the application closes it, or when the node connection ends and failover is not
 /// possible. Returns whether a node was available for every request.
-pub async fn serve(mut application: TcpStream, pool: &ConnectionPool) -> bool {
+pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &Arc<Router>) -> bool {
     let _ = application.set_nodelay(true);
     let session = Mutex::new(Session::new(&pool.budget, Instant::now()));
     let (mut all_served, mut timeout) = (true, NODE_TIMEOUT);
@@ -44,22 +48,24 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool) -> bool {
             break;
         };
         timeout = NODE_TIMEOUT;
-        let recovery = match relay(&mut application, &mut node.stream, node.expires_at, &session).await {
-            StopReason::Reusable => {
-                drop(application);
-                pool.release(node).await;
-                return all_served;
-            }
-            StopReason::ApplicationClosed => Recovery::Close,
-            StopReason::NodeClosed(disconnect) => {
-                if disconnect == Disconnect::Abrupt {
-                    pool.avoid(&node);
+        let user = node.user();
+        let recovery =
+            match relay(&mut application, &mut node.stream, node.expires_at, &session, router, user).await {
+                StopReason::Reusable => {
+                    drop(application);
+                    pool.release(node).await;
+                    return all_served;
                 }
-                tokio::time::sleep(FAILOVER_DELAY).await;
-                session.lock().on_disconnect(disconnect)
-            }
-            StopReason::Expired => Recovery::Replay,
-        };
+                StopReason::ApplicationClosed => Recovery::Close,
+                StopReason::NodeClosed(disconnect) => {
+                    if disconnect == Disconnect::Abrupt {
+                        pool.avoid(&node);
+                    }
+                    tokio::time::sleep(FAILOVER_DELAY).await;
+                    session.lock().on_disconnect(disconnect)
+                }
+                StopReason::Expired => Recovery::Replay,
+            };
         let is_usable = match recovery {
             Recovery::Replay => true,
             // The unanswered requests were not executed, but were too large to buffer for a replay.
@@ -110,38 +116,13 @@ async fn connect(
 ) -> NodeConnection {
     loop {
         let mut node = pool.connect().await;
-        match replay_setup(&mut node, session).await {
+        let setup_requests = session.lock().setup_requests();
+        match node.set_up(&setup_requests).await {
             Ok(()) => return node,
             Err(error) => *setup_error = Some(format!("{error:#}")),
         }
         tokio::time::sleep(FAILOVER_DELAY).await;
     }
-}
-
-/// Sends `node` the setup requests that the previous node had accepted, and fails unless `node` accepts them too.
-async fn replay_setup(node: &mut NodeConnection, session: &Mutex<Session>) -> anyhow::Result<()> {
-    let setup_requests = session.lock().setup_requests();
-    if setup_requests.is_empty() {
-        return Ok(());
-    }
-    let replay = async {
-        node.stream.write_all(&setup_requests).await?;
-        node.stream.flush().await?;
-        // A temporary session parses the replies, and retains only the setup requests that succeed.
-        let (mut replayed, mut buffer) = (Session::new(&ReplayBudget::new(usize::MAX), Instant::now()), [0; 1024]);
-        replayed.record_requests(&setup_requests, Instant::now());
-        while replayed.is_waiting() {
-            let bytes = node.stream.read(&mut buffer).await?;
-            ensure!(bytes > 0, "the node closed the connection");
-            replayed.record_replies(&buffer[..bytes], Instant::now());
-        }
-        ensure!(
-            replayed.setup_requests() == setup_requests,
-            "the new node rejected a connection setup command, such as AUTH, that the previous node had accepted"
-        );
-        Ok(())
-    };
-    tokio::time::timeout(NODE_TIMEOUT, replay).await?
 }
 
 /// Why relaying between an application connection and a node connection has stopped.
@@ -156,18 +137,43 @@ enum StopReason {
     Expired,
 }
 
+/// Routes the reads of one application connection.
+struct Routing<'a> {
+    router: &'a Arc<Router>,
+    /// The user as which the sidecar has authenticated the node connection.
+    user: Option<Arc<str>>,
+    /// Passes replies to [`forward_replies`].
+    replies: mpsc::Sender<Vec<u8>>,
+}
+
+impl Routing<'_> {
+    /// Executes the first of these reads, or all of them. Returns the size of the requests that were answered.
+    async fn read(&self, settings: &ReadSettings, reads: Vec<Read>) -> usize {
+        let routed = self.router.read(settings, reads).await;
+        if routed.request_bytes > 0 && self.replies.try_send(routed.replies).is_ok() {
+            routed.request_bytes
+        } else {
+            0
+        }
+    }
+}
+
 /// Relays bytes in both directions. `expires_at` is the time at which the node connection should be replaced.
 async fn relay(
     application: &mut TcpStream,
     node: &mut (impl AsyncRead + AsyncWrite + Unpin),
     expires_at: Instant,
     session: &Mutex<Session>,
+    router: &Arc<Router>,
+    user: Option<Arc<str>>,
 ) -> StopReason {
+    let (routed_tx, routed) = mpsc::channel(1);
+    let routing = Routing { router, user, replies: routed_tx };
     let (requests, replies) = application.split();
     let (from_node, to_node) = split(node);
     let is_input_closed = AtomicBool::new(false);
     let forward = async {
-        match forward_requests(requests, to_node, session, &is_input_closed, expires_at).await {
+        match forward_requests(requests, to_node, session, &is_input_closed, expires_at, routing).await {
             Ok(Some(stop_reason)) => stop_reason,
             // Replies to the requests already sent may still arrive.
             Ok(None) | Err(_) => std::future::pending().await,
@@ -175,7 +181,7 @@ async fn relay(
     };
     let stop_reason = tokio::select! {
         biased;
-        stop_reason = forward_replies(from_node, replies, session) => stop_reason,
+        stop_reason = forward_replies(from_node, routed, replies, session) => stop_reason,
         stop_reason = forward => stop_reason,
     };
     // After the application has half-closed its connection, the node may disconnect without a reply, for example during a blocking
@@ -191,6 +197,7 @@ async fn forward_requests(
     session: &Mutex<Session>,
     is_input_closed: &AtomicBool,
     expires_at: Instant,
+    routing: Routing<'_>,
 ) -> io::Result<Option<StopReason>> {
     let mut buffer = session.lock().unanswered_requests(Instant::now());
     loop {
@@ -209,12 +216,19 @@ async fn forward_requests(
         if bytes == 0 {
             break;
         }
-        let (mut session, now) = (session.lock(), Instant::now());
-        let may_switch_node = expires_at <= now && session.is_idle();
-        session.record_requests(&buffer, now);
-        // Switch nodes only if the session could fail over after a disconnect now. An open transaction, for example, prevents that.
-        if may_switch_node && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay {
-            return Ok(Some(StopReason::Expired));
+        let reads = {
+            let (mut session, now) = (session.lock(), Instant::now());
+            let reads = session.routable_reads(&buffer, routing.user.as_ref());
+            let may_switch_node = expires_at <= now && session.is_idle();
+            session.record_requests(&buffer, now);
+            // Switch nodes only if the session could fail over after a disconnect now. An open transaction, for example, prevents that.
+            if may_switch_node && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay {
+                return Ok(Some(StopReason::Expired));
+            }
+            reads
+        };
+        if let Some((settings, reads)) = reads {
+            buffer.drain(..routing.read(&settings, reads).await);
         }
     }
     if session.lock().is_idle() {
@@ -239,31 +253,48 @@ async fn wait_until_unresponsive(session: &Mutex<Session>) {
     }
 }
 
-/// Relays replies until the node closes the connection.
+/// Relays the node's replies and those to routed reads, until the node closes the connection.
 async fn forward_replies(
     mut node: impl AsyncRead + Unpin,
+    mut routed: mpsc::Receiver<Vec<u8>>,
     mut application: tcp::WriteHalf<'_>,
     session: &Mutex<Session>,
 ) -> StopReason {
     let mut buffer = vec![0; READ_BYTES];
     loop {
-        let bytes = match node.read(&mut buffer).await {
+        let read = tokio::select! {
+            Some(replies) = routed.recv() => {
+                forward(&replies, &mut application, session).await;
+                continue;
+            }
+            read = node.read(&mut buffer) => read,
+        };
+        // Routed reads precede all requests that the node has yet to answer.
+        if let Ok(replies) = routed.try_recv() {
+            forward(&replies, &mut application, session).await;
+        }
+        match read {
             Ok(0) => return StopReason::NodeClosed(Disconnect::Graceful),
-            Ok(bytes) => bytes,
+            Ok(bytes) => forward(&buffer[..bytes], &mut application, session).await,
             // This includes a connection that was closed without a TLS `close_notify`.
             Err(_) => return StopReason::NodeClosed(Disconnect::Abrupt),
-        };
-        let bytes_to_forward = session.lock().record_replies(&buffer[..bytes], Instant::now());
-        // If the application has disconnected, discard the replies. Its remaining requests must still reach the node, and
-        // `forward_requests` finds the end of them.
-        let _ = application.write_all(&buffer[..bytes_to_forward]).await;
-        session.lock().record_forwarded(Instant::now());
+        }
     }
+}
+
+async fn forward(replies: &[u8], application: &mut tcp::WriteHalf<'_>, session: &Mutex<Session>) {
+    let bytes_to_forward = session.lock().record_replies(replies, Instant::now());
+    // If the application has disconnected, discard the replies. Its remaining requests must still reach the node, and
+    // `forward_requests` finds the end of them.
+    let _ = application.write_all(&replies[..bytes_to_forward]).await;
+    session.lock().record_forwarded(Instant::now());
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::credentials::Credentials;
+    use crate::session::ReplayBudget;
     use std::net::Ipv4Addr;
     use tokio::net::TcpListener;
 
@@ -281,7 +312,8 @@ mod tests {
             let session = Mutex::new(Session::new(&ReplayBudget::new(1000), now));
             session.lock().record_requests(first.as_bytes(), now);
             let expires_at = now + Duration::from_millis(50);
-            let relayed = relay(&mut application, &mut node, expires_at, &session);
+            let router = Router::new(Arc::new(ConnectionPool::new(Credentials::new("".into(), Vec::new()))));
+            let relayed = relay(&mut application, &mut node, expires_at, &session, &router, None);
             let second = "*2\r\n$3\r\nGET\r\n$1\r\na\r\n";
             let exchange = async {
                 let mut bytes = vec![0; first.len()];

@@ -5,21 +5,25 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::server::Server;
 use crate::state::session::Session;
+use crate::state::slots::slot_ranges;
 use crate::store::{Consistency, RequestError};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 
-/// `ANNULUS CONSISTENCY | RING | WHERE key | HELP`: the subcommands that read no data.
+/// `ANNULUS CONSISTENCY | RING | ROUTES | WHERE key | HELP`: the subcommands that read no data.
 pub(crate) fn answer(server: &Server, session: &mut Session, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let subcommand = arguments[1].to_ascii_lowercase();
     match (subcommand.as_slice(), &arguments[2..]) {
         (b"consistency", options) => consistency(session, options),
         (b"ring", []) => describe_ring(server),
+        (b"routes", []) => routes(server),
         (b"where", [key]) => locate(server, key),
         (b"help", []) => Ok(help()),
         // `ANNULUS GET key` reads data and is executed elsewhere. It gets here only with the wrong number of arguments.
-        (b"ring" | b"where" | b"help" | b"get", _) => Err(CommandError::subcommand_arity("annulus", &subcommand)),
+        (b"ring" | b"routes" | b"where" | b"help" | b"get", _) => {
+            Err(CommandError::subcommand_arity("annulus", &subcommand))
+        }
         _ => Err(CommandError::UnknownSubcommand { subcommand: excerpt(arguments.get(1)), command: "ANNULUS" }),
     }
 }
@@ -85,6 +89,25 @@ fn describe_ring(server: &Server) -> Result<Reply, CommandError> {
     ]))
 }
 
+/// `ROUTES`: returns a line `first last address` for each range of hash slots, with the address of its first reachable replica. Unlike
+/// `CLUSTER SLOTS`, it does not make the nodes treat the sender as a cluster client.
+///
+/// There are no routes if a client that reads from another node could miss its own writes: if r + w ≤ n, or if several nodes are
+/// unreachable, because they might form the other side of a network partition.
+fn routes(server: &Server) -> Result<Reply, CommandError> {
+    let view = server.store.ring().ok_or(RequestError::NoRing)?;
+    let quorums = view.ring().quorums;
+    let unreachable = server.store.overview().unreachable;
+    if quorums.r.saturating_add(quorums.w) <= quorums.n || unreachable.len() > 1 {
+        return Ok(Reply::Bulk(Bytes::new()));
+    }
+    let lines = slot_ranges(&view, &unreachable).into_iter().filter_map(|range| {
+        let member = view.member(*range.members.first()?)?;
+        Some(format!("{} {} {}\n", range.first, range.last, member.client_address))
+    });
+    Ok(Reply::Bulk(lines.collect::<String>().into()))
+}
+
 /// `WHERE key`: returns the key's token (its position on the ring), hash slot, partition (token range), replicas and fallbacks.
 fn locate(server: &Server, key: &Bytes) -> Result<Reply, CommandError> {
     let view = server.store.ring().ok_or(RequestError::NoRing)?;
@@ -115,6 +138,7 @@ fn help() -> Reply {
         "ANNULUS CONSISTENCY [DEFAULT | r w STRICT | r w SLOPPY]: this connection's read and write quorums.",
         "ANNULUS GET key: all concurrent values and their context.",
         "ANNULUS RING: epoch, quorums and members.",
+        "ANNULUS ROUTES: the node that serves reads of each range of hash slots fastest.",
         "ANNULUS WHERE key: partition, preference list and fallbacks.",
     ];
     Reply::Array(lines.into_iter().map(Reply::Word).collect())

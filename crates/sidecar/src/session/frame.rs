@@ -11,11 +11,11 @@ const PROTOCOL_ERROR: &[u8] = b"-ERR Protocol error";
 
 /// The input is not a RESP value, for example because it is an inline command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct InvalidFrame;
+pub struct InvalidFrame;
 
 /// The state of a scanner over a stream of RESP values.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FrameScanner {
+pub struct FrameScanner {
     /// Number of elements still missing from the current value; 0 between values.
     elements_left: u64,
     /// The first `HEADER_BYTES_MAX` bytes of the current line.
@@ -36,7 +36,7 @@ pub(super) struct FrameScanner {
 
 impl FrameScanner {
     /// Scans more input. Returns how many of the bytes belong to the current value, and whether they complete that value.
-    pub(super) fn scan(&mut self, bytes: &[u8]) -> Result<(usize, bool), InvalidFrame> {
+    pub fn scan(&mut self, bytes: &[u8]) -> Result<(usize, bool), InvalidFrame> {
         let mut offset = 0;
         while offset < bytes.len() {
             if self.bulk_bytes_left > 0 {
@@ -64,27 +64,27 @@ impl FrameScanner {
     }
 
     /// Whether the value just completed was a push message.
-    pub(super) fn was_push(&self) -> bool {
+    pub fn was_push(&self) -> bool {
         self.is_push
     }
 
     /// Whether the value just completed was an error.
-    pub(super) fn was_error(&self) -> bool {
+    pub fn was_error(&self) -> bool {
         self.is_error
     }
 
     /// Whether the value just completed was a protocol error, after which the node closes the connection.
-    pub(super) fn was_fatal(&self) -> bool {
+    pub fn was_fatal(&self) -> bool {
         self.is_fatal
     }
 
     /// Whether the value just completed was [`KILLED`].
-    pub(super) fn was_killed(&self) -> bool {
+    pub fn was_killed(&self) -> bool {
         self.is_killed
     }
 
     /// Whether a value has been partly scanned.
-    pub(super) fn is_incomplete(&self) -> bool {
+    pub fn is_incomplete(&self) -> bool {
         self.elements_left > 0 || self.bulk_bytes_left > 0 || !self.header.is_empty()
     }
 

@@ -8,13 +8,15 @@
 //! node: they can never fail over, so their requests are no longer tracked.
 
 mod frame;
+mod reads;
 mod replay_buffer;
 mod timeout;
 
+pub use frame::FrameScanner;
+pub use reads::{Read, ReadSettings};
 pub use replay_buffer::ReplayBudget;
 
 use annulus_redis::{Access, Id, Plan, Spec, changes_subscriptions};
-use frame::FrameScanner;
 use replay_buffer::ReplayBuffer;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,10 +49,14 @@ pub struct Session {
     head: Vec<u8>,
     /// The setup requests that succeeded.
     applied_setup: Vec<SetupRequest>,
+    /// The effect of `applied_setup` on reads. `None` if reads cannot be routed.
+    read_settings: Option<ReadSettings>,
     /// The unanswered setup requests, with their request numbers.
     pending_setup: VecDeque<(u64, SetupRequest)>,
     /// Numbers of the requests that started and ended the last transaction. The end is `None` while the transaction is open.
     transaction: Option<(u64, Option<u64>)>,
+    /// Whether the request that should have ended the last transaction has failed, so that the transaction may still be open.
+    has_end_failed: bool,
     /// Whether a MULTI is open.
     is_in_multi: bool,
     /// All requests from this number on are safe to repeat.
@@ -134,8 +140,10 @@ impl Session {
             buffer,
             head: Vec::new(),
             applied_setup: Vec::new(),
+            read_settings: Some(ReadSettings::default()),
             pending_setup: VecDeque::new(),
             transaction: None,
+            has_end_failed: false,
             is_in_multi: false,
             repeatable_from: 0,
             fast_from: 0,
@@ -234,6 +242,10 @@ impl Session {
             {
                 self.applied_setup.retain(|earlier| earlier.setting != setup.setting);
                 self.applied_setup.push(setup);
+                self.read_settings = ReadSettings::after(&self.applied_setup);
+            }
+            if self.transaction.is_some_and(|(_, end)| end == Some(self.answered)) {
+                self.has_end_failed = self.replies.was_error();
             }
             self.answered += 1;
             self.oldest_since = now;

@@ -265,3 +265,47 @@ fn protocol_error_prevents_failover() {
     let mut session = session_after(&["SET a 1", "GET b"], "-ERR Protocol error: invalid bulk length\r\n");
     assert_eq!(session.on_disconnect(Disconnect::Graceful), Recovery::Close);
 }
+
+/// Returns the setup requests of the connection to which `bytes` would be routed, for a sidecar of the user `app`.
+fn route(session: &Session, bytes: &str) -> Option<String> {
+    let (settings, _) = session.routable_reads(bytes.as_bytes(), Some(&"app".into()))?;
+    Some(String::from_utf8(settings.setup_requests.to_vec()).unwrap())
+}
+
+#[test]
+fn only_complete_reads_of_one_key_are_routed() {
+    let (session, get) = (new_session(), request("GET a"));
+    assert!(route(&session, &(request("hget a b") + &get)).is_some());
+    let others = ["SET a 1", "GETDEL a", "MGET a b", "WATCH a", "BLPOP a 0", "PING", "GET"].map(request);
+    let malformed =
+        [&get[..get.len() - 1], "GET a\r\n", "*2\n$3\nGET\r\n$1\na\r\n", "*1\r\n$18446744073709551615\r\n"];
+    for bytes in others.iter().map(String::as_str).chain(malformed) {
+        assert_eq!(route(&session, &format!("{get}{bytes}")), None, "{bytes:?}");
+    }
+}
+
+#[test]
+fn reads_are_routed_only_if_another_connection_would_give_the_same_reply() {
+    let after =
+        |requests: &[&str]| route(&session_after(requests, &"+OK\r\n".repeat(requests.len())), &request("GET a"));
+    for line in [
+        "MULTI",
+        "WATCH a",
+        "AUTH x",
+        "AUTH other x",
+        "HELLO 3 AUTH other x",
+        "HELLO 3 SETNAME n AUTH other x",
+        "CLIENT TRACKING ON",
+        "CLIENT NO-TOUCH ON",
+        "ANNULUS CONSISTENCY 1 1 STRICT",
+        "SUBSCRIBE a",
+        "RESET",
+    ] {
+        assert_eq!(after(&[line]), None, "{line}");
+    }
+    assert_eq!(route(&session_after(&["SET a 1"], ""), &request("GET a")), None, "the read overtakes a write");
+    assert_eq!(after(&["MULTI", "EXEC", "AUTH app x", "CLIENT SETNAME n", "SELECT 0"]), Some(String::new()));
+    assert_eq!(route(&session_after(&["MULTI", "DISCARD x"], "+OK\r\n-ERR\r\n"), &request("GET a")), None);
+    let expected = request("HELLO 3") + &request("SELECT 2");
+    assert_eq!(after(&["select 2", "HELLO 3 AUTH app x SETNAME n"]), Some(expected));
+}

@@ -49,7 +49,7 @@ pub(super) fn split_arguments(request: &[u8]) -> Option<Vec<&[u8]>> {
     let (count, mut rest) = parse_length(request)?;
     let next_argument = |_| {
         let (length, after_header) = parse_length(rest)?;
-        rest = after_header.get(length + "\r\n".len()..)?;
+        rest = after_header.get(length..)?.get("\r\n".len()..)?;
         after_header.get(..length)
     };
     (0..count).map(next_argument).collect()
