@@ -1,26 +1,37 @@
 //! The interface between the *front ends* (the RESP and gRPC servers) and the replicated store.
 //!
 //! * An [`Object`] is all that is stored for a key: its concurrent values (*siblings*) and its version vector (*causal context*).
-//!   An [`Actor`] is the ID under which a writer appears in version vectors.
+//!   An [`Actor`](dynamo::object::Actor) is the ID under which a writer appears in version vectors.
 //! * A *program* is the encoded work of one transaction, such as a command, an `EXEC` or a script. The store treats it as opaque
 //!   bytes, and passes it to a [`ProgramRunner`].
 //! * The *stored form* of a key also encodes the number of its database.
 
+mod programs;
+mod sizes;
+
+pub use programs::{
+    Objects, ProgramOutcome, ProgramRunner, Snapshot, commit_record, is_commit_record, placeholder_actor,
+};
+pub(crate) use sizes::writes_too_large;
+pub use sizes::{
+    ObjectBounds, READ_SET_BYTES_MAX, SLOT_WRITTEN_BYTES_MAX, WRITTEN_BYTES_MAX, check_written_bytes,
+    read_set_too_large,
+};
+
 use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, NameFilter, Subscription};
-use crate::collections::{PageKey, key_in_slot};
+use crate::collections::PageKey;
 use crate::config::Limits;
 use crate::database::{Database, ScanFilter};
 use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, Change, Context, Object, Outcome, Payload, Refusal, WriteContext};
+use dynamo::object::{Change, Context, Object, Outcome, Payload};
 use dynamo::ring::{DATA_LEVEL_1, Policy, Quorums, RingView};
-use dynamo::token::slot;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -304,6 +315,12 @@ impl Consistency {
     pub fn majority(quorums: Quorums) -> Self {
         Self { read: Some(quorums.n / 2 + 1), strict: true, ..Self::default() }
     }
+
+    /// Returns options for reads that see every copy of a key, and fail if a replica is down.
+    #[must_use]
+    pub fn all_replicas() -> Self {
+        Self { read: Some(u8::MAX), strict: true, ..Self::default() }
+    }
 }
 
 /// One write.
@@ -449,200 +466,4 @@ pub enum RequestError {
     /// The request timed out. A write may have been stored.
     #[error("timed out after {0:?}")]
     TimedOut(std::time::Duration),
-}
-
-/// Maximum number of bytes that a transaction writes to one hash slot, because a Paxos proposal carries the writes of two batches.
-pub const SLOT_WRITTEN_BYTES_MAX: usize = 16 << 20;
-
-/// Maximum number of bytes that a transaction writes to all hash slots, because one message may carry all these writes.
-pub const WRITTEN_BYTES_MAX: usize = 32 << 20;
-
-/// Checks the size of a transaction's writes, and returns it.
-///
-/// # Errors
-/// Fails if the writes exceed [`WRITTEN_BYTES_MAX`] or [`SLOT_WRITTEN_BYTES_MAX`].
-pub fn check_written_bytes(writes: &[(Bytes, Object)]) -> Result<usize, RequestError> {
-    let bytes_of = |(key, object): &(Bytes, Object)| key.len() + object.encoded_len();
-    let bytes = writes.iter().map(bytes_of).sum();
-    if bytes > WRITTEN_BYTES_MAX {
-        return Err(writes_too_large(bytes, WRITTEN_BYTES_MAX));
-    }
-    if bytes > SLOT_WRITTEN_BYTES_MAX {
-        let mut by_slot: HashMap<u16, usize> = HashMap::new();
-        writes.iter().for_each(|write| *by_slot.entry(slot(&write.0)).or_default() += bytes_of(write));
-        if let Some(bytes) = by_slot.into_values().max().filter(|&bytes| bytes > SLOT_WRITTEN_BYTES_MAX) {
-            return Err(writes_too_large(bytes, SLOT_WRITTEN_BYTES_MAX));
-        }
-    }
-    Ok(bytes)
-}
-
-/// Returns the error for a transaction that writes too much.
-pub(crate) fn writes_too_large(bytes: usize, bytes_max: usize) -> RequestError {
-    RequestError::Invalid(format!("the transaction writes {bytes} bytes; the limit is {bytes_max}"))
-}
-
-/// Maximum total size of the objects that are read for a transaction, in bytes.
-pub const READ_SET_BYTES_MAX: usize = 32 << 20;
-
-const COMMIT_RECORD: &[u8] = b"commit";
-
-/// The hidden key that a home slot writes to commit a transaction over several slots. It is kept in the internal database
-/// for scripts, and is never deleted or flushed.
-#[must_use]
-pub fn commit_record(slot: u16) -> Bytes {
-    Database::SCRIPTS.stored_key(&key_in_slot(slot, COMMIT_RECORD))
-}
-
-/// Whether a stored key is a [`commit_record`].
-#[must_use]
-pub fn is_commit_record(stored: &[u8]) -> bool {
-    stored.ends_with(COMMIT_RECORD) && commit_record(slot(stored)) == stored
-}
-
-/// The objects of keys as a transaction reads them. Nothing else changes them while it runs.
-pub trait Objects: Send + Sync {
-    /// Returns the object of a key, which is empty if the key was never written. Returns `None` if the key has to be read first.
-    fn get(&self, key: &Bytes) -> Option<Object>;
-
-    /// Whether a flush of the key's database has removed data that was written at this timestamp.
-    fn is_flushed(&self, _key: &Bytes, _written: Hlc) -> bool {
-        false
-    }
-
-    /// Returns the earliest timestamp to which a transaction's write to this key may be *backdated*. `None` disables backdating.
-    ///
-    /// A [backdated](Object::backdated) write gets a timestamp just after that of the value that the transaction read. If the
-    /// transaction missed a concurrent plain write, that plain write then has the later timestamp and wins.
-    fn earliest_timestamp(&self, _key: &Bytes) -> Option<Hlc> {
-        None
-    }
-
-    /// Returns the actor that writes a key, if it differs from the actor in [`Snapshot::write_context`].
-    /// Each hash slot has its own actor.
-    fn actor_of(&self, _key: &Bytes) -> Option<Actor> {
-        None
-    }
-}
-
-impl Objects for BTreeMap<Bytes, Object> {
-    fn get(&self, key: &Bytes) -> Option<Object> {
-        Self::get(self, key).cloned()
-    }
-}
-
-impl Objects for HashMap<Bytes, Object> {
-    fn get(&self, key: &Bytes) -> Option<Object> {
-        Self::get(self, key).cloned()
-    }
-}
-
-/// The objects that a transaction has read, and the actor that writes them.
-#[derive(Clone)]
-pub struct Snapshot {
-    /// The objects of the transaction's keys.
-    pub objects: Arc<dyn Objects>,
-    /// The hash slot of the keys, or `None` if there are no keys yet.
-    pub slot: Option<u16>,
-    /// The write context: the actor for the program's writes, a timestamp later than that of any object, and the time that
-    /// decides which values have expired.
-    pub write_context: WriteContext,
-}
-
-impl Snapshot {
-    /// Returns a transaction's writes, [backdated](Object::backdated) for each key that has an `earliest_timestamp`.
-    pub(crate) fn backdated(&self, mut writes: Vec<(Bytes, Object)>) -> Vec<(Bytes, Object)> {
-        for (key, object) in &mut writes {
-            if let Some(earliest) = self.objects.earliest_timestamp(key) {
-                let before = self.objects.get(key).unwrap_or_default();
-                let actor = self.objects.actor_of(key).unwrap_or(self.write_context.actor);
-                *object = std::mem::take(object).backdated(actor, &before, earliest);
-            }
-        }
-        writes
-    }
-
-    /// Returns the objects of these keys.
-    ///
-    /// # Errors
-    /// Fails with the keys that have to be read first, if any are missing from the snapshot.
-    pub(crate) fn read<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>) -> Result<Vec<Object>, Vec<Bytes>> {
-        let (mut objects, mut missing) = (Vec::new(), Vec::new());
-        for key in keys {
-            match self.objects.get(key) {
-                Some(object) => objects.push(object),
-                None => missing.push(key.clone()),
-            }
-        }
-        if missing.is_empty() { Ok(objects) } else { Err(missing) }
-    }
-}
-
-/// Returns a throwaway actor, for running a program whose resulting objects are not stored as they are.
-#[must_use]
-pub fn placeholder_actor() -> Actor {
-    Actor { incarnation: 0, birth: rand::random() }
-}
-
-/// The outcome of running a program.
-#[derive(Clone, Debug, PartialEq)]
-pub enum ProgramOutcome {
-    /// The program finished.
-    Done {
-        /// The reply for the client, as encoded by the front end.
-        reply: Bytes,
-        /// Each changed key once, with its complete new object. Empty if the program only read.
-        writes: Vec<(Bytes, Object)>,
-    },
-    /// The program needs keys that are not in the snapshot. It has to be rerun from the start with at least the first listed key.
-    /// The remaining keys are guesses at what it will need next.
-    NeedsKeys(Vec<Bytes>),
-}
-
-/// Returns the error for a transaction whose keys hold more than [`READ_SET_BYTES_MAX`].
-#[must_use]
-pub fn read_set_too_large() -> RequestError {
-    RequestError::Invalid(format!("the keys of the transaction hold more than {READ_SET_BYTES_MAX} bytes"))
-}
-
-/// Runs programs.
-pub trait ProgramRunner: Send + Sync + 'static {
-    /// Runs a program on a snapshot. A run has no side effects, so it can be repeated or abandoned.
-    fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome;
-}
-
-/// Maximum overhead of a string's object beyond the string itself, in bytes.
-const OBJECT_OVERHEAD_BYTES: usize = 64 << 10;
-
-/// The maximum sizes to which a change may grow an object.
-#[derive(Clone, Copy, Debug)]
-pub struct ObjectBounds {
-    /// Maximum size of a string's object in bytes: a value of the maximum length, plus overhead.
-    string_bytes_max: usize,
-    collection_bytes_max: usize,
-}
-
-impl ObjectBounds {
-    /// Derives the maximum sizes from the configured limits.
-    #[must_use]
-    pub fn of(limits: &Limits) -> Self {
-        Self {
-            string_bytes_max: limits.value_bytes_max + OBJECT_OVERHEAD_BYTES,
-            collection_bytes_max: limits.collection_bytes_max,
-        }
-    }
-
-    /// Checks the size of an object.
-    ///
-    /// # Errors
-    /// Fails with [`Refusal::TooLarge`] if the object exceeds its limit.
-    pub fn check(&self, object: &Object) -> Result<(), Refusal> {
-        let is_string = object.sibling_count() > 0;
-        let bytes = object.encoded_len();
-        let bytes_max = if is_string { self.string_bytes_max } else { self.collection_bytes_max };
-        if bytes > bytes_max {
-            return Err(Refusal::TooLarge { bytes: bytes as u64, bytes_max: bytes_max as u64 });
-        }
-        Ok(())
-    }
 }

@@ -140,6 +140,10 @@ impl Objects for WorkingCopies {
             && !fault_injection::is_enabled("transferred-value-survives-flush")
     }
 
+    fn without_flushed(&self, key: &Bytes, object: Object) -> Object {
+        self.replica.without_flushed(key, object)
+    }
+
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
         self.replica.earliest_timestamp(key, self.started)
     }

@@ -1,0 +1,135 @@
+//! The interface through which the store runs a program: the snapshot that the program reads, and its outcome.
+
+use crate::collections::key_in_slot;
+use crate::database::Database;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Object, WriteContext};
+use dynamo::token::slot;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+const COMMIT_RECORD: &[u8] = b"commit";
+
+/// The hidden key that a home slot writes to commit a transaction over several slots. It is kept in the internal database
+/// for scripts, and is never deleted or flushed.
+#[must_use]
+pub fn commit_record(slot: u16) -> Bytes {
+    Database::SCRIPTS.stored_key(&key_in_slot(slot, COMMIT_RECORD))
+}
+
+/// Whether a stored key is a [`commit_record`].
+#[must_use]
+pub fn is_commit_record(stored: &[u8]) -> bool {
+    stored.ends_with(COMMIT_RECORD) && commit_record(slot(stored)) == stored
+}
+
+/// The objects of keys as a transaction reads them. Nothing else changes them while it runs.
+pub trait Objects: Send + Sync {
+    /// Returns the object of a key, which is empty if the key was never written. Returns `None` if the key has to be read first.
+    fn get(&self, key: &Bytes) -> Option<Object>;
+
+    /// Whether a flush of the key's database has removed data that was written at this timestamp.
+    fn is_flushed(&self, _key: &Bytes, _written: Hlc) -> bool {
+        false
+    }
+
+    /// Returns an object as a transaction would read it if it were stored under this key: after the flushes of the key's database.
+    fn without_flushed(&self, _key: &Bytes, object: Object) -> Object {
+        object
+    }
+
+    /// Returns the earliest timestamp to which a transaction's write to this key may be *backdated*. `None` disables backdating.
+    ///
+    /// A [backdated](Object::backdated) write gets a timestamp just after that of the value that the transaction read. If the
+    /// transaction missed a concurrent plain write, that plain write then has the later timestamp and wins.
+    fn earliest_timestamp(&self, _key: &Bytes) -> Option<Hlc> {
+        None
+    }
+
+    /// Returns the actor that writes a key, if it differs from the actor in [`Snapshot::write_context`].
+    /// Each hash slot has its own actor.
+    fn actor_of(&self, _key: &Bytes) -> Option<Actor> {
+        None
+    }
+}
+
+impl Objects for BTreeMap<Bytes, Object> {
+    fn get(&self, key: &Bytes) -> Option<Object> {
+        Self::get(self, key).cloned()
+    }
+}
+
+impl Objects for HashMap<Bytes, Object> {
+    fn get(&self, key: &Bytes) -> Option<Object> {
+        Self::get(self, key).cloned()
+    }
+}
+
+/// The objects that a transaction has read, and the actor that writes them.
+#[derive(Clone)]
+pub struct Snapshot {
+    /// The objects of the transaction's keys.
+    pub objects: Arc<dyn Objects>,
+    /// The hash slot of the keys, or `None` if there are no keys yet.
+    pub slot: Option<u16>,
+    /// The write context: the actor for the program's writes, a timestamp later than that of any object, and the time that
+    /// decides which values have expired.
+    pub write_context: WriteContext,
+}
+
+impl Snapshot {
+    /// Returns a transaction's writes, [backdated](Object::backdated) for each key that has an `earliest_timestamp`.
+    pub(crate) fn backdated(&self, mut writes: Vec<(Bytes, Object)>) -> Vec<(Bytes, Object)> {
+        for (key, object) in &mut writes {
+            if let Some(earliest) = self.objects.earliest_timestamp(key) {
+                let before = self.objects.get(key).unwrap_or_default();
+                let actor = self.objects.actor_of(key).unwrap_or(self.write_context.actor);
+                *object = std::mem::take(object).backdated(actor, &before, earliest);
+            }
+        }
+        writes
+    }
+
+    /// Returns the objects of these keys.
+    ///
+    /// # Errors
+    /// Fails with the keys that have to be read first, if any are missing from the snapshot.
+    pub(crate) fn read<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>) -> Result<Vec<Object>, Vec<Bytes>> {
+        let (mut objects, mut missing) = (Vec::new(), Vec::new());
+        for key in keys {
+            match self.objects.get(key) {
+                Some(object) => objects.push(object),
+                None => missing.push(key.clone()),
+            }
+        }
+        if missing.is_empty() { Ok(objects) } else { Err(missing) }
+    }
+}
+
+/// Returns a throwaway actor, for running a program whose resulting objects are not stored as they are.
+#[must_use]
+pub fn placeholder_actor() -> Actor {
+    Actor { incarnation: 0, birth: rand::random() }
+}
+
+/// The outcome of running a program.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ProgramOutcome {
+    /// The program finished.
+    Done {
+        /// The reply for the client, as encoded by the front end.
+        reply: Bytes,
+        /// Each changed key once, with its complete new object. Empty if the program only read.
+        writes: Vec<(Bytes, Object)>,
+    },
+    /// The program needs keys that are not in the snapshot. It has to be rerun from the start with at least the first listed key.
+    /// The remaining keys are guesses at what it will need next.
+    NeedsKeys(Vec<Bytes>),
+}
+
+/// Runs programs.
+pub trait ProgramRunner: Send + Sync + 'static {
+    /// Runs a program on a snapshot. A run has no side effects, so it can be repeated or abandoned.
+    fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome;
+}

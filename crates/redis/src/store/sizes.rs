@@ -1,0 +1,84 @@
+//! The size limits of transactions and objects.
+
+use super::RequestError;
+use crate::config::Limits;
+use bytes::Bytes;
+use dynamo::object::{Object, Refusal};
+use dynamo::token::slot;
+use std::collections::HashMap;
+
+/// Maximum number of bytes that a transaction writes to one hash slot, because a Paxos proposal carries the writes of two batches.
+pub const SLOT_WRITTEN_BYTES_MAX: usize = 16 << 20;
+
+/// Maximum number of bytes that a transaction writes to all hash slots, because one message may carry all these writes.
+pub const WRITTEN_BYTES_MAX: usize = 32 << 20;
+
+/// Checks the size of a transaction's writes, and returns it.
+///
+/// # Errors
+/// Fails if the writes exceed [`WRITTEN_BYTES_MAX`] or [`SLOT_WRITTEN_BYTES_MAX`].
+pub fn check_written_bytes(writes: &[(Bytes, Object)]) -> Result<usize, RequestError> {
+    let bytes_of = |(key, object): &(Bytes, Object)| key.len() + object.encoded_len();
+    let bytes = writes.iter().map(bytes_of).sum();
+    if bytes > WRITTEN_BYTES_MAX {
+        return Err(writes_too_large(bytes, WRITTEN_BYTES_MAX));
+    }
+    if bytes > SLOT_WRITTEN_BYTES_MAX {
+        let mut by_slot: HashMap<u16, usize> = HashMap::new();
+        writes.iter().for_each(|write| *by_slot.entry(slot(&write.0)).or_default() += bytes_of(write));
+        if let Some(bytes) = by_slot.into_values().max().filter(|&bytes| bytes > SLOT_WRITTEN_BYTES_MAX) {
+            return Err(writes_too_large(bytes, SLOT_WRITTEN_BYTES_MAX));
+        }
+    }
+    Ok(bytes)
+}
+
+/// Returns the error for a transaction that writes too much.
+pub(crate) fn writes_too_large(bytes: usize, bytes_max: usize) -> RequestError {
+    RequestError::Invalid(format!("the transaction writes {bytes} bytes; the limit is {bytes_max}"))
+}
+
+/// Maximum total size of the objects that are read for a transaction, in bytes.
+pub const READ_SET_BYTES_MAX: usize = 32 << 20;
+
+/// Returns the error for a transaction whose keys hold more than [`READ_SET_BYTES_MAX`].
+#[must_use]
+pub fn read_set_too_large() -> RequestError {
+    RequestError::Invalid(format!("the keys of the transaction hold more than {READ_SET_BYTES_MAX} bytes"))
+}
+
+/// Maximum overhead of a string's object beyond the string itself, in bytes.
+const OBJECT_OVERHEAD_BYTES: usize = 64 << 10;
+
+/// The maximum sizes to which a change may grow an object.
+#[derive(Clone, Copy, Debug)]
+pub struct ObjectBounds {
+    /// Maximum size of a string's object in bytes: a value of the maximum length, plus overhead.
+    string_bytes_max: usize,
+    collection_bytes_max: usize,
+}
+
+impl ObjectBounds {
+    /// Derives the maximum sizes from the configured limits.
+    #[must_use]
+    pub fn of(limits: &Limits) -> Self {
+        Self {
+            string_bytes_max: limits.value_bytes_max + OBJECT_OVERHEAD_BYTES,
+            collection_bytes_max: limits.collection_bytes_max,
+        }
+    }
+
+    /// Checks the size of an object.
+    ///
+    /// # Errors
+    /// Fails with [`Refusal::TooLarge`] if the object exceeds its limit.
+    pub fn check(&self, object: &Object) -> Result<(), Refusal> {
+        let is_string = object.sibling_count() > 0;
+        let bytes = object.encoded_len();
+        let bytes_max = if is_string { self.string_bytes_max } else { self.collection_bytes_max };
+        if bytes > bytes_max {
+            return Err(Refusal::TooLarge { bytes: bytes as u64, bytes_max: bytes_max as u64 });
+        }
+        Ok(())
+    }
+}
