@@ -1,7 +1,12 @@
 //! Plain writes against `WATCH`, transactions and deletions, on five nodes in virtual time. Each test holds back the messages on some
 //! links, for less time than it takes to consider a node down.
 
-use super::virtual_time::{VirtualRing, query};
+use super::virtual_time::{START_MS, VirtualRing, query};
+use annulus_node::replica::storage_key;
+use annulus_node::storage::{Change, Engine, Keyspace};
+use dynamo::hlc::Hlc;
+use dynamo::object::{Actor, Object, Payload, Value};
+use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, pipe};
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,7 +22,7 @@ async fn start_ring() -> VirtualRing {
 }
 
 /// Returns the nodes that store `key`, starting with the leader of its slot.
-fn replicas(ring: &VirtualRing, key: &str) -> [usize; 3] {
+pub fn replicas(ring: &VirtualRing, key: &str) -> [usize; 3] {
     let partition = ring.view.partition(ring.view.token(key.as_bytes()));
     std::array::from_fn(|rank| ring.view.placement(partition).unwrap().preference[rank].0.into())
 }
@@ -130,4 +135,91 @@ async fn claim_on_a_missing_key_is_collected_when_the_watch_ends() {
     query::<()>(&mut watcher, "UNWATCH").await;
     sleep(Duration::from_secs(120)).await;
     assert_eq!(ring.max_object_count(), 0);
+}
+
+/// Executes a transaction, and returns whether it has committed.
+async fn commit(client: &mut MultiplexedConnection) -> bool {
+    pipe().atomic().ping().query_async::<Option<[String; 1]>>(client).await.unwrap().is_some()
+}
+
+/// Returns an object that `writers` former members have overwritten with `payload`, a minute before the test starts.
+fn written_long_ago(writers: u64, payload: &Payload) -> Object {
+    let timestamp = Hlc::from_wall(START_MS - 60_000);
+    (1..=writers).fold(Object::default(), |object, incarnation| {
+        let value = Value { timestamp, expires_at_ms: None, payload: payload.clone(), is_overwrite: true };
+        object.overwrite(Actor { incarnation: 1000 + incarnation, birth: 1 }, value)
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_may_start_at_any_stage_of_garbage_collection() {
+    const KEYS: usize = 400;
+    let mut ring = VirtualRing::new();
+    ring.start().await;
+    let mut writes = pipe();
+    (0..KEYS).fold(&mut writes, |writes, key| writes.incr(format!("{{a}}{key}"), 1).del(format!("{{a}}{key}")));
+    writes.exec_async(&mut ring.client(0).await).await.unwrap();
+    // Each stage now takes several times as long as the interval between two watchers.
+    ring.network.latency_ms.store(50, Relaxed);
+    sleep(Duration::from_secs(5)).await;
+    let (mut watchers, mut objects_min) = (Vec::new(), KEYS);
+    assert_eq!(ring.max_object_count(), KEYS, "the collection was too early");
+    for key in 0..KEYS {
+        let mut watcher = ring.client(key % 3).await;
+        watchers.push(tokio::spawn(async move {
+            query::<()>(&mut watcher, &format!("WATCH {{a}}{key}")).await;
+            sleep(Duration::from_secs(2)).await;
+            commit(&mut watcher).await
+        }));
+        sleep(Duration::from_millis(25)).await;
+        objects_min = objects_min.min(ring.max_object_count());
+    }
+    assert!(objects_min < KEYS, "the collection was too late");
+    let aborted = join_all(watchers).await.into_iter().filter(|has_committed| !has_committed.as_ref().unwrap());
+    assert_eq!(aborted.count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tombstone_that_one_replica_has_not_removed_is_no_write() {
+    let mut ring = VirtualRing::new();
+    let [leader, _, third] = replicas(&ring, "key");
+    let (key, value) =
+        (storage_key(ring.view.token(b"key"), b"key"), written_long_ago(1, &Payload::Tombstone).encode());
+    ring.engines[third].commit(&[Change::Put { space: Keyspace::Data, key, value }]).unwrap();
+    ring.start().await;
+    let mut watcher = ring.client(leader).await;
+    query::<()>(&mut watcher, "WATCH key").await;
+    // Read repair copies the tombstone back.
+    assert_eq!(query::<u8>(&mut ring.client(third).await, "EXISTS key").await, 0);
+    assert!(commit(&mut watcher).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watchers_of_a_missing_key_do_not_abort_each_other() {
+    let ring = start_ring().await;
+    let (mut first, mut second) = (ring.client(0).await, ring.client(1).await);
+    for (key, before) in [("a", "PING"), ("a", "DEL a"), ("a", "FLUSHALL"), ("b", "PING")] {
+        query::<()>(&mut first, before).await;
+        query::<()>(&mut first, &format!("WATCH {key}")).await;
+        query::<()>(&mut second, &format!("WATCH {key}")).await;
+        assert!(commit(&mut first).await, "{key} after {before}");
+        query::<()>(&mut first, &format!("INCR {key}")).await;
+        query::<()>(&mut first, &format!("GETDEL {key}")).await;
+        assert!(!commit(&mut second).await, "{key} after {before}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pruning_keeps_a_claim() {
+    let mut ring = VirtualRing::new();
+    let written = written_long_ago(40, &Payload::Bytes("value".into()));
+    let leader = Actor { incarnation: 1 << 62, birth: 1 };
+    ring.preload(["key"], &written.claimed(leader, Hlc::from_wall(START_MS)));
+    ring.start().await;
+    sleep(Duration::from_secs(120)).await;
+    for engine in &ring.engines {
+        let stored = engine.get(Keyspace::Data, &storage_key(ring.view.token(b"key"), b"key")).unwrap();
+        let object = Object::decode(stored.unwrap()).unwrap();
+        assert!(object.is_transactional() && object.obsolete_entries() == 1, "{object:?}");
+    }
 }

@@ -6,6 +6,7 @@
 //! [prove](crate::collect) that no such copy exists, and then drop the entry.
 //!
 //! The entry of each replica's newest actor is always kept. The replica may write as that actor again, and then needs its counter.
+//! One entry of a transaction is kept too, because `WATCH` relies on the object to stay [claimed](Object::claimed).
 
 use super::Context;
 use super::siblings::{Entry, Object};
@@ -26,14 +27,18 @@ impl Object {
         self.cells.is_empty() && self.entries.iter().any(|entry| !entry.values.is_empty())
     }
 
-    /// Returns the actors and counters of up to `actors_max` obsolete entries, except for the newest actor of each replica.
+    /// Returns the actors and counters of up to `actors_max` obsolete entries, except for the claim and the newest actor of each replica.
     /// `is_replica` returns whether the node with the given incarnation is a replica of the key.
     #[must_use]
     pub fn prunable_entries(&self, is_replica: impl Fn(u64) -> bool, actors_max: usize) -> Context {
         if !self.can_prune() {
             return Context::default();
         }
-        let prunable = self.entries.iter().enumerate().filter(|(at, _)| self.is_prunable(*at, &is_replica));
+        let transactional = self.entries.iter().filter(|entry| entry.actor.is_transactional());
+        let claim = transactional.max_by_key(|entry| !entry.values.is_empty()).map(|entry| entry.actor);
+        let is_prunable =
+            |(at, entry): &(usize, &Entry)| Some(entry.actor) != claim && self.is_prunable(*at, &is_replica);
+        let prunable = self.entries.iter().enumerate().filter(is_prunable);
         prunable.map(|(_, entry)| (entry.actor, entry.counter)).take(actors_max).collect()
     }
 

@@ -239,15 +239,20 @@ impl Object {
         own.fold(None, |best, actor| if Some(actor) > best && is_trusted(actor) { Some(actor) } else { best })
     }
 
-    /// Returns a copy that [is transactional](Self::is_transactional), with the same values and timestamps: it has an event of the
-    /// transaction actor `actor` without a value. Returns `None` if no change is needed.
+    /// Returns a copy that [is transactional](Self::is_transactional), with the same values and timestamps, and with a new event of
+    /// the transaction actor `actor`. If that actor has values, each gets a new dot, because values belong to the latest events.
     #[must_use]
-    pub fn claimed(&self, actor: Actor, timestamp: Hlc) -> Option<Self> {
-        (!self.is_transactional() && self.counter_of(actor) == 0).then(|| {
-            let mut object = self.clone();
-            object.record_event(actor, timestamp);
-            object
-        })
+    pub fn claimed(mut self, actor: Actor, timestamp: Hlc) -> Self {
+        let entry = self.record_event(actor, timestamp);
+        entry.counter = entry.counter.saturating_add(entry.values.len().saturating_sub(1) as u64);
+        self
+    }
+
+    /// Returns whether garbage collection could leave this object without a [claim](Self::claimed). A dead object may already have been
+    /// chosen for removal, which only a change of the object prevents.
+    #[must_use]
+    pub fn needs_claim(&self, now_ms: u64) -> bool {
+        !self.is_transactional() || self.visible(now_ms).is_none()
     }
 
     /// Returns whether a transaction has ever written or [claimed](Self::claimed) this object.

@@ -134,8 +134,9 @@ impl Runner {
 fn claim(key: Bytes, snapshot: &Snapshot) -> Run {
     let object = snapshot.objects.get(&key).ok_or_else(|| ProgramOutcome::NeedsKeys(vec![key.clone()]))?;
     let WriteContext { actor, timestamp, now_ms, level } = snapshot.write_context;
-    let claimed = object.claimed(actor, timestamp);
-    let watched = WatchedKey::of(key.clone(), claimed.as_ref().unwrap_or(&object), now_ms, level);
+    let claimed = object.needs_claim(now_ms).then(|| object.clone().claimed(actor, timestamp));
+    let as_read = snapshot.objects.without_flushed(&key, claimed.clone().unwrap_or(object));
+    let watched = WatchedKey::of(key.clone(), &as_read, now_ms, level);
     let result = ProgramResult { replies: vec![watched.encode_to_vec().into()], ..ProgramResult::default() };
     Ok((result, claimed.map(|claimed| (key, claimed)).into_iter().collect()))
 }

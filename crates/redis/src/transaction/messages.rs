@@ -112,9 +112,10 @@ pub(crate) struct WatchedKey {
     /// 4 do not support this.
     #[prost(bool, tag = "3")]
     pub(crate) is_content_hash: bool,
-    /// Whether `state` is a hash of the key's version vector instead. Nodes below data level 6 do not support this.
-    #[prost(bool, tag = "4")]
-    pub(crate) is_context_hash: bool,
+    /// Set if the key is missing: no write so far has a later timestamp. `state` is then a hash of the key's version vector. Nodes
+    /// below data level 6 do not support this.
+    #[prost(uint64, optional, tag = "4")]
+    pub(crate) missing_since: Option<u64>,
 }
 
 /// A command of a program.

@@ -14,22 +14,29 @@ const NO_TIMESTAMP: u64 = 0;
 impl WatchedKey {
     /// Records the state of a key for `WATCH`, in a ring with this data level.
     ///
-    /// A missing key is compared by its version vector, which changes with each write, but not when a flush passes over the key.
-    /// This relies on [`Watchers`](crate::watchers::Watchers) to keep the vector from being collected.
+    /// Each write of a missing key changes its version vector *and* advances its timestamp. A flush only advances the timestamp. Another
+    /// claim, and a garbage collection that was already in progress, only change the vector.
+    /// [`Watchers`](crate::watchers::Watchers) prevents later collections.
     pub(crate) fn of(key: Bytes, object: &Object, now_ms: u64, level: u32) -> Self {
-        let is_context_hash = level >= DATA_LEVEL_CLAIMS && object.visible(now_ms).is_none();
-        let watched = Self { key, is_context_hash, ..Self::default() };
+        let is_missing = level >= DATA_LEVEL_CLAIMS && object.visible(now_ms).is_none();
+        let watched = Self { key, missing_since: is_missing.then(|| timestamp_of(object)), ..Self::default() };
         Self { state: watched.hash(object, now_ms), ..watched }
+    }
+
+    /// Records that the writes in another copy of a missing key do not count as changes, unless they make the key exist.
+    pub(crate) fn ignore_writes_in(&mut self, copy: &Object) {
+        self.missing_since = self.missing_since.map(|since| since.max(timestamp_of(copy)));
     }
 
     /// Whether `object`, the key's current object, is in the expected state.
     pub(crate) fn is_unchanged(&self, object: &Object, now_ms: u64) -> bool {
-        self.hash(object, now_ms) == self.state
+        let is_missing_since = |since| timestamp_of(object) <= since && object.visible(now_ms).is_none();
+        self.missing_since.is_some_and(is_missing_since) || self.hash(object, now_ms) == self.state
     }
 
     fn hash(&self, object: &Object, now_ms: u64) -> u64 {
         match self {
-            Self { is_context_hash: true, .. } => xxh3_64(&object.context().encode()),
+            Self { missing_since: Some(_), .. } => xxh3_64(&object.context().encode()),
             Self { is_content_hash: true, .. } => content_hash(object, now_ms),
             _ => state_hash(object, now_ms),
         }
@@ -39,7 +46,11 @@ impl WatchedKey {
 /// Hashes the state of a key: its visible value and latest timestamp. Ignores the metadata of earlier deletions, because replicas
 /// garbage-collect that metadata at different times.
 pub(crate) fn state_hash(object: &Object, now_ms: u64) -> u64 {
-    hash_with_timestamp(object.max_timestamp().map_or(NO_TIMESTAMP, |timestamp| timestamp.0), object, now_ms)
+    hash_with_timestamp(timestamp_of(object), object, now_ms)
+}
+
+fn timestamp_of(object: &Object) -> u64 {
+    object.max_timestamp().map_or(NO_TIMESTAMP, |timestamp| timestamp.0)
 }
 
 /// Hashes only the visible value of a key, ignoring its timestamp.
@@ -85,14 +96,16 @@ mod tests {
             payload: Payload::Bytes("x".into()),
             is_overwrite: false,
         };
-        let missing = Object::default().claimed(leader, Hlc::from_wall(1)).unwrap();
+        let missing = Object::default().claimed(leader, Hlc::from_wall(1));
         assert_eq!(Object::decode(missing.encode()), Ok(missing.clone()));
-        assert!(missing.is_transactional() && missing.claimed(leader, Hlc::from_wall(2)).is_none());
+        let claimed_again = missing.clone().claimed(leader, Hlc::from_wall(2));
+        assert!(missing.is_transactional() && claimed_again != missing);
+        assert!(watch(&missing).is_unchanged(&claimed_again, 0));
         let flush = Hlc::from_wall(3);
         assert!(watch(&missing).is_unchanged(&missing.clone().flushed(flush), 0));
         assert!(!watch(&missing).is_unchanged(&missing.overwrite(replica, value.clone()).flushed(flush), 0));
         let live = Object::default().overwrite(replica, value);
-        assert!(watch(&live).is_unchanged(&live.claimed(leader, flush).unwrap(), 0));
+        assert!(watch(&live).is_unchanged(&live.clone().claimed(leader, flush), 0));
         assert!(!watch(&live).is_unchanged(&live.clone().flushed(flush), 0));
     }
 

@@ -23,10 +23,12 @@ use crate::transaction::program::Program;
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_CLAIMS;
 use dynamo::token::slot;
+use futures::future::join;
 use futures::stream::{self, StreamExt};
 use prost::Message;
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::Relaxed;
+use tokio::time::timeout;
 
 /// An `EXEC` without `WATCH` that has more keys than this executes slot by slot, because it might not commit within the request
 /// timeout.
@@ -47,31 +49,48 @@ pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, C
         let _watcher = store.watchers().map(|watchers| watchers.add(stored_key.clone()));
         read_watched(store, stored_key).await.map(|state| (key, Watch { state, _watcher }))
     };
-    let mut reads = stream::iter(command.arguments[1..].to_vec()).map(read).buffer_unordered(OPERATIONS_MAX);
+    let mut keys = command.arguments[1..].to_vec();
+    keys.retain(|key| watched.lock().get(&(database, key.clone())).is_none_or(Option::is_none));
+    let mut reads = stream::iter(keys).map(read).buffer_unordered(OPERATIONS_MAX);
     while let Some((key, watch)) = reads.next().await.transpose()? {
         watched.lock().entry((database, key)).or_default().get_or_insert(watch);
     }
     Ok(Reply::OK)
 }
 
-/// Reads the state of a key from a majority, as a transaction does. Claims the key if its plain writes would bypass the slot's leader,
-/// and so could overtake an `EXEC` that has already checked it.
+/// Reads the state of a key from a majority, as a transaction does. Claims the key if its plain writes could bypass the slot's leader,
+/// and so overtake an `EXEC` that has already checked it.
 async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, CommandError> {
-    let (object, level) = (read_majority(store, &key).await?, store.level());
-    if level >= DATA_LEVEL_CLAIMS && !object.is_transactional() && !store.policy().read_only {
-        match store.transact(vec![key.clone()], Program::Claim(key.clone()).encode(), Consistency::default()).await
-        {
-            // Full disks still allow a transaction that only reads or deletes.
-            Err(RequestError::DiskFull(_)) => {}
-            reply => {
-                let state =
-                    ProgramResult::parse(reply?)?.replies.pop().and_then(|state| WatchedKey::decode(state).ok());
-                let state = state.ok_or(CommandError::Fixed("ERR the state of the watched key cannot be read"))?;
-                return Ok(WatchedKey { key, ..state });
-            }
-        }
+    let (object, now_ms, level) = (read_majority(store, &key).await?, store.now_ms(), store.level());
+    let unclaimed = WatchedKey::of(key.clone(), &object, now_ms, level);
+    if level < DATA_LEVEL_CLAIMS || !object.needs_claim(now_ms) || store.policy().read_only {
+        return Ok(unclaimed);
     }
-    Ok(WatchedKey::of(key, &object, store.now_ms(), level))
+    // Replicas remove a tombstone at different times. One that still has it would copy it back into the claimed object.
+    let read_leftover = async {
+        let all = Consistency::all_replicas();
+        if object.sibling_count() > 0 {
+            return None;
+        }
+        timeout(store.limits().replica_timeout / 2, store.get(key.clone(), all)).await.ok()?.ok()
+    };
+    let (claimed, leftover) = join(claim(store, &key), read_leftover).await;
+    let mut watched = claimed?.unwrap_or(unclaimed);
+    let dead_copies = leftover.iter().chain([&object]).filter(|copy| copy.visible(now_ms).is_none());
+    dead_copies.for_each(|copy| watched.ignore_writes_in(copy));
+    Ok(watched)
+}
+
+/// Claims a key, and returns its state. Returns `None` if disks are full, because they still allow an `EXEC` that only reads or deletes.
+async fn claim(store: &dyn KeyValue, key: &Bytes) -> Result<Option<WatchedKey>, CommandError> {
+    let program = Program::Claim(key.clone()).encode();
+    let reply = match store.transact(vec![key.clone()], program, Consistency::default()).await {
+        Err(RequestError::DiskFull(_)) => return Ok(None),
+        reply => reply?,
+    };
+    let state = ProgramResult::parse(reply)?.replies.pop().and_then(|state| WatchedKey::decode(state).ok());
+    let state = state.ok_or(CommandError::Fixed("ERR the state of the watched key cannot be read"))?;
+    Ok(Some(WatchedKey { key: key.clone(), ..state }))
 }
 
 /// `EXEC`: executes the queued commands that need the store. The connection answers the other queued commands, such as `PING`,

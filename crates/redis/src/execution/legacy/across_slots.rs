@@ -375,7 +375,7 @@ impl CrossSlotExecutor {
     fn expected_state(&self, key: Bytes, object: &Object) -> WatchedKey {
         let is_content_hash = self.store.level() >= DATA_LEVEL_4;
         let hash = if is_content_hash { content_hash } else { state_hash };
-        WatchedKey { key, state: hash(object, self.store.now_ms()), is_content_hash, is_context_hash: false }
+        WatchedKey { key, state: hash(object, self.store.now_ms()), is_content_hash, missing_since: None }
     }
 
     /// Atomically stores the objects of one slot. Returns `false`, and stores nothing, if a watched key has changed or if `FLUSHDB`
