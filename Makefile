@@ -90,10 +90,10 @@ docs: ## Check the binaries for rustdoc warnings too
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --locked -q
 
 # Tests that need redis-server, mounts or 9,000 connections, or take about a minute: data of all releases, simultaneous disk
-# losses, and long random histories.
+# losses, long random histories, and a script on thousands of hash slots.
 SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
 	failed_restore_starts_over one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
-	every_planted_bug_is_found
+	every_planted_bug_is_found many_undeclared_keys
 SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS))
 # These saturate the CPU and allow no request to time out, so they run one at a time, after the others.
 EXCLUSIVE_TESTS := atomic::

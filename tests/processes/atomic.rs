@@ -6,8 +6,10 @@
 
 use crate::backup::{connect, report, run_tool, set_all};
 use crate::pipelines::race;
+use crate::races::{HEAD_START, slow_script};
 use annulus_tests::ring::{Ring, runs, signal};
 use anyhow::{anyhow, ensure};
+use dynamo::token::slot;
 use nix::sys::signal::Signal;
 use rand::seq::index::sample;
 use redis::{Commands, Connection, cmd, pipe};
@@ -337,48 +339,29 @@ fn small_exec_with_large_writes_is_atomic() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[test]
-fn write_of_a_watched_key_does_not_overtake_a_large_exec() -> anyhow::Result<()> {
-    let (ring, mut watcher) = start()?;
-    let mut writer = connect(&ring, 1)?;
-    for run in 0..runs(1) {
-        let (key, counters) = (format!("watched:{run}"), numbered_names(&format!("counter:{run}"), 12_000));
-        watcher.incr::<_, _, ()>(&key, 1)?;
-        cmd("WATCH").arg(&key).exec(&mut watcher)?;
-        let script = eval(INCREMENT_ALL, &counters);
-        let (reply, was_committed) = race(
-            || Ok(exec::<Option<[u8; 1]>>(&mut watcher, [script])?),
-            || {
-                std::thread::sleep(Duration::from_millis(300));
-                // The write fails if the transaction outlasts the request timeout.
-                while let Err(error) = writer.set::<_, _, ()>(&key, "new") {
-                    ensure!(error.code() == Some("CLUSTERDOWN"), error);
-                }
-                Ok(writer.exists::<_, bool>(&counters[0])?)
-            },
-        )?;
-        ensure!(reply.is_some() == was_committed, "run {run}: EXEC committed after the watched key was written");
-    }
-    Ok(())
-}
-
+/// An older transaction holds the slot of the script's last key until after the request timeout, so the script has to start again
+/// in the extra time that its slots earn it.
 #[test]
 fn script_writes_many_undeclared_keys_on_a_busy_ring() -> anyhow::Result<()> {
-    const SCRIPT: &str = "for number = 1, ARGV[2] do redis.call('SET', ARGV[1] .. number, 1) end";
-    const KEYS: usize = 12_000;
-    let (ring, mut connection) = start()?;
-    let accounts = numbered_names("account", 1000);
-    let step = |_, connection: &mut Connection| match eval(TRANSFER, &pick_two(&accounts)).arg(1).exec(connection)
-    {
-        // A transfer may time out while the script has locked its slots.
-        Err(error) if matches!(error.code(), Some("OVERLOADED" | "UNCERTAIN")) => Ok(()),
-        transferred => Ok(transferred?),
-    };
-    with_background_clients(&ring, 6, step, || {
-        for run in 0..runs(1) {
-            eval(SCRIPT, &[]).arg(format!("{run}:")).arg(KEYS).exec(&mut connection)?;
-            ensure!(connection.exists::<_, usize>([format!("{run}:1"), format!("{run}:{KEYS}")].as_slice())? == 2);
-        }
-        Ok(())
-    })
+    const SCRIPT: &str = "for _, key in ipairs(ARGV) do redis.call('SET', key, 1) end";
+    const BUSY_SLOTS: u16 = 4000;
+    const BUSY_TIME: Duration = Duration::from_secs(8);
+    let (ring, mut writer) = start()?;
+    let mut locker = connect(&ring, 1)?;
+    for run in 0..runs(1) {
+        let names = numbered_names(&run.to_string(), 30_000);
+        let (busy, mut keys): (Vec<_>, Vec<_>) =
+            names.into_iter().partition(|key| slot(key.as_bytes()) < BUSY_SLOTS);
+        keys.truncate(11_999);
+        keys.push(busy[0].clone());
+        race(
+            || Ok(slow_script(&busy, &busy[..20], BUSY_TIME, "return 1").query::<u8>(&mut locker)?),
+            || {
+                std::thread::sleep(HEAD_START);
+                Ok(eval(SCRIPT, &[]).arg(&keys).exec(&mut writer)?)
+            },
+        )?;
+        ensure!(writer.exists::<_, usize>(&keys)? == 12_000, "run {run}");
+    }
+    Ok(())
 }

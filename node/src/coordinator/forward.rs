@@ -11,9 +11,15 @@ use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Coordinate, Coordinated, Failure, Transact, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
+use dynamo::object::Change;
 use dynamo::preference::MemberIndex;
+use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
 use std::time::Duration;
+use tokio::time::sleep;
+
+/// Interval at which an overdue deletion checks that its member is up.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Coordinator {
     /// Forwards a request to `members`, one at a time. Tries the connected members first, and then waits for members that are
@@ -36,6 +42,11 @@ impl Coordinator {
         let (limits, placement_epoch) =
             (&self.parts.limits, installed.view.placement_epoch(installed.view.token(key)));
         let time_limit = if repeatable.is_some() { forward_timeout(limits) } else { timeout };
+        // A deletion may be waiting for a long transaction. A second copy of it would find the key missing, and return the wrong count.
+        // So only the failure of the member, or the caller's timeout, ends the wait.
+        let is_counted = || {
+            repeatable.is_some() && installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE && is_deletion(request)
+        };
         let (mut last_error, mut may_have_executed) = (None, false);
         let peers = members.iter().filter_map(|&member| self.parts.peers.by_index(member));
         let (mut peers, disconnected): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.is_up());
@@ -45,9 +56,17 @@ impl Coordinator {
             if let Some(timestamps) = repeatable {
                 set_timestamp_mode(&mut request, timestamps.start_attempt(&self.parts.replica, limits));
             }
-            let response =
-                tokio::time::timeout(time_limit, peer.request(key.clone(), placement_epoch, request)).await;
-            let response = response.unwrap_or(Err(PeerError::Lost));
+            let timed_out = async {
+                sleep(time_limit).await;
+                while is_counted() && peer.is_up() {
+                    sleep(CHECK_INTERVAL).await;
+                }
+            };
+            let response = tokio::select! {
+                biased;
+                response = peer.request(key.clone(), placement_epoch, request) => response,
+                () = timed_out => Err(PeerError::Lost),
+            };
             let is_uncertain = is_outcome_unknown(&response);
             may_have_executed |= is_uncertain;
             match repeatable {
@@ -88,6 +107,16 @@ impl Coordinator {
         let Some(last_error) = last_error.map(AttemptError::from) else { return Ok(None) };
         // `after_unknown_outcome` replaces an error that would imply that nothing was executed.
         Err(if may_have_executed { last_error.after_unknown_outcome() } else { last_error })
+    }
+}
+
+fn is_deletion(request: &Operation) -> bool {
+    match request {
+        Operation::Coordinate(write) => write.value.is_none(),
+        Operation::Transact(Transact { change: Some(change), .. }) => {
+            matches!(Change::decode(change.clone()), Ok(Change::Replace { bytes: None, .. }))
+        }
+        _ => false,
     }
 }
 

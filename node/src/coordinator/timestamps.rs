@@ -25,6 +25,8 @@ pub(super) const BACKDATING_MS: u64 = PROPOSAL_AGE_MAX_MS + SKEW_TOLERANCE_MS;
 /// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
 /// proposals, because with a final timestamp it may be superseded, and then cannot report whether the key existed.
 const DELETION_PROPOSALS_MAX: u8 = 32;
+/// A proposal that has arrived too late counts as this many, so that a deletion gets three such proposals.
+const LATE_PROPOSAL_WEIGHT: u8 = DELETION_PROPOSALS_MAX.div_ceil(3);
 /// The value of `proposals_left` for a timestamp that was chosen elsewhere: by the forwarding node, or for the whole command.
 const NO_PROPOSALS: u8 = 0;
 
@@ -162,12 +164,13 @@ impl Timestamps {
             State::Single(single) => {
                 let timestamp = replica.write_timestamp_near(latest);
                 // Replicas also reject a proposal that is older than `PROPOSAL_AGE_MAX_MS`. The cause, a delay or a slow clock,
-                // would affect the next proposal too, so after such a rejection the new timestamp is final.
+                // may affect the next proposals too, so the timestamp becomes final sooner.
                 let was_too_old =
                     single.mode.timestamp().is_some_and(|old| old.plus_ms(PROPOSAL_AGE_MAX_MS) < latest);
+                let weight = if was_too_old { LATE_PROPOSAL_WEIGHT } else { 1 };
                 (single.proposals_left, single.chosen_at) =
-                    (single.proposals_left.saturating_sub(1), Instant::now());
-                let is_final = single.proposals_left == 0 || was_too_old;
+                    (single.proposals_left.saturating_sub(weight), Instant::now());
+                let is_final = single.proposals_left == 0;
                 single.mode =
                     if is_final { TimestampMode::Final(timestamp) } else { TimestampMode::Proposed(timestamp) };
             }
