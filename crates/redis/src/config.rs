@@ -114,6 +114,8 @@ pub enum PipelineOrder {
     Connection,
     /// A write waits only for earlier commands on its own keys.
     Key,
+    /// Every write waits for all earlier commands.
+    Full,
 }
 
 impl Default for Limits {

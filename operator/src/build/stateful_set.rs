@@ -423,7 +423,11 @@ fn node_arguments(cluster: &KeyValueCluster) -> Vec<String> {
         arguments.extend(["--cross-slot-transactions", value].map(str::to_owned));
     }
     if let Some(order) = cluster.spec.redis.as_ref().and_then(|redis| redis.pipeline_order) {
-        let value = if order == PipelineOrder::Key { "key" } else { "connection" };
+        let value = match order {
+            PipelineOrder::Connection => "connection",
+            PipelineOrder::Key => "key",
+            PipelineOrder::Full => "full",
+        };
         arguments.extend(["--pipeline-order", value].map(str::to_owned));
     }
     if cluster.spec.consistency.as_ref().is_some_and(|consistency| consistency.read_leases == Some(false)) {

@@ -347,6 +347,7 @@ pub struct Redis {
 
 /// Which of a connection's writes take effect in order. With `Connection`, a write that publishes or deletes something waits for all
 /// earlier commands. With `Key`, a write waits only for commands on its own keys, which is faster for clients that share a connection.
+/// With `Full`, every write waits for all earlier commands, which is slower.
 /// Default: `Connection` if `crossSlotTransactions` is `Atomic`, otherwise `Key`.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PipelineOrder {
@@ -354,6 +355,8 @@ pub enum PipelineOrder {
     Connection,
     /// Writes wait only for commands on their own keys.
     Key,
+    /// All writes wait for all earlier commands.
+    Full,
 }
 
 /// How `EXEC` handles keys in several hash slots. `Atomic` makes the transaction atomic, and requires data level 5. `Batch` executes

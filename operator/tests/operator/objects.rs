@@ -210,6 +210,7 @@ fn pipeline_order_is_passed_only_if_set() {
         arguments.into_iter().skip_while(|argument| argument != "--pipeline-order").nth(1)
     };
     assert_eq!(flag("{}"), None);
+    assert_eq!(flag("{pipelineOrder: Full}").as_deref(), Some("full"));
     assert_eq!(flag("{pipelineOrder: Key}").as_deref(), Some("key"));
     assert_eq!(flag("{pipelineOrder: Connection}").as_deref(), Some("connection"));
 }

@@ -25,7 +25,6 @@ mod sequence;
 
 use crate::catalogue::table::{Access, Plan};
 use crate::clients::ClientIo;
-use crate::config::PipelineOrder;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::clients::Client;
@@ -245,8 +244,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let is_answered = reply.is_some();
             self.queue_reply(reply);
             if !is_answered {
-                let is_ordered =
-                    sequence::is_ordered(&command) && self.server.pipeline_order() == PipelineOrder::Connection;
+                let is_ordered = sequence::is_ordered(&command, self.server.pipeline_order());
                 self.scheduler.admit(command, is_ordered);
             }
         }
@@ -255,7 +253,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Starts the admitted commands that wait for nothing. Admitting several commands first lets them share a batch.
     fn start_batches(&mut self) {
         let mut now = None;
-        while let Some(commands) = self.scheduler.next_batch(|| self.server.is_atomic_across_slots()) {
+        let server = self.server;
+        let next_step = |waiting: &[&Command]| {
+            sequence::next_step(waiting, server.pipeline_order(), server.is_atomic_across_slots())
+        };
+        while let Some(commands) = self.scheduler.next_batch(next_step) {
             self.running.start(commands, *now.get_or_insert_with(Instant::now));
         }
     }

@@ -8,7 +8,7 @@
 //! A command's *footprint* is the set of keys that it touches, as hashes. A script has the footprint `Declared`: the keys that it
 //! names, although it may touch others. A command is *in flight* from `admit` until `release`.
 
-use super::sequence::{MERGED_BYTES_MAX, MERGED_COMMANDS_MAX, Step, next_step};
+use super::sequence::{MERGED_BYTES_MAX, MERGED_COMMANDS_MAX, Step};
 use crate::catalogue::sort_options::reads_other_keys;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::state::command::{Command, KeyFootprint};
@@ -203,9 +203,9 @@ impl KeyScheduler {
         }
     }
 
-    /// Returns the next *batch* that can start: one command, or several that execute as one program. `may_span_slots` returns
-    /// whether a program is atomic across hash slots.
-    pub(super) fn next_batch(&mut self, may_span_slots: impl FnOnce() -> bool) -> Option<Vec<Command>> {
+    /// Returns the next *batch* that can start: one command, or several that execute as one program. `next_step`
+    /// [chooses](super::sequence::next_step) among the commands that wait for their turn.
+    pub(super) fn next_batch(&mut self, next_step: impl FnOnce(&[&Command]) -> Step) -> Option<Vec<Command>> {
         if self.ready.is_empty() {
             // If the oldest command in flight has not started, it can only be waiting for its turn.
             let waiting = self.in_flight.iter().map_while(|number| self.waiting.get(number));
@@ -213,7 +213,7 @@ impl KeyScheduler {
             if waiting.is_empty() {
                 return None;
             }
-            match next_step(&waiting, may_span_slots()) {
+            match next_step(&waiting) {
                 Step::Merged(count) => {
                     let merged =
                         self.in_flight.iter().take(count).filter_map(|number| self.waiting.remove(number));
@@ -275,7 +275,8 @@ fn deduplicated(mut hashes: Vec<u64>) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::sequence::is_ordered;
+    use crate::config::PipelineOrder;
+    use crate::connection::sequence::{is_ordered, next_step};
     use Start::{Later, Now};
     use std::collections::BTreeMap;
 
@@ -303,15 +304,15 @@ mod tests {
                 return None;
             }
             self.next_number += 1;
-            let is_ordered = self.is_ordered && is_ordered(&command);
+            let is_ordered = self.is_ordered && is_ordered(&command, PipelineOrder::Connection);
             self.scheduler.admit(command, is_ordered);
             Some(if self.start().is_empty() { Later } else { Now })
         }
 
         /// Starts all commands that can start, and returns their numbers.
         fn start(&mut self) -> Vec<u64> {
-            let started: Vec<Command> =
-                std::iter::from_fn(|| self.scheduler.next_batch(|| true)).flatten().collect();
+            let step = |waiting: &[&Command]| next_step(waiting, PipelineOrder::Connection, true);
+            let started: Vec<Command> = std::iter::from_fn(|| self.scheduler.next_batch(step)).flatten().collect();
             let numbers = started.iter().map(|command| command.number).collect();
             self.running.extend(started.into_iter().map(|command| (command.number, command)));
             numbers

@@ -2,11 +2,13 @@
 //!
 //! A write that publishes or deletes something is [*ordered*](is_ordered): it starts when all earlier commands of its connection have
 //! finished. A client that sees its effect therefore sees theirs too. Other writes wait only for commands on their own keys.
+//! That is the default: [`PipelineOrder`] can make all writes ordered, or none.
 //!
 //! Ordered writes that ran one at a time would each take a round trip. So the commands that are waiting advance in [`Step`]s.
 
 use crate::catalogue::events::is_plain_write;
 use crate::catalogue::table::{Access, Id, Plan};
+use crate::config::PipelineOrder;
 use crate::state::command::Command;
 use dynamo::token::slot;
 use std::collections::BTreeSet;
@@ -21,6 +23,9 @@ const MERGED_SLOTS_MAX: usize = 128;
 /// Commands on different hash slots are merged only if they would otherwise take this many steps. A two-phase commit takes about as
 /// long as three transactions on one slot.
 const MERGED_STEPS_MIN: usize = 4;
+/// Replaces `MERGED_STEPS_MIN` for commands that are a minority of those that the client has sent with them. They probably come from
+/// independent callers that share the connection. Merging only a few of them would cost more CPU time and lock conflicts than it saves.
+const SCATTERED_STEPS_MIN: usize = 10;
 /// A run of this many `DEL`s is never merged, because plain writes cost a quarter as much.
 const LONG_DELETION_RUN: usize = 16;
 
@@ -34,35 +39,49 @@ pub(super) enum Step {
 }
 
 /// Whether a command is a write that must not overtake any earlier command of its connection.
-pub(super) fn is_ordered(command: &Command) -> bool {
+pub(super) fn is_ordered(command: &Command, order: PipelineOrder) -> bool {
     let spec = command.spec;
     match spec.id {
+        _ if order == PipelineOrder::Key => false,
         Id::Exec => parts(command).iter().any(|queued| queued.spec.access == Access::Write),
+        // A message is admitted only after all earlier writes, and need not wait for messages on other channels.
+        Id::Publish | Id::Spublish | Id::Watch => false,
+        _ if order == PipelineOrder::Full => spec.access == Access::Write,
         Id::Getdel | Id::Delex | Id::Delifeq | Id::Hdel | Id::Hgetdel => true,
         Id::Expire | Id::Pexpire | Id::Expireat | Id::Pexpireat | Id::Persist => false,
-        Id::Restore | Id::RestoreAsking | Id::Watch => false,
-        // A message is admitted only after all earlier writes, and need not wait for messages on other channels.
-        Id::Publish | Id::Spublish => false,
+        Id::Restore | Id::RestoreAsking => false,
         _ => spec.access == Access::Write && !matches!(spec.group, "string" | "bitmap" | "hyperloglog" | "hash"),
     }
 }
 
 /// Chooses the next step. `waiting` are consecutive commands in flight, of which the first is an ordered write whose earlier commands
 /// have all finished. `may_span_slots` is whether a program is atomic across hash slots.
-pub(super) fn next_step(waiting: &[&Command], may_span_slots: bool) -> Step {
+pub(super) fn next_step(waiting: &[&Command], order: PipelineOrder, may_span_slots: bool) -> Step {
+    let is_deletion = |command: &Command| is_concurrent_deletion(command, order);
     let deletions = waiting.iter().take_while(|command| is_deletion(command)).count();
     // Consecutive `DEL`s run concurrently. The last waits for the others, because it may release a lock.
     let separately = Step::Separately(deletions.saturating_sub(1).max(1));
     if waiting.len() == 1 || deletions == waiting.len() || deletions >= LONG_DELETION_RUN {
         return separately;
     }
-    let candidates = mergeable_prefix(waiting);
+    let candidates = mergeable_prefix(waiting, order);
     let shares_step = |(first, first_slot): &Candidate<'_>, (second, second_slot): &Candidate<'_>| {
         let is_same_slot = first_slot.is_some() && first_slot == second_slot;
         (is_deletion(first) && is_deletion(second))
             || (is_same_slot && (is_transaction(first) || is_transaction(second)))
     };
-    if may_span_slots && candidates.chunk_by(shares_step).count() >= MERGED_STEPS_MIN {
+    let span = candidates.last().map_or(0, |(last, _)| last.number - waiting[0].number);
+    // An `EXEC` also stands for its `MULTI` and its queued commands.
+    let requests = |(command, _): &Candidate<'_>| {
+        command.transaction.as_ref().map_or(1, |queued| queued.commands.len() as u64 + 2)
+    };
+    let steps_min = if span < 2 * candidates.iter().map(requests).sum::<u64>() {
+        MERGED_STEPS_MIN
+    } else {
+        SCATTERED_STEPS_MIN
+    };
+    let two_phase_commits = candidates.iter().filter(|(command, slot)| slot.is_none() && is_transaction(command));
+    if may_span_slots && (two_phase_commits.count() > 1 || candidates.chunk_by(shares_step).count() >= steps_min) {
         return Step::Merged(candidates.len());
     }
     let first_slot = candidates.first().and_then(|(_, slot)| *slot);
@@ -77,12 +96,12 @@ pub(super) fn next_step(waiting: &[&Command], may_span_slots: bool) -> Step {
 type Candidate<'a> = (&'a Command, Option<u16>);
 
 /// Returns the first commands, as far as they can be in one program.
-fn mergeable_prefix<'a>(waiting: &[&'a Command]) -> Vec<Candidate<'a>> {
+fn mergeable_prefix<'a>(waiting: &[&'a Command], order: PipelineOrder) -> Vec<Candidate<'a>> {
     let (mut candidates, mut all_slots, mut bytes, mut user) = (Vec::new(), BTreeSet::new(), 0, None);
     for (index, &command) in waiting.iter().enumerate() {
         let starts_long_run = waiting[index..]
             .first_chunk::<LONG_DELETION_RUN>()
-            .is_some_and(|run| run.iter().all(|command| is_deletion(command)));
+            .is_some_and(|run| run.iter().all(|command| is_concurrent_deletion(command, order)));
         // A program has one set of permissions for all its scripts.
         let mut users = parts(command).iter().filter_map(|part| part.user.as_ref());
         let is_compatible = command.scope == waiting[0].scope
@@ -120,8 +139,9 @@ fn can_run_in_program(Command { spec, plan, arguments, .. }: &Command) -> bool {
         && spec.keys_of(arguments).next().is_some()
 }
 
-fn is_deletion(command: &Command) -> bool {
-    matches!(command.spec.id, Id::Del | Id::Unlink)
+/// Whether a command is a deletion that may run concurrently with the adjacent ones.
+fn is_concurrent_deletion(command: &Command, order: PipelineOrder) -> bool {
+    order != PipelineOrder::Full && matches!(command.spec.id, Id::Del | Id::Unlink)
 }
 
 /// Whether a command runs as a transaction even on its own.
@@ -136,7 +156,7 @@ mod tests {
 
     fn step(lines: &str, may_span_slots: bool) -> Step {
         let commands: Vec<Command> = lines.split(", ").map(Command::parse).collect();
-        next_step(&Vec::from_iter(&commands), may_span_slots)
+        next_step(&Vec::from_iter(&commands), PipelineOrder::Connection, may_span_slots)
     }
 
     #[test]
@@ -146,7 +166,9 @@ mod tests {
         let others = "set a 1, mset a 1, incr a, append a 1, setbit a 1 1, pfadd a 1, hset a f 1, hincrby a f 1, \
                       expire a 1, restore a 0 x, watch a, get a, lrange a 0 1, eval_ro x 1 a";
         for (lines, expected) in [(ordered, true), (others, false)] {
-            lines.split(", ").for_each(|line| assert_eq!(is_ordered(&Command::parse(line)), expected, "{line}"));
+            lines.split(", ").for_each(|line| {
+                assert_eq!(is_ordered(&Command::parse(line), PipelineOrder::Connection), expected, "{line}")
+            });
         }
     }
 
@@ -166,6 +188,15 @@ mod tests {
             assert_eq!(step(lines, true), expected, "{lines}");
         }
         assert_eq!(step("lpush a 1, lpush a 2, lpush b 1, lpush c 1, lpush d 1", false), Merged(2));
+    }
+
+    #[test]
+    fn scattered_commands_are_merged_only_if_they_are_many() {
+        for (count, distance, expected) in [(4, 2_u64, Merged(4)), (9, 3, Separately(1)), (10, 3, Merged(10))] {
+            let push = |key: u64| Command { number: key * distance, ..Command::parse(&format!("lpush {key} 1")) };
+            let commands: Vec<Command> = (0..count).map(push).collect();
+            assert_eq!(next_step(&Vec::from_iter(&commands), PipelineOrder::Connection, true), expected);
+        }
     }
 
     #[test]

@@ -47,6 +47,25 @@ async fn push_waits_for_earlier_writes_unless_the_order_is_by_key() {
 }
 
 #[tokio::test]
+async fn every_write_waits_if_the_order_is_full() {
+    let redis = RedisSettings { pipeline_order: Some(PipelineOrder::Full), ..RedisSettings::default() };
+    for (write, reply) in [("SET ready 1", "+OK"), ("INCR ready", ":1"), ("HSET ready f 1", ":1")] {
+        let (server, mut client) = connect(Limits { redis: redis.clone(), ..Limits::default() }).await;
+        let (resume, resumed) = oneshot::channel();
+        *server.store.paused_slot.lock().unwrap() = Some((slot(b"job"), resumed));
+        exchange(&mut client, format!("PING\r\nHSET job f 1\r\n{write}\r\n").as_bytes(), "+PONG\r\n").await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(server.store.object(b"ready").is_empty(), "{write}");
+        resume.send(()).unwrap();
+        exchange(&mut client, b"", &format!(":1\r\n{reply}\r\n")).await;
+    }
+    // Deletions cannot run concurrently, so they are merged like other writes.
+    let (server, mut client) = connect(Limits { redis, ..Limits::default() }).await;
+    exchange(&mut client, for_keys(20, "DEL KEY\r\n").as_bytes(), &":0\r\n".repeat(20)).await;
+    assert_eq!(server.store.transactions.load(SeqCst), 1);
+}
+
+#[tokio::test]
 async fn ordered_writes_share_their_transactions() {
     for (request, reply) in [
         ("SADD KEY m\r\nEXPIRE KEY 60\r\n", ":1\r\n:1\r\n"),
@@ -61,6 +80,20 @@ async fn ordered_writes_share_their_transactions() {
         exchange(&mut client, for_keys(500, request).as_bytes(), &reply.repeat(500)).await;
         let transactions = server.store.transactions.load(SeqCst);
         assert!(transactions < 50, "{transactions} transactions for 500 times {request}");
+    }
+}
+
+#[tokio::test]
+async fn short_pipelines_are_one_transaction() {
+    let exec = "MULTI\r\nHSET hash:KEY f 1\r\nSADD index KEY\r\nEXEC\r\n";
+    let committed = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:1\r\n";
+    for (count, request, reply) in
+        [(1, "HSET a f 1\r\nEXPIRE a 60\r\n", ":1\r\n:1\r\n"), (20, exec, committed), (2, exec, committed)]
+    {
+        let (server, mut client) = connect(Limits::default()).await;
+        server.store.delay_ms.store(5, SeqCst);
+        exchange(&mut client, for_keys(count, request).as_bytes(), &reply.repeat(count)).await;
+        assert_eq!(server.store.transactions.load(SeqCst), 1, "{count} times {request}");
     }
 }
 
