@@ -41,6 +41,7 @@ mod leaving;
 mod linearizable;
 mod newer_ring;
 mod outage;
+mod partitions;
 mod peer_auth;
 mod quorum;
 mod rollout;
