@@ -343,7 +343,7 @@ fn small_exec_with_large_writes_is_atomic() -> anyhow::Result<()> {
 /// in the extra time that its slots earn it.
 #[test]
 fn script_writes_many_undeclared_keys_on_a_busy_ring() -> anyhow::Result<()> {
-    const SCRIPT: &str = "for _, key in ipairs(ARGV) do redis.call('SET', key, 1) end";
+    const SCRIPT: &str = "for key in string.gmatch(ARGV[1], '%S+') do redis.call('SET', key, 1) end";
     const BUSY_SLOTS: u16 = 4000;
     const BUSY_TIME: Duration = Duration::from_secs(8);
     let (ring, mut writer) = start()?;
@@ -358,7 +358,7 @@ fn script_writes_many_undeclared_keys_on_a_busy_ring() -> anyhow::Result<()> {
             || Ok(slow_script(&busy, &busy[..20], BUSY_TIME, "return 1").query::<u8>(&mut locker)?),
             || {
                 std::thread::sleep(HEAD_START);
-                Ok(eval(SCRIPT, &[]).arg(&keys).exec(&mut writer)?)
+                Ok(eval(SCRIPT, &[]).arg(keys.join(" ")).exec(&mut writer)?)
             },
         )?;
         ensure!(writer.exists::<_, usize>(&keys)? == 12_000, "run {run}");

@@ -106,13 +106,23 @@ fn watch_detects_a_plain_write_that_races_with_exec() -> anyhow::Result<()> {
 }
 
 #[test]
-fn write_of_a_watched_key_does_not_overtake_a_long_exec() -> anyhow::Result<()> {
+fn write_of_a_watched_plain_key_does_not_overtake_a_long_exec() -> anyhow::Result<()> {
+    write_during_long_exec("SET")
+}
+
+#[test]
+fn write_of_a_watched_transactional_key_does_not_overtake_a_long_exec() -> anyhow::Result<()> {
+    write_during_long_exec("SETNX")
+}
+
+/// Each run creates a key with the command `create`, watches it, and sets it while `EXEC` is running.
+fn write_during_long_exec(create: &str) -> anyhow::Result<()> {
     let ring = start()?;
     let commits = AtomicUsize::new(0);
     run_concurrently(runs(8), |run| {
         let (mut watcher, mut writer) = (connect(&ring, 0)?, connect(&ring, u16::try_from(run % 4)?)?);
         let keys = ["watched", "marker"].map(|name| format!("{{{run}}}{name}"));
-        watcher.incr::<_, _, ()>(&keys[0], 1)?;
+        cmd(create).arg(&keys[0]).arg("old").exec(&mut watcher)?;
         cmd("WATCH").arg(&keys[0]).exec(&mut watcher)?;
         let script =
             slow_script(&keys, &[format!("slow:{run}")], LOCKED_TIME, "return redis.call('INCR', KEYS[2])");
