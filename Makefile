@@ -90,11 +90,13 @@ docs: ## Check the binaries for rustdoc warnings too
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --locked -q
 
 # Tests that need redis-server, mounts or 9,000 connections, or take about a minute: data of all releases, simultaneous disk
-# losses, long random histories, and a script on thousands of hash slots.
+# losses, and long random histories.
 SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
 	failed_restore_starts_over one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
-	every_planted_bug_is_found many_undeclared_keys
-SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS))
+	every_planted_bug_is_found
+# The slowest of EXCLUSIVE_TESTS.
+EXCLUSIVE_SYSTEM_TESTS := atomic::a_backup_during_transfers atomic::script_writes_many_undeclared_keys
+SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS) $(EXCLUSIVE_SYSTEM_TESTS))
 # These saturate the CPU and allow no request to time out, so they run one at a time, after the others.
 EXCLUSIVE_TESTS := atomic::
 # Most tests wait more than they compute, so run at least four at a time, even on fewer CPUs.
@@ -111,6 +113,7 @@ unit: ## Fast unit, property and process tests, or a selection: ONLY="--test pro
 unit-system: ## Tests that are slow, need 20,000 open files, or compare with redis-server (which this installs)
 	tests/packages.sh redis-server=redis-server
 	$(TEST) --no-fail-fast --test resp --test nodes --test processes --test operator --test algorithms -- $(SYSTEM_TESTS)
+	$(TEST) --no-fail-fast --test processes -- --test-threads=1 $(EXCLUSIVE_SYSTEM_TESTS)
 
 .PHONY: documentation
 documentation: ## Run the commands in the documentation verbatim, locally and on a real Kubernetes
