@@ -74,7 +74,9 @@ fn deletion_that_races_with_a_write_either_counts_it_or_leaves_it() -> anyhow::R
     for run in 0..runs(200) {
         clients.rotate_left(1);
         let ([writer, deleter, reader, _], key) = (&mut clients, format!("key:{run}"));
-        let ((), deleted) = race(|| Ok(writer.set(&key, 1)?), || Ok(deleter.del::<_, u8>(&key)?))?;
+        let write = if run % 3 == 0 { "SETNX" } else { "SET" };
+        let ((), deleted) =
+            race(|| Ok(cmd(write).arg(&key).arg(1).exec(writer)?), || Ok(deleter.del::<_, u8>(&key)?))?;
         let remaining: u8 = reader.exists(&key)?;
         ensure!(deleted + remaining == 1, "run {run}: {deleted} deleted, {remaining} remaining");
     }
@@ -161,6 +163,27 @@ fn deletion_counts_exactly_while_its_slot_is_locked() -> anyhow::Result<()> {
             },
         )?;
         ensure!(counts.0 + counts.1 == 1, "run {run}: {counts:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn deletion_that_races_with_a_first_transaction_either_counts_its_write_or_leaves_it() -> anyhow::Result<()> {
+    let ring = start()?;
+    run_concurrently(runs(8), |run| {
+        let (mut writer, mut deleter) = (connect(&ring, 0)?, connect(&ring, u16::try_from(run % 4)?)?);
+        let keys = [format!("key:{run}")];
+        let script =
+            slow_script(&keys, &[format!("slow:{run}")], LOCKED_TIME, "return redis.call('INCR', KEYS[1])");
+        let (_, deleted) = race(
+            || Ok(script.query::<u8>(&mut writer)?),
+            || {
+                std::thread::sleep(HEAD_START);
+                Ok(deleter.del::<_, u8>(&keys)?)
+            },
+        )?;
+        let remaining: u8 = writer.exists(&keys)?;
+        ensure!(deleted + remaining == 1, "run {run}: {deleted} deleted, {remaining} remaining");
         Ok(())
     })
 }

@@ -1,10 +1,13 @@
 //! Plain deletions that report exactly whether their key existed, as long as no node fails.
 //!
-//! * Only the first reachable replica replaces a value with a tombstone, under the slot's lock. So only one deletion finds each value.
-//!   If a long transaction holds the lock, the deletion becomes a transaction too, and waits in the slot's queue.
-//! * A replica that has no value reads all replicas, because it may have missed a write. If none has a value, the deletion is only a
-//!   read, which any replica can serve. It still leaves a tombstone, for values that exist only as hints. That tombstone is *backdated*,
-//!   so that it does not hide a concurrent write, which no deletion would have counted.
+//! The first reachable replica coordinates all deletions of a key, and stores their tombstones under the slot's lock:
+//!
+//! * If its copy has a value, it replaces that value. Only one deletion finds each value.
+//! * Otherwise it reads all replicas, because it may have missed a write. If none has a value, the deletion is only a read. It still
+//!   leaves a tombstone, for values that exist only as hints. That tombstone is *backdated*, so that it does not hide a concurrent
+//!   plain write, which no deletion would have counted. Transactions are backdated further, so only the lock protects their writes.
+//!
+//! If a long transaction holds the lock, the deletion becomes a transaction too, and waits in the slot's queue.
 
 use super::attempt::AttemptError;
 use super::get::decode_object;
@@ -14,6 +17,7 @@ use super::{Causality, Consistency, Coordinator, Write, Written};
 use crate::replica::{PROPOSAL_AGE_MAX_MS, ReplicaError};
 use crate::ring_state::InstalledRing;
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object, Payload};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
@@ -32,12 +36,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(PROPOSAL_AGE_MAX_MS * 4 / 5
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// What a replica has found out about a key that is to be deleted.
-pub(super) enum Lookup {
-    /// No replica had a value, and the deletion is complete.
-    Missing(Written),
-    /// The local copy has a value. Nothing was deleted.
+enum Lookup {
+    /// No replica has a value. The tombstone must get this timestamp.
+    Missing(Hlc),
+    /// The local copy has a value.
     Exists,
-    /// The key is claimed, a replica is down, or the deletion's timestamp cannot be backdated. Nothing was deleted.
+    /// The key is claimed or moving, a replica is down, or the deletion's timestamp cannot be backdated.
     Unknown,
 }
 
@@ -65,40 +69,46 @@ impl Coordinator {
         options: Consistency,
         timestamps: &Timestamps,
     ) -> Result<Option<Written>, AttemptError> {
-        let mode = timestamps.local_mode();
+        let (replica, mode) = (&self.parts.replica, timestamps.local_mode());
+        let not_found = |timestamp: Hlc| Written { timestamp, context: Context::default(), existed: false };
         for _ in 0..ATTEMPTS_MAX {
-            match self.delete_if_missing(installed, key, write, options, mode).await? {
-                Lookup::Missing(written) => return Ok(Some(written)),
-                Lookup::Exists => {}
+            let backdated = match self.look_up(installed, key, mode).await? {
+                // After a recent flush, the tombstone would hide nothing more.
+                Lookup::Missing(timestamp) if replica.is_timestamp_flushed(key, timestamp) => {
+                    return Ok(Some(not_found(timestamp)));
+                }
+                Lookup::Missing(timestamp) => Some(timestamp),
+                Lookup::Exists => None,
                 Lookup::Unknown => break,
-            }
-            // The lock excludes other deletions, and a first transaction on the key, such as `GETDEL`.
+            };
+            // The lock excludes other deletions, and a first transaction on the key, such as `GETDEL` or `SET NX`.
             let lock = timeout(LOCK_TIMEOUT, self.lock_slot(slot(key))).await;
             if lock.is_err() && self.are_all_replicas_up(installed, key) {
                 let transaction = self.overwrite_in_transaction(installed, key, write, options, timestamps);
                 return Box::pin(transaction).await.map(Some);
             }
-            if self.local_object(key)?.visible(self.parts.replica.now_ms()).is_none() {
+            if backdated.is_none() && self.local_object(key)?.visible(replica.now_ms()).is_none() {
                 continue;
             }
+            let mode = backdated.map_or(mode, TimestampMode::Final);
             let stored = self.store_write(installed, key, write, mode, OnClaim::Reject).await?;
             drop(lock);
-            let Some(stored) = stored else { break };
+            let Some(stored) = stored else { return Ok(backdated.map(not_found)) };
             return match self.replicate_write(installed, key, write, options, mode, stored).await? {
                 LocalWrite { future_timestamp: Some(future), .. } => Err(AttemptError::TimestampRejected(future)),
-                LocalWrite { written, .. } => Ok(Some(written)),
+                LocalWrite { written, .. } => {
+                    Ok(Some(Written { existed: written.existed && backdated.is_none(), ..written }))
+                }
             };
         }
         Ok(None)
     }
 
-    /// Completes a deletion if no replica has a value. This node must be a replica.
-    pub(super) async fn delete_if_missing(
+    /// Finds out whether a key exists. If only other replicas have its value, stores that value locally.
+    async fn look_up(
         &self,
-        installed: &Arc<InstalledRing>,
+        installed: &InstalledRing,
         key: &Bytes,
-        write: &Write,
-        options: Consistency,
         mode: TimestampMode,
     ) -> Result<Lookup, AttemptError> {
         let replica = &self.parts.replica;
@@ -129,14 +139,7 @@ impl Coordinator {
         // A sibling may have lost to a recent tombstone. gRPC clients still see it, so the deletion must replace it.
         let after_siblings = found.max_timestamp().filter(|_| found.is_live_at(replica.now_ms()));
         let timestamp = started.minus_ms(BACKDATING_MS).max(after_siblings.unwrap_or_default().next());
-        let mut context = Context::default();
-        // After a recent flush, the tombstone would hide nothing more.
-        if !replica.is_timestamp_flushed(key, timestamp) {
-            let mode = TimestampMode::Final(timestamp);
-            let written = self.coordinate_locally(installed, key, write, options, mode, OnClaim::Reject).await?;
-            context = written.map_or(context, |written| written.context);
-        }
-        Ok(Lookup::Missing(Written { timestamp, context, existed: false }))
+        Ok(Lookup::Missing(timestamp))
     }
 
     fn local_object(&self, key: &Bytes) -> Result<Object, ReplicaError> {

@@ -11,7 +11,6 @@
 //! committed in *batches*. A batch is *undecided* while this node does not know the outcome of the batch's Paxos proposal.
 
 use super::attempt::AttemptError;
-use super::delete::Lookup;
 use super::forward::unreachable_error;
 use super::get::decode_error;
 use super::replicate::Replication;
@@ -129,12 +128,6 @@ impl Coordinator {
         } else if Self::is_counted_deletion(&installed, write)
             && let Some(first) = self.other_deleting_replica(&installed, key)
         {
-            let mode = timestamps.local_mode();
-            if let Lookup::Missing(written) =
-                Box::pin(self.delete_if_missing(&installed, key, write, options, mode)).await?
-            {
-                return Ok(written);
-            }
             match Box::pin(self.forward_write(&installed, &[first], key, write, options, timestamps)).await {
                 Ok(Some(written)) => return Ok(written),
                 // That replica has failed, so this one coordinates the deletion.

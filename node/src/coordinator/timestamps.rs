@@ -25,8 +25,8 @@ pub(super) const BACKDATING_MS: u64 = PROPOSAL_AGE_MAX_MS + SKEW_TOLERANCE_MS;
 /// Number of rejections after which a deletion's timestamp becomes final. For other writes, the number is one. A deletion gets more
 /// proposals, because with a final timestamp it may be superseded, and then cannot report whether the key existed.
 const DELETION_PROPOSALS_MAX: u8 = 32;
-/// A proposal that has arrived too late counts as this many, so that a deletion gets three such proposals.
-const LATE_PROPOSAL_WEIGHT: u8 = DELETION_PROPOSALS_MAX.div_ceil(3);
+/// A proposal that has arrived too late counts as this many, so that a deletion gets two such proposals.
+const LATE_PROPOSAL_WEIGHT: u8 = DELETION_PROPOSALS_MAX / 2;
 /// The value of `proposals_left` for a timestamp that was chosen elsewhere: by the forwarding node, or for the whole command.
 const NO_PROPOSALS: u8 = 0;
 
