@@ -13,6 +13,7 @@ use crate::headroom::{HEADROOM_BYTES, disk_space};
 use crate::reclaim::{self, Candidate, FreeSpace};
 use crate::store::Store;
 use crate::tree::Tree;
+use fjall::SeqNo;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs;
@@ -113,13 +114,16 @@ impl Accounting {
         let committed_bytes = store.committed_bytes.load(Relaxed);
         let candidates = self.candidates(store);
         let (running_reserved_bytes, running_used_bytes) = compactions.measure(store);
+        let replaced_bytes = replaced_bytes(store);
         let disk = disk_space(&store.directory)?;
         let journal_bytes = journal_bytes(store);
         let available_bytes = disk.bytes_free.saturating_sub(store.memtable_bytes());
         // Returns the space that is free beyond a reservation. The output of running compactions is part of the reservation, but is
-        // already missing from `available_bytes`, so it must not be subtracted again.
-        let free_excluding =
-            |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(running_used_bytes));
+        // already missing from `available_bytes`, so it must not be subtracted again. The same holds for the input of a finished
+        // compaction, which is about to be deleted unless a backup needs it.
+        let is_pinned = store.is_pinned_before(SeqNo::MAX);
+        let used_bytes = if is_pinned { running_used_bytes } else { running_used_bytes.max(replaced_bytes) };
+        let free_excluding = |reserved: u64| available_bytes.saturating_sub(reserved.saturating_sub(used_bytes));
 
         // A compaction must also leave `HEADROOM_BYTES` free, for flushes and journals.
         let leveled_bytes = store.trees().map(Tree::leveled_compaction_bytes).max().unwrap_or(0) + HEADROOM_BYTES;
@@ -130,19 +134,12 @@ impl Accounting {
         let free_for_writes =
             free_excluding(reserved_bytes.max(running_reserved_bytes)).saturating_sub(deletion_bytes);
         let writable_bytes = free_for_writes.saturating_sub(self.node_reserve_bytes.load(Relaxed));
-        let next = reclaim::choose(&candidates, FreeSpace { available_bytes, reserved_bytes, writable_bytes });
+        let free = FreeSpace { available_bytes, reserved_bytes, writable_bytes };
+        let next = reclaim::choose(&candidates, free);
         let free_for_deletions = free_excluding(
             leveled_bytes.max(running_reserved_bytes).max(next.map_or(0, |next| next.needed_bytes)),
         );
 
-        // Count the table files that compactions have replaced, but that snapshots still keep on disk. Starting at table
-        // ID 0 includes all such files.
-        let first_table_id = 0;
-        let replaced_bytes: u64 = store
-            .managed_trees()
-            .filter(|tree| tree.has_old_versions())
-            .map(|tree| tree.transient_bytes(first_table_id))
-            .sum();
         let current_bytes: u64 = store.trees().map(|tree| tree.keyspace.disk_space()).sum();
         let journal_growth_bytes = JOURNAL_BYTES_MAX.saturating_sub(journal_bytes);
         let table_bytes = current_bytes + replaced_bytes.max(running_used_bytes);
@@ -166,7 +163,7 @@ impl Accounting {
             free_for_deletions,
             committed_bytes,
         };
-        compactions.propose(next);
+        compactions.propose(next, free);
         if next.is_some() {
             store.lifecycle.wake_compactors();
         }
@@ -197,6 +194,17 @@ impl Accounting {
         };
         store.managed_trees().map(candidate).collect()
     }
+}
+
+/// Returns the size of the table files that compactions have replaced, but that snapshots still keep on disk.
+fn replaced_bytes(store: &Store) -> u64 {
+    // Starting at table ID 0 includes all such files.
+    let first_table_id = 0;
+    store
+        .managed_trees()
+        .filter(|tree| tree.has_old_versions())
+        .map(|tree| tree.transient_bytes(first_table_id))
+        .sum()
 }
 
 /// Returns the disk space allocated to journals (write-ahead logs). Counts blocks, because the newest journal is a sparse file.

@@ -8,7 +8,7 @@
 //! block all workers.
 
 use crate::headroom::{HEADROOM_BYTES, free_bytes};
-use crate::reclaim::FullCompaction;
+use crate::reclaim::{FreeSpace, FullCompaction};
 use crate::store::Store;
 use crate::tree::{LeveledParams, Tree};
 use fjall::AbstractTree;
@@ -50,6 +50,8 @@ struct State {
     last_leveled: HashMap<u64, (u64, u8)>,
     /// The full compaction to run next.
     proposed: Option<FullCompaction>,
+    /// The free space at the time of the proposal.
+    free: FreeSpace,
     /// Whether a full compaction is running.
     is_full_running: bool,
     /// The earliest start of the next full compaction, as (if urgent, if not urgent). A compaction is urgent if the disk is
@@ -74,8 +76,9 @@ enum Job<'a> {
 
 impl Compactions {
     /// Sets the full compaction to run next, replacing any earlier proposal. Ignores the proposal while a full compaction is running.
-    pub(super) fn propose(&self, proposal: Option<FullCompaction>) {
+    pub(super) fn propose(&self, proposal: Option<FullCompaction>, free: FreeSpace) {
         let mut state = self.state.lock();
+        state.free = free;
         state.proposed = proposal.filter(|_| !state.is_full_running);
     }
 
@@ -127,7 +130,9 @@ impl Compactions {
         let mut state = self.state.lock();
         let reserved_bytes = state.pending_bytes() + state.reservations.len() as u64 * CONCURRENT_MARGIN_BYTES;
         let can_start = |tree: &Tree, bytes: u64| {
-            !state.reservations.contains_key(&tree.id()) && reserved_bytes + bytes <= available_bytes
+            !state.reservations.contains_key(&tree.id())
+                && reserved_bytes + bytes <= available_bytes
+                && (state.leaves_space_for_writes(bytes) || tree.is_behind())
         };
         let tree_state = |tree: &Tree| (tree.version(), tree.leveled_params(available_bytes).level_0_tables);
         let leveled = store
@@ -191,6 +196,13 @@ impl State {
         );
     }
 
+    /// Whether clients can still write if another compaction reserves `bytes`. The disk's reserve is enough for only one compaction.
+    fn leaves_space_for_writes(&self, bytes: u64) -> bool {
+        let FreeSpace { reserved_bytes, writable_bytes, .. } = self.free;
+        let running_bytes: u64 = self.reservations.values().map(|reservation| reservation.bytes).sum();
+        running_bytes == 0 || running_bytes + bytes <= reserved_bytes + writable_bytes / 2
+    }
+
     fn pending_bytes(&self) -> u64 {
         self.reservations.values().map(|reservation| reservation.bytes - reservation.used_bytes).sum()
     }
@@ -234,5 +246,19 @@ pub(super) fn wait_for_recovery(store: &Store) {
         let is_idle =
             !is_flushing && store.database.outstanding_flushes() + store.database.active_compactions() == 0;
         idle_checks = if is_idle { idle_checks + 1 } else { 0 };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_compaction_leaves_half_of_the_writable_space() {
+        let free = FreeSpace { available_bytes: 210, reserved_bytes: 40, writable_bytes: 36 };
+        let mut state = State { free, ..State::default() };
+        assert!(state.leaves_space_for_writes(60), "the first compaction is limited when it is proposed");
+        state.reservations.insert(1, Reservation { bytes: 38, first_table: 0, used_bytes: 10 });
+        assert_eq!([20, 21, 38].map(|bytes| state.leaves_space_for_writes(bytes)), [true, false, false]);
     }
 }
