@@ -87,29 +87,33 @@ spec:
                     type: string
                   namespaces:
                     description: |-
-                      Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, an optional `keyPrefix` such as `shop:`, which
-                      restricts its users to keys with that prefix, and optional `databases`, which restricts them to those databases. By default,
-                      only KeyValueUsers in the cluster's own namespace may log in. Changes take effect within two minutes, without a restart.
+                      Other namespaces whose KeyValueUsers may log in. Each entry has a `name`, and restricts its users to a `keyPrefix` such as
+                      `shop:`, to `databases`, or both. An empty restriction grants nothing. Entries share keys and channels only if they have the same
+                      `tenant`. An entry without restrictions can grant all permissions, and should say `unrestricted: true`. By default, only
+                      KeyValueUsers in the cluster's own namespace may log in. Changes take effect within two minutes, without a restart.
                     items:
                       description: A namespace whose `KeyValueUser`s may log in.
                       properties:
                         databases:
                           description: |-
                             Limits the namespace's users to these databases, for applications that cannot prefix their keys. Such users may not run administrative
-                            commands, `FLUSHALL`, `FUNCTION` or `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. Default: all databases.
+                            commands, `FLUSHALL`, `FUNCTION` or `SCRIPT FLUSH`. Without a `keyPrefix`, they may run `FLUSHDB`. An empty list grants nothing.
+                            Default: database 0, and the other databases in which no other tenant may use keys with the prefix.
                           items:
                             format: int32
                             maximum: 15.0
                             minimum: 0.0
                             type: integer
                           maxItems: 16
+                          nullable: true
                           type: array
                         keyPrefix:
                           description: |-
                             Required prefix of all keys and channels that the namespace's users access, such as `shop:`. If set, these users also
-                            cannot run administrative commands, `FLUSHALL`, `FLUSHDB`, `FUNCTION` or `SCRIPT FLUSH`. If unset, they can be granted any
-                            permission.
+                            cannot run administrative commands, `FLUSHALL`, `FLUSHDB`, `FUNCTION` or `SCRIPT FLUSH`. An empty string grants nothing.
+                            Default: any key.
                           maxLength: 256
+                          nullable: true
                           type: string
                           x-kubernetes-validations:
                           - message: >-
@@ -121,6 +125,20 @@ spec:
                           maxLength: 63
                           minLength: 1
                           type: string
+                        tenant:
+                          description: |-
+                            The tenant to which the namespace belongs. The namespaces of one tenant may have overlapping prefixes and databases, and receive
+                            each other's Pub/Sub messages. Default: the name of the namespace.
+                          maxLength: 63
+                          minLength: 1
+                          nullable: true
+                          pattern: ^[-a-z0-9]+$
+                          type: string
+                        unrestricted:
+                          description: |-
+                            Confirms that an entry without `keyPrefix` and `databases` is meant to have access to the data of all tenants. Otherwise, the
+                            condition `TenantsIsolated` reports such an entry. It does not lift any restriction.
+                          type: boolean
                       required:
                       - name
                       type: object
@@ -153,7 +171,8 @@ spec:
                           type: string
                         description: |-
                           Additional keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
-                          `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Other text is left unchanged.
+                          `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Any other `$(NAME)` is reported as a mistake:
+                          write `$$(NAME)` to get that text.
                         type: object
                         x-kubernetes-validations:
                         - message: >-
@@ -292,7 +311,8 @@ spec:
                   policy:
                     description: |-
                       Evicts any key (`allkeys`), or only keys with an expiry (`volatile`). The order is least recently used (`lru`), least recently
-                      modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it.
+                      modified (`lrm`), or soonest expiry (`ttl`). `lru` requires data level 6, and `lfu` is an alias of it. `noeviction`
+                      is the same as omitting `spec.eviction`.
                     enum:
                     - volatile-ttl
                     - allkeys-lrm
@@ -300,6 +320,7 @@ spec:
                     - allkeys-lru
                     - volatile-lfu
                     - allkeys-lfu
+                    - noeviction
                     type: string
                   thresholdPercent:
                     description: |-
@@ -3312,10 +3333,12 @@ spec:
                     description: |-
                       Which of a connection's writes take effect in order. With `Connection`, a write that publishes or deletes something waits for all
                       earlier commands. With `Key`, a write waits only for commands on its own keys, which is faster for clients that share a connection.
+                      With `Full`, every write waits for all earlier commands, which is slower.
                       Default: `Connection` if `crossSlotTransactions` is `Atomic`, otherwise `Key`.
                     enum:
                     - Connection
                     - Key
+                    - Full
                     nullable: true
                     type: string
                 type: object
@@ -3460,10 +3483,13 @@ spec:
                     nullable: true
                     type: string
                   loadBalancerSourceRanges:
-                    description: "Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. Default: all addresses."
+                    description: |-
+                      Client address ranges that the load balancer accepts, such as `203.0.113.0/24`. An empty list accepts none. Default: all
+                      addresses.
                     items:
                       type: string
                     maxItems: 100
+                    nullable: true
                     type: array
                   names:
                     description: |-
@@ -3498,9 +3524,12 @@ spec:
                       Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
                       must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
                     nullable: true
-                    pattern: >-
-                      ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                     x-kubernetes-int-or-string: true
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.storage.maxSize must be a Kubernetes quantity, such as 10Gi or 10G;
+                        correct the unit, which is case-sensitive, has no B, and cannot be a percentage
+                      rule: isQuantity(string(self))
                   onDelete:
                     default: Retain
                     description: Whether to retain or delete the volumes when the cluster is deleted.
@@ -3523,8 +3552,6 @@ spec:
                       Size of each volume, such as `10Gi`. The minimum is 512Mi. Can be increased if the storage class allows volume expansion.
                       Cannot be decreased.
                     nullable: true
-                    pattern: >-
-                      ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
                     - message: "spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node reserves some space for internal use"
@@ -3549,7 +3576,7 @@ spec:
                 - message: >-
                     spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or
                     remove it
-                  rule: "!has(self.maxSize) || !isQuantity(string(self.size)) || isQuantity(string(self.maxSize)) && quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0"
+                  rule: "!has(self.maxSize) || !isQuantity(string(self.size)) || !isQuantity(string(self.maxSize)) || quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0"
               tls:
                 description: |-
                   TLS settings for client connections. Nodes always use mutual TLS with each other. A change restarts the pods one at a
@@ -3901,7 +3928,7 @@ spec:
               conditions:
                 description: |-
                   Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
-                  CertificatesValid and UsersValid.
+                  CertificatesValid, UsersValid and TenantsIsolated.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API

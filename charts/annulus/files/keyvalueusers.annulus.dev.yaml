@@ -96,7 +96,11 @@ spec:
                     operator sets the password
                   rule: >-
                     (self + '
-                    ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=[0-9,]+))\s+)+$')
+                    ').matches(r'^\s*(([~&%+-]\S+|(?i:(all|reset)(keys|channels|dbs)|(all|no)commands|db=\S*))\s+)+$')
+                - message: >-
+                    db= in spec.rules must be followed by a list of database numbers, such as
+                    db=8,9; ranges are not supported, so list each number
+                  rule: "!(' ' + self + ' ').matches(r'(?i)\\sdb=(\\s|[0-9,]*[^0-9,\\s])')"
               secretTemplate:
                 description: Extra labels, annotations and keys for the Secret `NAME-kvuser`.
                 nullable: true
@@ -111,7 +115,8 @@ spec:
                       type: string
                     description: |-
                       Additional keys, such as `REDIS_PASSWORD: $(password)`. `$(KEY)` is replaced by one of the operator's keys: `host`, `port`, `user`,
-                      `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Other text is left unchanged.
+                      `password` or `REDIS_URL`. `$(urlPassword)` is the URL-encoded password. Any other `$(NAME)` is reported as a mistake:
+                      write `$$(NAME)` to get that text.
                     type: object
                     x-kubernetes-validations:
                     - message: >-
