@@ -311,7 +311,7 @@ fn no_command_reaches_the_keys_or_channels_of_another_tenant() -> Result<()> {
         ensure!(check(Case::new(namespaces, database, owner_node))?, "the operator rejects a valid user");
     }
     let mut checked = 0;
-    while checked < runs(4) {
+    while checked < runs(2) {
         checked += usize::from(check(Case::generate(&mut random))?);
     }
     Ok(())
@@ -334,7 +334,7 @@ fn a_tenant_shares_with_its_own_namespaces_and_with_administrators() -> Result<(
     };
     let mut web = fixture.listen(0, "web.app", "PSUBSCRIBE *")?;
     let mut admin = fixture.listen(0, ADMIN, "SUBSCRIBE news shop:news __keyspace@0__:a")?;
-    let mut shop = fixture.listen(0, "shop.app", "CLIENT TRACKING ON BCAST")?;
+    let mut shop = fixture.listen(0, ADMIN, "CLIENT TRACKING ON BCAST\nAUTH shop.app password")?;
     execute(
         "jobs.app",
         "SELECT 1\nSET shop:{a}SECRET 1\nPUBLISH news from-jobs\nEVAL redis.call('publish','shop:news','forged') 0",

@@ -326,6 +326,10 @@ impl Broker {
                 None if !client.hidden.is_empty() => Bytes::new(),
                 _ => key.cloned().unwrap_or_default(),
             };
+            let invalidates_all = |queued: &Delivery| queued.message.payload.is_empty();
+            if payload.is_empty() && mailbox.messages.lock().back().is_some_and(invalidates_all) {
+                continue;
+            }
             let message = Message::from_server(Bytes::from_static(INVALIDATION_CHANNEL), payload);
             mailbox.put(Delivery { message, pattern: None });
         }

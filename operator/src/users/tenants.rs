@@ -75,12 +75,8 @@ pub(super) fn grant<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option
     };
     let competitors: Vec<&UserNamespace> = competitors(cluster, entry).collect();
     let is_usable = |database: &i32| {
-        // No database separates two entries that list none.
-        let is_taken = |other: &&UserNamespace| {
-            claims(other).contains(database) || (entry.databases.is_none() && other.databases.is_none())
-        };
         entry.databases.as_ref().is_none_or(|listed| listed.contains(database))
-            && !competitors.iter().any(is_taken)
+            && !competitors.iter().any(|other| withholds(other, entry, *database))
     };
     let empty = empty_restriction(entry);
     Some(Grant {
@@ -94,11 +90,14 @@ pub(super) fn grant<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option
 /// Returns the most serious problem of a cluster's tenants. `outdated_pod` is a node of version 0.6.0 or earlier, if there is one.
 #[must_use]
 pub fn problem(cluster: &KeyValueCluster, outdated_pod: Option<&str>) -> Option<TenantProblem> {
-    restricted(cluster).next()?;
+    let is_own = |entry: &UserNamespace| cluster.metadata.namespace.as_ref() == Some(&entry.name);
+    let has_several_teams = entries(cluster).filter(|entry| !is_own(entry)).count() > 1;
+    if !has_several_teams && restricted(cluster).next().is_none() {
+        return None;
+    }
     if cluster.spec.auth.as_ref().is_some_and(|auth| auth.mode == AuthMode::None) {
         return Some(TenantProblem::Open);
     }
-    let is_own = |entry: &UserNamespace| cluster.metadata.namespace.as_ref() == Some(&entry.name);
     let unconfirmed =
         entries(cluster).find(|entry| !is_restricted(entry) && !entry.unrestricted && !is_own(entry));
     let first_overlap = |entry| claims(entry).iter().find_map(|&database| overlap(cluster, entry, database));
@@ -145,7 +144,17 @@ fn claims(entry: &UserNamespace) -> &[i32] {
     entry.databases.as_deref().unwrap_or(&[0])
 }
 
-/// An entry that has only an empty prefix is no competitor, so that this mistake locks out no other tenant.
+/// Whether a competitor keeps an entry out of a database.
+fn withholds(competitor: &UserNamespace, entry: &UserNamespace, database: i32) -> bool {
+    let is_claimed = claims(competitor).contains(&database);
+    match empty_restriction(competitor) {
+        // This mistake must not lock another tenant out of its own databases.
+        Some(_) => is_claimed && !claims(entry).contains(&database),
+        // No database separates two entries that list none.
+        None => is_claimed || (entry.databases.is_none() && competitor.databases.is_none()),
+    }
+}
+
 fn competitors<'a>(
     cluster: &'a KeyValueCluster,
     entry: &'a UserNamespace,
@@ -153,12 +162,11 @@ fn competitors<'a>(
     restricted(cluster).filter(move |other| {
         (prefix(entry).starts_with(prefix(other)) || prefix(other).starts_with(prefix(entry)))
             && tenant(entry) != tenant(other)
-            && (other.databases.is_some() || !prefix(other).is_empty())
     })
 }
 
 fn overlap(cluster: &KeyValueCluster, entry: &UserNamespace, database: i32) -> Option<TenantProblem> {
-    let other = competitors(cluster, entry).find(|other| claims(other).contains(&database))?;
+    let other = competitors(cluster, entry).find(|other| withholds(other, entry, database))?;
     Some(TenantProblem::Overlap { namespaces: [entry.name.clone(), other.name.clone()], database })
 }
 

@@ -6,6 +6,7 @@ use crate::users::{Fixture, long_rules};
 use crate::world::World;
 use annulus_operator::crd::KeyValueCluster;
 use annulus_operator::users::acl::{is_permitted, rules};
+use annulus_operator::users::tenants::{TenantProblem, problem};
 use annulus_planner::Plan;
 use dynamo::ring::{DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX};
 use proptest::prelude::*;
@@ -41,6 +42,7 @@ fn users_get_only_databases_that_no_other_tenant_claims() {
         (prefix("a:"), databases(&[1, 2]), "db=3 alldbs", all_but_1_and_2),
         (prefix("a:"), databases(&[1, 2]), "db=1", "RulesRefused"),
         (prefix("a:"), json!({"keyPrefix": "", "databases": [1, 2]}), "+@all", all_but_1_and_2),
+        (prefix("a:"), json!({"keyPrefix": "", "databases": [0]}), "+@all", "+@all -@admin"),
         (prefix("a:"), databases(&[0]), "+@all", "the same keys of database 0 to a and b"),
         (prefix("a:"), prefix("a:b:"), "db=5", "NamespaceRefused"),
         (prefix("a:"), json!({"keyPrefix": "a:b:", "tenant": "a"}), "+@all", "+@all -@admin"),
@@ -98,6 +100,12 @@ fn problems_of_tenants_are_reported_without_degrading_the_cluster() {
         assert_eq!(format!("{} {}", found.status, found.reason), expected, "{other}");
         assert_eq!(status.phase.as_deref(), Some("Running"));
     }
+}
+
+#[test]
+fn namespaces_whose_restrictions_are_all_null_are_reported() {
+    let cluster = cluster(json!([{"keyPrefix": null}, {"databases": null}]));
+    assert_eq!(problem(&cluster, None), Some(TenantProblem::Unrestricted("a".to_owned())));
 }
 
 #[tokio::test]

@@ -7,13 +7,14 @@
 use super::events::parse_notification_channel;
 use super::{INVALIDATION_CHANNEL, Message};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 /// The tenant of a user. The default value stands for no tenant, and restricts nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tenant {
     pub(crate) name: Bytes,
     /// The prefixes of the channels that are assigned to other tenants.
-    pub(crate) foreign_prefixes: Vec<Bytes>,
+    pub(crate) foreign_prefixes: BTreeSet<Bytes>,
 }
 
 impl Tenant {

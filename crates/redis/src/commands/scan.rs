@@ -265,7 +265,8 @@ pub(crate) async fn walk(
 ) -> Result<Page, RequestError> {
     let (mut items, mut visited, mut concurrency, mut occupied) = (Vec::new(), 0, 1, None);
     // Finding the occupied slots takes a request to every node, so first try to fill the page from one partition, unless that is unlikely.
-    let partitions_before_skipping = u32::from(!database.is_some_and(|database| store.is_sparse(database)));
+    let partitions_before_skipping =
+        u32::from(partitions_max == 1 || !database.is_some_and(|database| store.is_sparse(database)));
     while visited < partitions_max {
         if visited == partitions_before_skipping {
             occupied = store.occupied_slots(database).await;

@@ -114,6 +114,7 @@ fn hello(
         ));
     }
     session.log_in(login, client);
+    tracking::register_broadcast(server, session);
     if let Some(name) = client_name {
         client.names.lock().name = name;
     }
@@ -158,6 +159,7 @@ fn auth(
     };
     let login = authenticate(server, client, user, password)?;
     session.log_in(Some(login), client);
+    tracking::register_broadcast(server, session);
     Ok(Reply::OK)
 }
 

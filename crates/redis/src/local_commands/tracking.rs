@@ -39,18 +39,22 @@ pub(super) fn track(
             let tracking = &mut session.tracking;
             (tracking.options, tracking.is_redirect_broken) = (options, false);
             if tracking.options.mode == Some(TrackingMode::Broadcast) {
-                let mailbox =
-                    tracking.changed_keys.get_or_insert_with(|| Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)));
-                let user = session.user.as_ref();
-                let hidden = Database::of_clients()
-                    .filter(|&database| !user.is_some_and(|user| user.may_access_database(database)));
-                server.broker.enable_broadcast_tracking(&tracking.options.prefixes, hidden.collect(), mailbox);
+                tracking.changed_keys.get_or_insert_with(|| Arc::new(Mailbox::new(MAILBOX_BYTES_MAX)));
+                register_broadcast(server, session);
             }
         }
         b"off" => session.tracking = Tracking::default(),
         _ => return Err(CommandError::Syntax),
     }
     Ok(Reply::OK)
+}
+
+/// Tells the broker which changed keys a connection in broadcast mode receives. Call it whenever its prefixes or its user change.
+pub(super) fn register_broadcast(server: &Server, session: &Session) {
+    if let (Some(mailbox), Some(user)) = (&session.tracking.changed_keys, &session.user) {
+        let hidden = Database::of_clients().filter(|&database| !user.may_access_database(database)).collect();
+        server.broker.enable_broadcast_tracking(&session.tracking.options.prefixes, hidden, mailbox);
+    }
 }
 
 /// Whether the modes are incompatible, so that tracking has to be turned off before switching.

@@ -217,6 +217,8 @@ impl ProgramResult {
             // The node that ran the script has the user's ACL rules, but does not know its tenant.
             if user.is_none_or(|user| user.may_publish(&channel)) {
                 store.publish(broker::Message { channel, payload, sharded, tenant: tenant_name(user) }).await;
+            } else {
+                tracing::debug!(?channel, "dropped a script's message to a channel that its tenant may not use");
             }
         }
     }
