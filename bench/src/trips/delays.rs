@@ -10,7 +10,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-/// The time that is added to a round trip or a sync. It is far above the noise of a busy machine, and below the nodes' timeouts.
+/// The time that is added to a round trip or a sync. It is far above the latency on loopback, and below the nodes' timeouts.
 pub const DELAY: Duration = Duration::from_millis(20);
 /// The distance from a node's peer port to the port of its proxy.
 const PROXY_OFFSET: u16 = 50;

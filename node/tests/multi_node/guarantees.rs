@@ -284,7 +284,12 @@ async fn a_value_that_was_read_once_is_read_at_the_lease_holder_too() {
             links_between(&[a], &[b, c, x, y])
         });
         let _set = scenario.spawn_query(b, "SET k new").await;
-        assert_eq!(scenario.query(x, "GET k").await, "new");
+        let mut reader = scenario.ring.client(x).await;
+        if is_lease_holder_queried {
+            // Require a quorum. The lease holder alone would return the old value, which is valid while the write is in flight.
+            query::<()>(&mut reader, "ANNULUS CONSISTENCY 2 2 STRICT").await;
+        }
+        assert_eq!(query::<String>(&mut reader, "GET k").await, "new");
         let read = scenario.spawn_query(a, "GET k").await.await.unwrap();
         assert!(read.as_deref().ok() != Some("old"), "the lease holder was queried: {is_lease_holder_queried}");
     }
