@@ -36,12 +36,15 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(PROPOSAL_AGE_MAX_MS * 4 / 5
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// What a replica has found out about a key that is to be deleted.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Lookup {
     /// No replica has a value. The tombstone must get this timestamp.
     Missing(Hlc),
     /// The local copy has a value.
     Exists,
-    /// The key is claimed or moving, a replica is down, or the deletion's timestamp cannot be backdated.
+    /// The key is claimed, so the deletion must be a transaction.
+    Claimed,
+    /// The key is moving, a replica is down or slow, or the deletion's timestamp cannot be backdated.
     Unknown,
 }
 
@@ -72,14 +75,15 @@ impl Coordinator {
         let (replica, mode) = (&self.parts.replica, timestamps.local_mode());
         let not_found = |timestamp: Hlc| Written { timestamp, context: Context::default(), existed: false };
         for _ in 0..ATTEMPTS_MAX {
-            let backdated = match self.look_up(installed, key, mode).await? {
+            let lookup = self.look_up(installed, key, mode).await?;
+            let backdated = match lookup {
                 // After a recent flush, the tombstone would hide nothing more.
                 Lookup::Missing(timestamp) if replica.is_timestamp_flushed(key, timestamp) => {
                     return Ok(Some(not_found(timestamp)));
                 }
                 Lookup::Missing(timestamp) => Some(timestamp),
-                Lookup::Exists => None,
-                Lookup::Unknown => break,
+                Lookup::Exists | Lookup::Unknown => None,
+                Lookup::Claimed => break,
             };
             // The lock excludes other deletions, and a first transaction on the key, such as `GETDEL` or `SET NX`.
             let lock = timeout(LOCK_TIMEOUT, self.lock_slot(slot(key))).await;
@@ -87,7 +91,7 @@ impl Coordinator {
                 let transaction = self.overwrite_in_transaction(installed, key, write, options, timestamps);
                 return Box::pin(transaction).await.map(Some);
             }
-            if backdated.is_none() && self.local_object(key)?.visible(replica.now_ms()).is_none() {
+            if lookup == Lookup::Exists && self.local_object(key)?.visible(replica.now_ms()).is_none() {
                 continue;
             }
             let mode = backdated.map_or(mode, TimestampMode::Final);
@@ -113,18 +117,18 @@ impl Coordinator {
     ) -> Result<Lookup, AttemptError> {
         let replica = &self.parts.replica;
         let (token, now) = (installed.view.token(key), replica.now());
+        replica.prefetch([key]).await;
+        match self.local_object(key)? {
+            local if local.is_transactional() => return Ok(Lookup::Claimed),
+            local if local.visible(replica.now_ms()).is_some() => return Ok(Lookup::Exists),
+            _ => {}
+        }
         let started = match mode {
             TimestampMode::Within(_) => now,
             TimestampMode::Proposed(proposed) if proposed.plus_ms(PROPOSAL_AGE_MAX_MS) >= now => proposed.min(now),
             // The deletion must keep its timestamp, or its timestamp must be rejected.
             TimestampMode::Proposed(_) | TimestampMode::Final(_) => return Ok(Lookup::Unknown),
         };
-        replica.prefetch([key]).await;
-        match self.local_object(key)? {
-            local if local.is_transactional() => return Ok(Lookup::Unknown),
-            local if local.visible(replica.now_ms()).is_some() => return Ok(Lookup::Exists),
-            _ => {}
-        }
         // Delays the removal of tombstones until the value that is read has been stored.
         let _operation = replica.grace_period_guard();
         let Some(found) = self.read_all_replicas(installed, key).await else { return Ok(Lookup::Unknown) };
