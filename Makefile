@@ -98,14 +98,14 @@ SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis m
 EXCLUSIVE_SYSTEM_TESTS := atomic::a_backup_during_transfers atomic::script_writes_many_undeclared_keys
 SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS) $(EXCLUSIVE_SYSTEM_TESTS))
 # These saturate the CPU and allow no request to time out, so they run one at a time, after the others.
-EXCLUSIVE_TESTS := atomic::
+EXCLUSIVE_TESTS := atomic:: long_transactions::
 # Most tests wait more than they compute, so run at least four at a time, even on fewer CPUs.
 unit: export RUST_TEST_THREADS := $(or $(RUST_TEST_THREADS),$(shell nproc | awk '{print ($$1 > 4 ? $$1 : 4)}'))
 
 .PHONY: unit
 unit: ## Fast unit, property and process tests, or a selection: ONLY="--test processes dev::"
 	status=0; \
-	$(TEST) --no-fail-fast $(or $(ONLY),$(SHORT_TESTS) --skip $(EXCLUSIVE_TESTS)) || status=$$?; \
+	$(TEST) --no-fail-fast $(or $(ONLY),$(SHORT_TESTS) $(addprefix --skip ,$(EXCLUSIVE_TESTS))) || status=$$?; \
 	$(if $(ONLY),,$(TEST) --no-fail-fast $(SHORT_TESTS) --test-threads=1 $(EXCLUSIVE_TESTS) || status=$$?;) \
 	exit $$status
 

@@ -5,8 +5,8 @@
 //! peers would then consider it down, and correctly fail its transactions with the error `UNCERTAIN`.
 
 use crate::backup::{connect, report, run_tool, set_all};
+use crate::long_transactions::{HEAD_START, slow_script};
 use crate::pipelines::race;
-use crate::races::{HEAD_START, slow_script};
 use annulus_tests::ring::{Ring, runs, signal};
 use anyhow::{anyhow, ensure};
 use dynamo::token::slot;

@@ -12,6 +12,7 @@ mod full_disk;
 mod functions;
 mod import_cycles;
 mod late; // Requests that a node receives while paused, and executes when it resumes.
+mod long_transactions;
 mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
 mod pipelines;

@@ -4,43 +4,12 @@
 use crate::backup::connect;
 use crate::pipelines::{connect_all, race, start};
 use annulus_tests::ring::runs;
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use redis::{Commands, Connection, cmd, pipe};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Long enough for an unwatched tombstone to be collected.
 const COLLECTION_TIME: Duration = Duration::from_secs(12);
-
-/// How long a slow transaction holds its locks: longer than the timeout for a forwarded write, but less than the request timeout.
-const LOCKED_TIME: Duration = Duration::from_millis(3500);
-/// Long enough for a transaction to take its locks.
-pub(crate) const HEAD_START: Duration = Duration::from_secs(1);
-
-/// Returns a script that locks `keys` for `time`, and then executes `body`. It stands in for a large transaction, whose duration would
-/// depend on the machine. Each run reads a new key with the next of the hash `tags`, which makes the leader run the script again.
-pub(crate) fn slow_script(keys: &[String], tags: &[String], time: Duration, body: &str) -> redis::Cmd {
-    const WAIT: &str = "
-        local now = redis.call('TIME')
-        if now[1] + now[2] / 1e6 < tonumber(ARGV[1]) then
-            return redis.call('GET', '{' .. ARGV[2 + now[2] % (#ARGV - 1)] .. '}' .. now[1] .. ':' .. now[2])
-        end";
-    // A transaction that declares only one slot is optimistic: it would run again after a conflict.
-    let keys = [keys, tags].concat();
-    let until = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + time;
-    cmd("EVAL").arg(format!("{WAIT} {body}")).arg(keys.len()).arg(keys).arg(until.as_secs_f64()).arg(tags).clone()
-}
-
-/// Executes `count` runs of a race that mostly waits, several at a time.
-fn run_concurrently(count: usize, run: impl Fn(usize) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
-    const CONCURRENT_RUNS_MAX: usize = 25;
-    Vec::from_iter(0..count).chunks(CONCURRENT_RUNS_MAX).try_for_each(|numbers| {
-        std::thread::scope(|scope| {
-            let threads: Vec<_> = numbers.iter().map(|number| scope.spawn(|| run(*number))).collect();
-            threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a run panicked"))?)
-        })
-    })
-}
 
 /// Sets `marker` in a transaction, and returns whether it has committed.
 fn commit(client: &mut Connection, marker: &str) -> anyhow::Result<bool> {
@@ -105,87 +74,6 @@ fn watch_detects_a_plain_write_that_races_with_exec() -> anyhow::Result<()> {
         ensure!(has_committed == was_committed, "run {run}: EXEC committed after the watched key was written");
     }
     Ok(())
-}
-
-#[test]
-fn write_of_a_watched_plain_key_does_not_overtake_a_long_exec() -> anyhow::Result<()> {
-    write_during_long_exec("SET")
-}
-
-#[test]
-fn write_of_a_watched_transactional_key_does_not_overtake_a_long_exec() -> anyhow::Result<()> {
-    write_during_long_exec("SETNX")
-}
-
-/// Each run creates a key with the command `create`, watches it, and sets it while `EXEC` is running.
-fn write_during_long_exec(create: &str) -> anyhow::Result<()> {
-    let ring = start()?;
-    let commits = AtomicUsize::new(0);
-    run_concurrently(runs(8), |run| {
-        let (mut watcher, mut writer) = (connect(&ring, 0)?, connect(&ring, u16::try_from(run % 4)?)?);
-        let keys = ["watched", "marker"].map(|name| format!("{{{run}}}{name}"));
-        cmd(create).arg(&keys[0]).arg("old").exec(&mut watcher)?;
-        cmd("WATCH").arg(&keys[0]).exec(&mut watcher)?;
-        let script =
-            slow_script(&keys, &[format!("slow:{run}")], LOCKED_TIME, "return redis.call('INCR', KEYS[2])");
-        let (reply, was_committed) = race(
-            || Ok(pipe().atomic().add_command(script).query::<Option<[u8; 1]>>(&mut watcher)?),
-            || {
-                std::thread::sleep(HEAD_START);
-                writer.set::<_, _, ()>(&keys[0], "new")?;
-                Ok(writer.exists::<_, bool>(&keys[1])?)
-            },
-        )?;
-        ensure!(reply.is_some() == was_committed, "run {run}: EXEC committed after the watched key was written");
-        commits.fetch_add(was_committed.into(), Relaxed);
-        Ok(())
-    })?;
-    let commits = commits.into_inner();
-    println!("{commits} writes waited for their EXEC");
-    ensure!(commits > 0, "every write arrived before its EXEC had locked the key");
-    Ok(())
-}
-
-#[test]
-fn deletion_counts_exactly_while_its_slot_is_locked() -> anyhow::Result<()> {
-    let ring = start()?;
-    run_concurrently(runs(12), |run| {
-        let (mut locker, mut deleter) = (connect(&ring, 0)?, connect(&ring, u16::try_from(run % 4)?)?);
-        let keys = [format!("token:{run}")];
-        let (create, body) =
-            [("SETNX", "return 0"), ("SET", "return 0"), ("SET", "return redis.call('DEL', KEYS[1])")][run % 3];
-        cmd(create).arg(&keys).arg(1).exec(&mut locker)?;
-        let counts = race(
-            || Ok(slow_script(&keys, &[format!("slow:{run}")], LOCKED_TIME, body).query::<u8>(&mut locker)?),
-            || {
-                std::thread::sleep(HEAD_START);
-                Ok(deleter.del::<_, u8>(&keys)?)
-            },
-        )?;
-        ensure!(counts.0 + counts.1 == 1, "run {run}: {counts:?}");
-        Ok(())
-    })
-}
-
-#[test]
-fn deletion_that_races_with_a_first_transaction_either_counts_its_write_or_leaves_it() -> anyhow::Result<()> {
-    let ring = start()?;
-    run_concurrently(runs(8), |run| {
-        let (mut writer, mut deleter) = (connect(&ring, 0)?, connect(&ring, u16::try_from(run % 4)?)?);
-        let keys = [format!("key:{run}")];
-        let script =
-            slow_script(&keys, &[format!("slow:{run}")], LOCKED_TIME, "return redis.call('INCR', KEYS[1])");
-        let (_, deleted) = race(
-            || Ok(script.query::<u8>(&mut writer)?),
-            || {
-                std::thread::sleep(HEAD_START);
-                Ok(deleter.del::<_, u8>(&keys)?)
-            },
-        )?;
-        let remaining: u8 = writer.exists(&keys)?;
-        ensure!(deleted + remaining == 1, "run {run}: {deleted} deleted, {remaining} remaining");
-        Ok(())
-    })
 }
 
 /// Each run watches a missing key on its own connection. Returns the number of transactions that commit after `COLLECTION_TIME`.
