@@ -6,16 +6,18 @@
 //! * Below that level, it reads live data under a *registration*. While a backup is registered, the nodes retain the data that
 //!   commands such as `RENAME` move between hash slots, so that the backup cannot miss that data.
 
+use crate::cleanup::{
+    discard_for_lack_of_space, is_abandoned, mark_before_loss, remove_abandoned, remove_obsolete,
+};
 use crate::cluster::Cluster;
 use crate::cut::{self, NO_CUT_WARNING};
 use crate::encryption::Recipient;
 use crate::file::DataFileWriter;
-use crate::location::is_backup_file;
-use crate::manifest::{Listing, default_name, list_unfinished, rfc3339};
+use crate::manifest::{default_name, rfc3339};
 use crate::progress::{Phase, Progress};
 use crate::reader::{POLL_INTERVAL, Reader, no_ring_error, span_slots};
 use crate::registration::{self, UNREGISTERED_WARNING};
-use crate::retention::{Retention, RetentionPlan};
+use crate::retention::Retention;
 use crate::standby::Promotion;
 use crate::{Error, Location, Manifest};
 use annulus_redis::rdb::Piece;
@@ -38,10 +40,6 @@ const ATTEMPTS_MAX: u32 = 20;
 /// Up to this attempt, a backup that has lost its snapshots restarts with a new cut. Later attempts continue without a cut, so
 /// that the backup eventually completes.
 const NEW_CUT_ATTEMPT_MAX: u32 = 5;
-/// A backup counts as abandoned if its directory has not been written to for this long. (A running backup completes a file every
-/// few minutes.) An abandoned backup is deleted instead of resumed. The limit is below a day, so that the next nightly backup can
-/// delete an abandoned one and reuse its space.
-const IDLE_MS_MAX: u64 = 12 * 3_600_000;
 
 /// Options for taking a backup.
 #[derive(Clone, Debug)]
@@ -111,6 +109,11 @@ pub async fn create(
     // Report whether a disaster-recovery standby has been promoted to replace this cluster. The backup continues either way.
     let taken_over = Promotion::find(destination, [data, cluster_uid]).await?;
     progress.update(|report| (report.name, report.taken_over) = (name.clone(), taken_over));
+    // Write the mark first, because backups are likely to fail after a data loss.
+    let before_loss = options.before_loss.as_deref();
+    if let Err(error) = mark_before_loss(destination, cluster_uid, before_loss).await {
+        tracing::warn!(%error, "cannot mark the last backup from before the data loss");
+    }
     let directory = destination.child(&name);
     if let Some(existing) = Manifest::read(&directory).await? {
         if options.run.is_some() && existing.run == options.run {
@@ -126,25 +129,11 @@ pub async fn create(
     }
     let attempt = interrupted.as_ref().map_or(0, |interrupted| interrupted.attempt + 1);
     let encrypted_for = options.recipient.map(|recipient| recipient.to_string());
-    let interrupted = interrupted
-        .filter(|interrupted| interrupted.cluster == cluster_uid && interrupted.encrypted_for == encrypted_for);
     let interrupted = if is_abandoned(&directory, now_ms).await? { None } else { interrupted };
     let reader = Arc::new(Reader::new(cluster.clone(), options.bytes_per_second, options.wait_max));
     let cluster_bytes = reader.wait_for_replicas(progress).await?;
-    let manifest = match interrupted {
-        // A registered backup can resume only if its registration has not lapsed.
-        Some(interrupted)
-            if interrupted.registration.is_none()
-                || registration::renew(&*cluster, interrupted.registration).await? =>
-        {
-            interrupted
-        }
-        _ => {
-            let registration =
-                if cut::is_needed(&*cluster) { None } else { registration::register(&*cluster).await };
-            Manifest { encrypted_for, registration, ..Manifest::new(&name, cluster_uid, now_ms) }
-        }
-    };
+    let new = Manifest { encrypted_for, ..Manifest::new(&name, cluster_uid, now_ms) };
+    let manifest = resume_or_start(&*cluster, interrupted, new).await?;
     let after_loss = options.after_loss || manifest.after_loss;
     let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));
     let manifest = Manifest { data, attempt, run, name: name.clone(), after_loss, lost_at, ..manifest };
@@ -164,14 +153,33 @@ pub async fn create(
         snapshots.release(&*cluster).await;
     }
     let manifest = written?;
-    let warnings = remove_obsolete(destination, &manifest, options).await.unwrap_or_else(|failure| {
-        tracing::warn!(error = failure, "cleanup after the backup failed");
-        Some(failure)
-    });
+    let warnings =
+        remove_obsolete(destination, &manifest, options.keep, before_loss).await.unwrap_or_else(|failure| {
+            tracing::warn!(error = failure, "cleanup after the backup failed");
+            Some(failure)
+        });
     let warnings: Vec<&str> =
         consistency_warning(&*cluster, &manifest).into_iter().chain(warnings.as_deref()).collect();
     progress.update(|report| report.message = warnings.join("; "));
     Ok(manifest)
+}
+
+/// Returns the manifest of the `interrupted` backup if that backup can be resumed, and otherwise starts the `new` one.
+async fn resume_or_start(
+    cluster: &dyn Cluster,
+    interrupted: Option<Manifest>,
+    new: Manifest,
+) -> Result<Manifest, Error> {
+    if let Some(interrupted) = interrupted
+        && interrupted.cluster == new.cluster
+        && interrupted.encrypted_for == new.encrypted_for
+        // A registered backup can resume only if its registration has not lapsed.
+        && (interrupted.registration.is_none() || registration::renew(cluster, interrupted.registration).await?)
+    {
+        return Ok(interrupted);
+    }
+    let registration = if cut::is_needed(cluster) { None } else { registration::register(cluster).await };
+    Ok(Manifest { registration, ..new })
 }
 
 /// Returns a warning if a complete backup lacks the consistency guarantee of the cluster's data level.
@@ -213,40 +221,6 @@ fn data_id(ring: &Ring) -> Uuid {
     let mut id = [0; 16];
     id.copy_from_slice(&digest(&SHA256, &ring.hash_key.0).as_ref()[..16]);
     Uuid::from_bytes(id)
-}
-
-/// Returns whether the backup in `directory` is abandoned. That depends on its last write, not on when it started.
-async fn is_abandoned(directory: &Location, now_ms: u64) -> Result<bool, Error> {
-    Ok(now_ms.saturating_sub(directory.last_modified_ms().await?) > IDLE_MS_MAX)
-}
-
-/// Deletes this cluster's abandoned backups, because the new backup may need their space.
-async fn remove_abandoned(destination: &Location, cluster: Uuid, now_ms: u64) -> Result<(), Error> {
-    for backup in list_unfinished(destination).await?.iter().filter(|backup| backup.cluster == cluster) {
-        let directory = destination.child(&backup.name);
-        if is_abandoned(&directory, now_ms).await? {
-            tracing::info!(
-                name = backup.name,
-                began_at = backup.started_at,
-                "removing a backup that was never completed"
-            );
-            directory.remove_backup().await?;
-        }
-    }
-    Ok(())
-}
-
-/// Deletes a backup that ran out of space, and returns the error to report. Keeping it would only waste space: the next
-/// backup has a different name, and so cannot resume it.
-async fn discard_for_lack_of_space(directory: &Location, error: &Error) -> Error {
-    let cleanup = match directory.remove_backup().await {
-        Ok(()) => String::from("the partial backup was removed"),
-        Err(error) => format!("the partial backup could not be removed: {error}"),
-    };
-    Error::Invalid(format!(
-        "not enough space for backup {}: {error}; {cleanup}, and earlier backups are unchanged. Free up space: old backups are removed only after a new one is complete",
-        directory.path()
-    ))
 }
 
 /// Reads and writes the remaining hash slots, and completes the backup. `cluster_bytes`, the size of the cluster's data, determines
@@ -311,66 +285,6 @@ fn check_name(name: &str) -> Result<(), Error> {
     Err(Error::Invalid(format!(
         "{name:?} is not a valid backup name: use up to 63 letters, digits, '.', '_' and '-', starting with a letter or digit; it cannot be latest or end in .rdb"
     )))
-}
-
-/// Cleans up after the backup `newest` is complete. Deletes only the files that its earlier attempts left behind, and the old
-/// backups that `options.keep` does not retain. Returns a warning if old backups are unreadable, or are *spared*: kept because newer
-/// backups may lack data. An error lists what could not be deleted; the new backup is valid either way.
-async fn remove_obsolete(
-    destination: &Location,
-    newest: &Manifest,
-    options: &Options,
-) -> Result<Option<String>, String> {
-    let (directory, keep) = (destination.child(&newest.name), options.keep);
-    directory.remove_partial_files();
-    let files = directory.files().await;
-    let files = files.map_err(|error| format!("the backup is complete, but cleanup failed: {error}"))?;
-    let files = files.iter().filter(|name| is_backup_file(name) && !newest.lists_file(name));
-    // Each deletion is a pair of a location and `is_backup`, which is false for a single file.
-    let files: Vec<_> = files.map(|name| (directory.child(name), false)).collect();
-    let not_removed = |error: Error| format!("the backup is complete, but old backups were not removed: {error}");
-    // The default policy retains every backup, so there is no need to list them.
-    let listing =
-        if keep == Retention::default() { Ok(Listing::default()) } else { Listing::read(destination).await };
-    let Listing { mut backups, unreadable } = listing.map_err(not_removed)?;
-    let unmarked = backups.iter_mut().filter(|backup| backup.cluster == newest.cluster && !backup.before_loss);
-    for backup in unmarked.filter(|backup| options.before_loss.as_ref() == Some(&backup.name)) {
-        *backup = mark_before_loss(destination, backup).await.map_err(not_removed)?;
-    }
-    let RetentionPlan { obsolete: old, spared, before_loss } = keep.plan(&backups, newest);
-    if let Some(last) = before_loss.filter(|last| !last.before_loss) {
-        mark_before_loss(destination, last).await.map_err(not_removed)?;
-    }
-    for Manifest { name, started_at, keys, .. } in &old {
-        tracing::info!(
-            name,
-            began_at = started_at,
-            keys,
-            "removing an old backup: the newer backups to retain are complete"
-        );
-    }
-    let obsolete: Vec<_> =
-        files.into_iter().chain(old.iter().map(|old| (destination.child(&old.name), true))).collect();
-    for (index, (location, is_backup)) in obsolete.iter().enumerate() {
-        let removed = if *is_backup { Manifest::remove(location).await } else { location.remove().await };
-        if let Err(error) = removed {
-            let remaining: Vec<&str> = obsolete[index..].iter().map(|(location, _)| location.path()).collect();
-            return Err(format!("the backup is complete, but removing {} failed: {error}", remaining.join(", ")));
-        }
-    }
-    let spared: Vec<String> =
-        spared.iter().map(|old| format!("{} from {} with {} keys", old.name, old.started_at, old.keys)).collect();
-    let why = "kept beyond the retention policy, because newer backups may lack data";
-    let spared = (!spared.is_empty()).then(|| format!("{}: {why}", spared.join(", ")));
-    let unreadable = unreadable.first().map(|(name, error)| format!("{name} was left unchanged: {error}"));
-    Ok(spared.into_iter().chain(unreadable).reduce(|first, second| format!("{first}; {second}")))
-}
-
-/// Records in a backup's manifest that it is the last one from before a data loss, so that every later run retains it.
-async fn mark_before_loss(destination: &Location, backup: &Manifest) -> Result<Manifest, Error> {
-    let marked = Manifest { before_loss: true, ..backup.clone() };
-    marked.write(&destination.child(&marked.name)).await?;
-    Ok(marked)
 }
 
 /// Reads and writes the remaining hash slots. The first attempt reads several spans ahead of the writer. Further attempts do not,

@@ -8,6 +8,7 @@
 //! [`KeyValue`](annulus_redis::store::KeyValue).
 #![forbid(unsafe_code)]
 
+mod cleanup;
 mod cluster;
 mod create;
 // Takes one snapshot on each node, such that together they contain no partial transaction.

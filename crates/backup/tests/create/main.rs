@@ -306,6 +306,23 @@ async fn retention_keeps_the_last_backup_before_a_loss_and_skips_a_corrupt_manif
     assert_eq!(left, ["before", "corrupt", "later"].map(OsString::from).into());
 }
 
+#[tokio::test]
+async fn last_backup_before_a_loss_is_marked_even_without_retention_or_success() {
+    // The name "before" is taken, so that backup fails.
+    for (name, succeeds) in [("confirmed", true), ("before", false)] {
+        let ((temp_dir, to), cluster) = (directory(), cluster(NO_FAILURE, Duration::ZERO));
+        let back_up = async |options| {
+            cluster.0.now_ms.fetch_add(60_000, Relaxed);
+            create(cluster.clone(), &to, &Options { file_bytes: 1 << 20, ..options }, &Progress::default()).await
+        };
+        back_up(options("before")).await.unwrap();
+        let by_operator = back_up(Options { before_loss: Some(String::from("before")), ..options(name) }).await;
+        assert_eq!(by_operator.is_ok(), succeeds);
+        back_up(Options { keep: Retention { newest: Some(1), days: None }, ..options("manual") }).await.unwrap();
+        assert!(temp_dir.path().join("before").exists(), "{name}");
+    }
+}
+
 /// No backup is taken between the data loss and its confirmation, so no backup is marked `after_loss`.
 #[tokio::test]
 async fn retention_keeps_the_backup_that_is_named_as_the_last_before_a_loss() {
