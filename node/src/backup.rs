@@ -135,6 +135,8 @@ impl Backup {
     pub async fn run(self) -> Result<(), Error> {
         let Self { to, name, run, keep, keep_days, after_loss, limit, guest } = self;
         let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
+        // Only the operator fences a cluster that a standby has replaced, so only its Jobs wait for that.
+        let awaits_fence = environment().contains_key("ANNULUS_AWAIT_FENCE");
         let mut options = Options {
             name,
             run,
@@ -146,6 +148,7 @@ impl Backup {
             before_loss: environment().remove("ANNULUS_BEFORE_LOSS"),
             bytes_per_second: limit,
             wait_max: Duration::from_secs(guest.wait),
+            fence_wait_max: Duration::from_secs(if awaits_fence { guest.wait } else { 0 }),
             ..Options::default()
         };
         guest

@@ -131,7 +131,7 @@ impl Cluster for Guest {
             return Err(String::from("it has no ring"));
         }
         let hint_targets = status.hint_targets.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
-        Ok(MemberStatus { hint_targets, keys_owned: status.keys_owned, bytes: status.bytes })
+        Ok(MemberStatus { epoch: status.epoch, hint_targets, keys_owned: status.keys_owned, bytes: status.bytes })
     }
 
     async fn export(

@@ -8,7 +8,7 @@
 
 use crate::build::{self, Defaults, FINGERPRINT_ANNOTATION, JobPurpose, PROGRESS_PORT, RequestError};
 use crate::crd::{
-    BackupStatus, JobPhase, JobStatus, KeyValueCluster, KeyValueClusterStatus, RequestStatus, RestoreStatus,
+    BackupStatus, Fence, JobPhase, JobStatus, KeyValueCluster, KeyValueClusterStatus, RequestStatus, RestoreStatus,
 };
 use crate::observe::{ObservedJob, ObservedJobs};
 use crate::schedule;
@@ -293,6 +293,7 @@ fn backup_status(
         desired.name(JobPurpose::BackupNow).filter(|name| observed.jobs.iter().any(|job| job.name == *name));
     Some(BackupStatus {
         since: (!is_suspended).then_some(since),
+        fence: fence(previous.fence, &backups().chain(&last_success).collect::<Vec<_>>(), now),
         last_success,
         last_failure: last_in_phase(JobPhase::Failed, previous.last_failure),
         running: backups()
@@ -302,6 +303,25 @@ fn backup_status(
         due: due.map(Time),
         now: if backup_now_job.is_some() { spec.now.clone() } else { previous.now },
     })
+}
+
+/// Decides whether the cluster is fenced. Any Job that reports a standby's promotion fences it, whether the Job is running or has
+/// finished. The fence outlasts that Job, and backups that started before the promotion do not lift it.
+fn fence(previous: Option<Fence>, jobs: &[&JobStatus], now: Timestamp) -> Option<Fence> {
+    let supersedes = |job: &JobStatus, fence: &Fence| {
+        let is_later = job.started_at.as_ref().is_some_and(|at| at.0 >= fence.reported_at.0);
+        is_later && job.phase == JobPhase::Succeeded && job.taken_over.is_none()
+    };
+    let reported = jobs.iter().filter_map(|job| {
+        Some(Fence {
+            taken_over: job.taken_over.clone()?,
+            reported_at: job.finished_at.clone().unwrap_or(Time(now)),
+        })
+    });
+    let reported = reported.filter(|fence| !jobs.iter().any(|job| supersedes(job, fence)));
+    // A Job without a key count has lost its report together with its pod, and may have found the promotion.
+    let previous = previous.filter(|fence| !jobs.iter().any(|job| supersedes(job, fence) && job.keys.is_some()));
+    reported.chain(previous).max_by_key(|fence| fence.reported_at.0)
 }
 
 /// Returns the status of the restore in the spec before its Job exists.

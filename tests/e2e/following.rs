@@ -69,8 +69,27 @@ async fn standby_applies_backups_and_is_promoted() -> anyhow::Result<()> {
     let tally = workload::verify(&addresses, &ledger).await?;
     ensure!(tally.acknowledged > 0 && tally.lost == 0 && tally.wrong == 0, "{tally:?}");
 
-    // The old primary learns of the promotion during its next backup, and then disconnects its clients.
-    println!("{}", run_plugin(&primary, &["backup", "kv"]).await?);
+    // The old primary learns of the promotion during its next backup, and then disconnects its clients. That backup must contain
+    // every write that the old primary has acknowledged.
+    let (output, acknowledged) =
+        tokio::join!(run_plugin(&primary, &["backup", "kv", "--name", "fenced"]), async {
+            let (mut acknowledged, deadline) = (0, Instant::now() + WAIT_TIMEOUT);
+            while Instant::now() < deadline
+                && execute(&mut client, "INCR late").await.is_ok_and(|reply| reply.starts_with("int("))
+            {
+                acknowledged += 1;
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            acknowledged
+        });
+    println!("{}", output?);
+    run_plugin(&standby_cluster, &["restore", "second", "--from", "pvc://archive/kv/fenced", "--keys", "late"])
+        .await?;
+    let restored: u64 = redis::cmd("GET").arg("late").query_async(&mut standby_client).await?;
+    ensure!(
+        acknowledged > 0 && restored >= acknowledged,
+        "the backup has {restored} of {acknowledged} increments"
+    );
     let fenced =
         primary.wait_until("closed", WAIT_TIMEOUT, |cluster| !has_condition(cluster, "Available")).await?;
     let message = fenced.status.context("the cluster has no status")?.waiting.concat();

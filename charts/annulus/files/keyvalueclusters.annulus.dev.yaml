@@ -3702,6 +3702,25 @@ spec:
                     format: date-time
                     nullable: true
                     type: string
+                  fence:
+                    description: >-
+                      Set while clients are blocked because a standby has been promoted to replace
+                      this cluster.
+                    nullable: true
+                    properties:
+                      reportedAt:
+                        description: >-
+                          Last time that a Job reported the record. A successful backup that starts later
+                          and finds no record lifts the fence.
+                        format: date-time
+                        type: string
+                      takenOver:
+                        description: The record of the promotion.
+                        type: string
+                    required:
+                    - reportedAt
+                    - takenOver
+                    type: object
                   lastFailure:
                     description: The most recent failed backup, with the reason.
                     nullable: true

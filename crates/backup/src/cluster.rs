@@ -73,6 +73,8 @@ pub enum SnapshotStep {
 /// The status that a member reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
+    /// Epoch of its ring.
+    pub epoch: u64,
     /// The members for which it stores hints.
     pub hint_targets: BTreeSet<Uuid>,
     /// Number of keys in the partitions for which it is first in the preference list.

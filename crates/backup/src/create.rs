@@ -12,6 +12,7 @@ use crate::cleanup::{
 use crate::cluster::Cluster;
 use crate::cut::{self, NO_CUT_WARNING};
 use crate::encryption::Recipient;
+use crate::fence::{self, UNFENCED_WARNING};
 use crate::file::DataFileWriter;
 use crate::manifest::{default_name, rfc3339};
 use crate::progress::{Phase, Progress};
@@ -62,6 +63,8 @@ pub struct Options {
     pub bytes_per_second: Option<u64>,
     /// How long to wait for unreachable members.
     pub wait_max: Duration,
+    /// If a standby has replaced the cluster: how long to wait for the operator to make the nodes reject writes.
+    pub fence_wait_max: Duration,
     /// Approximate size of each file.
     pub file_bytes: u64,
     /// The public key to encrypt the backup for, or `None` for no encryption.
@@ -79,6 +82,7 @@ impl Default for Options {
             before_loss: None,
             bytes_per_second: None,
             wait_max: Duration::from_secs(600),
+            fence_wait_max: Duration::ZERO,
             file_bytes: 256 << 20,
             recipient: None,
         }
@@ -100,14 +104,14 @@ pub async fn create(
     options: &Options,
     progress: &Progress,
 ) -> Result<Manifest, Error> {
-    let now_ms = cluster.now_ms();
-    let name = options.name.clone().unwrap_or_else(|| default_name(now_ms));
+    let name = options.name.clone().unwrap_or_else(|| default_name(cluster.now_ms()));
     check_name(&name)?;
     let view = cluster.ring().ok_or_else(no_ring_error)?;
     let cluster_uid = view.ring().cluster;
     let data = data_id(view.ring());
-    // Report whether a disaster-recovery standby has been promoted to replace this cluster. The backup continues either way.
+    // Report whether a disaster-recovery standby has been promoted to replace this cluster. The operator then fences it.
     let taken_over = Promotion::find(destination, [data, cluster_uid]).await?;
+    let is_replaced = taken_over.is_some();
     progress.update(|report| (report.name, report.taken_over) = (name.clone(), taken_over));
     // Write the mark first, because backups are likely to fail after a data loss.
     let before_loss = options.before_loss.as_deref();
@@ -117,11 +121,14 @@ pub async fn create(
     let directory = destination.child(&name);
     if let Some(existing) = Manifest::read(&directory).await? {
         if options.run.is_some() && existing.run == options.run {
+            progress.update(|report| report.message = warnings(&*cluster, &existing, is_replaced, None));
             return Ok(existing);
         }
         let why = format!("backup {name} already exists, from {}; choose another name", existing.started_at);
         return Err(Error::Invalid(why));
     }
+    let fenced = is_replaced && fence::wait(&*cluster, options.fence_wait_max, progress).await;
+    let now_ms = cluster.now_ms();
     let interrupted = Manifest::read_unfinished(&directory).await?;
     if interrupted.is_none() && !directory.is_empty().await? {
         let why = "is not empty, and contains no backup to resume. Nothing was written; choose another name, or empty that directory";
@@ -132,7 +139,7 @@ pub async fn create(
     let interrupted = if is_abandoned(&directory, now_ms).await? { None } else { interrupted };
     let reader = Arc::new(Reader::new(cluster.clone(), options.bytes_per_second, options.wait_max));
     let cluster_bytes = reader.wait_for_replicas(progress).await?;
-    let new = Manifest { encrypted_for, ..Manifest::new(&name, cluster_uid, now_ms) };
+    let new = Manifest { encrypted_for, fenced, ..Manifest::new(&name, cluster_uid, now_ms) };
     let manifest = resume_or_start(&*cluster, interrupted, new).await?;
     let after_loss = options.after_loss || manifest.after_loss;
     let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));
@@ -153,14 +160,12 @@ pub async fn create(
         snapshots.release(&*cluster).await;
     }
     let manifest = written?;
-    let warnings =
+    let cleanup =
         remove_obsolete(destination, &manifest, options.keep, before_loss).await.unwrap_or_else(|failure| {
             tracing::warn!(error = failure, "cleanup after the backup failed");
             Some(failure)
         });
-    let warnings: Vec<&str> =
-        consistency_warning(&*cluster, &manifest).into_iter().chain(warnings.as_deref()).collect();
-    progress.update(|report| report.message = warnings.join("; "));
+    progress.update(|report| report.message = warnings(&*cluster, &manifest, is_replaced, cleanup.as_deref()));
     Ok(manifest)
 }
 
@@ -173,6 +178,8 @@ async fn resume_or_start(
     if let Some(interrupted) = interrupted
         && interrupted.cluster == new.cluster
         && interrupted.encrypted_for == new.encrypted_for
+        // Files from before the fence lack the last writes.
+        && interrupted.fenced == new.fenced
         // A registered backup can resume only if its registration has not lapsed.
         && (interrupted.registration.is_none() || registration::renew(cluster, interrupted.registration).await?)
     {
@@ -182,13 +189,15 @@ async fn resume_or_start(
     Ok(Manifest { registration, ..new })
 }
 
-/// Returns a warning if a complete backup lacks the consistency guarantee of the cluster's data level.
-fn consistency_warning(cluster: &dyn Cluster, manifest: &Manifest) -> Option<&'static str> {
-    if cut::is_needed(cluster) {
+/// Returns the message for a complete backup: the guarantees that it lacks, and the warning from its `cleanup`.
+fn warnings(cluster: &dyn Cluster, manifest: &Manifest, is_replaced: bool, cleanup: Option<&str>) -> String {
+    let consistency = if cut::is_needed(cluster) {
         manifest.cut.is_none().then_some(NO_CUT_WARNING)
     } else {
         manifest.registration.is_none().then_some(UNREGISTERED_WARNING)
-    }
+    };
+    let fence = (is_replaced && !manifest.fenced).then_some(UNFENCED_WARNING);
+    [fence, consistency, cleanup].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// Points the reader at the backup's cut. If there is no cut yet, or its snapshots are lost, the backup restarts with a new cut.

@@ -18,6 +18,7 @@ mod deferred;
 mod encryption;
 mod error;
 mod existing_keys;
+mod fence;
 mod file;
 mod loader;
 mod location;

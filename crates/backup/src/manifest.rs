@@ -51,6 +51,9 @@ pub struct Manifest {
     /// all. `None` if the hash slots are read at different times instead, as they are below data level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
+    /// Whether a standby had replaced the cluster, and the nodes rejected client writes, before the backup started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
     /// Start time (RFC 3339). The backup contains every write that was acknowledged before this time.
     #[serde(rename = "beganAt")]
     pub started_at: String,

@@ -50,6 +50,8 @@ const AFTER_LOSS_ENV: &str = "ANNULUS_AFTER_LOSS";
 const LOST_AT_ENV: &str = "ANNULUS_LOST_AT";
 /// Environment variable with the name of the last backup from before the latest data loss. Retention must not delete that backup.
 const BEFORE_LOSS_ENV: &str = "ANNULUS_BEFORE_LOSS";
+/// Environment variable that makes a backup wait until the cluster is fenced, if it finds that a standby has been promoted.
+const AWAIT_FENCE_ENV: &str = "ANNULUS_AWAIT_FENCE";
 
 /// The task of a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +150,7 @@ pub(super) fn guest_pod(
             env.extend(is_awaiting_restore(cluster).then(|| set_to_true(RESTART_RESTORE_ENV)))
         }
         Task::Backup { .. } => {
+            env.push(set_to_true(AWAIT_FENCE_ENV));
             env.extend(cluster.lost_data().map(|_| set_to_true(AFTER_LOSS_ENV)));
             env.extend(cluster.lost_at().map(|at| variable(LOST_AT_ENV, at.0.to_string())));
             let before_loss = cluster.status.as_ref().and_then(|status| status.backup_before_loss.clone());

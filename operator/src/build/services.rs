@@ -76,10 +76,16 @@ pub fn is_following(cluster: &KeyValueCluster) -> bool {
     wants_standby && is_awaiting_restore(cluster) && status.is_some_and(|restore| restore.up_to.is_some())
 }
 
-/// Describes the promoted standby that has replaced this cluster, if the last backup found one. This cluster is then fenced.
+/// Describes the promoted standby that has replaced this cluster, if a backup has found one. This cluster is then fenced.
 #[must_use]
 pub fn promoted_standby(cluster: &KeyValueCluster) -> Option<&String> {
-    cluster.status.as_ref()?.backup.as_ref()?.last_success.as_ref()?.taken_over.as_ref()
+    let backup = cluster.status.as_ref()?.backup.as_ref()?;
+    // The operators and CRDs of version 0.6.0 and earlier have no `fence`.
+    backup
+        .fence
+        .as_ref()
+        .map(|fence| &fence.taken_over)
+        .or_else(|| backup.last_success.as_ref()?.taken_over.as_ref())
 }
 
 /// Returns whether the cluster already serves clients, and `spec.restore` would delete their writes. Two kinds of restore delete

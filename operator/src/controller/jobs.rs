@@ -53,7 +53,10 @@ pub(super) async fn reconcile_jobs(
 /// operation in progress, and `resync_interval` is the long interval for an idle cluster.
 pub(super) fn requeue_delay_max(operator: &Operator, cluster: &KeyValueCluster, report: &JobReport) -> Duration {
     let is_restored = report.restore.as_ref().is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
+    let is_fenced = report.backup.as_ref().is_some_and(|backup| backup.fence.is_some());
     match report.is_busy() {
+        // The fence has just changed. The next reconciliation applies it.
+        _ if is_fenced != build::promoted_standby(cluster).is_some() => operator.requeue_interval,
         // The restore has just succeeded. Reconcile again soon, to open the Service to clients.
         _ if is_restored && build::is_awaiting_restore(cluster) => operator.requeue_interval,
         // Poll a running Job, unless the cluster is *following*: it is a standby that keeps restoring another cluster's backups.

@@ -109,6 +109,19 @@ pub struct BackupStatus {
     /// The value of `spec.backup.now` for which a backup was last started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub now: Option<String>,
+    /// Set while clients are blocked because a standby has been promoted to replace this cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<Fence>,
+}
+
+/// The reason why a replaced primary blocks its clients.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct Fence {
+    /// The record of the promotion.
+    pub taken_over: String,
+    /// Last time that a Job reported the record. A successful backup that starts later and finds no record lifts the fence.
+    pub reported_at: Time,
 }
 
 /// Status of `spec.restore`. A restore that has succeeded never runs again.

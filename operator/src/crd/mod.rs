@@ -13,7 +13,7 @@ mod status;
 mod user;
 
 pub use auth::{Auth, AuthMode, UserNamespace};
-pub use backup::{Backup, BackupStatus, JobPhase, JobStatus, RequestStatus, Restore, RestoreStatus};
+pub use backup::{Backup, BackupStatus, Fence, JobPhase, JobStatus, RequestStatus, Restore, RestoreStatus};
 pub use pod_template::PodTemplate;
 pub use service::{ClientService, ExternalTrafficPolicy, ServiceType};
 pub use spec::{

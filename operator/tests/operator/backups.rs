@@ -86,7 +86,8 @@ impl JobsWorld {
         let is_from_spec = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
         for job in &plan.create {
             let task = job.labels()["annulus.dev/task"].clone();
-            let created = ObservedJob::just_created(job.name_any());
+            let mut created = ObservedJob::just_created(job.name_any());
+            created.status.started_at = Some(Time(at(self.second)));
             let marks_data_loss = marks_data_loss(job);
             self.observed.jobs.push(ObservedJob {
                 task,

@@ -222,3 +222,47 @@ fn old_primary_is_fenced_while_its_backups_find_a_failover_marker() {
     run_backup(&mut world, "three", None);
     assert_eq!(client_access(&world), open);
 }
+
+#[test]
+fn old_primary_is_fenced_before_its_backup_ends_and_until_a_later_one_finds_no_marker() {
+    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo"}}));
+    let start = |world: &mut JobsWorld, name: &str| {
+        world.cluster.spec.backup.as_mut().unwrap().now = Some(name.to_owned());
+        assert!(json!(world.reconcile().create[0]).to_string().contains("ANNULUS_AWAIT_FENCE"));
+    };
+    let is_fenced = |world: &mut JobsWorld| {
+        world.reconcile();
+        validate(&world.cluster, Some("node:1")).unwrap().policy.read_only
+    };
+    start(&mut world, "before-the-promotion");
+    start(&mut world, "after-the-promotion");
+    assert!(!is_fenced(&mut world));
+    world.observed.jobs[1].status.taken_over = Some("cluster 7".to_owned());
+    assert!(is_fenced(&mut world), "the backup is waiting for the fence");
+    world.observed.jobs.pop();
+    assert!(is_fenced(&mut world), "its Job was deleted");
+    world.finish_jobs(JobPhase::Succeeded, "");
+    assert!(is_fenced(&mut world), "an earlier backup has succeeded");
+    start(&mut world, "failing");
+    world.finish_jobs(JobPhase::Failed, "");
+    assert!(is_fenced(&mut world), "a backup could not read the bucket");
+    start(&mut world, "unreported");
+    world.finish_jobs(JobPhase::Succeeded, "");
+    world.observed.jobs.last_mut().unwrap().status.keys = None;
+    assert!(is_fenced(&mut world), "the report of a backup was lost");
+    start(&mut world, "without-marker");
+    world.finish_jobs(JobPhase::Succeeded, "");
+    assert!(!is_fenced(&mut world));
+
+    start(&mut world, "failing-with-marker");
+    world.finish_jobs(JobPhase::Failed, "");
+    let failed = world.observed.jobs.last_mut().unwrap();
+    // Like a scheduled Job, this one is retained after later backups.
+    (failed.status.taken_over, failed.is_from_spec) = (Some("cluster 8".to_owned()), false);
+    assert!(is_fenced(&mut world), "a backup failed before the operator saw it run");
+    start(&mut world, "without-marker-again");
+    world.finish_jobs(JobPhase::Succeeded, "");
+    for _ in 0..2 {
+        assert!(!is_fenced(&mut world), "the report of the failed Job is outdated");
+    }
+}

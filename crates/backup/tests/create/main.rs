@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod cut;
+mod fence;
 mod memory;
 mod object_store;
 mod stores;

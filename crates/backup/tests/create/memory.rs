@@ -23,7 +23,9 @@ const PAGE_ITEMS: usize = 50;
 
 /// Three nodes, each with a fixed set of keys.
 pub(crate) struct Memory {
-    view: Arc<RingView>,
+    pub(crate) view: Mutex<Arc<RingView>>,
+    /// The epoch that each node reports.
+    pub(crate) epochs: Mutex<[u64; 3]>,
     /// For each node, its encoded objects by token and key.
     replicas: Vec<BTreeMap<(Token, Bytes), Bytes>>,
     /// Number of pages that are served before a replica fails once. Negative if no failure is pending.
@@ -72,11 +74,12 @@ pub(crate) struct Shared(pub(crate) Arc<Memory>);
 #[async_trait]
 impl Cluster for Shared {
     fn ring(&self) -> Option<Arc<RingView>> {
-        Some(self.0.view.clone())
+        Some(self.0.view.lock().clone())
     }
 
-    async fn member_status(&self, _: MemberIndex) -> Result<MemberStatus, String> {
-        Ok(MemberStatus { keys_owned: KEYS as u64 / 3, bytes: 1 << 30, ..MemberStatus::default() })
+    async fn member_status(&self, member: MemberIndex) -> Result<MemberStatus, String> {
+        let epoch = self.0.epochs.lock()[usize::from(member.0)];
+        Ok(MemberStatus { epoch, keys_owned: KEYS as u64 / 3, bytes: 1 << 30, ..MemberStatus::default() })
     }
 
     async fn export(
@@ -186,7 +189,8 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     let (exports, number) = (Mutex::default(), AtomicU64::new(1));
     let (snapshots, failing, exported_snapshots) = Default::default();
     Arc::new(Shared(Arc::new(Memory {
-        view,
+        view: Mutex::new(view),
+        epochs: Mutex::default(),
         replicas,
         pages_left,
         page_time,
