@@ -22,6 +22,9 @@ const EXIT_PERMANENT_ERROR: i32 = 2;
 /// Distance from a node's client port to its peer port.
 const PEER_PORT_OFFSET: u16 = 2000;
 
+/// The flags for a ring of one node.
+pub(crate) const ONE_NODE: [&str; 6] = ["--nodes", "1", "--replication-factor", "1", "--partitions", "16"];
+
 /// A library for `FUNCTION LOAD`.
 const LIBRARY: &str = "#!lua name=words\nredis.register_function('word', function() return 'from the backup' end)";
 

@@ -23,21 +23,21 @@ use std::time::{Duration, Instant};
 
 /// Lets a restore discard existing data, like the flag `--anew`. The operator sets this variable only while it keeps clients out of
 /// the cluster.
-const ALLOW_DISCARD: [(&str, &str); 1] = [("ANNULUS_RESTORE_ANEW", "true")];
+pub(crate) const ALLOW_DISCARD: [(&str, &str); 1] = [("ANNULUS_RESTORE_ANEW", "true")];
 
 /// The pause between two backups in `back_up`.
 const BACKUP_INTERVAL: Duration = Duration::from_millis(180);
 
 /// A background `annulus-node` subcommand that reports its progress over HTTP. Dropping it kills the process.
-struct BackgroundTool {
-    process: Child,
+pub(crate) struct BackgroundTool {
+    pub(crate) process: Child,
     port: u16,
 }
 
 impl BackgroundTool {
     /// Starts a *follower*: `restore --follow`, which keeps a standby up to date with the backups at `from`. `--anew` lets it discard
     /// existing data.
-    fn follow(ring: &Ring, from: &str) -> anyhow::Result<Self> {
+    pub(crate) fn follow(ring: &Ring, from: &str) -> anyhow::Result<Self> {
         Self::start(ring, &["restore", "--from", from, "--follow", "--anew"])
     }
 
@@ -63,7 +63,7 @@ impl BackgroundTool {
     }
 
     /// Waits until the progress report satisfies `predicate`.
-    fn wait_until(
+    pub(crate) fn wait_until(
         &self,
         description: &str,
         predicate: impl Fn(&serde_json::Value) -> bool,
@@ -80,7 +80,7 @@ impl BackgroundTool {
     }
 
     /// Waits until the ring has applied the named backup.
-    fn wait_until_applied(&self, url: &str, name: &str) -> anyhow::Result<()> {
+    pub(crate) fn wait_until_applied(&self, url: &str, name: &str) -> anyhow::Result<()> {
         let path = format!("{}/{name}/manifest.json", url.trim_start_matches("file://"));
         let manifest: serde_json::Value = serde_json::from_slice(&std::fs::read(path)?)?;
         self.wait_until(name, |progress| progress["upTo"] == manifest["beganAt"]).map(drop)

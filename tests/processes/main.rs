@@ -22,6 +22,7 @@ mod reference; // The pages in `docs/reference`, and links in the documentation.
 mod released; // Compatibility with earlier releases.
 mod restart;
 mod sidecar;
+mod standby; // Backups that a standby must not or cannot apply.
 mod tenants;
 mod version;
 mod waiting; // Clients in blocking commands.

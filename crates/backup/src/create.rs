@@ -252,6 +252,7 @@ async fn write_all(
     let registration_id = writer.manifest.registration;
     let work = cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, cluster_bytes, progress));
     writer.manifest.registration = registration::renew_during(&*reader.cluster, registration_id, work).await?;
+    writer.manifest.lacks_cut = writer.manifest.cut.is_none() && cut::is_needed(&*reader.cluster);
     writer.finish(reader.cluster.now_ms()).await
 }
 

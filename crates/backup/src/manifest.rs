@@ -51,6 +51,10 @@ pub struct Manifest {
     /// all. `None` if the hash slots are read at different times instead, as they are below data level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
+    /// Whether the backup has no `cut` although its cluster's data level needs one. It may then contain part of a transaction.
+    /// Version 0.6.0 does not record this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_cut: bool,
     /// Whether a standby had replaced the cluster, and the nodes rejected client writes, before the backup started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,

@@ -63,6 +63,9 @@ pub(crate) struct StandbyState {
     pub(crate) started_at: String,
     /// Number of keys in the backup.
     pub(crate) keys: u64,
+    /// Whether the primary's backups need a consistent cut, judging by this one.
+    #[serde(default)]
+    pub(crate) needs_cut: bool,
     /// Whether the standby still matches this backup. Becomes `false` when synchronization with the next backup starts.
     #[serde(rename = "isWhole")]
     pub(crate) is_in_sync: bool,
@@ -72,7 +75,15 @@ impl StandbyState {
     /// Returns the state of a standby that matches this backup.
     pub(crate) fn of(manifest: &Manifest) -> Self {
         let Manifest { cluster, data, started_at, keys, .. } = manifest;
-        Self { cluster: *cluster, data: *data, started_at: started_at.clone(), keys: *keys, is_in_sync: true }
+        let needs_cut = manifest.cut.is_some() || manifest.lacks_cut;
+        Self {
+            cluster: *cluster,
+            data: *data,
+            started_at: started_at.clone(),
+            keys: *keys,
+            needs_cut,
+            is_in_sync: true,
+        }
     }
 
     /// Returns the state of a new standby, which follows the cluster that took this backup but has not been synchronized yet.

@@ -36,6 +36,7 @@ impl Retention {
     /// Newer backups may lack data that was lost, so these backups are spared too:
     /// * The backup that [`latest`] chooses.
     /// * The newest backup with more than twice as many keys as `completed`, in case a loss has gone undetected.
+    /// * The newest backup with a consistent cut, which a standby needs.
     /// * While a loss is unconfirmed, all backups that are not marked `after_loss`. Even the newest of them may already lack data.
     /// * After the confirmation, the last backup from before the loss.
     pub(crate) fn plan<'a>(self, all: &'a [Manifest], completed: &'a Manifest) -> RetentionPlan<'a> {
@@ -54,7 +55,8 @@ impl Retention {
         let before_loss = loss_index
             .and_then(|index| latest(candidates[index..].iter().copied()))
             .filter(|last| !last.after_loss);
-        let spared = [latest(candidates.iter().copied()), latest(larger), before_loss];
+        let with_cut = candidates.iter().copied().filter(|backup| backup.cut.is_some());
+        let spared = [latest(candidates.iter().copied()), latest(larger), latest(with_cut), before_loss];
         let (mut days, mut plan) = (BTreeSet::new(), RetentionPlan { before_loss, ..RetentionPlan::default() });
         for (index, backup) in candidates.into_iter().enumerate() {
             let date = backup.started_at.get(.."YYYY-MM-DD".len());

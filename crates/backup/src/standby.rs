@@ -77,10 +77,36 @@ struct Choice<'a> {
     skip_reason: Option<String>,
 }
 
-/// Chooses among the backups of a directory, which are sorted newest first. Once a backup has been restored, only later backups
+/// Chooses among the backups of a directory, which are sorted newest first. Skips those that may contain part of a transaction.
+fn choose<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms: u64) -> Choice<'a> {
+    let Choice { mut backup, mut skip_reason } = choose_newest(all, standby, now_ms);
+    while let Some(skipped) = backup.filter(|backup| lacks_cut(backup, all, standby)) {
+        let Manifest { name, started_at, .. } = skipped;
+        skip_reason.get_or_insert_with(|| format!(
+            "backup {name} from {started_at} is skipped because it is not a point-in-time snapshot, and may contain part of a transaction. To apply it anyway, specify this backup instead of its parent directory"
+        ));
+        let first_older = all.iter().position(|other| other == skipped).map_or(all.len(), |at| at + 1);
+        let older = choose_newest(&all[first_older..], standby, now_ms).backup;
+        // A new standby must not fall back to another cluster, because it would keep following that cluster.
+        backup = older.filter(|older| StandbyState::of(skipped).is_same_cluster(older));
+    }
+    Choice { backup, skip_reason }
+}
+
+/// Returns whether a backup needs a consistent cut, but has none. Version 0.6.0 does not record that. However, a data level is
+/// never lowered, so a backup needs a cut if an earlier one of its cluster had a cut.
+fn lacks_cut(backup: &Manifest, all: &[Manifest], standby: Option<&StandbyState>) -> bool {
+    let mut known = all.iter().map(StandbyState::of).chain(standby.cloned());
+    let proves_need = |other: StandbyState| {
+        other.needs_cut && other.is_same_cluster(backup) && other.started_at <= backup.started_at
+    };
+    backup.cut.is_none() && known.any(proves_need)
+}
+
+/// Chooses the newest backup that seems to have all of the primary's data. Once a backup has been restored, only later backups
 /// of the same cluster qualify. A backup with fewer than half the keys of the restored one is skipped, because the primary may
 /// have lost data. So is a backup that is marked as taken after a data loss.
-fn choose<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms: u64) -> Choice<'a> {
+fn choose_newest<'a>(all: &'a [Manifest], standby: Option<&StandbyState>, now_ms: u64) -> Choice<'a> {
     let plausible = all.iter().filter(|backup| !backup.is_dated_in_future(now_ms));
     let Some(standby) = standby else { return Choice { backup: latest(plausible), skip_reason: None } };
     let candidates: Vec<&Manifest> = plausible.filter(|backup| standby.is_same_cluster(backup)).collect();
@@ -201,6 +227,42 @@ mod tests {
             }
         };
         text.split_whitespace().map(backup).collect()
+    }
+
+    #[test]
+    fn backups_that_lack_a_cut_are_skipped() {
+        let now_ms = 1_767_780_000_000; // January 7, 10:00
+        // Each letter describes one backup: it has a cut (`c`), records that it lacks one (`l`), or does neither (`-`).
+        for (why, kinds, expected, is_reported) in [
+            ("all have cuts", "ccc", "06", false),
+            ("below data level 5", "---", "06", false),
+            ("the newest lacks a cut", "lcc", "05", true),
+            ("version 0.6.0", "-cc", "05", true),
+            ("the data level was raised", "l--", "05", true),
+            ("only an older one lacks a cut", "clc", "06", false),
+            ("all lack a cut", "lll", "", true),
+        ] {
+            let mut all = backups("06=100 05=100 04=100");
+            for (backup, kind) in all.iter_mut().zip(kinds.chars()) {
+                backup.cut = (kind == 'c').then(|| crate::Cut { id: 1, epoch: 1, hints: Default::default() });
+                backup.lacks_cut = kind == 'l';
+            }
+            for standby in [None, Some(&StandbyState::of(&all[2]))] {
+                let Choice { backup, skip_reason } = choose(&all, standby, now_ms);
+                assert_eq!(
+                    (backup.map_or("", |backup| &backup.name), skip_reason.is_some()),
+                    (expected, is_reported),
+                    "{why}"
+                );
+            }
+        }
+        let all = backups("05=100 04=100");
+        let standby = StandbyState { needs_cut: true, ..StandbyState::of(&all[1]) };
+        assert_eq!(
+            choose(&all[..1], Some(&standby), now_ms).backup,
+            None,
+            "the last backup with a cut was deleted"
+        );
     }
 
     #[test]

@@ -24,6 +24,7 @@ async fn back_up(cluster: &Arc<Shared>, halfway: impl FnOnce()) -> (Manifest, St
     });
     let manifest = manifest.unwrap();
     assert_has_all_keys(&temp_dir, &manifest);
+    assert_eq!(manifest.lacks_cut, manifest.cut.is_none());
     let files = std::fs::read_dir(temp_dir.path().join(name)).unwrap().count();
     // The additional file is the manifest.
     assert_eq!(files, manifest.files.len() + 1, "files of an earlier cut are left");
