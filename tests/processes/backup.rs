@@ -29,8 +29,8 @@ pub(crate) const ONE_NODE: [&str; 6] = ["--nodes", "1", "--replication-factor", 
 const LIBRARY: &str = "#!lua name=words\nredis.register_function('word', function() return 'from the backup' end)";
 
 /// A key pair from `age-keygen`.
-const PUBLIC_KEY: &str = "age1h8n3eelznecas4sh0x4nmgv5q852vk2lmgz73g9pw8alpftdp3psmlhxcn";
-const SECRET_KEY: &str = "AGE-SECRET-KEY-1CQF4HJFEK4LAJ44G22TQTPCMF3GS0QLZ025K9G2NFEJWET82W4SSG5MS85";
+pub(crate) const PUBLIC_KEY: &str = "age1h8n3eelznecas4sh0x4nmgv5q852vk2lmgz73g9pw8alpftdp3psmlhxcn";
+pub(crate) const SECRET_KEY: &str = "AGE-SECRET-KEY-1CQF4HJFEK4LAJ44G22TQTPCMF3GS0QLZ025K9G2NFEJWET82W4SSG5MS85";
 
 pub(crate) fn connect(ring: &Ring, node: u16) -> anyhow::Result<Connection> {
     Ok(redis::Client::open(format!("redis://{}/", ring.address(node)))?.get_connection()?)

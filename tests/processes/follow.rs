@@ -42,10 +42,19 @@ impl BackgroundTool {
     }
 
     fn start(ring: &Ring, arguments: &[&str]) -> anyhow::Result<Self> {
+        Self::start_with_env(ring, arguments, &[])
+    }
+
+    pub(crate) fn start_with_env(
+        ring: &Ring,
+        arguments: &[&str],
+        variables: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
         // A port that none of the ring's nodes uses.
         let port = ring.resp_port + 9;
         let http = format!("127.0.0.1:{port}");
         let mut command = Command::new(sibling_binary("annulus-node")?);
+        command.envs(variables.iter().copied());
         Ok(Self {
             process: tool_command(&mut command, ring, &[arguments, &["--http", &http]].concat())?.spawn()?,
             port,
