@@ -338,13 +338,17 @@ fn initial_restore_status(cluster: &KeyValueCluster) -> Option<RestoreStatus> {
 }
 
 /// Returns the reason to abort an unfinished Job, if there is one. The pod of an aborted Job may keep running. This is harmless for a
-/// backup, because each backup has its own directory. A restore is never aborted, because its pod could write concurrently with the
-/// pod of the next restore.
+/// backup, because each backup has its own directory. The pod of a restore could write concurrently with that of the next one, so
+/// a restore is aborted only if it is a stalled request, which could otherwise overwrite keys long after it was made.
 fn abort_reason(cluster: &KeyValueCluster, job: &ObservedJob) -> Option<&'static str> {
-    if job.status.phase.is_final() || job.task == "restore" {
+    let is_restore = job.task == "restore";
+    if job.status.phase.is_final() || is_restore && job.is_from_spec {
         return None;
     }
-    if job.is_lost {
+    if job.is_stalled {
+        return Some("it made no progress for 24 hours, so its Job is deleted");
+    }
+    if job.is_lost && !is_restore {
         return Some(
             "the host of its pod is unreachable, so its Job is deleted, and the next backup will use a separate directory",
         );

@@ -27,14 +27,6 @@ pub const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 /// Exit code for a permanent error, which is not retried.
 const PERMANENT_ERROR_EXIT_CODE: i32 = 2;
 const HOUR_SECONDS: i64 = 3600;
-/// Deadline of a backup or a `kubectl annulus` request, so that a stuck Job does not block later ones.
-const BACKUP_SECONDS_MAX: i64 = 24 * HOUR_SECONDS;
-/// Deadline of an initial restore from a backup.
-const RESTORE_SECONDS_MAX: i64 = 7 * 24 * HOUR_SECONDS;
-/// Deadline of a live migration from Redis, which runs until an administrator ends it.
-const MIGRATION_SECONDS_MAX: i64 = 365 * 24 * HOUR_SECONDS;
-/// Deadline of a standby's restore Job. It is effectively unlimited, because the Job runs as long as both clusters exist.
-const FOLLOW_SECONDS_MAX: i64 = 100 * MIGRATION_SECONDS_MAX;
 /// Number of retries of a backup Job. The backoff between them doubles from 10 s up to 10 minutes.
 const BACKUP_RETRIES: i32 = 4;
 /// Number of retries of the initial restore. Together they span hours, so that an administrator has time to fix the cause.
@@ -194,11 +186,6 @@ pub fn jobs(
             location: &location,
             secret_name: restore.secret_name.as_ref(),
             retries: if restore.follow { FOLLOW_RETRIES } else { RESTORE_RETRIES },
-            deadline_seconds: match location.is_redis_server() {
-                _ if restore.follow => FOLLOW_SECONDS_MAX,
-                true => MIGRATION_SECONDS_MAX,
-                false => RESTORE_SECONDS_MAX,
-            },
             ttl_seconds: None,
         };
         let secret_name = restore.secret_name.as_deref().unwrap_or_default();
@@ -263,7 +250,6 @@ fn job_for_request(
         location: &Location::parse(&location)?,
         secret_name: secret_name.as_ref(),
         retries: REQUEST_RETRIES,
-        deadline_seconds: BACKUP_SECONDS_MAX,
         ttl_seconds: Some(REQUEST_TTL_SECONDS),
     };
     Ok(job(cluster, defaults, &parameters, id))
@@ -275,7 +261,6 @@ struct JobParameters<'a> {
     location: &'a Location,
     secret_name: Option<&'a String>,
     retries: i32,
-    deadline_seconds: i64,
     ttl_seconds: Option<i32>,
 }
 
@@ -286,7 +271,6 @@ fn backup_parameters<'a>(backup: &'a Backup, location: &'a Location, name: Optio
         location,
         secret_name: backup.secret_name.as_ref(),
         retries: BACKUP_RETRIES,
-        deadline_seconds: BACKUP_SECONDS_MAX,
         ttl_seconds: None,
     }
 }
@@ -307,7 +291,7 @@ fn job_labels(cluster: &KeyValueCluster, task: &Task) -> BTreeMap<String, String
 }
 
 fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobParameters<'_>) -> JobSpec {
-    let JobParameters { task, location, secret_name, retries, deadline_seconds, ttl_seconds } = parameters;
+    let JobParameters { task, location, secret_name, retries, ttl_seconds } = parameters;
     let permanent_error = PodFailurePolicyRule {
         action: "FailJob".to_owned(),
         on_exit_codes: Some(PodFailurePolicyOnExitCodesRequirement {
@@ -326,9 +310,9 @@ fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobPara
             status: "True".to_owned(),
         }]),
     };
+    // There is no deadline, because the duration grows with the data. The operator aborts a Job that stalls.
     JobSpec {
         backoff_limit: Some(*retries),
-        active_deadline_seconds: Some(*deadline_seconds),
         ttl_seconds_after_finished: *ttl_seconds,
         pod_failure_policy: Some(PodFailurePolicy { rules: vec![permanent_error, disrupted] }),
         template: guest_pod(cluster, defaults, task, location, *secret_name),

@@ -8,7 +8,7 @@ use crate::apply::ApplyError;
 use crate::crd::{KeyValueCluster, SecretTemplate};
 use crate::credentials;
 use crate::nodes::Credentials;
-use crate::observe::{Snapshot, StableObjects, StrandedSince};
+use crate::observe::{Snapshot, StableObjects, StallDetector, StrandedSince};
 use crate::rejection::Rejections;
 use crate::users::LoadedUsers;
 use annulus_planner::ObjectsState;
@@ -42,6 +42,8 @@ pub(super) struct ClusterCache {
     pub rejections: Rejections,
     /// When the credentials of *guests* (backup and restore pods) were last checked, and the backup `CronJob` was last reapplied.
     pub guests_checked_at: Option<Instant>,
+    /// The progress of backup and restore Jobs.
+    pub stalls: StallDetector,
     /// The last generation of the `StatefulSet` that is known to have the desired pod template.
     pub checked_generation: Option<i64>,
     /// Whether the installed CRD is too old to have `status.lostData`. Without that field, data loss cannot be recorded.

@@ -75,6 +75,7 @@ async fn try_reconcile_jobs(
     let observed = observe::jobs(executor.client, cluster, operator.node_timeout).await;
     let mut observed =
         observed.map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
+    operator.with_cache(cluster, |cache| cache.stalls.update(&mut observed.jobs, Timestamp::now()));
     let desired = DesiredJobs::of(cluster, &operator.defaults);
     if may_write {
         // Backup and restore pods are *guests*: they connect to the nodes with their own credentials, but are not ring members.

@@ -16,15 +16,18 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::net::TcpStream;
 
 /// Maximum size of a pod's progress report, in bytes.
 const PROGRESS_BYTES_MAX: usize = 16 << 10;
+/// Time without progress after which a Job counts as stalled.
+const STALLED_AFTER: SignedDuration = SignedDuration::from_hours(24);
 /// The pod label with the name of its Job.
 const JOB_NAME_LABEL: &str = "batch.kubernetes.io/job-name";
 /// The pod label with the UID of its Job.
@@ -49,6 +52,8 @@ pub struct ObservedJob {
     /// Whether its pod is stuck terminating, which indicates that the pod's host is unreachable. The Job then never finishes, and
     /// blocks later backups.
     pub is_lost: bool,
+    /// Whether it has made no progress for a day. Set by [`StallDetector`].
+    pub is_stalled: bool,
     /// Whether its pod reported its progress in this reconcile. `None` if no pod is running.
     pub is_reachable: Option<bool>,
 }
@@ -76,6 +81,32 @@ pub struct ObservedJobs {
     pub cron_job_fingerprint: Option<Option<String>>,
     /// Jobs that an earlier cluster with the same name left behind, by name and UID.
     pub jobs_of_earlier_cluster: Vec<(String, String)>,
+}
+
+/// Detects Jobs that make no progress. Its state is in memory, so a restart of the operator delays the detection.
+#[derive(Clone, Debug, Default)]
+pub struct StallDetector {
+    /// For each Job's UID, its progress counters and the time at which they last changed.
+    progress: BTreeMap<String, ([Option<i64>; 4], Timestamp)>,
+}
+
+impl StallDetector {
+    /// Records the progress of all of a cluster's Jobs, and sets their `is_stalled`.
+    pub fn update(&mut self, jobs: &mut [ObservedJob], now: Timestamp) {
+        let previous = std::mem::take(&mut self.progress);
+        for job in jobs {
+            let last = previous.get(&job.uid).copied();
+            // A running pod that does not respond may be making progress. Wait for its next report.
+            if job.is_reachable == Some(false) {
+                self.progress.extend(last.map(|last| (job.uid.clone(), last)));
+                continue;
+            }
+            let counters = [job.status.keys, job.status.bytes, job.status.kept, job.status.skipped];
+            let changed_at = last.filter(|(last, _)| *last == counters).map_or(now, |(_, at)| at);
+            job.is_stalled = now.duration_since(changed_at) > STALLED_AFTER;
+            self.progress.insert(job.uid.clone(), (counters, changed_at));
+        }
+    }
 }
 
 /// Reads a cluster's Jobs, and queries the progress of each running pod with `timeout`.
@@ -129,6 +160,7 @@ pub async fn jobs(
                 is_reachable: pod.and_then(running_ip).map(|_| reported.is_some()),
                 status: state::status(job, pod, reported, now),
                 is_lost: pod.is_some_and(|pod| state::is_lost(pod, now)),
+                is_stalled: false,
             }
         }
     });

@@ -14,7 +14,7 @@ mod stranded;
 mod unlabelled;
 mod warnings;
 
-pub use jobs::{ObservedJob, ObservedJobs, jobs};
+pub use jobs::{ObservedJob, ObservedJobs, StallDetector, jobs};
 pub use node_status::query_node;
 pub use released::{LeftoverVolumes, unclaimed};
 pub use stable::StableObjects;

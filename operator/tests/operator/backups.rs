@@ -12,7 +12,7 @@ use annulus_operator::crd::{
 };
 use annulus_operator::events;
 use annulus_operator::jobs::{DesiredJobs, JobPlan, JobReport, may_have_jobs, plan, report};
-use annulus_operator::observe::{ObservedJob, ObservedJobs};
+use annulus_operator::observe::{ObservedJob, ObservedJobs, StallDetector};
 use annulus_operator::validate::check_backups;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -54,12 +54,18 @@ pub struct JobsWorld {
     pub cluster: KeyValueCluster,
     pub observed: ObservedJobs,
     /// The simulated clock, as an argument for `at`.
-    second: i64,
+    pub second: i64,
+    stalls: StallDetector,
 }
 
 impl JobsWorld {
     pub fn new(spec: &Value) -> Self {
-        Self { cluster: cluster(spec), observed: ObservedJobs::default(), second: 0 }
+        Self {
+            cluster: cluster(spec),
+            observed: ObservedJobs::default(),
+            second: 0,
+            stalls: StallDetector::default(),
+        }
     }
 
     pub fn with_ring(spec: &Value) -> Self {
@@ -78,6 +84,7 @@ impl JobsWorld {
         if !may_have_jobs(&self.cluster) {
             return JobPlan::default();
         }
+        self.stalls.update(&mut self.observed.jobs, at(self.second));
         let desired = DesiredJobs::of(&self.cluster, &defaults());
         let has_ring = self.status().ring.is_some();
         let is_resync_due = false;
@@ -128,7 +135,7 @@ impl JobsWorld {
         self.observed.jobs.iter().map(|job| job.name.clone()).collect()
     }
 
-    fn set_request(&mut self, request: &Value) {
+    pub fn set_request(&mut self, request: &Value) {
         self.cluster.annotations_mut().insert(REQUEST_ANNOTATION.to_owned(), request.to_string());
     }
 }

@@ -37,7 +37,7 @@ fn backup_example_builds_a_cron_job() {
     assert_eq!((spec.schedule.as_str(), spec.time_zone.as_deref()), ("0 3 * * *", Some("Etc/UTC")));
     assert_eq!(spec.concurrency_policy.as_deref(), Some("Forbid"));
     let job = spec.job_template.spec.unwrap();
-    assert!(job.active_deadline_seconds.is_some() && job.backoff_limit.is_some());
+    assert!(job.active_deadline_seconds.is_none() && job.backoff_limit.is_some());
     assert!(arguments(&job.template).contains(&"--keep=14".to_owned()));
 }
 

@@ -24,6 +24,7 @@ mod ownership;
 mod pairs;
 mod rbac;
 mod service_accounts;
+mod stalls;
 mod standby;
 mod status;
 mod stored_ring;
