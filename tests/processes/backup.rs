@@ -52,7 +52,7 @@ pub(crate) fn run_tool_with_env(
 
 /// Runs a subcommand through `command`. That is either `annulus-node` itself, or a wrapper with the path of `annulus-node` as its last
 /// argument.
-fn run(command: &mut Command, ring: &Ring, arguments: &[&str]) -> anyhow::Result<Output> {
+pub(crate) fn run(command: &mut Command, ring: &Ring, arguments: &[&str]) -> anyhow::Result<Output> {
     let output = tool_command(command, ring, arguments)?.output()?;
     println!("{arguments:?}: {} {}", output.status, String::from_utf8_lossy(&output.stderr));
     Ok(output)
@@ -374,60 +374,6 @@ fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
     }
     ensure!(after.len() as u64 == expected.len() as u64 + KEYS, "the number of keys has changed");
     ring.stop()
-}
-
-/// The backup's memory stays bounded, even with many large collections in one hash slot.
-#[test]
-fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
-    const LISTS: usize = 20;
-    const ELEMENTS: usize = 12;
-    const ELEMENT_BYTES: usize = 1 << 20;
-    let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;
-    let directory = tempfile::tempdir()?;
-    let url = format!("file://{}", directory.path().display());
-    let mut client = connect(&ring, 0)?;
-    let element =
-        |list: usize, index: usize| vec![u8::try_from(list * ELEMENTS + index).unwrap_or(0); ELEMENT_BYTES];
-    for (list, index) in (0..LISTS).flat_map(|list| (0..ELEMENTS).map(move |index| (list, index))) {
-        let _: () = client.rpush(format!("{{large}}:{list}"), element(list, index))?;
-    }
-    // The shell records its PID, which the backup inherits through `exec`.
-    let pid_file = directory.path().join("pid");
-    let mut command = Command::new("sh");
-    command.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(&pid_file).arg(sibling_binary("annulus-node")?);
-    let (output, peak) = std::thread::scope(|scope| {
-        let backup = scope.spawn(|| run(&mut command, &ring, &["backup", "--to", &url]));
-        let mut peak = 0;
-        while !backup.is_finished() {
-            peak = peak.max(peak_memory(&pid_file).unwrap_or(0));
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        (backup.join(), peak)
-    });
-    let output = output.map_err(|_| anyhow::anyhow!("the backup panicked"))??;
-    ensure!(output.status.success() && report(&output)?["keys"] == LISTS, "{output:?}");
-    println!("{} MiB at most", peak >> 20);
-    ensure!(peak > 0 && peak < LISTS * ELEMENTS * ELEMENT_BYTES, "unexpected peak memory: {} MiB", peak >> 20);
-
-    cmd("FLUSHALL").exec(&mut client)?;
-    ensure!(run_tool(&ring, &["restore", "--from", &url])?.status.success());
-    for list in 0..LISTS {
-        let key = format!("{{large}}:{list}");
-        ensure!(client.llen::<_, usize>(&key)? == ELEMENTS, "{key} has lost elements");
-        for index in [0, ELEMENTS - 1] {
-            let found: Vec<u8> = client.lindex(&key, isize::try_from(index)?)?;
-            ensure!(found == element(list, index), "{key} has a wrong element at index {index}");
-        }
-    }
-    ring.stop()
-}
-
-/// Returns the peak resident memory, in bytes, of the process whose PID is in this file.
-fn peak_memory(pid_file: &Path) -> Option<usize> {
-    let pid = std::fs::read_to_string(pid_file).ok()?;
-    let status = std::fs::read_to_string(format!("/proc/{}/status", pid.trim())).ok()?;
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    Some(peak.trim().trim_end_matches(" kB").parse::<usize>().ok()? << 10)
 }
 
 /// The backup writes to a small file system in a private mount namespace. The shell then lists any leftover files at the end of the

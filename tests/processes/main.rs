@@ -4,6 +4,7 @@
 mod architecture;
 mod atomic; // Transactions and scripts across hash slots.
 mod backup;
+mod backup_memory;
 mod dev; // The `annulus-node dev` command, which runs a local ring.
 mod expiry;
 mod follow; // A standby cluster, which continuously restores another cluster's backups.

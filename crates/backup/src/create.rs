@@ -16,12 +16,11 @@ use crate::fence::{self, UNFENCED_WARNING};
 use crate::file::DataFileWriter;
 use crate::manifest::{default_name, rfc3339};
 use crate::progress::{Phase, Progress};
-use crate::reader::{POLL_INTERVAL, Reader, no_ring_error, span_slots};
+use crate::reader::{Batch, FileBatch, POLL_INTERVAL, Reader, no_ring_error, span_slots};
 use crate::registration::{self, UNREGISTERED_WARNING};
 use crate::retention::Retention;
 use crate::standby::Promotion;
 use crate::{Error, Location, Manifest};
-use annulus_redis::rdb::Piece;
 use dynamo::ring::Ring;
 use dynamo::token::SLOTS;
 use ring::digest::{SHA256, digest};
@@ -341,9 +340,9 @@ struct Writer {
 }
 
 impl Writer {
-    async fn write(&mut self, piece: Piece) -> Result<(), Error> {
+    async fn write(&mut self, piece: FileBatch) -> Result<(), Error> {
         // The reader may send a piece without keys. Do not create a file for it.
-        if piece.is_empty() {
+        if piece.bytes() == 0 {
             return Ok(());
         }
         let extension = if self.recipient.is_some() { ".age" } else { "" };

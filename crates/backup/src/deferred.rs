@@ -104,7 +104,8 @@ impl Deferred {
         });
     }
 
-    /// Returns the next collection inside an `ItemConverter`, which converts it to the backup's format. Returns `None` at the end.
+    /// Returns the next collection inside an `ItemConverter`, which converts it to the backup's format, and whether it had to
+    /// be fetched again. Returns `None` at the end.
     ///
     /// `batch` holds the keys converted so far. Before fetching any part of a collection again, this method sends `batch` to the
     /// `batches` channel, and waits until the channel is empty. As a result, only one refetched collection is in memory at a time.
@@ -114,7 +115,7 @@ impl Deferred {
         exports: &mut MergedExports,
         batch: &mut B,
         batches: &Sender<B>,
-    ) -> Result<Option<ItemConverter>, String> {
+    ) -> Result<Option<(ItemConverter, bool)>, String> {
         let Some((stored_key, object)) = self.collections.pop() else { return Ok(None) };
         let (mut converter, mut missing) = (ItemConverter::new(now_ms), Vec::new());
         for page in object.iter().flat_map(referenced_collections).filter_map(|id| self.pages.get(&id)).flatten() {
@@ -130,6 +131,7 @@ impl Deferred {
                 missing.push((stored_key, unknown_bytes));
             }
         }
+        let is_refetched = !missing.is_empty();
         if let Some((key, _)) = missing.first() {
             let _ = batches.send(std::mem::take(batch)).await;
             // Wait until the channel is empty. Meanwhile, fetch a key periodically, because nodes abort an idle export.
@@ -147,10 +149,10 @@ impl Deferred {
             let count = missing.iter().take_while(fits).count();
             exports.refetch(missing.drain(..count).map(|(key, _)| key).collect()).await?;
             while let Some((stored_key, object)) = exports.next().await? {
-                converter.add_deferred(stored_key, object);
+                converter.add_deferred(Bytes::copy_from_slice(&stored_key), detach(object));
             }
         }
-        Ok(Some(converter))
+        Ok(Some((converter, is_refetched)))
     }
 }
 

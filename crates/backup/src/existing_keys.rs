@@ -7,10 +7,10 @@ use crate::cluster::Cluster;
 use crate::progress::Progress;
 use crate::reader::{Batch, POLL_INTERVAL, Reader, span_slots};
 use annulus_redis::dataset::Key;
-use annulus_redis::rdb::{Item, Piece};
+use annulus_redis::rdb::{Item, encode_key};
 use bytes::Bytes;
 use dynamo::token::SLOTS;
-use ring::digest::{SHA256, digest};
+use ring::digest::{Context, SHA256};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,12 +65,12 @@ impl Batch for Digests {
 
 /// Hashes the RDB encoding of a key.
 fn digest_of(item: &Item) -> Digest {
-    let mut encoded = Piece::default();
+    let mut sha = Context::new(&SHA256);
     if let Ok(value) = &item.value {
-        encoded.push(item.database, &item.key, value, item.expires_at_ms);
+        encode_key(Some(item.database), &item.key, value, item.expires_at_ms, |chunk| sha.update(chunk));
     }
     let mut hash = Digest::default();
-    hash.copy_from_slice(&digest(&SHA256, &encoded.into_bytes()).as_ref()[..size_of::<Digest>()]);
+    hash.copy_from_slice(&sha.finish().as_ref()[..size_of::<Digest>()]);
     hash
 }
 

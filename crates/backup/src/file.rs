@@ -4,7 +4,8 @@
 use crate::Error;
 use crate::encryption::{Encryptor, Identity, Recipient, plaintext};
 use crate::location::{Location, Upload};
-use annulus_redis::rdb::{FileWriter, Piece};
+use crate::reader::FileBatch;
+use annulus_redis::rdb::{FileWriter, Item, encode_key};
 use bytes::{Buf, Bytes};
 use flate2::Compression;
 use flate2::bufread::GzDecoder;
@@ -77,12 +78,33 @@ impl DataFileWriter {
         self.file.keys
     }
 
-    /// Appends a `Piece`: some keys and their values, already in RDB format.
-    pub(crate) async fn write(&mut self, piece: Piece) -> Result<(), Error> {
+    /// Appends some keys and their values.
+    pub(crate) async fn write(&mut self, FileBatch { piece, large }: FileBatch) -> Result<(), Error> {
         self.file.keys += piece.keys();
         let piece = piece.into_bytes();
         self.rdb.add(&piece);
-        self.append(piece).await
+        self.append(piece).await?;
+        for item in large {
+            self.write_large(item).await?;
+        }
+        Ok(())
+    }
+
+    /// Encodes a collection no faster than it is uploaded. The encoder runs on another thread, where it can block.
+    async fn write_large(&mut self, Item { database, key, value, expires_at_ms }: Item) -> Result<(), Error> {
+        let Ok(value) = value else { return Ok(()) };
+        let (sender, mut chunks) = mpsc::channel(1);
+        let encoding = tokio::task::spawn_blocking(move || {
+            // Sending fails only if the upload has failed.
+            let send = |chunk: &[u8]| drop(sender.blocking_send(Bytes::copy_from_slice(chunk)));
+            encode_key(Some(database), &key, &value, expires_at_ms, send);
+        });
+        while let Some(chunk) = chunks.recv().await {
+            self.rdb.add(&chunk);
+            self.append(chunk).await?;
+        }
+        self.file.keys += 1;
+        encoding.await.map_err(|error| Error::Cluster(error.to_string()))
     }
 
     /// Compresses and appends `bytes`. Input longer than `PART_BYTES`, such as a large collection, is split into several parts.

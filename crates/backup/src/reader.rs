@@ -51,6 +51,11 @@ pub(crate) trait Batch: Default + Send + 'static {
         self.add(item);
     }
 
+    /// Adds a collection that may be too large to copy.
+    fn add_large(&mut self, item: Item) {
+        self.add(item);
+    }
+
     /// Adds the source code of a Redis function library.
     fn add_library(&mut self, code: &[u8]);
 
@@ -58,26 +63,38 @@ pub(crate) trait Batch: Default + Send + 'static {
     fn bytes(&self) -> usize;
 }
 
-/// A `Piece` is a section of an RDB file. Moved data is left out of its key count.
-impl Batch for Piece {
+/// Keys for a backup's file.
+#[derive(Default)]
+pub(crate) struct FileBatch {
+    /// A section of an RDB file. Moved data is left out of its key count.
+    pub(crate) piece: Piece,
+    /// Collections that are encoded only while they are written. A batch with such a collection is full.
+    pub(crate) large: Vec<Item>,
+}
+
+impl Batch for FileBatch {
+    fn add_large(&mut self, item: Item) {
+        self.large.push(item);
+    }
+
     fn add(&mut self, Item { database, key, value, expires_at_ms }: Item) {
         if let Ok(value) = value {
-            self.push(database, &key, &value, expires_at_ms);
+            self.piece.push(database, &key, &value, expires_at_ms);
         }
     }
 
     fn add_moved(&mut self, Item { database, key, value, expires_at_ms }: Item) {
         if let Ok(value) = value {
-            self.push_uncounted(database, &key, &value, expires_at_ms);
+            self.piece.push_uncounted(database, &key, &value, expires_at_ms);
         }
     }
 
     fn add_library(&mut self, code: &[u8]) {
-        self.push_library(code);
+        self.piece.push_library(code);
     }
 
     fn bytes(&self) -> usize {
-        self.len()
+        self.piece.len() + self.large.len() * BATCH_BYTES
     }
 }
 
@@ -228,13 +245,17 @@ impl Reader {
                 }
             }
             deferred.sort(&moved);
-            while let Some(collection) =
+            while let Some((collection, is_refetched)) =
                 deferred.next(now_ms, &mut merged, &mut batch, &batches).await.map_err(unreadable)?
             {
                 for item in collection.finish() {
                     let item = item.map_err(unreadable)?;
                     let is_client_key = Database::from_number(item.database).is_some();
-                    let add = if is_client_key { B::add } else { B::add_moved };
+                    let add = match is_client_key {
+                        true if is_refetched => B::add_large,
+                        true => B::add,
+                        false => B::add_moved,
+                    };
                     moved.restore_to_source(item).into_iter().for_each(|item| add(&mut batch, item));
                 }
                 if batch.bytes() >= BATCH_BYTES && batches.send(std::mem::take(&mut batch)).await.is_err() {

@@ -4,7 +4,7 @@
 use super::RdbError;
 use super::compact::listpack;
 use super::reader::Reader;
-use super::writer::{put_length, put_string};
+use super::writer::{Drain, put_length, put_string};
 use crate::protocol::parse::integer;
 use crate::types::value::{Field, Value};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -86,7 +86,7 @@ fn read_redis_fields<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<Vec<Fie
 }
 
 /// Writes a hash in the format of Redis 7.4 and later: the earliest expiry time, then each field with its offset from that time.
-pub(super) fn put(output: &mut BytesMut, fields: &[Field]) {
+pub(super) fn put(output: &mut BytesMut, fields: &[Field], drain: Drain<'_>) {
     let earliest_ms = fields.iter().filter_map(|field| field.expires_at_ms).min().unwrap_or_default();
     output.put_u8(REDIS_HASH);
     output.put_u64_le(earliest_ms);
@@ -95,6 +95,7 @@ pub(super) fn put(output: &mut BytesMut, fields: &[Field]) {
         put_length(output, expires_at_ms.map_or(0, |at_ms| at_ms - earliest_ms + 1));
         put_string(output, name);
         put_string(output, value);
+        drain(output);
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) use convert::restore_command;
 pub use convert::{ConversionStats, convert};
 pub use file::{File, Item};
 pub(crate) use libraries::{dump_libraries, restore_libraries};
-pub use pieces::{FileWriter, Piece};
+pub use pieces::{FileWriter, Piece, encode_key};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use crc::{CRC_64_REDIS, Crc};

@@ -1,15 +1,54 @@
 //! Writes an RDB file in pieces, which can be built concurrently and then concatenated.
 
 use super::libraries::put_library;
-use super::value::put_value;
+use super::value::put_value_draining;
 use super::writer::{put_length, put_string};
 use super::{CHECKSUM, VERSION_WRITTEN};
 use crate::types::value::Value;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const OPCODE_EXPIRETIME_MS: u8 = 252;
 const OPCODE_SELECTDB: u8 = 254;
 const OPCODE_EOF: u8 = 255;
+/// A chunk of an encoded key ends with the element that brings it to this size.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Encodes a key for an RDB file, and passes the result to `emit` in chunks, so that a large collection is never copied as a whole.
+/// If `database` is `None`, the key belongs to the database of the preceding key.
+pub fn encode_key(
+    database: Option<u64>,
+    key: &[u8],
+    value: &Value,
+    expires_at_ms: Option<u64>,
+    mut emit: impl FnMut(&[u8]),
+) {
+    let mut header = BytesMut::new();
+    if let Some(database) = database {
+        header.put_u8(OPCODE_SELECTDB);
+        put_length(&mut header, database);
+    }
+    if let Some(at_ms) = expires_at_ms {
+        header.put_u8(OPCODE_EXPIRETIME_MS);
+        header.put_u64_le(at_ms);
+    }
+    let (mut header, mut chunk) = (Some(header), BytesMut::new());
+    let mut flush = |chunk: &mut BytesMut| {
+        // A value consists of a type byte and the contents. In an RDB file, the key goes between the two.
+        if let Some(mut header) = header.take() {
+            header.put_u8(chunk.get_u8());
+            put_string(&mut header, key);
+            emit(&header);
+        }
+        emit(chunk);
+        chunk.clear();
+    };
+    put_value_draining(&mut chunk, value, &mut |chunk| {
+        if chunk.len() >= CHUNK_BYTES {
+            flush(chunk);
+        }
+    });
+    flush(&mut chunk);
+}
 
 /// A section of an RDB file that contains some of the file's keys.
 #[derive(Debug, Default)]
@@ -29,21 +68,8 @@ impl Piece {
 
     /// Adds a key without counting it in [`keys`](Piece::keys).
     pub fn push_uncounted(&mut self, database: u64, key: &[u8], value: &Value, expires_at_ms: Option<u64>) {
-        let output = &mut self.bytes;
-        if self.database.replace(database) != Some(database) {
-            output.put_u8(OPCODE_SELECTDB);
-            put_length(output, database);
-        }
-        if let Some(at_ms) = expires_at_ms {
-            output.put_u8(OPCODE_EXPIRETIME_MS);
-            output.put_u64_le(at_ms);
-        }
-        // `put_value` writes a type byte and then the contents. In an RDB file, the key goes between the two.
-        let mut encoded = BytesMut::new();
-        put_value(&mut encoded, value);
-        output.put_slice(&encoded[..1]);
-        put_string(output, key);
-        output.put_slice(&encoded[1..]);
+        let select = (self.database.replace(database) != Some(database)).then_some(database);
+        encode_key(select, key, value, expires_at_ms, |chunk| self.bytes.put_slice(chunk));
     }
 
     /// Adds a function library, whose name must be unique in the file. Only Redis 7 and later can read a file with libraries.
@@ -102,5 +128,41 @@ impl FileWriter {
         self.add(&trailer);
         trailer.put_u64_le(self.0.finalize());
         trailer.freeze()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rdb::{Entry, EntryId, Field, File, Stream};
+
+    #[test]
+    fn collections_of_every_type_are_encoded_in_bounded_chunks() {
+        let strings = || (0..30).map(|byte| Bytes::from(vec![byte; CHUNK_BYTES / 10]));
+        let hash = |expires_at_ms| {
+            Value::Hash(strings().map(|name| Field { name, value: Bytes::new(), expires_at_ms }).collect())
+        };
+        let id = |ms| EntryId { ms, sequence: 0 };
+        let entries = strings().zip(1..).map(|(name, ms)| Entry { id: id(ms), fields: vec![name, Bytes::new()] });
+        for value in [
+            Value::List(strings().collect()),
+            Value::Set(strings().collect()),
+            Value::SortedSet(strings().map(|member| (member, 1.5)).collect()),
+            hash(None),
+            hash(Some(9)),
+            Value::Stream(Stream { entries: entries.collect(), last: id(30), ..Stream::default() }),
+        ] {
+            let (mut writer, header) = FileWriter::begin();
+            let mut file = header.to_vec();
+            encode_key(Some(3), b"key", &value, Some(7), |chunk| {
+                assert!(chunk.len() < 2 * CHUNK_BYTES);
+                writer.add(chunk);
+                file.extend_from_slice(chunk);
+            });
+            file.extend_from_slice(&writer.end());
+            let item = File::open(&file[..]).unwrap().next_item().unwrap().unwrap();
+            assert_eq!((item.database, &item.key[..], item.expires_at_ms), (3, &b"key"[..], Some(7)));
+            assert!(item.value.unwrap().is_same(&value));
+        }
     }
 }

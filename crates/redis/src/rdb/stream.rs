@@ -5,7 +5,7 @@
 use super::RdbError;
 use super::compact::{Element, listpack, put_listpack};
 use super::reader::Reader;
-use super::writer::{put_length, put_string};
+use super::writer::{Drain, put_length, put_string};
 use crate::protocol::parse::integer;
 use crate::types::entry_id::EntryId;
 use crate::types::value::{Consumer, Entry, Group, Pending, Stream};
@@ -20,6 +20,8 @@ const DELETED: i64 = 1;
 const SAME_NAMES: i64 = 2;
 /// Maximum number of entries to write to one listpack.
 const ENTRIES_MAX: usize = 100;
+/// A listpack ends with the entry that brings it to this size.
+const LISTPACK_BYTES: usize = 1 << 20;
 
 /// The RDB type that introduced the ID of the first entry, the highest deleted ID, and the counters of added and read entries.
 const TYPE_WITH_COUNTERS: u8 = 19;
@@ -149,10 +151,11 @@ fn read_group<R: Read>(input: &mut Reader<R>, rdb_type: u8, entries: &[Entry]) -
 }
 
 /// Writes a stream in the original encoding, which Redis 5 and later can read.
-pub(super) fn put(output: &mut BytesMut, stream: &Stream) {
-    put_length(output, stream.entries.len().div_ceil(ENTRIES_MAX));
-    for part in stream.entries.chunks(ENTRIES_MAX) {
+pub(super) fn put(output: &mut BytesMut, stream: &Stream, drain: Drain<'_>) {
+    put_length(output, listpacks(&stream.entries).count());
+    for part in listpacks(&stream.entries) {
         put_entries(output, part);
+        drain(output);
     }
     put_length(output, stream.entries.len());
     put_id(output, stream.last);
@@ -175,6 +178,20 @@ pub(super) fn put(output: &mut BytesMut, stream: &Stream) {
             owned.iter().for_each(|pending| output.put_slice(&pending.id.to_bytes()));
         }
     }
+}
+
+/// Returns the entries of each listpack.
+fn listpacks(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fits = |entry: &&Entry| {
+            let fits = bytes < LISTPACK_BYTES;
+            bytes += entry.fields.iter().map(Bytes::len).sum::<usize>();
+            fits
+        };
+        let count = entries.iter().take(ENTRIES_MAX).take_while(fits).count();
+        entries.split_off(..count).filter(|part| !part.is_empty())
+    })
 }
 
 fn put_entries(output: &mut BytesMut, entries: &[Entry]) {

@@ -4,7 +4,7 @@
 use super::compact::{intset, listpack, ziplist, zipmap};
 use super::expiring::{self, Decoded};
 use super::reader::Reader;
-use super::writer::{put_length, put_string};
+use super::writer::{Drain, put_length, put_string};
 use super::{RdbError, foreign, stream};
 use crate::types::hyperloglog::{from_redis_format, to_redis_format};
 use crate::types::value::{Field, Value};
@@ -115,21 +115,27 @@ fn quicklist_node<R: Read>(input: &mut Reader<R>) -> Result<Vec<Bytes>, RdbError
 
 /// Writes a value in an encoding that Redis 5 and later can read. Hashes with expiring fields require Redis 7.4.
 pub(super) fn put_value(output: &mut BytesMut, value: &Value) {
+    put_value_draining(output, value, &mut |_| {});
+}
+
+/// Like `put_value`, but calls `drain` after each element.
+pub(super) fn put_value_draining(output: &mut BytesMut, value: &Value, drain: Drain<'_>) {
     match value {
         Value::String(string) => {
             output.put_u8(STRING);
             // `to_redis_format` converts a HyperLogLog, and returns other strings unchanged.
             put_string(output, &to_redis_format(string));
         }
-        Value::List(elements) => put_strings(output, LIST, elements),
-        Value::Set(members) => put_strings(output, SET, members),
-        Value::Hash(fields) if value.has_expiring_fields() => expiring::put(output, fields),
+        Value::List(elements) => put_strings(output, LIST, elements, drain),
+        Value::Set(members) => put_strings(output, SET, members, drain),
+        Value::Hash(fields) if value.has_expiring_fields() => expiring::put(output, fields, drain),
         Value::Hash(fields) => {
             output.put_u8(HASH);
             put_length(output, fields.len());
             for field in fields {
                 put_string(output, &field.name);
                 put_string(output, &field.value);
+                drain(output);
             }
         }
         Value::SortedSet(members) => {
@@ -138,17 +144,21 @@ pub(super) fn put_value(output: &mut BytesMut, value: &Value) {
             for (member, score) in members {
                 put_string(output, member);
                 output.put_f64_le(*score);
+                drain(output);
             }
         }
         Value::Stream(stream) => {
             output.put_u8(STREAM_LISTPACKS);
-            stream::put(output, stream);
+            stream::put(output, stream, drain);
         }
     }
 }
 
-fn put_strings(output: &mut BytesMut, kind: u8, strings: &[Bytes]) {
+fn put_strings(output: &mut BytesMut, kind: u8, strings: &[Bytes], drain: Drain<'_>) {
     output.put_u8(kind);
     put_length(output, strings.len());
-    strings.iter().for_each(|string| put_string(output, string));
+    for string in strings {
+        put_string(output, string);
+        drain(output);
+    }
 }

@@ -2,6 +2,9 @@
 
 use bytes::{BufMut, BytesMut};
 
+/// A callback between the elements of a collection. It may take the output so far, which then need not fit in memory.
+pub(super) type Drain<'a> = &'a mut dyn FnMut(&mut BytesMut);
+
 /// Writes a length in the shortest of four big-endian encodings. The first byte identifies the encoding: its top bits are `00` for a
 /// 6-bit length and `01` for a 14-bit length. `0x80` precedes a 32-bit length, and `0x81` a 64-bit length.
 pub(super) fn put_length(output: &mut BytesMut, length: impl TryInto<u64>) {
