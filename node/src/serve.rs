@@ -99,6 +99,9 @@ pub struct Arguments {
     /// Which of a connection's writes take effect in order. Default: `connection` if cross-slot transactions are `atomic`, otherwise `key`.
     #[arg(long, env = "ANNULUS_PIPELINE_ORDER", value_enum)]
     pipeline_order: Option<PipelineOrder>,
+    /// Report `cluster_enabled:0` in `INFO`, for applications and tools that do not support Redis Cluster.
+    #[arg(long, env = "ANNULUS_REPORT_STANDALONE")]
+    report_standalone: bool,
     /// Do not hold or grant read leases. Every read then queries a quorum, and does not depend on clock rates.
     #[arg(long, env = "ANNULUS_NO_READ_LEASES")]
     no_read_leases: bool,
@@ -281,6 +284,7 @@ fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
             login_optional: arguments.login_optional,
             cross_slot_transactions: arguments.cross_slot_transactions,
             pipeline_order: arguments.pipeline_order,
+            report_standalone: arguments.report_standalone,
             tls: match (&arguments.peer_tls, arguments.require_client_tls) {
                 (None, _) => ClientTls::None,
                 (Some(_), false) => ClientTls::Optional,

@@ -25,5 +25,6 @@ mod restart;
 mod sidecar;
 mod standby; // Backups that a standby must not or cannot apply.
 mod tenants;
+mod to_redis; // Migration to a Redis server.
 mod version;
 mod waiting; // Clients in blocking commands.

@@ -3341,6 +3341,11 @@ spec:
                     - Full
                     nullable: true
                     type: string
+                  reportStandalone:
+                    description: |-
+                      Makes `INFO` report `cluster_enabled:0`, for applications and tools that refuse a Redis Cluster or use only its database 0.
+                      Cluster clients that check this field then refuse to connect.
+                    type: boolean
                 type: object
               replaceAfter:
                 description: |-

@@ -80,6 +80,8 @@ pub struct RedisSettings {
     /// Which of a connection's writes take effect in order. `None` means `Connection` if `EXEC` is atomic across hash slots, and `Key`
     /// otherwise.
     pub pipeline_order: Option<PipelineOrder>,
+    /// Whether `INFO` and `CONFIG GET` report that cluster mode is disabled. `CLUSTER` works either way.
+    pub report_standalone: bool,
     /// Whether clients may or must use TLS, for both RESP and gRPC.
     pub tls: ClientTls,
 }

@@ -343,6 +343,10 @@ pub struct Redis {
     /// Which of a connection's writes take effect in order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pipeline_order: Option<PipelineOrder>,
+    /// Makes `INFO` report `cluster_enabled:0`, for applications and tools that refuse a Redis Cluster or use only its database 0.
+    /// Cluster clients that check this field then refuse to connect.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub report_standalone: bool,
 }
 
 /// Which of a connection's writes take effect in order. With `Connection`, a write that publishes or deletes something waits for all

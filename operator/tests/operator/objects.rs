@@ -203,6 +203,15 @@ fn minimum_sizes_apply_only_to_new_clusters() {
 }
 
 #[test]
+fn report_standalone_is_passed_only_if_set() {
+    for (redis, expected) in [("{}", false), ("{reportStandalone: true}", true)] {
+        let resource = PLAIN.replace("  storage:", &format!("  redis: {redis}\n  storage:"));
+        let arguments = node_container(&built(&resource)).args.unwrap();
+        assert_eq!(arguments.contains(&"--report-standalone".to_owned()), expected);
+    }
+}
+
+#[test]
 fn pipeline_order_is_passed_only_if_set() {
     let flag = |redis: &str| {
         let resource = PLAIN.replace("  storage:", &format!("  redis: {redis}\n  storage:"));

@@ -22,13 +22,13 @@ pub(crate) fn time(now_us: u64) -> Reply {
 
 /// `INFO [section …]` in a script. Returns only the fields that are the same on all nodes, because a script runs on whichever node
 /// leads its hash slot, and may be retried on another node.
-pub(crate) fn script_info(requested: &[Bytes]) -> Reply {
+pub(crate) fn script_info(requested: &[Bytes], report_standalone: bool) -> Reply {
     let server = format!("redis_version:{REDIS_VERSION}\r\nserver_name:annulus\r\nredis_mode:standalone");
     let sections = [
         ("Server", server.as_str()),
         ("Persistence", "loading:0\r\naof_enabled:1"),
         ("Replication", "role:master\r\nconnected_slaves:0"),
-        ("Cluster", "cluster_enabled:1"),
+        ("Cluster", if report_standalone { "cluster_enabled:0" } else { "cluster_enabled:1" }),
     ];
     let is_requested = |name: &str| requested.iter().any(|section| section.eq_ignore_ascii_case(name.as_bytes()));
     let wants_all = requested.is_empty() || ["all", "default", "everything"].into_iter().any(is_requested);

@@ -161,7 +161,7 @@ fn settings(server: &Server) -> Vec<(&'static str, String)> {
         // Every write is on disk before it is acknowledged.
         ("appendfsync", String::from("always")),
         ("appendonly", String::from("yes")),
-        ("cluster-enabled", String::from("yes")),
+        ("cluster-enabled", String::from(if limits.redis.report_standalone { "no" } else { "yes" })),
         ("databases", Database::COUNT.to_string()),
         ("latency-monitor-threshold", String::from("0")),
         ("maxclients", limits.connections_max.to_string()),

@@ -62,7 +62,10 @@ fn sections(server: &Server, overview: &Overview) -> Vec<(&'static str, Fields)>
         ("Replication", replication(overview)),
         ("CPU", cpu_seconds()),
         ("Modules", Vec::new()),
-        ("Cluster", vec![("cluster_enabled", String::from("1"))]),
+        (
+            "Cluster",
+            vec![("cluster_enabled", u8::from(!server.store.limits().redis.report_standalone).to_string())],
+        ),
         ("Annulus", annulus(overview)),
     ]
 }

@@ -12,6 +12,7 @@ use crate::commands::{annulus, dispatch};
 use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::store::KeyValue;
 use bytes::Bytes;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -37,7 +38,7 @@ pub(crate) fn execute_command(
         Id::Ping => ping(arguments),
         Id::Echo => Ok(Reply::Bulk(arguments[1].clone())),
         Id::Time => Ok(time(store.now_us())),
-        Id::Info => Ok(script_info(&arguments[1..])),
+        Id::Info => Ok(script_info(&arguments[1..], store.limits().redis.report_standalone)),
         Id::Select => {
             scope.database = parse_database(&arguments[1])?;
             Ok(Reply::OK)
