@@ -93,7 +93,7 @@ docs: ## Check the binaries for rustdoc warnings too
 # losses, and long random histories.
 SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
 	failed_restore_starts_over one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
-	every_planted_bug_is_found
+	every_planted_bug_is_found several_files_is_loaded_by_redis
 # The slowest of EXCLUSIVE_TESTS.
 EXCLUSIVE_SYSTEM_TESTS := atomic::a_backup_during_transfers atomic::script_writes_many_undeclared_keys
 SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS) $(EXCLUSIVE_SYSTEM_TESTS))

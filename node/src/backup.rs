@@ -1,10 +1,10 @@
-//! The command-line tools `annulus-node backup`, `restore` and `backups`. The first two connect to a cluster as a *guest*: a peer that
-//! reads and writes through the replicas as a node does, but is not a member of the ring and stores no data.
+//! The command-line tools `annulus-node backup`, `restore`, `backups` and `export-rdb`. The first two connect to a cluster as a *guest*:
+//! a peer that reads and writes through the replicas as a node does, but is not a member of the ring and stores no data.
 
 use crate::serve::stop_signal;
 use annulus_backup::{
     Error, Identity, Location, Options, Phase, Progress, Recipient, RestoreOptions, Retention, backups, create,
-    restore, verify,
+    export, restore, verify,
 };
 use annulus_node::config::Limits;
 use annulus_node::guest::Guest;
@@ -14,6 +14,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::io::{IsTerminal, stdout};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -96,6 +97,14 @@ pub struct Backups {
     /// Read all files, verify their checksums, and report the corrupt ones.
     #[arg(long)]
     check: bool,
+}
+
+/// Flags of `export-rdb`.
+#[derive(clap::Args)]
+pub struct ExportRdb {
+    /// URL of a backup, or of a backup directory, whose latest backup is then exported.
+    #[arg(long, value_name = "URL")]
+    from: String,
 }
 
 /// Flags for connecting to a cluster and reporting progress.
@@ -215,6 +224,25 @@ impl Backups {
             }
         };
         list.await.inspect_err(|error| eprintln!("{error}"))
+    }
+}
+
+impl ExportRdb {
+    /// Writes a backup to standard output, as one RDB file.
+    pub async fn run(self) -> Result<(), Error> {
+        let write = async {
+            if stdout().is_terminal() {
+                return Err(Error::Invalid(String::from(
+                    "the output is binary; redirect it to a file, such as dump.rdb",
+                )));
+            }
+            let location = Location::open(&self.from, &environment())?;
+            let identity = Identity::from_environment(&environment())?;
+            let backup = export(&location, identity.as_ref(), now_ms(), stdout()).await?;
+            eprintln!("exported {} keys of backup {} from {}", backup.keys, backup.name, backup.started_at);
+            Ok(())
+        };
+        write.await.inspect_err(|error| eprintln!("{error}"))
     }
 }
 

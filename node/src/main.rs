@@ -50,6 +50,9 @@ enum Command {
     /// List the backups in a directory, as one JSON object per line.
     #[cfg(feature = "backup")]
     Backups(backup::Backups),
+    /// Write a backup of any size to standard output, as one RDB file that Redis can load.
+    #[cfg(feature = "backup")]
+    ExportRdb(backup::ExportRdb),
 }
 
 fn main() -> anyhow::Result<()> {
@@ -77,6 +80,8 @@ fn main() -> anyhow::Result<()> {
         Command::Restore(arguments) => backup::exit(runtime.block_on(arguments.run())),
         #[cfg(feature = "backup")]
         Command::Copy(arguments) => backup::exit(runtime.block_on(copy::run(arguments))),
+        #[cfg(feature = "backup")]
+        Command::ExportRdb(arguments) => backup::exit(runtime.block_on(arguments.run())),
         #[cfg(feature = "backup")]
         Command::Backups(arguments) => backup::exit(runtime.block_on(arguments.run())),
     }

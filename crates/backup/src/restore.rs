@@ -388,7 +388,7 @@ fn no_match_message(source: &Source, options: &RestoreOptions) -> String {
 }
 
 /// Checks that the backup can be decrypted.
-fn check_decryption_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Error> {
+pub(crate) fn check_decryption_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Error> {
     let Some(key) = &manifest.encrypted_for else { return Ok(()) };
     let found = identity.map(|identity| identity.recipient().to_string());
     if found.as_ref() == Some(key) {

@@ -11,7 +11,7 @@ mod memory;
 mod object_store;
 mod stores;
 
-use annulus_backup::{Error, Location, Manifest, Options, Progress, Retention, backups, create, verify};
+use annulus_backup::{Error, Location, Manifest, Options, Progress, Retention, backups, create, export, verify};
 use annulus_redis::rdb::{File, Value};
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_4;
@@ -79,6 +79,29 @@ async fn backup_has_each_key_once_although_a_replica_is_killed() {
         let files = std::fs::read_dir(temp_dir.path().join("one")).unwrap().count();
         assert_eq!(files, manifest.files.len() + 1, "only the data files and the manifest remain");
     }
+}
+
+#[tokio::test]
+async fn export_is_a_valid_rdb_file_only_if_all_files_are_intact() {
+    let ((temp_dir, to), cluster) = (directory(), cluster(NO_FAILURE, Duration::ZERO));
+    let now_ms = cluster.0.now_ms.load(Relaxed);
+    let manifest = create(cluster, &to, &options("one"), &Progress::default()).await.unwrap();
+    let count_keys = |rdb: &[u8]| {
+        let mut file = File::open(rdb).unwrap();
+        std::iter::from_fn(|| file.next_item().transpose()).try_fold(0, |count, item| item.map(|_| count + 1)).ok()
+    };
+    let mut rdb = Vec::new();
+    export(&to, None, now_ms, &mut rdb).await.unwrap();
+    assert_eq!(count_keys(&rdb), Some(KEYS));
+    let full_disk = &mut [0; 100][..];
+    assert!(export(&to, None, now_ms, full_disk).await.unwrap_err().to_string().contains("cannot write"));
+
+    // Replace the last file with another valid one, which only the manifest's checksum reveals.
+    let path = |index: usize| temp_dir.path().join("one").join(&manifest.files[index].name);
+    std::fs::copy(path(0), path(manifest.files.len() - 1)).unwrap();
+    rdb.clear();
+    assert!(export(&to, None, now_ms, &mut rdb).await.is_err());
+    assert_eq!(count_keys(&rdb), None);
 }
 
 /// A backup normally *reads ahead*: it starts exports before it needs their data. If the destination is slow, these exports sit idle
