@@ -14,6 +14,7 @@ use std::process::Command;
 /// Port of the first server of the first system. The ports of each further system start ten higher.
 const PORT: u16 = 17701;
 const VALUE_BYTES: usize = 200;
+const DOCUMENTS: u32 = 10_000;
 /// The *probe*, the first run of a workload, sends this many requests times the pipeline depth. The probe only estimates the rate,
 /// which determines how many requests the next run needs to last `--seconds`.
 const PROBE_REQUESTS: f64 = 3200.0;
@@ -56,6 +57,10 @@ struct Workload {
     pipeline: u32,
     /// The command. `redis-benchmark` replaces `__rand_int__` by the number of a key.
     command: Vec<String>,
+    /// Commands to execute first. A baseline that rejects them lacks the data type, and is not measured.
+    setup: Vec<String>,
+    /// Replaces `--keys` as the bound of the random numbers.
+    keys: Option<u32>,
 }
 
 /// Three servers, each with a copy of all data.
@@ -98,12 +103,21 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let is_selected =
         |workload: &Workload| arguments.only.is_empty() || arguments.only.iter().any(|name| name == workload.name);
     for workload in workloads().into_iter().filter(is_selected) {
-        let rounds = arguments.measure_alternately(&systems, &workload)?;
-        let cells = (0..systems.len()).map(|system| {
+        workload.set_up(&systems[0])?;
+        let is_supported = |system: &&System| {
+            let report = |error: &_| eprintln!("{} is not measured on {}: {error}", workload.name, system.name);
+            workload.set_up(system).inspect_err(report).is_ok()
+        };
+        let measured: Vec<_> = systems[..1].iter().chain(systems[1..].iter().filter(is_supported)).collect();
+        let column = |system: &System| measured.iter().position(|other| other.port == system.port);
+        let rounds = arguments.measure_alternately(&measured, &workload)?;
+        let cells = systems.iter().map(|system| {
+            let Some(system) = column(system) else { return String::from(" | |") };
             let rate = median_and_range(rounds.iter().map(|round| round[system].rate), 0);
             format!(" {rate} | {:.0} |", median(rounds.iter().map(|round| round[system].cpu_micros).collect()))
         });
-        let ratios = (1..systems.len()).map(|system| {
+        let ratios = systems[1..].iter().map(|system| {
+            let Some(system) = column(system) else { return String::from(" |") };
             format!(" {} |", median_and_range(rounds.iter().map(|round| round[0].rate / round[system].rate), 2))
         });
         println!("| {} |{}", workload.name, cells.chain(ratios).collect::<String>());
@@ -115,6 +129,13 @@ fn workloads() -> Vec<Workload> {
     let value = random_value();
     let pairs: String = (0..10).map(|at| format!(" m{at}:__rand_int__ v")).collect();
     let script = ["EVAL", RATE_LIMIT_SCRIPT, "1", "limit:__rand_int__"].map(String::from).to_vec();
+    let item = |id| format!(r#"{{"id":{id},"price":9.95,"tags":["a","b"],"name":"{}"}}"#, &random_value()[..50]);
+    let document = format!(r#"{{"items":[{}]}}"#, Vec::from_iter((0..20).map(item)).join(","));
+    let on_documents = |name, command: &str| Workload {
+        setup: (0..DOCUMENTS).map(|number| format!("JSON.SET document:{number:012} $ {document}")).collect(),
+        keys: Some(DOCUMENTS),
+        ..Workload::new(name, 1, command)
+    };
     vec![
         Workload::new("GET", 1, "GET key:__rand_int__"),
         Workload::new("GET ×16", 16, "GET key:__rand_int__"),
@@ -125,7 +146,9 @@ fn workloads() -> Vec<Workload> {
         Workload::new("HSET", 1, &format!("HSET hash:__rand_int__ field {value}")),
         Workload::new("LPUSH to one key", 1, &format!("LPUSH queue {value}")),
         Workload::new("ZADD to one key", 1, "ZADD board __rand_int__ member:__rand_int__"),
-        Workload { name: "rate-limit script", pipeline: 1, command: script },
+        Workload { command: script, ..Workload::new("rate-limit script", 1, "") },
+        on_documents("JSON.SET of 2 KB", &format!("JSON.SET document:__rand_int__ $ {document}")),
+        on_documents("JSON.GET of 2 KB", "JSON.GET document:__rand_int__ $"),
     ]
 }
 
@@ -136,7 +159,25 @@ fn random_value() -> String {
 
 impl Workload {
     fn new(name: &'static str, pipeline: u32, command: &str) -> Self {
-        Self { name, pipeline, command: command.split(' ').map(String::from).collect() }
+        Self {
+            name,
+            pipeline,
+            command: command.split(' ').map(String::from).collect(),
+            setup: Vec::new(),
+            keys: None,
+        }
+    }
+
+    fn set_up(&self, system: &System) -> anyhow::Result<()> {
+        let mut connection = connect(&address(system.port))?;
+        for lines in self.setup.chunks(100) {
+            let mut pipeline = redis::pipe();
+            for line in lines {
+                pipeline.add_command(redis::Cmd::new()).arg(Vec::from_iter(line.split(' ')));
+            }
+            pipeline.exec(&mut connection)?;
+        }
+        Ok(())
     }
 }
 
@@ -175,11 +216,11 @@ impl Arguments {
     /// Measures a workload on each system in turn, `rounds` times. Returns the measurements of each round, excluding the probe.
     fn measure_alternately(
         &self,
-        systems: &[System],
+        systems: &[&System],
         workload: &Workload,
     ) -> anyhow::Result<Vec<Vec<Measurement>>> {
         let probe = |system| self.measure(system, workload, PROBE_REQUESTS * f64::from(workload.pipeline));
-        let mut latest = systems.iter().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut latest = systems.iter().copied().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
         let mut rounds = Rounds::start(self.rounds as usize)?;
         while rounds.needs_more() {
             for (system, latest) in systems.iter().zip(&mut latest) {
@@ -195,7 +236,7 @@ impl Arguments {
         let mut command = Command::new("redis-benchmark");
         command.args(["--csv", "-h", "127.0.0.1", "-p", &system.port.to_string(), "-n", &requests.to_string()]);
         command.args(["-c", &self.clients.to_string(), "-P", &workload.pipeline.to_string()]);
-        command.args(["-r", &self.keys.to_string()]).args(&workload.command);
+        command.args(["-r", &workload.keys.unwrap_or(self.keys).to_string()]).args(&workload.command);
         let before = cpu_time(&system.pids)?;
         let output = command.output().context("running redis-benchmark")?;
         let cpu = cpu_time(&system.pids)?.saturating_sub(before);

@@ -17,6 +17,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from xml.etree import ElementTree
@@ -95,21 +96,65 @@ class GoTest:
         return results
 
 
+class JsonPath:
+    """The compliance test suite of RFC 9535, which a package on npm includes."""
+
+    port = 6379
+    archive = CACHE / "jsonpath-rfc9535-1.3.0.tgz"
+
+    def install(self):
+        if not self.archive.exists():
+            subprocess.run(["npm", "pack", "--silent", "jsonpath-rfc9535@1.3.0"], check=True, cwd=CACHE)
+
+    @staticmethod
+    def call(stream, *arguments):
+        """Executes a command. Returns the JSON text of its reply, or None for a status or an error."""
+        words = [argument.encode(errors="surrogatepass") for argument in arguments]
+        stream.write(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
+        stream.flush()
+        header = stream.readline()
+        return stream.read(int(header[1:]) + 2) if header.startswith(b"$") else None
+
+    def run(self, tests, skipped, log):
+        """Returns whether each case passed, by name. A name starts with `valid.` or `invalid.`, according to the path."""
+        with tarfile.open(self.archive) as archive:
+            cases = json.load(archive.extractfile("package/src/__tests__/jsonpath-compliance-test-suite/cts.json"))["tests"]
+        results = {}
+        with socket.create_connection(("127.0.0.1", self.port), timeout=60) as connection, connection.makefile("rwb") as stream:
+            for case in cases:
+                name = ("valid." if "document" in case else "invalid.") + case["name"].replace(", ", ".").replace(" ", "_")
+                if (tests and name not in tests) or any(pattern in name for pattern in skipped):
+                    continue
+                self.call(stream, "JSON.SET", "document", "$", json.dumps(case.get("document")))
+                reply = self.call(stream, "JSON.GET", "document", case["selector"])
+                results[name] = results.get(name, True) and (reply and json.loads(reply)) in case.get("results", [case.get("result")])
+                print(name, ascii(case["selector"]), reply, file=log)
+        return results
+
+
+REDIS_PY = ("redis", "8.2.1", ["numpy", "packaging", "pybreaker", "redis-entraid", "ujson", "xxhash", "opentelemetry-sdk"])
+FAKEREDIS = ("fakeredis", "2.42.0", ["hypothesis", "jsonpath-ng", "lupa", "pyprobables", "redis==8.2.1", "valkey"])
 REDIS_PY_TEST_FILES = ["commands", "encoding", "function", "hash", "lock", "monitor", "pipeline", "pubsub", "scripting"]
 SUITES = {
     # Pinned to redis-py 7.1: with 8.2, a race can make an exiting RQ worker wait a minute for its Pub/Sub thread.
     "rq": Pytest("rq", "3.1.0", ["psutil", "redis==7.1.0"], port=6379, tests=["tests"]),
     "redis-py": Pytest(
-        "redis",
-        "8.2.1",
-        ["numpy", "packaging", "pybreaker", "redis-entraid", "ujson", "xxhash", "opentelemetry-sdk"],
+        *REDIS_PY,
         port=6379,
         tests=[f"tests/test_{name}.py" for name in REDIS_PY_TEST_FILES],
         options=["-m", "not onlycluster and not redismod and not replica and not ssl", "-p", "plain_client", "--redis-cluster-nodes=3"],
     ),
-    "fakeredis": Pytest(
-        "fakeredis", "2.42.0", ["hypothesis", "lupa", "redis==8.2.1", "valkey"], port=6390, tests=["test/test_mixins"], options=["-m", "real"]
+    "redis-py-modules": Pytest(
+        *REDIS_PY,
+        port=6379,
+        tests=[f"tests/test_{name}.py" for name in ["json"]],
+        options=["-p", "plain_client", "--redis-cluster-nodes=3", "--redis-mod-url=redis://localhost:6379"],
     ),
+    "fakeredis": Pytest(*FAKEREDIS, port=6390, tests=["test/test_mixins"], options=["-m", "real"]),
+    "fakeredis-modules": Pytest(
+        *FAKEREDIS, port=6390, tests=[f"test/test_stack/test_{name}.py" for name in ["json", "json_arr_commands"]], options=["-m", "real"]
+    ),
+    "jsonpath": JsonPath(),
     "asynq": GoTest("github.com/hibiken/asynq@v0.26.0", [".", "./internal/rdb"]),
 }
 

@@ -71,6 +71,9 @@ pub const DATA_LEVEL_CLAIMS: u32 = DATA_LEVEL_6;
 /// would acknowledge a write on fallbacks so early that such a tombstone could lose to it.
 pub const DATA_LEVEL_EXACT_DELETE: u32 = DATA_LEVEL_6;
 
+/// The level from which keys may have the types of Redis's modules, such as JSON. Earlier releases would read them as strings.
+pub const DATA_LEVEL_MODULE_TYPES: u32 = DATA_LEVEL_6;
+
 /// The highest data level that this release can read.
 pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 

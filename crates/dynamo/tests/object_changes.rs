@@ -339,7 +339,7 @@ impl Run {
                         .collect();
                     assert_eq!(fields, expected);
                 }
-                Kind::List | Kind::SortedSet | Kind::Stream => unreachable!("these types are not CRDTs"),
+                _ => unreachable!("the other types are not CRDTs"),
             }
             let encoded = object.encode();
             assert_eq!(encoded.len(), object.encoded_len());
@@ -373,7 +373,7 @@ fn operation(kind: Kind) -> BoxedStrategy<Operation> {
             4 => (0u8..4, -9i64..9).prop_map(|(name, amount)| Operation::IncrementField(name, amount)),
         ]
         .boxed(),
-        Kind::List | Kind::SortedSet | Kind::Stream => unreachable!("these types are not CRDTs"),
+        _ => unreachable!("the other types are not CRDTs"),
     }
 }
 

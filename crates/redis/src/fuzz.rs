@@ -194,6 +194,7 @@ fn rdb_parser_survives_any_input() {
         Value::Hash(fields),
         Value::Hash(expiring),
         Value::SortedSet(scored),
+        Value::Json(text(r#"{"a":[1,2.5,"b"]}"#)),
     ];
     fuzz("files of other servers", |rng| {
         let mut bytes = rng.pick(&["REDIS0009", "REDIS0014", "VALKEY080"]).as_bytes().to_vec();

@@ -254,5 +254,6 @@ pub(crate) fn kind_name(kind: Kind) -> &'static str {
         Kind::List => "list",
         Kind::SortedSet => "zset",
         Kind::Stream => "stream",
+        Kind::Json => "ReJSON-RL",
     }
 }

@@ -19,6 +19,7 @@ mod execution;
 #[cfg(test)]
 mod fuzz;
 mod glob;
+mod json;
 mod keyspace;
 mod local_commands;
 pub mod protocol;

@@ -231,6 +231,11 @@ pub trait KeyValue: Send + Sync + 'static {
         rand::random()
     }
 
+    /// Records the steps of parsing or searching a JSON document. Inside a program, aborts the program if their total is too high.
+    fn spend_steps(&self, _steps: usize) -> Result<(), RequestError> {
+        Ok(())
+    }
+
     /// Returns the configured limits.
     fn limits(&self) -> &Limits;
 

@@ -349,9 +349,9 @@ impl Object {
         }
         object.cells.remove_all(|cell| {
             let is_of_kind = match kind {
-                Kind::String | Kind::List | Kind::SortedSet | Kind::Stream => false,
                 Kind::Set => cell.kind == CellKind::Member,
                 Kind::Hash => cell.kind == CellKind::Field,
+                _ => false,
             };
             !is_of_kind || cells_expired.is_some()
         });

@@ -33,6 +33,8 @@ pub enum Kind {
     SortedSet,
     /// Entries ordered by time.
     Stream,
+    /// A JSON document, which is packed as its text.
+    Json,
 }
 
 /// A key as a client sees it at a given time.
@@ -250,6 +252,7 @@ fn type_byte(kind: Kind) -> u8 {
         Kind::List => b'l',
         Kind::SortedSet => b'z',
         Kind::Stream => b'x',
+        Kind::Json => b'j',
         Kind::String | Kind::Set | Kind::Hash => b's',
     }
 }
@@ -259,7 +262,7 @@ fn tree_type_byte(kind: Kind) -> u8 {
     match kind {
         Kind::Set => b'S',
         Kind::Hash => b'H',
-        Kind::String | Kind::List | Kind::SortedSet | Kind::Stream => type_byte(kind).to_ascii_uppercase(),
+        _ => type_byte(kind).to_ascii_uppercase(),
     }
 }
 
@@ -314,6 +317,7 @@ fn kind_of(value: &[u8]) -> Kind {
         Some(b'l' | b'L') => Kind::List,
         Some(b'z' | b'Z') => Kind::SortedSet,
         Some(b'x' | b'X') => Kind::Stream,
+        Some(b'j') => Kind::Json,
         Some(b'S') => Kind::Set,
         Some(&(b'H' | EXPIRING_HASH)) => Kind::Hash,
         _ => Kind::String,

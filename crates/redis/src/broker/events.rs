@@ -27,7 +27,7 @@ const ANNOUNCED_NAMES_MAX: usize = 1000;
 /// Maximum total size of the announced channels and patterns. A node that exceeds it also announces `*` instead.
 const ANNOUNCED_BYTES_MAX: usize = 64 << 10;
 
-/// Event names by their class letter in `notify-keyspace-events`. Class `d` is accepted, although Annulus has no modules.
+/// Event names by their class letter in `notify-keyspace-events`.
 const CLASSES: [(char, &str); 10] = [
     ('g', "del expire persist rename_from rename_to move_from move_to copy_to restore"),
     ('$', "set setrange append incrby incrbyfloat setbit pfadd"),
@@ -45,7 +45,11 @@ const CLASSES: [(char, &str); 10] = [
         't',
         "xadd xtrim xdel xsetid xgroup-create xgroup-createconsumer xgroup-setid xgroup-delconsumer xgroup-destroy",
     ),
-    ('d', "module"),
+    (
+        'd',
+        "json.set json.mset json.merge json.del json.clear json.toggle json.numincrby json.nummultby json.numpowby \
+         json.strappend json.arrappend json.arrinsert json.arrpop json.arrtrim",
+    ),
 ];
 
 /// Returns the class letter of an event, or `None` if the event is unknown.

@@ -8,7 +8,7 @@ use super::table::{Access, Id, Spec};
 use bytes::Bytes;
 
 /// All categories, in the order in which Redis lists them.
-pub(crate) const CATEGORIES: [&str; 21] = [
+pub(crate) const CATEGORIES: [&str; 22] = [
     "keyspace",
     "read",
     "write",
@@ -30,6 +30,7 @@ pub(crate) const CATEGORIES: [&str; 21] = [
     "connection",
     "transaction",
     "scripting",
+    "json",
 ];
 
 /// Administrative commands and subcommands. All of them are also in `@dangerous`.

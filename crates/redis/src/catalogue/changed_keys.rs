@@ -54,7 +54,7 @@ fn changed_by_unsupported(name: &[u8], arguments: &[Bytes]) -> ChangedKeys {
     let is_listed_in = |names: &str| names.split(' ').any(|known| known == name);
     match arguments.get(1) {
         _ if is_listed_in(KEYLESS_COMMANDS) => ChangedKeys::Keys(Vec::new()),
-        // A name with a dot is a module command, such as `JSON.SET`. Some module commands change further keys. Those keys can
+        // A name with a dot is a module command, such as `TS.ADD`. Some module commands change further keys. Those keys can
         // be ignored, because they have data types that Annulus cannot store.
         Some(key) if name.contains('.') || is_listed_in(SINGLE_KEY_COMMANDS) => {
             ChangedKeys::Keys(vec![(None, key.clone())])
@@ -98,6 +98,8 @@ mod tests {
             ("XCLAIM a group consumer 0 1-1", "a"),
             ("HPEXPIREAT a 5 FIELDS 1 b", "a"),
             ("JSON.SET a $ 1", "a"),
+            ("JSON.MSET a $ 1 b $ 2", "a b"),
+            ("TS.ADD a 1 2", "a"),
             // Commands that appear in a replication stream but change no key.
             ("MULTI", ""),
             ("EXEC", ""),

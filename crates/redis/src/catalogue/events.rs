@@ -15,7 +15,7 @@ use std::collections::HashSet;
 const REMOVAL_EVENTS: &str =
     "lpop rpop lrem ltrim srem spop hdel zrem zremrangebyscore zremrangebyrank zremrangebylex zpopmin zpopmax";
 /// Events that already imply that the key is gone, so no `del` follows them.
-const DELETION_EVENTS: &str = "del rename_from move_from";
+const DELETION_EVENTS: &str = "del rename_from move_from json.del";
 
 /// Returns the keyspace events of an executed command, in the same order as Redis. Some events can be detected only by the
 /// command's handler. They are excluded, because the handler [publishes them](crate::store::KeyValue::publish_keyspace_events).
@@ -131,6 +131,7 @@ fn event_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
         Id::Bzmpop if pops_from(2, b"min") => "zpopmin",
         Id::Zmpop | Id::Bzmpop => "zpopmax",
         Id::Georadius | Id::Georadiusbymember => "georadiusstore",
+        Id::JsonForget => "json.del",
         Id::Xdelex | Id::Xackdel => "xdel",
         _ => spec.name,
     }

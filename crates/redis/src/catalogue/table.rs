@@ -4,6 +4,7 @@
 use super::keys::*;
 use super::sort_options::destination;
 use bytes::Bytes;
+use dynamo::ring::DATA_LEVEL_6;
 
 /// How a command accesses keys. This determines which commands of one connection may execute concurrently with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,6 +141,16 @@ impl Spec {
         )
     }
 
+    /// Whether the command requires data level 6, because version 0.6.0 does not know its name.
+    pub(crate) fn needs_level_6(&self) -> bool {
+        self.group == "json"
+    }
+
+    /// Whether the command is listed for clients and other nodes at a data level.
+    pub(crate) fn is_listed_at(&self, level: u32) -> bool {
+        level >= DATA_LEVEL_6 || !self.needs_level_6()
+    }
+
     /// Whether the command is FLUSHALL or FLUSHDB.
     #[must_use]
     pub fn is_flush(&self) -> bool {
@@ -198,7 +209,7 @@ const ALL_KEYS: Attributes = Attributes { access: Access::All, plan: Plan::PerKe
 /// * Read-only: `EXISTS` (RO) and `ACCESS` (RO, access).
 /// * Overwriting or removing the key: `OVERWRITE` (OW, update), `CREATE` (OW, insert) and `REMOVE` (RM, delete).
 /// * Modifying the value: `INSERT`, `UPDATE` and `DELETE` (RW with that flag), `TAKE` (RW, access, delete) and `CHANGE` (RW, access,
-///   update).
+///   update). All JSON writes have `access`, because a filter in their path reveals data.
 #[rustfmt::skip]
 macro_rules! for_commands {
     ($callback:ident) => {
@@ -299,6 +310,31 @@ macro_rules! for_commands {
     Incrby("incrby", 3, WRITE, [at(1, CHANGE)], "string", "Increments a counter by a number.") => numbers::incrby(store, args),
     Incrbyfloat("incrbyfloat", 3, ATOMIC, [at(1, CHANGE)], "string", "Atomically increments a value by a floating point number.") => numbers::incrbyfloat(store, args),
     Info("info", -1, LOCAL_SLOW, [], "server", "Returns information and statistics about this node."),
+    JsonArrappend("json.arrappend", -4, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Appends values to JSON arrays.") => json::update::arrappend(store, args),
+    JsonArrindex("json.arrindex", -4, READ_SLOW, [at(1, ACCESS)], "json", "Finds a value in JSON arrays.") => json::read::arrindex(store, args),
+    JsonArrinsert("json.arrinsert", -5, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Inserts values into JSON arrays.") => json::update::arrinsert(store, args),
+    JsonArrlen("json.arrlen", -2, READ_SLOW, [at(1, ACCESS)], "json", "Returns the lengths of JSON arrays.") => json::read::length(store, args, "array"),
+    JsonArrpop("json.arrpop", -2, ATOMIC_SLOW, [at(1, TAKE)], "json", "Removes and returns an element of JSON arrays.") => json::update::arrpop(store, args),
+    JsonArrtrim("json.arrtrim", 5, ATOMIC_SLOW, [at(1, TAKE)], "json", "Trims JSON arrays to a range.") => json::update::arrtrim(store, args),
+    JsonClear("json.clear", -2, ATOMIC_SLOW, [at(1, TAKE)], "json", "Empties JSON arrays and objects, and sets numbers to zero.") => json::write::clear(store, args),
+    JsonDebug("json.debug", -2, READ_SLOW, [at(2, ACCESS)], "json", "Returns the sizes of JSON values.") => json::read::debug(store, args),
+    JsonDel("json.del", -2, ATOMIC_SLOW, [at(1, TAKE)], "json", "Deletes JSON values.") => json::write::delete(store, args),
+    JsonForget("json.forget", -2, ATOMIC_SLOW, [at(1, TAKE)], "json", "Another name for JSON.DEL.") => json::write::delete(store, args),
+    JsonGet("json.get", -2, READ_SLOW, [at(1, ACCESS)], "json", "Returns JSON values as text.") => json::read::get(store, args),
+    JsonMerge("json.merge", 4, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Applies a merge patch to JSON values.") => json::write::merge(store, args),
+    JsonMget("json.mget", -3, READ_SLOW, [all_but_last(1, ACCESS)], "json", "Returns JSON values from several keys.") => json::read::mget(store, args),
+    JsonMset("json.mset", -4, ATOMIC_SLOW, [KeySpec { step: 3, ..all(1, CHANGE) }], "json", "Atomically sets JSON values in several keys.") => json::write::mset(store, args),
+    JsonNumincrby("json.numincrby", 4, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Increments JSON numbers.") => json::update::calculate(store, args, Arithmetic::Add),
+    JsonNummultby("json.nummultby", 4, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Multiplies JSON numbers.") => json::update::calculate(store, args, Arithmetic::Multiply),
+    JsonNumpowby("json.numpowby", 4, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Raises JSON numbers to a power.") => json::update::calculate(store, args, Arithmetic::Power),
+    JsonObjkeys("json.objkeys", -2, READ_SLOW, [at(1, ACCESS)], "json", "Returns the member names of JSON objects.") => json::read::objkeys(store, args),
+    JsonObjlen("json.objlen", -2, READ_SLOW, [at(1, ACCESS)], "json", "Counts the members of JSON objects.") => json::read::length(store, args, "object"),
+    JsonResp("json.resp", -2, READ_SLOW, [at(1, ACCESS)], "json", "Returns JSON values as RESP.") => json::read::resp(store, args),
+    JsonSet("json.set", -4, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Sets a JSON document, or values within it.") => json::write::set(store, args),
+    JsonStrappend("json.strappend", -3, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Appends to JSON strings.") => json::update::strappend(store, args),
+    JsonStrlen("json.strlen", -2, READ_SLOW, [at(1, ACCESS)], "json", "Returns the lengths of JSON strings.") => json::read::length(store, args, "string"),
+    JsonToggle("json.toggle", -2, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Negates JSON Booleans.") => json::update::toggle(store, args),
+    JsonType("json.type", -2, READ_SLOW, [at(1, ACCESS)], "json", "Returns the types of JSON values.") => json::read::node_type(store, args),
     Keys("keys", 2, ALL_KEYS, [], "generic", "Returns all keys that match a pattern.") => scan::keys(store, &args[1]),
     Lastsave("lastsave", 1, LOCAL, [], "server", "Returns this node's current time, because every acknowledged write is on disk."),
     Latency("latency", -2, LOCAL_SLOW, [], "server", "Returns latency histograms. Latency events are not monitored."),
@@ -318,7 +354,7 @@ macro_rules! for_commands {
     Ltrim("ltrim", 4, ATOMIC_SLOW, [at(1, DELETE)], "list", "Trims a list to a range.") => lists::ltrim(store, args),
     Memory("memory", -2, READ_SLOW, [at(2, EXISTS)], "server", "Returns the size of a key.") => keys::memory(store, args),
     Mget("mget", -2, READ, [all(1, ACCESS)], "string", "Returns the values of keys.") => strings::mget(store, &args[1..]),
-    Module("module", -2, LOCAL_SLOW, [], "server", "Returns an empty list: modules are not supported."),
+    Module("module", -2, LOCAL_SLOW, [], "server", "Lists the modules whose commands are built in."),
     Monitor("monitor", 1, LOCAL_SLOW, [], "server", "Shows the commands that clients send to this node."),
     Move("move", 3, ATOMIC, [at(1, CHANGE)], "generic", "Moves a key to another database.") => multi_key::move_key(store, args),
     Mset("mset", -3, WRITE_SLOW, [all(1, OVERWRITE).with_values()], "string", "Sets keys, each independently.") => strings::mset(store, &args[1..]),
@@ -478,72 +514,4 @@ macro_rules! table {
 for_commands!(table);
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::protocol::unsupported;
-
-    #[test]
-    fn no_command_is_both_in_the_table_and_listed_as_unsupported() {
-        for spec in COMMANDS {
-            assert_eq!(unsupported::reason(spec.name.as_bytes()), None, "{}", spec.name);
-        }
-    }
-
-    #[test]
-    fn the_table_is_sorted_and_every_name_is_found() {
-        assert!(COMMANDS.is_sorted_by(|a, b| a.name < b.name));
-        for spec in COMMANDS {
-            let found = Spec::find(spec.name.to_uppercase().as_bytes()).map(|found| found.id);
-            assert_eq!(found, Some(spec.id));
-            assert_eq!(COMMANDS[spec.index()].id, spec.id);
-        }
-        assert!(Spec::find(b"").is_none() && Spec::find(b"sets").is_none() && Spec::find(&[b'x'; 99]).is_none());
-    }
-
-    /// The first column of the table "Served" in docs/redis.md must list exactly the supported commands.
-    #[test]
-    fn the_documentation_names_every_command() {
-        let path = "../../docs/redis.md";
-        let text = std::fs::read_to_string(path).unwrap();
-        let (_, served) = text.split_once("### Served\n").unwrap();
-        let (served, _) = served.split_once("### Refused").unwrap();
-        let mut documented = std::collections::BTreeSet::new();
-        for row in served.lines().filter(|line| line.starts_with("| `")) {
-            let names = row.split('|').nth(1).unwrap();
-            // Each code span is a command, a command with options or subcommands, or only an option or subcommand.
-            let words: Vec<String> = names.split('`').skip(1).step_by(2).map(str::to_lowercase).collect();
-            assert!(
-                Spec::find(words[0].split(' ').next().unwrap().as_bytes()).is_some(),
-                "no such command: {row}"
-            );
-            let commands = words.iter().filter_map(|word| word.split(' ').next());
-            documented.extend(commands.filter_map(|word| Spec::find(word.as_bytes())).map(|spec| spec.name));
-        }
-        let missing: Vec<_> = COMMANDS.iter().filter(|spec| !documented.contains(spec.name)).collect();
-        assert!(missing.is_empty(), "not in docs/redis.md: {missing:?}");
-    }
-
-    #[test]
-    fn key_arguments_are_identified() {
-        let keys = |line: &str| {
-            let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-            let spec = Spec::find(&arguments[0]).unwrap();
-            spec.keys_of(&arguments)
-                .map(|key| String::from_utf8_lossy(key).into_owned())
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
-        assert_eq!(keys("mset a 1 b 2"), "a b");
-        assert_eq!(keys("del a b c"), "a b c");
-        assert_eq!(keys("set a b EX 1"), "a");
-        assert_eq!(keys("ping a"), "");
-        assert_eq!(keys("get"), "");
-        assert_eq!(keys("georadius a 1 2 3 km store b"), "a b");
-        assert_eq!(keys("georadiusbymember a store 3 km count 1 storedist b"), "a b");
-        assert_eq!(keys("georadius a 1 2 3 km store store count 5"), "a store");
-        assert_eq!(keys("annulus"), "");
-        assert_eq!(keys("fcall f 2 a b c"), "a b");
-        assert_eq!(keys("xread count 2 streams a b 0 0"), "a b");
-        assert_eq!(keys("xreadgroup group streams c streams a >"), "a");
-    }
-}
+mod tests;

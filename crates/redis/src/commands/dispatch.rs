@@ -1,13 +1,14 @@
 //! Executes the commands that access stored data, by calling the handlers that the [command table](crate::catalogue::table) lists.
 
+use super::json::update::Arithmetic;
 use super::legacy::check_level;
 use super::sets::SetOperation::{Difference, Intersection, Union};
 use super::sorted_sets::{self, RangeBy};
 use super::ttl::{self, Origin, Unit};
 use super::{
-    annulus, bitfield, bits, digest, dump, field_expiry, geo, hashes, hyperloglog, keys, lcs, lists, multi_key,
-    numbers, object, pubsub, scan, set, sets, slot_keys, sort, sorted_set_algebra, stream_groups, stream_info,
-    stream_removal, streams, strings,
+    annulus, bitfield, bits, digest, dump, field_expiry, geo, hashes, hyperloglog, json, keys, lcs, lists,
+    multi_key, numbers, object, pubsub, scan, set, sets, slot_keys, sort, sorted_set_algebra, stream_groups,
+    stream_info, stream_removal, streams, strings,
 };
 use crate::catalogue::table::{Access, Id, Spec, for_commands};
 use crate::keyspace::Store;

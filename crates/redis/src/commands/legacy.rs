@@ -8,15 +8,17 @@ use crate::protocol::error::CommandError;
 use crate::protocol::unsupported;
 use crate::store::KeyValue;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_3;
+use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_6};
 
-/// Rejects a command that uses hash field expiry if the ring is below data level 3. At those levels, some nodes might not know the
+/// Rejects a command that needs a higher data level than the ring has. Some nodes might not know the
 /// command, or might be unable to read the data that it writes. `spec` is the command's row in the command table.
 pub(crate) fn check_level(store: &dyn KeyValue, spec: &'static Spec) -> Result<(), CommandError> {
-    if !spec.uses_field_expiry() || store.level() >= DATA_LEVEL_3 {
-        return Ok(());
-    }
-    Err(CommandError::Unsupported { command: spec.name.to_owned(), reason: unsupported::EXPIRING_FIELDS })
+    let reason = match spec {
+        _ if spec.uses_field_expiry() && store.level() < DATA_LEVEL_3 => unsupported::EXPIRING_FIELDS,
+        _ if spec.needs_level_6() && store.level() < DATA_LEVEL_6 => unsupported::NEEDS_LEVEL_6,
+        _ => return Ok(()),
+    };
+    Err(CommandError::Unsupported { command: spec.name.to_owned(), reason })
 }
 
 /// Rewrites a GEOADD as the equivalent ZADD, which nodes of every release support. If the GEOADD is invalid, returns it unchanged.

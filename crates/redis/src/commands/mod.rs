@@ -21,6 +21,7 @@ pub(crate) mod geo;
 mod geohash;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;
+pub(crate) mod json;
 pub(crate) mod keys;
 pub(crate) mod lcs;
 pub(crate) mod legacy;

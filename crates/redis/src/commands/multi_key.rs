@@ -116,9 +116,8 @@ async fn copy_value_to(
     is_moved: bool,
 ) -> Result<(), CommandError> {
     match found.visible() {
-        Some(visible) if visible.kind == Kind::String => {
-            to.overwrite(destination.clone(), visible.string(), visible.expires_at_ms).await?;
-            Ok(())
+        Some(visible) if matches!(visible.kind, Kind::String | Kind::Json) => {
+            write_object(to, destination, found).await
         }
         _ => collection::copy_to((from, source), found, (to, destination), is_moved).await,
     }

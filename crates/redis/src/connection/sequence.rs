@@ -48,9 +48,14 @@ pub(super) fn is_ordered(command: &Command, order: PipelineOrder) -> bool {
         Id::Publish | Id::Spublish | Id::Watch => false,
         _ if order == PipelineOrder::Full => spec.access == Access::Write,
         Id::Getdel | Id::Delex | Id::Delifeq | Id::Hdel | Id::Hgetdel => true,
+        Id::JsonDel | Id::JsonForget | Id::JsonClear | Id::JsonArrpop | Id::JsonArrtrim => true,
+        Id::JsonArrappend | Id::JsonArrinsert => true,
         Id::Expire | Id::Pexpire | Id::Expireat | Id::Pexpireat | Id::Persist => false,
         Id::Restore | Id::RestoreAsking => false,
-        _ => spec.access == Access::Write && !matches!(spec.group, "string" | "bitmap" | "hyperloglog" | "hash"),
+        _ => {
+            spec.access == Access::Write
+                && !matches!(spec.group, "string" | "bitmap" | "hyperloglog" | "hash" | "json")
+        }
     }
 }
 

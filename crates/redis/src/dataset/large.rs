@@ -37,7 +37,7 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
         parts.into_iter().map(|part| vec![command(part)]).collect()
     };
     match value {
-        Value::String(_) => Split { first: value.clone(), rest: Vec::new() },
+        Value::String(_) | Value::Json(_) => Split { first: value.clone(), rest: Vec::new() },
         Value::List(elements) => {
             let (first, rest) = split_parts(elements, Bytes::len);
             let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();

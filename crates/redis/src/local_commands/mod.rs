@@ -10,6 +10,7 @@ pub(crate) mod command;
 pub(crate) mod config;
 pub(crate) mod info;
 pub(crate) mod latency;
+mod modules;
 mod tracking;
 
 use crate::catalogue::table::{Id, Spec};
@@ -49,7 +50,7 @@ pub(crate) fn answer(
         Id::Role => Ok(Reply::Array(vec![Reply::Word("master"), Reply::Integer(0), Reply::Array(Vec::new())])),
         Id::Slowlog => server.slow_log.answer(arguments),
         Id::Latency => latency::answer(server, arguments),
-        Id::Module => modules(arguments),
+        Id::Module => modules::answer(server.store.level(), arguments),
         Id::Monitor => monitor(server, client, session),
         Id::Lastsave => Ok(Reply::number(server.store.now_ms() / 1000)),
         Id::Select => select(session, &arguments[1]),
@@ -61,7 +62,7 @@ pub(crate) fn answer(
         Id::Annulus => annulus::answer(server, session, arguments),
         Id::Asking | Id::Quit | Id::Readonly | Id::Readwrite => Ok(Reply::OK),
         Id::Client => client::answer(server, client, session, arguments),
-        Id::Command => command::answer(arguments),
+        Id::Command => command::answer(server.store.level(), arguments),
         Id::Cluster => cluster::answer(server, client, arguments),
         Id::Config => config::answer(server, arguments),
         Id::Info => Ok(info::answer(server, session.user.as_deref(), &arguments[1..])),
@@ -126,7 +127,7 @@ fn hello(
         (Reply::Word("id"), Reply::number(client.id)),
         (Reply::Word("mode"), Reply::Word("standalone")),
         (Reply::Word("role"), Reply::Word("master")),
-        (Reply::Word("modules"), Reply::Array(Vec::new())),
+        (Reply::Word("modules"), modules::list(server.store.level())),
     ]))
 }
 
@@ -161,18 +162,6 @@ fn auth(
     session.log_in(Some(login), client);
     tracking::register_broadcast(server, session);
     Ok(Reply::OK)
-}
-
-/// `MODULE LIST`: there are no modules.
-fn modules(arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    match &arguments[1..] {
-        [list] if list.eq_ignore_ascii_case(b"list") => Ok(Reply::Array(Vec::new())),
-        [subcommand, ..] => Err(CommandError::Unsupported {
-            command: format!("module {}", excerpt(Some(subcommand)).to_ascii_lowercase()),
-            reason: "is not available: nodes do not load modules",
-        }),
-        [] => Err(CommandError::Syntax),
-    }
 }
 
 /// `MONITOR`

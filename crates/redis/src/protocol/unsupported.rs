@@ -6,13 +6,14 @@
 /// Returns why a Redis command is not supported, or `None` if `FAMILIES` does not list the name. The name is case-insensitive.
 pub(crate) fn reason(name: &[u8]) -> Option<&'static str> {
     let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
-    let family = FAMILIES.iter().find(|family| family.names.split_whitespace().any(|known| known == name))?;
+    let matches = |known: &str| known == name || (known.ends_with('.') && name.starts_with(known));
+    let family = FAMILIES.iter().find(|family| family.names.split_whitespace().any(matches))?;
     Some(family.reason)
 }
 
 /// Commands that are unsupported for the same reason.
 struct Family {
-    /// Lowercase command names, separated by spaces.
+    /// Lowercase command names, separated by spaces. A name that ends with a dot stands for all commands with that prefix.
     names: &'static str,
     reason: &'static str,
 }
@@ -25,14 +26,20 @@ pub(crate) const MULTI_KEY_CONDITION: &str =
 pub(crate) const EXPIRING_FIELDS: &str =
     "needs spec.dataLevel 3: set it once all nodes run this version and you will not roll back";
 
+/// The reason for rejecting a type, command or option that version 0.6.0 does not have, below data level 6.
+pub(crate) const NEEDS_LEVEL_6: &str =
+    "needs spec.dataLevel 6: set it once all nodes run this version and you will not roll back";
+
 /// The reason for rejecting the script debugger.
 pub(crate) const DEBUGGER: &str = "is not available: scripts cannot run for longer than one second";
 
 static FAMILIES: &[Family] = &[
     Family {
-        names: "vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrem vsetattr vsim",
-        reason: "operates on an unsupported type: Annulus has strings, counters, sets, hashes, lists, sorted sets and streams",
+        names: "vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrem vsetattr vsim \
+                cf. cms. tdigest. topk. ts.",
+        reason: "operates on an unsupported type: Annulus has no vector sets, arrays, time series, Cuckoo filters or sketches",
     },
+    Family { names: "ft.", reason: "is not available: Annulus has no search indexes" },
     Family {
         names: "bgrewriteaof bgsave clusterscan commandlog debug failover migrate pfdebug pfselftest psync replconf replicaof \
                 save shutdown slaveof swapdb sync lolwut",

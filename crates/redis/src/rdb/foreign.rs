@@ -2,13 +2,11 @@
 //!
 //! A *length* is RDB's variable-length integer, which encodes all kinds of numbers, not only lengths.
 
-use super::RdbError;
 use super::reader::Reader;
+use super::{RdbError, modules};
 use std::io::Read;
 
 // RDB type bytes.
-const MODULE: u8 = 7;
-const DRAGONFLY_JSON: u8 = 30;
 const DRAGONFLY_BLOOM: u8 = 33;
 const DRAGONFLY_BLOOM_CHUNKED: u8 = 34;
 const DRAGONFLY_COUNT_MIN: u8 = 35;
@@ -23,8 +21,7 @@ const KEYDB_CRON_JOB: u8 = 64;
 /// Fails with [`RdbError::UnknownType`] if the type is unknown, because the value's end then cannot be found.
 pub(super) fn skip_value<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Result<String, RdbError> {
     let description = match kind {
-        MODULE => return Ok(format!("data of the module {}", skip_module(input)?)),
-        DRAGONFLY_JSON..=DRAGONFLY_CUCKOO if version <= super::DRAGONFLY_VERSION_MAX => {
+        DRAGONFLY_BLOOM..=DRAGONFLY_CUCKOO if version <= super::DRAGONFLY_VERSION_MAX => {
             skip_dragonfly_value(input, kind)?
         }
         KEYDB_CRON_JOB => {
@@ -47,7 +44,6 @@ fn skip_lengths<R: Read>(input: &mut Reader<R>, count: u64) -> Result<(), RdbErr
 /// Skips a value in Dragonfly's layout for `kind`, and returns a description of its type. Only counts and sizes are interpreted.
 fn skip_dragonfly_value<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<&'static str, RdbError> {
     match kind {
-        DRAGONFLY_JSON => input.string().map(|_| "a JSON document"),
         DRAGONFLY_BLOOM | DRAGONFLY_BLOOM_CHUNKED => {
             skip_lengths(input, 1)?;
             input.skip(16)?;
@@ -93,36 +89,11 @@ fn skip_chunks<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
     Ok(())
 }
 
-/// Skips a module's data, and returns the module's name.
-pub(super) fn skip_module<R: Read>(input: &mut Reader<R>) -> Result<String, RdbError> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let id = input.length()?;
-    skip_module_fields(input)?;
-    // The ID consists of nine 6-bit characters followed by a version.
-    let letter =
-        |index: u32| char::from(LETTERS[usize::try_from(id >> (58 - 6 * index) & 0x3f).unwrap_or_default()]);
-    Ok((0..9).map(letter).collect())
-}
-
 /// Skips the metadata that modules attach to a key.
 pub(super) fn skip_metadata<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
     for _ in 0..input.length()? {
         input.skip(4)?;
-        skip_module_fields(input)?;
+        modules::skip_fields(input)?;
     }
     Ok(())
-}
-
-/// Skips the fields that a module has saved. Each starts with an opcode for its type.
-fn skip_module_fields<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
-    loop {
-        match input.length()? {
-            0 => return Ok(()),             // End of the fields.
-            1 | 2 => drop(input.length()?), // Signed or unsigned integer.
-            3 => input.skip(4)?,            // Float.
-            4 => input.skip(8)?,            // Double.
-            5 => drop(input.string()?),     // String.
-            _ => return Err(RdbError::Corrupt("module data cannot be skipped")),
-        }
-    }
 }

@@ -1,17 +1,19 @@
 //! RDB, Redis's serialization format, which is used by DUMP and RESTORE and by files such as `dump.rdb`.
 //!
 //! Values are written as RDB version 9 with plain encodings, which Redis 5 and later can read. Hashes with expiring fields are
-//! written in the format of Redis 7.4 and later.
+//! written in the format of Redis 7.4 and later, and the types of modules in the formats of those modules.
 //!
 //! The reader supports the types of Redis up to 8.8, Valkey up to 9.1, KeyDB and Dragonfly. It accepts any RDB version, and
 //! reports unknown types by number. Lengths in the input are not trusted, so memory use grows no faster than the input.
 
+mod cbor;
 mod compact;
 mod convert;
 mod expiring;
 mod file;
 mod foreign;
 mod libraries;
+mod modules;
 mod pieces;
 mod reader;
 mod stream;

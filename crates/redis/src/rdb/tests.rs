@@ -138,7 +138,12 @@ fn every_encoding_is_read() {
         // Hashes whose fields may expire: plain, and as a listpack.
         (24, [&[0; 8][..], b"\x01\0\x01f\x01v"].concat(), Ok(value::hash(pairs(&[("f", "v")])))),
         (25, hash_with_expiry(0), Ok(value::hash(pairs(&[("f", "v")])))),
-        // A module's value.
+        // JSON documents: Dragonfly's, and versions 2 to 4 of Redis's.
+        (30, string(b"[ 1 ]"), Ok(Value::Json(text("[1]")))),
+        (7, b"\x81\x45\xe2\x52\x38\xdf\x91\x2c\x02\x05\x02{}\x02\0\0".to_vec(), Ok(Value::Json(text("{}")))),
+        (7, b"\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\xc0\x07\0".to_vec(), Ok(Value::Json(text("7")))),
+        (7, b"\x81\x45\xe2\x52\x38\xdf\x91\x2c\x04\x05\x02\x81\x01\0".to_vec(), Ok(Value::Json(text("[1]")))),
+        // A module's value with unexpected fields.
         (
             7,
             b"\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x07\x05\x01x\x04\0\0\0\0\0\0\0\0\0".to_vec(),
@@ -385,7 +390,7 @@ fn unsupported_types_are_reported() {
     let (double, string) = ([0; 8], b"\x03abc");
     let bloom = [&b"\0"[..], &double, &double, b"\x01\x02\x03\x02\x05"].concat();
     let cases: [(u8, &str, Vec<u8>); 6] = [
-        (30, "a JSON document", string.to_vec()),
+        (30, "a JSON document that is too large, too deep or invalid", string.to_vec()),
         (33, "a Bloom filter", [&bloom[..], string, b"\x05", string].concat()),
         (34, "a Bloom filter", [&bloom[..], b"\x05\x02ab", string, b"\x05\x01\x01a"].concat()),
         (35, "a Count-Min sketch", [&b"\x02\x01\x09"[..], &[0; 16]].concat()),

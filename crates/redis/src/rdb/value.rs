@@ -5,7 +5,7 @@ use super::compact::{intset, listpack, ziplist, zipmap};
 use super::expiring::{self, Decoded};
 use super::reader::Reader;
 use super::writer::{Drain, put_length, put_string};
-use super::{RdbError, foreign, stream};
+use super::{DRAGONFLY_VERSION_MAX, RdbError, foreign, modules, stream};
 use crate::types::hyperloglog::{from_redis_format, to_redis_format};
 use crate::types::value::{Field, Value};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -29,6 +29,7 @@ const HASH_LISTPACK: u8 = 16;
 const ZSET_LISTPACK: u8 = 17;
 const LIST_QUICKLIST_2: u8 = 18;
 const SET_LISTPACK: u8 = 20;
+const DRAGONFLY_JSON: u8 = 30;
 
 /// Reads a value with the type byte `kind`, interpreted according to the RDB `version`.
 ///
@@ -55,6 +56,8 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>, kind: u8, version: u32) -> Re
         ZSET_LISTPACK => Value::SortedSet(scores(listpack(input.string()?)?)?),
         LIST_QUICKLIST_2 => Value::List(input.repeated(quicklist_node)?.concat()),
         SET_LISTPACK => Value::Set(listpack(input.string()?)?),
+        modules::MODULE => modules::read(input)?,
+        DRAGONFLY_JSON if version <= DRAGONFLY_VERSION_MAX => modules::document_from_text(&input.string()?)?,
         // The types 19, 21, 26 and 27 are later versions of the stream encoding.
         STREAM_LISTPACKS | 19 | 21 | 26 | 27 => Value::Stream(stream::read(input, kind)?),
         _ => {
@@ -113,7 +116,8 @@ fn quicklist_node<R: Read>(input: &mut Reader<R>) -> Result<Vec<Bytes>, RdbError
     }
 }
 
-/// Writes a value in an encoding that Redis 5 and later can read. Hashes with expiring fields require Redis 7.4.
+/// Writes a value in an encoding that Redis 5 and later can read. Hashes with expiring fields require Redis 7.4, and the
+/// types of modules require those modules.
 pub(super) fn put_value(output: &mut BytesMut, value: &Value) {
     put_value_draining(output, value, &mut |_| {});
 }
@@ -126,6 +130,7 @@ pub(super) fn put_value_draining(output: &mut BytesMut, value: &Value, drain: Dr
             // `to_redis_format` converts a HyperLogLog, and returns other strings unchanged.
             put_string(output, &to_redis_format(string));
         }
+        Value::Json(text) => modules::put_document(output, text),
         Value::List(elements) => put_strings(output, LIST, elements, drain),
         Value::Set(members) => put_strings(output, SET, members, drain),
         Value::Hash(fields) if value.has_expiring_fields() => expiring::put(output, fields, drain),

@@ -122,7 +122,7 @@ impl Command {
             }
             Id::Set => self.arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get")),
             Id::Eval | Id::Evalsha | Id::Fcall | Id::Sort | Id::Georadius | Id::Georadiusbymember => true,
-            Id::Getdel | Id::Getex | Id::Getset | Id::Hgetdel | Id::Hgetex => true,
+            Id::Getdel | Id::Getex | Id::Getset | Id::Hgetdel | Id::Hgetex | Id::JsonArrpop => true,
             Id::Lmove | Id::Lmpop | Id::Lpop | Id::Rpop | Id::Rpoplpush | Id::Spop => true,
             Id::Zmpop | Id::Zpopmax | Id::Zpopmin | Id::Xautoclaim | Id::Xclaim | Id::Xreadgroup => true,
             _ => self.spec.access != Access::Write,

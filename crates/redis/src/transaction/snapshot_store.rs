@@ -36,6 +36,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of missing keys to discover in one run.
 pub(crate) const MISSING_KEYS_MAX: usize = 1000;
+/// Maximum number of [steps](crate::json::Budget) in a transaction, which occupies a runtime thread. It allows parsing 128 MiB.
+const STEPS_MAX: usize = 1 << 25;
 /// Maximum size of the keyspace events of a transaction. Further events are dropped.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
 /// Number of initial events to which `PRIORITY_EVENTS_BYTES_MAX` applies instead of `EVENTS_BYTES_MAX`. The higher limit keeps an
@@ -65,6 +67,7 @@ struct State {
     /// The same keys, in the order of their first writes.
     write_order: Vec<Bytes>,
     written_bytes: usize,
+    spent_steps: usize,
     /// The undo log of the current command: the object that each write replaced.
     undo_log: Vec<(Bytes, Object)>,
     /// The timestamp for the next write, and its *actor*: the writer's ID in version vectors.
@@ -124,6 +127,7 @@ impl SnapshotStore {
             written: BTreeSet::new(),
             write_order: Vec::new(),
             written_bytes: 0,
+            spent_steps: 0,
             undo_log: Vec::new(),
             write_context: snapshot.write_context,
             effects: ProgramEffects::default(),
@@ -279,6 +283,12 @@ impl ProgramEffects {
 }
 
 impl State {
+    /// Aborts the transaction with this error, and returns it.
+    fn abort(&mut self, error: RequestError) -> RequestError {
+        self.effects.abort_reason.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
+        error
+    }
+
     fn has_too_many_events(&self) -> bool {
         let is_priority = self.effects.events.len() < PRIORITY_EVENTS;
         self.event_bytes > if is_priority { PRIORITY_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }
@@ -326,9 +336,7 @@ impl State {
         let earlier_write = self.objects.get(&key).filter(|_| self.written.contains(&key));
         let bytes = self.written_bytes - earlier_write.map_or(0, Object::encoded_len) + object.encoded_len();
         if bytes > WRITTEN_BYTES_MAX {
-            let error = writes_too_large(bytes, WRITTEN_BYTES_MAX);
-            self.effects.abort_reason.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
-            return Err(error);
+            return Err(self.abort(writes_too_large(bytes, WRITTEN_BYTES_MAX)));
         }
         self.written_bytes = bytes;
         let replaced = self.objects.insert(key.clone(), object).unwrap_or_default();
@@ -473,6 +481,16 @@ impl KeyValue for SnapshotStore {
         let WriteContext { actor, timestamp, .. } = state.write_context;
         let parts = [actor.incarnation, actor.birth, timestamp.0].map(u64::to_le_bytes);
         xxh3_64(parts.as_flattened())
+    }
+
+    fn spend_steps(&self, steps: usize) -> Result<(), RequestError> {
+        let mut state = self.0.state.lock();
+        state.spent_steps += steps;
+        if state.spent_steps > STEPS_MAX {
+            let reason = "the transaction parses or visits too much JSON; nothing was written. Split it";
+            return Err(state.abort(RequestError::Invalid(reason.to_owned())));
+        }
+        Ok(())
     }
 
     fn limits(&self) -> &Limits {

@@ -48,7 +48,7 @@ pub(super) fn read(visible: Visible<'_>) -> Result<(Vec<Vec<Entry>>, Bytes), Com
             let (trees, head) = stream::split_into_trees(stream);
             return Ok((trees, head.encode_to_vec().into()));
         }
-        Kind::String => return Err(CommandError::WrongType),
+        _ => return Err(CommandError::WrongType),
     }
     if matches!(visible.kind, Kind::Set | Kind::Hash) {
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
@@ -92,7 +92,7 @@ pub(super) async fn write(
             }
         }
         Kind::Set | Kind::Hash => return write_cells(store, key, kind, entries).await,
-        Kind::String | Kind::Stream => return Err(CommandError::WrongType),
+        _ => return Err(CommandError::WrongType),
     }
     store.write_packed(key, kind, &data).await
 }

@@ -9,6 +9,7 @@ pub(crate) mod encoding;
 pub(crate) mod entry_id;
 pub(crate) mod hash;
 pub(crate) mod hyperloglog;
+pub(crate) mod json;
 mod legacy;
 pub(crate) mod list;
 pub(crate) mod set;
@@ -34,6 +35,7 @@ pub(crate) async fn load_value(
     let Some(visible) = found.visible() else { return Ok(None) };
     Ok(Some(match visible.kind {
         Kind::String => Value::String(visible.string()),
+        Kind::Json => Value::Json(visible.packed()),
         Kind::Set => Value::Set(set::members(store, key, found).await?),
         Kind::Hash => Value::Hash(hash::fields_with_expiry(store, key, found).await?),
         Kind::List => Value::List(list::elements(store, key, found).await?),
@@ -54,6 +56,7 @@ pub(crate) async fn write(
             store.overwrite(key.clone(), string, expires_at_ms).await?;
             return Ok(());
         }
+        Value::Json(text) => return json::write(store, key, &text, expires_at_ms).await,
         Value::List(elements) => list::write(store, key, &elements).await?,
         Value::Set(members) => set::write(store, key, &members).await?,
         Value::Hash(fields) => hash::write(store, key, fields).await?,

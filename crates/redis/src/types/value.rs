@@ -37,6 +37,8 @@ pub enum Value {
     SortedSet(Vec<(Bytes, f64)>),
     /// A stream.
     Stream(Stream),
+    /// A JSON document, as valid text without whitespace.
+    Json(Bytes),
 }
 
 impl Value {
@@ -47,15 +49,15 @@ impl Value {
             Self::List(strings) | Self::Set(strings) => strings.is_empty(),
             Self::Hash(fields) => fields.is_empty(),
             Self::SortedSet(members) => members.is_empty(),
-            Self::String(_) | Self::Stream(_) => false,
+            Self::String(_) | Self::Stream(_) | Self::Json(_) => false,
         }
     }
 
-    /// Returns the number of elements in a collection, or 0 for a string.
+    /// Returns the number of elements in a collection, or 0 for other types.
     #[must_use]
     pub fn element_count(&self) -> usize {
         match self {
-            Self::String(_) => 0,
+            Self::String(_) | Self::Json(_) => 0,
             Self::List(strings) | Self::Set(strings) => strings.len(),
             Self::Hash(fields) => fields.len(),
             Self::SortedSet(members) => members.len(),
@@ -84,6 +86,12 @@ impl Value {
             (Self::Stream(a), Self::Stream(b)) => a.is_same(b),
             (a, b) => a == b,
         }
+    }
+
+    /// Whether Redis needs a module for this type.
+    #[must_use]
+    pub fn is_module_type(&self) -> bool {
+        matches!(self, Self::Json(_))
     }
 
     /// Whether any score is NaN.
@@ -115,7 +123,7 @@ impl Value {
             }
             Self::Set(members) => members.retain(is_unexpired),
             Self::SortedSet(members) => members.retain(|(member, _)| is_unexpired(member)),
-            Self::String(_) | Self::List(_) | Self::Stream(_) => {}
+            Self::String(_) | Self::List(_) | Self::Stream(_) | Self::Json(_) => {}
         }
         expiring.values().filter(|&&at_ms| at_ms > now_ms).count() as u64
     }

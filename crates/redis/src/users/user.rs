@@ -19,6 +19,7 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
 use bytes::Bytes;
+use dynamo::ring::DATA_LEVEL_MAX;
 use sha2::{Digest, Sha256};
 use std::sync::{Arc, LazyLock};
 
@@ -396,7 +397,7 @@ impl User {
         let mut fields = vec![
             (Reply::Word("flags"), Reply::Set(flags.into_iter().map(Reply::Word).collect())),
             (Reply::Word("passwords"), Reply::Array(passwords.collect())),
-            (Reply::Word("commands"), Reply::Text(self.command_rules())),
+            (Reply::Word("commands"), Reply::Text(self.command_rules(DATA_LEVEL_MAX))),
             (Reply::Word("keys"), Reply::Text(keys.join(" "))),
             (Reply::Word("channels"), Reply::Text(channels.join(" "))),
             (Reply::Word("selectors"), Reply::Array(Vec::new())),
@@ -421,14 +422,15 @@ impl User {
         self.channels.iter().map(|pattern| format!("&{}", String::from_utf8_lossy(pattern)))
     }
 
-    /// Formats the user's command permissions as ACL rules.
-    fn command_rules(&self) -> String {
+    /// Formats the user's command permissions as ACL rules, for the commands that are listed at a data level.
+    fn command_rules(&self, level: u32) -> String {
         let allowed_count = self.commands.iter().filter(|permission| permission.command).count();
         // Start from `+@all` or `-@all`, whichever needs fewer exceptions.
         let allowed_by_default = allowed_count > COMMANDS.len() / 2;
         let sign = |allowed: bool| if allowed { '+' } else { '-' };
         let mut words = vec![format!("{}@all", sign(allowed_by_default))];
-        for (spec, permission) in COMMANDS.iter().zip(&self.commands) {
+        for (spec, permission) in COMMANDS.iter().zip(&self.commands).filter(|(spec, _)| spec.is_listed_at(level))
+        {
             let command = permission.command;
             words.extend((command != allowed_by_default).then(|| format!("{}{}", sign(command), spec.name)));
             let subcommands = subcommands::all(spec.name).zip(&permission.subcommands);
@@ -440,6 +442,11 @@ impl User {
 
     /// Formats the user as a line of an ACL file.
     pub(crate) fn to_acl_line(&self) -> String {
+        self.to_acl_line_at(DATA_LEVEL_MAX)
+    }
+
+    /// Formats the user for another node at this data level. A node rejects the whole line if it names an unknown command.
+    pub(crate) fn to_acl_line_at(&self, level: u32) -> String {
         let mut words = vec![format!("user {}", self.name), String::from(if self.enabled { "on" } else { "off" })];
         if self.any_password {
             words.push(String::from("nopass"));
@@ -448,7 +455,7 @@ impl User {
         words.extend(self.keys.iter().map(KeyPattern::rule));
         words.extend(self.channel_rules());
         words.extend(self.database_rule());
-        words.push(self.command_rules());
+        words.push(self.command_rules(level));
         words.join(" ")
     }
 }

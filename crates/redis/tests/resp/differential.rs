@@ -410,7 +410,8 @@ async fn acl_categories_match_redis() {
     let known: BTreeSet<String> = BTreeSet::intersection(&of_redis, &of_annulus).cloned().collect();
     assert!(known.contains("acl|list") && known.contains("get"), "{known:?}");
     let categories = redis.query("ACL CAT").await;
-    assert_eq!(annulus.query("ACL CAT").await, categories);
+    // The remaining categories are those of modules.
+    assert!(annulus.query("ACL CAT").await.items.starts_with(&categories.items));
     for category in categories.items.into_iter().map(|item| item.text) {
         let request = format!("ACL CAT {category}");
         let (expected, found) = (redis.query(&request).await, annulus.query(&request).await);

@@ -5,7 +5,7 @@
 //! `check` does the same for a list of requests, on a new server whose clock is frozen.
 
 use crate::memory::{connect, exchange};
-use crate::raw::check;
+use crate::raw::{check, modules};
 use annulus_redis::config::Limits;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -147,16 +147,20 @@ async fn stream_commands_of_newer_redis_versions_are_supported() {
     .await;
 }
 
-/// The reply to `HELLO 3` for the first client of a server.
+/// The reply to `HELLO 3` for the first client of a server, up to the list of modules.
 const HELLO: &str = "%7\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n7.4.5\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:1\r\n\
-                 $4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n";
+                 $4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n";
+
+fn hello() -> String {
+    HELLO.to_owned() + &modules("%4")
+}
 
 #[tokio::test]
 async fn tracking_client_receives_invalidations() {
     let (_server, mut connection) = connect(Limits::default()).await;
     let refused = "-ERR CLIENT TRACKING needs RESP3: send HELLO 3 first\r\n";
     exchange(&mut connection, b"CLIENT TRACKING ON\r\nSET a 1\r\n", &format!("{refused}+OK\r\n")).await;
-    exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
+    exchange(&mut connection, b"HELLO 3\r\n", &hello()).await;
     let invalidation = |key| format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\n{key}\r\n");
     // A key is invalidated one second after it was read, even if it has not changed, because no node sees every change.
     let expected = format!("+OK\r\n$1\r\n1\r\n{}", invalidation("a"));
@@ -172,7 +176,7 @@ async fn tracking_client_receives_invalidations() {
 #[tokio::test]
 async fn tracking_bcast_invalidates_everything_if_changed_keys_are_not_reported() {
     let (_server, mut connection) = connect(Limits::default()).await;
-    exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
+    exchange(&mut connection, b"HELLO 3\r\n", &hello()).await;
     // `a1` is invalidated immediately, because the client wrote it and it matches a prefix. A second later, a null (`_`)
     // invalidates all keys.
     let request = b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\nSET a1 1\r\nSET c1 1\r\n";
@@ -186,7 +190,7 @@ async fn tracking_bcast_invalidates_everything_if_changed_keys_are_not_reported(
 async fn tracking_bcast_invalidates_changed_keys_by_name() {
     let (server, mut connection) = connect(Limits::default()).await;
     server.store.reports_changes.store(true, SeqCst);
-    exchange(&mut connection, b"HELLO 3\r\n", HELLO).await;
+    exchange(&mut connection, b"HELLO 3\r\n", &hello()).await;
     exchange(&mut connection, b"CLIENT TRACKING ON BCAST PREFIX a PREFIX b\r\n", "+OK\r\n").await;
     // Wait for more than a second, to check that the server does not invalidate all keys.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;

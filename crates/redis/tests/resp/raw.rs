@@ -14,6 +14,14 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+/// Returns the end of the reply to `HELLO`, which lists the modules. `header` starts each of them.
+pub fn modules(header: &str) -> String {
+    let fields = "$3\r\nver\r\n:20800\r\n$4\r\npath\r\n$0\r\n\r\n$4\r\nargs\r\n*0\r\n";
+    let modules =
+        ["ReJSON"].map(|name| format!("{header}\r\n$4\r\nname\r\n${}\r\n{name}\r\n{fields}", name.len()));
+    format!("*{}\r\n{}", modules.len(), modules.concat())
+}
+
 /// Checks pairs of an inline command and its expected reply, in order, on a new server whose wall clock is frozen.
 pub async fn check(cases: &[(&str, &str)]) {
     let (server, mut connection) = connect(Limits::default()).await;
@@ -232,13 +240,13 @@ async fn hello_3_switches_to_resp3() {
         "*14\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n7.4.5\r\n",
     )
     .await;
-    let rest = "$5\r\nproto\r\n:2\r\n$2\r\nid\r\n:1\r\n$4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n";
-    exchange(&mut connection, b"", rest).await;
+    let rest = "$5\r\nproto\r\n:2\r\n$2\r\nid\r\n:1\r\n$4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n";
+    exchange(&mut connection, b"", &(rest.to_owned() + &modules("*8"))).await;
     // Commands that are pipelined before HELLO are still answered in RESP2.
     exchange(&mut connection, b"GET a\r\nHELLO 3 SETNAME me\r\n", "$-1\r\n%7\r\n$6\r\nserver\r\n").await;
     let mut rest = vec![0; 1024];
     let read = connection.read(&mut rest).await.unwrap();
-    assert!(rest[..read].ends_with(b"$7\r\nmodules\r\n*0\r\n"));
+    assert!(rest[..read].ends_with(modules("%4").as_bytes()));
     exchange(&mut connection, b"GET a\r\nMGET a\r\n", "_\r\n*1\r\n_\r\n").await;
     exchange(&mut connection, b"CLIENT GETNAME\r\n", "$2\r\nme\r\n").await;
     exchange(&mut connection, b"CONFIG GET appendonly\r\n", "%1\r\n$10\r\nappendonly\r\n$3\r\nyes\r\n").await;

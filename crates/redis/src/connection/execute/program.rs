@@ -105,7 +105,7 @@ pub(super) async fn run_commands(
     let scope = commands.last().map(|command| command.scope).unwrap_or_default();
     (program.options.protocol, program.options.multi_slot) = (scope.protocol.number(), is_atomic);
     let script = commands.iter().find(|command| command.spec.group == "scripting");
-    program.user = script.map(|script| caller_acl_line(script)).unwrap_or_default();
+    program.user = script.map(|script| caller_acl_line(script, server.store.level())).unwrap_or_default();
     let user = script.and_then(|script| script.user.clone());
     // A program's messages are sent only after the commit, so a PUBLISH inside a program cannot count its receivers, and replies 1.
     // PUBLISH is therefore deferred until after the commit. The exception is a program with a script: PUBLISH stays in the program,
@@ -180,10 +180,10 @@ async fn portable_arguments(server: &Server, command: &Command) -> Result<Vec<By
 }
 
 /// Returns the permissions of the script's caller as a line of an ACL file. An empty string means unrestricted.
-fn caller_acl_line(script: &Command) -> String {
+fn caller_acl_line(script: &Command, level: u32) -> String {
     match &script.user {
         Some(user) if user.has_all_permissions() => String::new(),
-        Some(user) => user.to_acl_line(),
+        Some(user) => user.to_acl_line_at(level),
         None => String::from("user nobody off"),
     }
 }

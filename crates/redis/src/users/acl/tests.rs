@@ -369,3 +369,11 @@ fn logins_do_not_wait_while_operator_users_are_loaded() {
     }
     assert_eq!(login(&acl, "a.old", "secret"), Err(LoginError::Wrong));
 }
+
+/// Version 0.6.0 would deny everything to a script whose user has a rule for a command that it does not know.
+#[test]
+fn line_for_older_nodes_omits_newer_commands() {
+    let user = &parse("user app on nopass ~* +@all -@json -del").unwrap()["app"];
+    assert!(user.to_acl_line_at(5).ends_with(" +@all -del"), "{}", user.to_acl_line_at(5));
+    assert!(user.to_acl_line_at(6).contains(" -json.set"));
+}

@@ -1,0 +1,149 @@
+//! The JSON commands that set, merge, clear and delete nodes of any type. They run in a transaction.
+
+use super::arguments::{NO_SUCH_KEY, check_added_bytes, only_path, unsupported_option};
+use crate::json::{Budget, Json, Number, Path};
+use crate::keyspace::Store;
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::Reply;
+use crate::types::json::{self, Document};
+use bytes::Bytes;
+
+/// How a value is written to a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Set,
+    SetIfAbsent,
+    SetIfPresent,
+    Merge,
+}
+
+/// `JSON.SET key path value [NX | XX]`
+pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let mut mode = Mode::Set;
+    for option in &arguments[4..] {
+        mode = match option.to_ascii_lowercase().as_slice() {
+            b"nx" if mode == Mode::Set => Mode::SetIfAbsent,
+            b"xx" if mode == Mode::Set => Mode::SetIfPresent,
+            option @ (b"fpha" | b"format") => return Err(unsupported_option("json.set", option)),
+            _ => return Err(CommandError::Syntax),
+        };
+    }
+    put(store, &arguments[1], &arguments[2], &arguments[3], mode).await.map(ok_or_null)
+}
+
+/// `JSON.MSET key path value [key path value …]`
+pub(crate) async fn mset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let (triples, []) = arguments[1..].as_chunks() else {
+        return Err(CommandError::Arity(String::from("json.mset")));
+    };
+    let mut are_all_written = true;
+    for [key, path, value] in triples {
+        are_all_written &= put(store, key, path, value, Mode::Set).await?;
+    }
+    Ok(ok_or_null(are_all_written))
+}
+
+/// `JSON.MERGE key path patch`
+pub(crate) async fn merge(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    put(store, &arguments[1], &arguments[2], &arguments[3], Mode::Merge).await.map(ok_or_null)
+}
+
+fn ok_or_null(is_written: bool) -> Reply {
+    if is_written { Reply::OK } else { Reply::Null }
+}
+
+/// Writes a value to all matches of a path, or creates it if there are none. Returns whether it was written.
+async fn put(
+    store: &Store<'_>,
+    key: &Bytes,
+    path: &Bytes,
+    text: &Bytes,
+    mode: Mode,
+) -> Result<bool, CommandError> {
+    let document = Document::open(store, key).await?;
+    let (path, value) = (Path::parse(path)?, Json::parse(text)?);
+    let document = match document {
+        None if mode == Mode::SetIfPresent => return Ok(false),
+        None if !path.is_root() => return Err(CommandError::Fixed("ERR new objects must be created at the root")),
+        Some(document) if !path.is_root() || mode == Mode::Merge => document,
+        Some(_) if mode == Mode::SetIfAbsent => return Ok(false),
+        replaced => {
+            let text = value.to_text(store.limits().value_bytes_max)?;
+            let expires_at_ms = replaced.and_then(|document| document.expires_at_ms);
+            return json::write(store, key, text.as_bytes(), expires_at_ms).await.map(|()| true);
+        }
+    };
+    let edited = document.edit(|root, budget| {
+        let mut locations = path.locate(root, budget)?;
+        match mode {
+            Mode::SetIfPresent if locations.is_empty() => return Ok(false),
+            _ if locations.is_empty() => return add_member(root, path, value, budget),
+            Mode::SetIfAbsent => return Ok(false),
+            Mode::Set | Mode::SetIfPresent => locations = Json::outermost(locations),
+            Mode::Merge => {
+                locations.sort_unstable();
+                locations.dedup();
+            }
+        }
+        check_added_bytes(store, text.len() * locations.len())?;
+        budget.spend_bytes(text.len() * locations.len())?;
+        // In reverse order, a change does not move the nodes that remain to be changed.
+        for location in locations.iter().rev() {
+            match root.node_mut(location) {
+                Some(node) if mode == Mode::Merge => node.merge(&value, budget)?,
+                Some(node) => node.clone_from(&value),
+                None => {}
+            }
+        }
+        Ok(true)
+    });
+    edited.await
+}
+
+/// Creates the member at a path that has no match. Returns `false` if its parent is not an object.
+fn add_member<'a>(
+    root: &mut Json<'a>,
+    mut path: Path<'a>,
+    value: Json<'a>,
+    budget: &mut Budget,
+) -> Result<bool, CommandError> {
+    if !path.is_singular() {
+        return Err(CommandError::Fixed("ERR wrong static path"));
+    }
+    let name = path.pop_name().ok_or(CommandError::Fixed("ERR array index out of range"))?;
+    let parent = path.locate(root, budget)?.pop().and_then(|location| root.node_mut(&location));
+    let Some(Json::Object(members)) = parent else { return Ok(false) };
+    members.push((name, value));
+    Ok(true)
+}
+
+/// `JSON.DEL key [path]` and `JSON.FORGET`
+pub(crate) async fn delete(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let (key, path) = (&arguments[1], only_path(arguments)?);
+    let Some(document) = Document::open(store, key).await? else { return Ok(Reply::Integer(0)) };
+    if path.is_root() {
+        store.delete(key.clone()).await?;
+        return Ok(Reply::Integer(1));
+    }
+    document.edit(|root, budget| Ok(Reply::count(root.remove(path.locate(root, budget)?)))).await
+}
+
+/// `JSON.CLEAR key [path]`: empties arrays and objects, and sets numbers to 0. Returns the number of nodes that have changed.
+pub(crate) async fn clear(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let path = only_path(arguments)?;
+    let document = Document::open(store, &arguments[1]).await?.ok_or(NO_SUCH_KEY)?;
+    let edited = document.edit(|root, budget| {
+        let mut cleared = 0;
+        for location in Json::outermost(path.locate(root, budget)?) {
+            match root.node_mut(&location) {
+                Some(Json::Array(elements)) if !elements.is_empty() => elements.clear(),
+                Some(Json::Object(members)) if !members.is_empty() => members.clear(),
+                Some(Json::Number(number)) if number.to_float() != 0.0 => *number = Number::Integer(0),
+                _ => continue,
+            }
+            cleared += 1;
+        }
+        Ok(Reply::Integer(cleared))
+    });
+    edited.await
+}
