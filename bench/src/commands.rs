@@ -10,10 +10,14 @@ use anyhow::{Context, ensure};
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Instant;
 
 /// Port of the first server of the first system. The ports of each further system start ten higher.
 const PORT: u16 = 17701;
 const VALUE_BYTES: usize = 200;
+/// Stands for a random number without leading zeros, which `redis-benchmark` cannot generate.
+const OFFSET: &str = "__offset__";
 const DOCUMENTS: u32 = 10_000;
 /// The *probe*, the first run of a workload, sends this many requests times the pipeline depth. The probe only estimates the rate,
 /// which determines how many requests the next run needs to last `--seconds`.
@@ -149,6 +153,11 @@ fn workloads() -> Vec<Workload> {
         Workload { command: script, ..Workload::new("rate-limit script", 1, "") },
         on_documents("JSON.SET of 2 KB", &format!("JSON.SET document:__rand_int__ $ {document}")),
         on_documents("JSON.GET of 2 KB", "JSON.GET document:__rand_int__ $"),
+        Workload {
+            setup: vec![format!("SETBIT bitmap {} 1", 1 << 30)],
+            keys: Some(1 << 30),
+            ..Workload::new("SETBIT below 2³⁰", 1, &format!("SETBIT bitmap {OFFSET} 1"))
+        },
     ]
 }
 
@@ -233,18 +242,45 @@ impl Arguments {
 
     fn measure(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<Measurement> {
         let requests = requests.max(f64::from(u32::from(self.clients) * workload.pipeline)).round();
+        let before = cpu_time(&system.pids)?;
+        let rate = match workload.command.iter().any(|word| word == OFFSET) {
+            true => self.run_threads(system, workload, requests)?,
+            false => self.run_redis_benchmark(system, workload, requests)?,
+        };
+        let cpu = cpu_time(&system.pids)?.saturating_sub(before);
+        Ok(Measurement { rate, cpu_micros: cpu.as_secs_f64() * 1e6 / requests })
+    }
+
+    /// Sends requests from one thread for each connection, without pipelining. Returns the rate.
+    fn run_threads(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<f64> {
+        let (sent, started, address) = (AtomicU32::new(0), Instant::now(), address(system.port));
+        let client = || -> anyhow::Result<()> {
+            let mut connection = connect(&address)?;
+            while f64::from(sent.fetch_add(1, Relaxed)) < requests {
+                let offset = rand::random_range(0..workload.keys.unwrap_or(self.keys)).to_string();
+                let words = workload.command.iter().map(|word| if word == OFFSET { &offset } else { word });
+                redis::Cmd::new().arg(Vec::from_iter(words)).exec(&mut connection)?;
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..self.clients).map(|_| scope.spawn(client)).collect();
+            threads.into_iter().try_for_each(|thread| thread.join().ok().context("a client panicked")?)
+        })?;
+        Ok(requests / started.elapsed().as_secs_f64())
+    }
+
+    /// Returns the rate that `redis-benchmark` reports.
+    fn run_redis_benchmark(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<f64> {
         let mut command = Command::new("redis-benchmark");
         command.args(["--csv", "-h", "127.0.0.1", "-p", &system.port.to_string(), "-n", &requests.to_string()]);
         command.args(["-c", &self.clients.to_string(), "-P", &workload.pipeline.to_string()]);
         command.args(["-r", &workload.keys.unwrap_or(self.keys).to_string()]).args(&workload.command);
-        let before = cpu_time(&system.pids)?;
         let output = command.output().context("running redis-benchmark")?;
-        let cpu = cpu_time(&system.pids)?.saturating_sub(before);
         ensure!(output.status.success(), "{}: {}", system.name, String::from_utf8_lossy(&output.stderr));
         let report = String::from_utf8_lossy(&output.stdout);
         let rate = report.lines().last().and_then(|line| line.split("\",\"").nth(1)?.parse().ok());
-        let rate = rate.with_context(|| format!("no rate in the output of redis-benchmark: {report}"))?;
-        Ok(Measurement { rate, cpu_micros: cpu.as_secs_f64() * 1e6 / requests })
+        rate.with_context(|| format!("no rate in the output of redis-benchmark: {report}"))
     }
 }
 

@@ -318,7 +318,7 @@ fn small_exec_with_large_writes_is_atomic() -> anyhow::Result<()> {
     let (ring, mut writer) = start()?;
     let mut reader = connect(&ring, 1)?;
     for key in ["a", "b", "c"] {
-        writer.setrange::<_, _, ()>(key, isize::try_from(BYTES - 1)?, "x")?;
+        writer.set::<_, _, ()>(key, vec![0_u8; BYTES])?;
     }
     for length in (BYTES + 1..).take(runs(3)) {
         let is_done = AtomicBool::new(false);

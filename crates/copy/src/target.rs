@@ -119,7 +119,7 @@ async fn replace(
             };
         }
     };
-    let is_large = value.element_count() >= LARGE_ELEMENTS_MIN;
+    let is_large = value.element_count() >= LARGE_ELEMENTS_MIN || value.is_large_blob();
     let item = Item { database: key.database, key: key.name.clone(), value: Ok(value), expires_at_ms };
     let put = match &current {
         Some(current) => dataset::put_difference(store, &item, current).await,

@@ -74,6 +74,9 @@ pub const DATA_LEVEL_EXACT_DELETE: u32 = DATA_LEVEL_6;
 /// The level from which keys may have the types of Redis's modules, such as JSON. Earlier releases would read them as strings.
 pub const DATA_LEVEL_MODULE_TYPES: u32 = DATA_LEVEL_6;
 
+/// The level from which a string may be [chunked](crate::object::Kind::ChunkedString).
+pub const DATA_LEVEL_CHUNKS: u32 = DATA_LEVEL_6;
+
 /// The highest data level that this release can read.
 pub const DATA_LEVEL_MAX: u32 = DATA_LEVEL_6;
 

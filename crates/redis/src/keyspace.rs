@@ -118,11 +118,6 @@ impl<'a> Store<'a> {
         objects.into_iter().map(|object| object.map(|object| ReadResult { object, now_ms })).collect()
     }
 
-    /// Reads a string.
-    pub(crate) async fn read_string(&self, key: &Bytes) -> Result<Option<Bytes>, CommandError> {
-        self.read(key).await?.string()
-    }
-
     /// Writes a string, superseding all values that the coordinating replica has.
     pub(crate) async fn overwrite(
         &self,
@@ -239,7 +234,12 @@ impl ReadResult {
         }
     }
 
-    /// Returns the string value. Fails with WRONGTYPE for other data types.
+    /// Whether the value is a string whose content is in other keys.
+    pub(crate) fn is_chunked_string(&self) -> bool {
+        self.visible().is_some_and(|visible| visible.kind == Kind::ChunkedString)
+    }
+
+    /// Returns the string value. Fails with WRONGTYPE for other data types, and for a chunked string.
     pub(crate) fn string(&self) -> Result<Option<Bytes>, CommandError> {
         Ok(self.visible_as(Kind::String)?.map(|visible| visible.string()))
     }
@@ -248,7 +248,7 @@ impl ReadResult {
 /// Returns the name of a data type, as reported by TYPE.
 pub(crate) fn kind_name(kind: Kind) -> &'static str {
     match kind {
-        Kind::String => "string",
+        Kind::String | Kind::ChunkedString => "string",
         Kind::Set => "set",
         Kind::Hash => "hash",
         Kind::List => "list",

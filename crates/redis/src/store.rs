@@ -231,6 +231,11 @@ pub trait KeyValue: Send + Sync + 'static {
         rand::random()
     }
 
+    /// Whether this is the store of a program, in which several calls are atomic.
+    fn is_program(&self) -> bool {
+        false
+    }
+
     /// Records the steps of parsing or searching a JSON document. Inside a program, aborts the program if their total is too high.
     fn spend_steps(&self, _steps: usize) -> Result<(), RequestError> {
         Ok(())

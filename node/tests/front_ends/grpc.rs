@@ -1,6 +1,6 @@
 //! Tests the gRPC server over an in-memory store: siblings and causal contexts, status codes, users, health and reflection.
 
-use super::memory::MemoryStore;
+use super::memory::{MemoryStore, exchange, serve};
 use super::metrics;
 use annulus_node::server::{Metrics, grpc};
 use annulus_proto::v1::key_value_client::KeyValueClient;
@@ -377,4 +377,26 @@ async fn a_read_only_cluster_refuses_puts_and_deletes() {
     let delete = client.delete(DeleteRequest { key: "a".into(), ..DeleteRequest::default() }).await.unwrap_err();
     assert_eq!([put.code(), delete.code()], [Code::FailedPrecondition; 2]);
     assert_eq!(values(client.get(get()).await.unwrap().get_ref()), [b"one"]);
+}
+
+#[tokio::test]
+async fn chunked_string_is_returned_as_one_value() {
+    let (store, channel, _) = connect().await;
+    let (mut client, server) = (KeyValueClient::new(channel), serve(store).await);
+    let mut resp = tokio::net::TcpStream::connect(server.address).await.unwrap();
+    exchange(&mut resp, b"SETRANGE a 20480 x\r\nMSET {a}1 1 {a}2 2\r\n", ":20481\r\n+OK\r\n").await;
+    let expected = [&[0; 20_480][..], b"x"].concat();
+    assert!(values(&client.get(get()).await.unwrap().into_inner()) == [&expected]);
+    let partition = u32::from(annulus_redis::slot(b"a")) / SLOTS_PER_PARTITION;
+    let (mut request, mut lengths) = (ScanRequest { partition, ..ScanRequest::default() }, Vec::new());
+    loop {
+        let page = client.scan(request.clone()).await.unwrap().into_inner();
+        lengths.extend(page.items.iter().map(|item| item.siblings[0].value.len()));
+        request.after = page.next;
+        if request.after.is_empty() {
+            break;
+        }
+    }
+    lengths.sort_unstable();
+    assert_eq!(lengths, [1, 1, expected.len()]);
 }

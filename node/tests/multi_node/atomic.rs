@@ -291,7 +291,7 @@ async fn a_transaction_reads_up_to_its_limit_however_the_bytes_are_spread_over_s
     let mut client = ring.client(0).await;
     let large: Vec<String> = (0..6).map(|number| format!("large{number}")).collect();
     for key in &large {
-        client.setrange::<_, _, ()>(key, 7 << 20, "x").await.unwrap();
+        client.set::<_, _, ()>(key, vec![0_u8; (7 << 20) + 1]).await.unwrap();
     }
     // The script adds up the lengths of the `large` keys and of 50 missing keys, named 0 to 49.
     let total_length = |large: &[String]| {

@@ -35,6 +35,8 @@ pub enum Kind {
     Stream,
     /// A JSON document, which is packed as its text.
     Json,
+    /// A string that is stored as a tree, such as a large bitmap. A [`Change`](super::Change) cannot read it.
+    ChunkedString,
 }
 
 /// A key as a client sees it at a given time.
@@ -253,6 +255,7 @@ fn type_byte(kind: Kind) -> u8 {
         Kind::SortedSet => b'z',
         Kind::Stream => b'x',
         Kind::Json => b'j',
+        Kind::ChunkedString => b'c',
         Kind::String | Kind::Set | Kind::Hash => b's',
     }
 }
@@ -318,6 +321,7 @@ fn kind_of(value: &[u8]) -> Kind {
         Some(b'z' | b'Z') => Kind::SortedSet,
         Some(b'x' | b'X') => Kind::Stream,
         Some(b'j') => Kind::Json,
+        Some(b'C') => Kind::ChunkedString,
         Some(b'S') => Kind::Set,
         Some(&(b'H' | EXPIRING_HASH)) => Kind::Hash,
         _ => Kind::String,

@@ -222,7 +222,7 @@ macro_rules! for_commands {
     Bitcount("bitcount", -2, READ_SLOW, [at(1, ACCESS)], "bitmap", "Counts the bits that are set.") => bits::bitcount(store, args),
     Bitfield("bitfield", -2, ATOMIC_SLOW, [at(1, CHANGE)], "bitmap", "Atomically reads and writes integers within a string.") => bitfield::bitfield(store, args, /* read_only */ false),
     BitfieldRo("bitfield_ro", -2, READ, [at(1, ACCESS)], "bitmap", "Reads integers within a string.") => bitfield::bitfield(store, args, /* read_only */ true),
-    Bitop("bitop", -4, ATOMIC_SLOW, [at(2, OVERWRITE), all(3, ACCESS)], "bitmap", "Performs a bitwise operation on strings and stores the result.") => multi_key::bitop(store, args),
+    Bitop("bitop", -4, ATOMIC_SLOW, [at(2, OVERWRITE), all(3, ACCESS)], "bitmap", "Performs a bitwise operation on strings and stores the result.") => bitop::bitop(store, args),
     Bitpos("bitpos", -3, READ_SLOW, [at(1, ACCESS)], "bitmap", "Finds the first set or clear bit.") => bits::bitpos(store, args),
     Blmove("blmove", 6, BLOCKING, [at(1, TAKE), at(2, INSERT)], "list", "Moves an element to another list. Blocks until one is available.") => lists::lmove((store, &args[1]), (store, &args[2]), Some((&args[3], &args[4]))),
     Blmpop("blmpop", -5, BLOCKING, [counted(3, TAKE)], "list", "Pops elements from the first non-empty list. Blocks until one is available.") => lists::lmpop(store, &args[1..]),

@@ -13,7 +13,7 @@ pub(crate) fn is_get(arguments: &[Bytes]) -> bool {
 }
 
 /// `ANNULUS GET key`: returns the key's type, its siblings, and its causal context (version vector). Omits siblings that are
-/// collections, such as lists or hashes.
+/// collections, such as lists or hashes, or chunked strings.
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
     let found = store.read(key).await?;
     // A collection is stored as a tree.

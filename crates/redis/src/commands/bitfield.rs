@@ -1,11 +1,11 @@
 //! BITFIELD: integers of any width within a string.
 
-use super::numbers::overwrite_keeping_ttl;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use bytes::{Bytes, BytesMut};
+use crate::types::string::{self, StoredString};
+use bytes::Bytes;
 
 const INVALID_TYPE: CommandError = CommandError::Fixed(
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
@@ -21,7 +21,7 @@ pub(crate) async fn bitfield(
     arguments: &[Bytes],
     read_only: bool,
 ) -> Result<Reply, CommandError> {
-    let operations = parse(&arguments[2..], store.limits().value_bytes_max)?;
+    let operations = parse(&arguments[2..], string::length_max(store.inner))?;
     let write_end_bit = operations
         .iter()
         .filter(|operation| operation.writes())
@@ -30,15 +30,20 @@ pub(crate) async fn bitfield(
     if read_only && write_end_bit.is_some() {
         return Err(CommandError::Fixed("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    let old_bytes = store.read_string(&arguments[1]).await?.unwrap_or_default();
-    let mut bytes = BytesMut::from(&old_bytes[..]);
-    if let Some(end) = write_end_bit.filter(|&end| end.div_ceil(8) > bytes.len()) {
-        bytes.resize(end.div_ceil(8), 0);
+    let mut value = StoredString::open(store, &arguments[1]).await?;
+    if let Some(end) = write_end_bit.filter(|&end| end.div_ceil(8) > value.len()) {
+        value.extend_to(end.div_ceil(8)).await?;
     }
-    let replies = operations.iter().map(|operation| operation.apply(&mut bytes)).collect();
-    if old_bytes != bytes {
-        overwrite_keeping_ttl(store, &arguments[1], bytes.freeze()).await?;
+    value.prefetch(&Vec::from_iter(operations.iter().map(|operation| operation.offset / 8))).await?;
+    let mut replies = Vec::with_capacity(operations.len());
+    for operation @ Operation { offset, integer_type, .. } in operations {
+        let mut bytes = value.read(offset / 8..(offset + integer_type.bits).div_ceil(8)).await?.to_vec();
+        replies.push(Operation { offset: offset % 8, ..operation }.apply(&mut bytes));
+        if operation.writes() {
+            value.write(offset / 8, &bytes).await?;
+        }
     }
+    value.save().await?;
     Ok(Reply::Array(replies))
 }
 
@@ -195,7 +200,7 @@ fn low_bits(number: i128) -> u64 {
 }
 
 /// Reads `bits` bits starting at `offset`, most significant first. Bits past the end are zero.
-pub(super) fn read(bytes: &[u8], offset: usize, bits: usize) -> u64 {
+fn read(bytes: &[u8], offset: usize, bits: usize) -> u64 {
     (offset..offset + bits).fold(0, |number, position| {
         let bit = bytes.get(position / 8).map_or(0, |byte| byte >> (7 - position % 8) & 1);
         number << 1 | u64::from(bit)
@@ -203,7 +208,7 @@ pub(super) fn read(bytes: &[u8], offset: usize, bits: usize) -> u64 {
 }
 
 /// Writes the lowest `bits` bits of `number` starting at `offset`, most significant first. Bits past the end are discarded.
-pub(super) fn write(bytes: &mut [u8], offset: usize, bits: usize, number: u64) {
+fn write(bytes: &mut [u8], offset: usize, bits: usize, number: u64) {
     for index in 0..bits {
         let (position, bit) = (offset + index, number >> (bits - 1 - index) & 1);
         let mask = 0x80 >> (position % 8);

@@ -1,43 +1,37 @@
 //! GETBIT, SETBIT, BITCOUNT, BITPOS.
 
-use super::bitfield::{self, INVALID_OFFSET};
-use super::numbers::overwrite_keeping_ttl;
+use super::bitfield::INVALID_OFFSET;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use bytes::{Bytes, BytesMut};
-
-/// The width of the bit field that GETBIT and SETBIT access.
-const ONE_BIT: usize = 1;
+use crate::types::string::{self, StoredString};
+use bytes::Bytes;
+use std::ops::Range;
 
 /// `GETBIT key offset`
 pub(crate) async fn getbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let offset = parse_offset(&arguments[2])?;
-    let value = store.read_string(&arguments[1]).await?.unwrap_or_default();
-    Ok(Reply::number(bitfield::read(&value, offset, ONE_BIT)))
+    let byte = byte_with_bit(&mut StoredString::open(store, &arguments[1]).await?, offset).await?;
+    Ok(Reply::Integer((byte & mask(offset) != 0).into()))
 }
 
 /// `SETBIT key offset bit`. It runs in a transaction, so the value cannot change between the read and the write.
 pub(crate) async fn setbit(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let offset = parse_offset(&arguments[2])?;
     let bit = match integer(&arguments[3]) {
-        Some(0) => 0,
-        Some(1) => 1,
+        Some(0) => false,
+        Some(1) => true,
         _ => return Err(CommandError::Fixed("ERR bit is not an integer or out of range")),
     };
-    if offset / 8 >= store.limits().value_bytes_max {
+    if offset / 8 >= string::length_max(store.inner) {
         return Err(INVALID_OFFSET);
     }
-    let before = store.read_string(&arguments[1]).await?.unwrap_or_default();
-    let mut after = BytesMut::from(&before[..]);
-    after.resize(after.len().max(offset / 8 + 1), 0);
-    let old_bit = bitfield::read(&after, offset, ONE_BIT);
-    bitfield::write(&mut after, offset, ONE_BIT, bit);
-    if before != after {
-        overwrite_keeping_ttl(store, &arguments[1], after.freeze()).await?;
-    }
-    Ok(Reply::number(old_bit))
+    let mut value = StoredString::open(store, &arguments[1]).await?;
+    let byte = byte_with_bit(&mut value, offset).await?;
+    value.write(offset / 8, &[if bit { byte | mask(offset) } else { byte & !mask(offset) }]).await?;
+    value.save().await?;
+    Ok(Reply::Integer((byte & mask(offset) != 0).into()))
 }
 
 /// `BITCOUNT key [start end [BYTE | BIT]]`
@@ -55,18 +49,14 @@ pub(crate) async fn bitcount(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
         }
         None => None,
     };
-    let value = store.read_string(&arguments[1]).await?.unwrap_or_default();
-    let length = value.len() * if in_bits { 8 } else { 1 };
-    let (start, end) = match range {
-        None => (0, length),
-        Some((start, end)) => resolve_range(start, end, length),
-    };
-    let count: u32 = if in_bits {
-        (start..end).map(|bit| u32::from(value[bit / 8] >> (7 - bit % 8) & 1)).sum()
-    } else {
-        value[start..end].iter().map(|byte| byte.count_ones()).sum()
-    };
-    Ok(Reply::Integer(i64::from(count)))
+    let mut value = StoredString::open(store, &arguments[1]).await?;
+    let Range { start, end } = resolve_bits(range.unwrap_or((0, -1)), in_bits, value.len());
+    let mut count = value.count_ones(start / 8..end.div_ceil(8)).await?;
+    // Subtract the bits of the first and last byte that lie outside the range.
+    for offset in (start - start % 8..start).chain(end..end.next_multiple_of(8)) {
+        count -= u64::from(byte_with_bit(&mut value, offset).await? & mask(offset) != 0);
+    }
+    Ok(Reply::number(count))
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`
@@ -86,19 +76,57 @@ pub(crate) async fn bitpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         _ => return Err(CommandError::Syntax),
     };
     let end = optional_integer(4)?;
-    let Some(value) = store.read_string(&arguments[1]).await? else {
+    let mut value = StoredString::open(store, &arguments[1]).await?;
+    if !value.exists {
         return Ok(Reply::Integer(if wanted_bit { -1 } else { 0 }));
-    };
-    let bits_per_unit = if in_bits { 1 } else { 8 };
-    let (from, to) = resolve_range(start.unwrap_or(0), end.unwrap_or(-1), value.len() * 8 / bits_per_unit);
-    let found = (from * bits_per_unit..to * bits_per_unit)
-        .find(|bit| (value[bit / 8] >> (7 - bit % 8) & 1 == 1) == wanted_bit);
-    Ok(match found {
+    }
+    let bits = resolve_bits((start.unwrap_or(0), end.unwrap_or(-1)), in_bits, value.len());
+    Ok(match find_bit(&mut value, wanted_bit, bits.clone()).await? {
         Some(bit) => Reply::count(bit),
         // Without an explicit end, the string is treated as padded with zeros.
-        None if !wanted_bit && end.is_none() && from < to => Reply::count(value.len() * 8),
+        None if !wanted_bit && end.is_none() && !bits.is_empty() => Reply::count(value.len() * 8),
         None => Reply::Integer(-1),
     })
+}
+
+/// Returns the offset of the first bit in a range that has the wanted value.
+async fn find_bit(
+    value: &mut StoredString<'_>,
+    wanted: bool,
+    bits: Range<usize>,
+) -> Result<Option<usize>, CommandError> {
+    let (mut found, mut searched_to) = (None, bits.start);
+    let search = |start: usize, part: Bytes| {
+        // The bits between two parts are zero.
+        if !wanted && start * 8 > searched_to {
+            return false;
+        }
+        let mut candidates = (start..).zip(&part).filter(|&(_, &byte)| byte != if wanted { 0 } else { 0xff });
+        found = candidates.find_map(|(index, byte)| {
+            (index * 8..index * 8 + 8).find(|&offset| offset >= bits.start && (byte & mask(offset) != 0) == wanted)
+        });
+        searched_to = searched_to.max((start + part.len()) * 8);
+        found.is_none()
+    };
+    value.walk(bits.start / 8..bits.end.div_ceil(8), search).await?;
+    Ok(found.or((!wanted).then_some(searched_to)).filter(|&offset| offset < bits.end))
+}
+
+/// Returns the byte that contains a bit. Bytes past the end are zero.
+async fn byte_with_bit(value: &mut StoredString<'_>, offset: usize) -> Result<u8, CommandError> {
+    Ok(value.read(offset / 8..offset / 8 + 1).await?.first().copied().unwrap_or(0))
+}
+
+/// Returns the mask of a bit within its byte. The most significant bit is first.
+fn mask(offset: usize) -> u8 {
+    0x80 >> (offset % 8)
+}
+
+/// Converts inclusive positions, in bits or bytes, to a range of bits within a string of `length` bytes.
+fn resolve_bits((start, end): (i64, i64), in_bits: bool, length: usize) -> Range<usize> {
+    let bits_per_unit = if in_bits { 1 } else { 8 };
+    let (from, to) = resolve_range(start, end, length * 8 / bits_per_unit);
+    from * bits_per_unit..to * bits_per_unit
 }
 
 /// Converts the inclusive positions `start` and `end` to a half-open range within `0..length`. Negative positions count from the end.

@@ -3,6 +3,7 @@
 use crate::keyspace::{ATTEMPTS_MAX, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::types::string;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Outcome};
 
@@ -58,14 +59,17 @@ pub(crate) async fn replace_if(
 ) -> Result<Outcome, CommandError> {
     let (expected, equal) = match condition {
         WriteCondition::If(only) => {
-            return store
-                .change(key, Change::Replace { bytes: new_value, expiry, only, read: returns_previous })
-                .await;
+            return string::change(
+                store,
+                key,
+                Change::Replace { bytes: new_value, expiry, only, read: returns_previous },
+            )
+            .await;
         }
         WriteCondition::Digest { digest, equal } => (digest, equal),
     };
     for _ in 0..ATTEMPTS_MAX {
-        let before = store.read_string(key).await?;
+        let before = string::read(store, key).await?;
         let has_digest = before.as_ref().is_some_and(|before| digest_of(before).as_bytes() == expected);
         let is_met = has_digest == equal;
         if !is_met {
@@ -75,7 +79,7 @@ pub(crate) async fn replace_if(
         let if_unchanged = before.map_or(Condition::Absent, Condition::Equal);
         let change =
             Change::Replace { bytes: new_value.clone(), expiry, only: if_unchanged, read: returns_previous };
-        match store.change(key, change).await? {
+        match string::change(store, key, change).await? {
             // Another client has changed the string since it was read. Try again.
             Outcome::Replaced { done: false, .. } => {}
             outcome => return Ok(outcome),
@@ -86,7 +90,7 @@ pub(crate) async fn replace_if(
 
 /// `DIGEST key`
 pub(crate) async fn digest(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(store.read_string(key).await?.map_or(Reply::Null, |value| Reply::Text(digest_of(&value))))
+    Ok(string::read(store, key).await?.map_or(Reply::Null, |value| Reply::Text(digest_of(&value))))
 }
 
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`

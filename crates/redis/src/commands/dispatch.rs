@@ -6,7 +6,7 @@ use super::sets::SetOperation::{Difference, Intersection, Union};
 use super::sorted_sets::{self, RangeBy};
 use super::ttl::{self, Origin, Unit};
 use super::{
-    annulus, bitfield, bits, digest, dump, field_expiry, geo, hashes, hyperloglog, json, keys, lcs, lists,
+    annulus, bitfield, bitop, bits, digest, dump, field_expiry, geo, hashes, hyperloglog, json, keys, lcs, lists,
     multi_key, numbers, object, pubsub, scan, set, sets, slot_keys, sort, sorted_set_algebra, stream_groups,
     stream_info, stream_removal, streams, strings,
 };

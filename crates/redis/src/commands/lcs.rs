@@ -4,6 +4,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::string;
 use bytes::Bytes;
 
 /// Maximum number of cells in the [`Table`], which has one for each pair of prefixes. Each cell needs four bytes of memory.
@@ -35,9 +36,10 @@ struct Run {
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`. The two keys are not read atomically.
 pub(crate) async fn lcs(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (first, second) = futures::try_join!(store.read(&arguments[1]), store.read(&arguments[2]))?;
-    let first = first.string().map_err(|_| NOT_STRING)?.unwrap_or_default();
-    let second = second.string().map_err(|_| NOT_STRING)?.unwrap_or_default();
+    let strings = futures::try_join!(string::read(store, &arguments[1]), string::read(store, &arguments[2]));
+    let (first, second) =
+        strings.map_err(|error| if error == CommandError::WrongType { NOT_STRING } else { error })?;
+    let (first, second) = (first.unwrap_or_default(), second.unwrap_or_default());
     let options = parse(&arguments[3..])?;
     if first.len().saturating_add(1).saturating_mul(second.len() + 1) > CELLS_MAX {
         return Err(TOO_LONG);

@@ -195,30 +195,3 @@ pub(crate) async fn msetnx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     }
     Ok(Reply::Integer(1))
 }
-
-/// `BITOP AND | OR | XOR | NOT destination key [key …]`
-pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    // Each result byte starts as the operation's identity element, except that NOT is implemented as XOR with 0xff.
-    let (initial, combine): (u8, fn(u8, u8) -> u8) = match arguments[1].to_ascii_lowercase().as_slice() {
-        b"and" => (0xff, |a, b| a & b),
-        b"or" => (0, |a, b| a | b),
-        b"xor" => (0, |a, b| a ^ b),
-        b"not" if arguments.len() == 4 => (0xff, |a, b| a ^ b),
-        b"not" => return Err(CommandError::Fixed("ERR BITOP NOT must be called with a single source key.")),
-        _ => return Err(CommandError::Syntax),
-    };
-    let mut values = Vec::with_capacity(arguments.len() - 3);
-    for key in &arguments[3..] {
-        values.push(store.read_string(key).await?.unwrap_or_default());
-    }
-    let length = values.iter().map(Bytes::len).max().unwrap_or(0);
-    let byte = |value: &Bytes, index: usize| value.get(index).copied().unwrap_or(0);
-    let result: Bytes = (0..length)
-        .map(|index| values.iter().fold(initial, |result, value| combine(result, byte(value, index))))
-        .collect();
-    match length {
-        0 => drop(store.delete(arguments[2].clone()).await?),
-        _ => drop(store.overwrite(arguments[2].clone(), result, NO_EXPIRY).await?),
-    }
-    Ok(Reply::count(length))
-}

@@ -5,7 +5,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::types::hash;
+use crate::types::{hash, string};
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Refusal};
 
@@ -14,7 +14,7 @@ const FRACTION_DIGITS: u32 = 17;
 
 /// `INCR key`, `DECR key`
 pub(crate) async fn increment(store: &Store<'_>, key: &Bytes, by: i64) -> Result<Reply, CommandError> {
-    Ok(Reply::Integer(store.change_as_integer(key, Change::Increment { by }).await?))
+    Ok(Reply::Integer(string::change_as_integer(store, key, Change::Increment { by }).await?))
 }
 
 /// `INCRBY key number`
@@ -32,7 +32,7 @@ pub(crate) async fn decrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 /// `INCRBYFLOAT key number`
 pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let key = &arguments[1];
-    let before = store.read_string(key).await?;
+    let before = string::read(store, key).await?;
     let sum = add_floats(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[2], NOT_FLOAT)?;
     overwrite_keeping_ttl(store, key, sum.clone()).await?;
     Ok(Reply::Bulk(sum))

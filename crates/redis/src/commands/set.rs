@@ -14,6 +14,7 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
 use crate::store::OPERATIONS_MAX;
+use crate::types::string;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Outcome};
 use futures::stream::{self, StreamExt};
@@ -85,7 +86,7 @@ pub(crate) async fn getdel(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comm
 /// Writes a string, or deletes the key if `bytes` is `None`. Replies with the previous value.
 async fn get_and_replace(store: &Store<'_>, key: &Bytes, bytes: Option<Bytes>) -> Result<Reply, CommandError> {
     let change = Change::Replace { bytes, expiry: Expiry::At(None), only: Condition::Always, read: true };
-    match store.change(key, change).await? {
+    match string::change(store, key, change).await? {
         Outcome::Replaced { before: Some(before), .. } => Ok(Reply::Bulk(before)),
         _ => Ok(Reply::Null),
     }

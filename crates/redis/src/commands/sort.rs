@@ -6,6 +6,7 @@ use crate::catalogue::sort_options::SortOptions;
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::types::string;
 use crate::types::{hash, list, set, sorted_set};
 use bytes::Bytes;
 use dynamo::object::Kind;
@@ -132,7 +133,7 @@ async fn look_up(
                 (Some(field), Some(Kind::Hash)) => {
                     hash::values(store, key, &found, &[Bytes::copy_from_slice(field)]).await?.pop().flatten()
                 }
-                (None, Some(Kind::String)) => found.string()?,
+                (None, Some(Kind::String | Kind::ChunkedString)) => string::load(store, key, &found).await?,
                 _ => None,
             };
             bytes += value.as_ref().map_or(0, Bytes::len);

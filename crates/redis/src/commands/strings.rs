@@ -7,26 +7,36 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::string::{self, StoredString};
 use bytes::Bytes;
 use dynamo::object::{Change, Expiry};
 
-/// `GET key` in a transaction or script. Any other `GET` takes a faster path in `connection/execute.rs`.
+/// `GET key` in a transaction or script, or of a chunked string. Any other `GET` takes a faster path in `connection/execute.rs`.
 pub(crate) async fn get(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(store.read_string(key).await?.map_or(Reply::Null, Reply::Bulk))
+    Ok(string::read(store, key).await?.map_or(Reply::Null, Reply::Bulk))
 }
 
 /// `MGET key [key …]`: reads each key independently, and fails if any read fails. Keys of other data types yield nil.
 pub(crate) async fn mget(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, CommandError> {
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut replies, mut bytes) = (vec![Reply::Null; keys.len()], 0);
-    read_each(store, keys.iter(), |index, found| {
-        if let Ok(Some(value)) = found.string() {
-            bytes += value.len();
-            replies[index] = Reply::Bulk(value);
+    let mut add = |index: usize, value: Result<Option<Bytes>, CommandError>| {
+        match value {
+            Ok(Some(value)) => (bytes, replies[index]) = (bytes + value.len(), Reply::Bulk(value)),
+            Ok(None) | Err(CommandError::WrongType) => {}
+            Err(error) => return Err(error),
         }
         if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(()) }
+    };
+    let mut chunked = Vec::new();
+    read_each(store, keys.iter(), |index, found| {
+        chunked.extend(found.is_chunked_string().then_some(index));
+        add(index, found.string())
     })
     .await?;
+    for index in chunked {
+        add(index, string::read(store, &keys[index]).await)?;
+    }
     Ok(Reply::Array(replies))
 }
 
@@ -44,13 +54,14 @@ pub(crate) async fn mset(store: &Store<'_>, pairs: &[Bytes]) -> Result<Reply, Co
 pub(crate) async fn getrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let start = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let end = integer(&arguments[3]).ok_or(CommandError::NotInteger)?;
-    let value = store.read_string(&arguments[1]).await?.unwrap_or_default();
-    Ok(Reply::Bulk(substring(&value, start, end)))
+    let mut value = StoredString::open(store, &arguments[1]).await?;
+    let (from, to) = resolve_range(start, end, value.len());
+    value.read(from..to).await.map(Reply::Bulk)
 }
 
 /// `STRLEN key`
 pub(crate) async fn strlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
-    Ok(Reply::count(store.read_string(key).await?.map_or(0, |value| value.len())))
+    Ok(Reply::count(StoredString::open(store, key).await?.len()))
 }
 
 /// `APPEND key value`
@@ -61,7 +72,7 @@ pub(crate) async fn append(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         let (unused_command_name, empty_value) = (Bytes::new(), Bytes::new());
         setnx(store, &[unused_command_name, key.clone(), empty_value]).await?;
     }
-    let new_length = store.change_as_integer(key, Change::Append(bytes)).await?;
+    let new_length = string::change_as_integer(store, key, Change::Append(bytes)).await?;
     Ok(Reply::Integer(new_length))
 }
 
@@ -71,22 +82,22 @@ pub(crate) async fn setrange(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
     let offset = u64::try_from(offset).map_err(|_| CommandError::Fixed("ERR offset is out of range"))?;
     let bytes = arguments[3].clone();
     let end = usize::try_from(offset).unwrap_or(usize::MAX).saturating_add(bytes.len());
-    if !bytes.is_empty() && end > store.limits().value_bytes_max {
-        return Err(CommandError::Fixed("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
+    if !bytes.is_empty() && end > string::length_max(store.inner) {
+        return Err(string::TOO_LONG);
     }
-    let new_length = store.change_as_integer(&arguments[1], Change::SetRange { offset, bytes }).await?;
+    let new_length = string::change_as_integer(store, &arguments[1], Change::SetRange { offset, bytes }).await?;
     Ok(Reply::Integer(new_length))
-}
-
-fn substring(value: &Bytes, start: i64, end: i64) -> Bytes {
-    let (from, to) = resolve_range(start, end, value.len());
-    value.slice(from..to)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::substring;
+    use super::resolve_range;
     use bytes::Bytes;
+
+    fn substring(value: &Bytes, start: i64, end: i64) -> Bytes {
+        let (from, to) = resolve_range(start, end, value.len());
+        value.slice(from..to)
+    }
 
     #[test]
     fn getrange_matches_redis() {

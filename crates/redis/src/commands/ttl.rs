@@ -10,6 +10,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::string;
 use bytes::Bytes;
 use dynamo::object::{Change, ExpiryCondition, Outcome, Visible};
 
@@ -115,7 +116,7 @@ pub(crate) async fn persist(store: &Store<'_>, key: &Bytes) -> Result<Reply, Com
 /// `GETEX key [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | PERSIST]`
 pub(crate) async fn getex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let at_ms = match &arguments[2..] {
-        [] => return Ok(store.read_string(&arguments[1]).await?.map_or(Reply::Null, Reply::Bulk)),
+        [] => return Ok(string::read(store, &arguments[1]).await?.map_or(Reply::Null, Reply::Bulk)),
         [option] if option.eq_ignore_ascii_case(b"persist") => None,
         [option, number] => {
             let unit_and_origin = parse_time_option(&option.to_ascii_lowercase()).ok_or(CommandError::Syntax)?;
@@ -125,7 +126,7 @@ pub(crate) async fn getex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
         _ => return Err(CommandError::Syntax),
     };
     let change = Change::Expire { at_ms, only: ExpiryCondition::Always, read: true };
-    match store.change(&arguments[1], change).await? {
+    match string::change(store, &arguments[1], change).await? {
         Outcome::Replaced { before: Some(before), .. } => Ok(Reply::Bulk(before)),
         _ => Ok(Reply::Null),
     }

@@ -91,7 +91,7 @@ async fn run_without_blocking(server: &Server, command: &mut Command) {
 /// to [`run`].
 pub(super) fn try_get(server: &Server, Command { spec, arguments, scope, .. }: &Command) -> Option<Reply> {
     let key = arguments.get(1).filter(|_| spec.id == Id::Get)?;
-    let found = Store::new(&*server.store, *scope).try_read(key)?;
+    let found = Store::new(&*server.store, *scope).try_read(key).filter(|found| !found.is_chunked_string())?;
     Some(string_reply(&found).unwrap_or_else(Reply::from))
 }
 
@@ -105,7 +105,10 @@ async fn get_all(server: &Server, commands: &mut [Command]) {
     let store = Store::new(&*server.store, commands[0].scope);
     let found = store.read_all(commands.iter().map(|command| command.arguments[1].clone()).collect()).await;
     for (command, found) in commands.iter_mut().zip(found) {
-        command.outcome = Some(found.map_err(CommandError::from).and_then(|found| string_reply(&found)));
+        command.outcome = Some(match found {
+            Ok(found) if found.is_chunked_string() => Box::pin(run_per_key(server, command)).await,
+            found => found.map_err(CommandError::from).and_then(|found| string_reply(&found)),
+        });
     }
 }
 
@@ -132,6 +135,7 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
         match dispatch::execute(&store, spec, arguments).await {
             // A large collection is stored as several pages, and it changed while they were being read.
             Err(CommandError::MissingPages) => {}
+            Err(CommandError::NeedsProgram) => break,
             reply => return reply,
         }
     }

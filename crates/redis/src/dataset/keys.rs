@@ -19,6 +19,7 @@ use crate::transaction::command::block_on;
 use crate::transaction::messages::{Command, ProgramResult};
 use crate::transaction::program::{Commands, Program};
 use crate::transaction::snapshot_store::SnapshotStore;
+use crate::types::string::needs_chunks;
 use crate::types::value::Value;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
@@ -133,7 +134,9 @@ fn to_item(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Opti
 pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     let (database, value) = check_storable(item)?;
     let (key, expires_at_ms) = (&item.key, item.expires_at_ms);
-    if let Value::String(string) = value {
+    if let Value::String(string) = value
+        && !needs_chunks(store, string)
+    {
         // Use a plain write. It needs no transaction, and does not force later SETs of this key to use one.
         let store = Store::for_database(store, database);
         store.overwrite(key.clone(), string.clone(), expires_at_ms).await?;
@@ -141,8 +144,9 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     }
     let parts = split(key, value);
     // Write a list that has several parts to a unique temporary key. An RPUSH that seemed to fail may still be executed later. If it
-    // went to `key`, it could append duplicates to the list that a retry of this function has written.
-    if matches!(value, Value::List(_))
+    // went to `key`, it could append duplicates to the list that a retry of this function has written. Likewise, clients
+    // must not see a string whose parts are still zero.
+    if matches!(value, Value::List(_) | Value::String(_))
         && !parts.rest.is_empty()
         && let Some(temporary) = write_temporary(store, database, key, value).await?
     {
@@ -160,7 +164,9 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     let (database, value) = check_storable(item)?;
     let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
     let database_view = Store::new(store, scope);
-    if let Value::String(string) = value {
+    if let Value::String(string) = value
+        && !needs_chunks(store, string)
+    {
         let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
         // `read` requests the previous value. In the outcome, `done` is whether the condition held and the write was applied.
         let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
@@ -282,6 +288,17 @@ pub async fn put_difference(
         Ok(_) | Err(PutError::Refused(_)) => put(store, item).await,
         Err(error) => Err(error),
     }
+}
+
+/// Reads a [chunked string](dynamo::object::Kind::ChunkedString) of database 0 in a transaction, during which its chunks cannot change.
+///
+/// # Errors
+/// Fails with [`PutError::Refused`] if the string exceeds the maximum reply size, or the key has another type.
+pub async fn read_chunked_string(store: &dyn KeyValue, key: &Bytes) -> Result<Option<Bytes>, PutError> {
+    let get = vec![vec![argument("GET"), key.clone()]];
+    let reply = execute(store, Database::default(), key, get).await?.pop().unwrap_or_default();
+    let after_header = reply.splitn(2, |&byte| byte == b'\n').nth(1);
+    Ok(after_header.and_then(|rest| rest.strip_suffix(b"\r\n")).map(|string| reply.slice_ref(string)))
 }
 
 /// Executes commands on a key in one transaction, and returns their RESP-encoded replies. Fails if any reply is an error.

@@ -37,6 +37,10 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
         parts.into_iter().map(|part| vec![command(part)]).collect()
     };
     match value {
+        Value::String(string) if string.len() > PART_BYTES_MAX => {
+            let parts = nonzero_parts(string).map(|(offset, part)| vec![offset.to_string().into(), part]);
+            Split { first: Value::String(Bytes::new()), rest: to_transactions("SETRANGE", parts.collect()) }
+        }
         Value::String(_) | Value::Json(_) => Split { first: value.clone(), rest: Vec::new() },
         Value::List(elements) => {
             let (first, rest) = split_parts(elements, Bytes::len);
@@ -69,6 +73,12 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
         }
         Value::Stream(stream) => split_stream(key, stream),
     }
+}
+
+/// Splits bytes into parts, each with its offset. Omits parts that are all zero, except for the last, which determines the length.
+fn nonzero_parts(bytes: &Bytes) -> impl Iterator<Item = (usize, Bytes)> {
+    let parts = (0..).step_by(PART_BYTES_MAX).zip(bytes.chunks(PART_BYTES_MAX).map(|part| bytes.slice_ref(part)));
+    parts.filter(|(offset, part)| offset + part.len() == bytes.len() || part.iter().any(|&byte| byte != 0))
 }
 
 /// Builds the command that sets these fields, which must have the same expiry time.

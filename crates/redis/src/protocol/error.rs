@@ -48,6 +48,9 @@ pub(crate) enum CommandError {
     /// Nothing was written.
     #[error("TRYAGAIN the collection changed while it was being read")]
     MissingPages,
+    /// For this key, the command needs several store calls, and must execute again as a program. No client sees this error.
+    #[error("ERR the command must execute in a transaction")]
+    NeedsProgram,
     /// A blocking command was interrupted, so that its client can retry on another node. The connection closes without a reply, so
     /// no client sees this error. Nothing was written.
     #[error("CLUSTERDOWN the node is shutting down")]

@@ -82,7 +82,7 @@ impl Scripts {
         {
             return Ok(Some(script.text.clone()));
         }
-        let text = scripts_database(store).read_string(&Bytes::from(sha.clone())).await?;
+        let text = scripts_database(store).read(&Bytes::from(sha.clone())).await?.string()?;
         match &text {
             Some(text) => self.insert(sha, text, STORED),
             None => self.remove(&sha),

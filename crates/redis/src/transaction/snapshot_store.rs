@@ -483,6 +483,10 @@ impl KeyValue for SnapshotStore {
         xxh3_64(parts.as_flattened())
     }
 
+    fn is_program(&self) -> bool {
+        true
+    }
+
     fn spend_steps(&self, steps: usize) -> Result<(), RequestError> {
         let mut state = self.0.state.lock();
         state.spent_steps += steps;

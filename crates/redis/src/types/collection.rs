@@ -38,7 +38,7 @@ const OWNER_PAGE: u64 = 0;
 /// Pages never expire, even if their collection does.
 const NO_EXPIRY: Option<u64> = None;
 
-const CORRUPT: CommandError = CommandError::Fixed("ERR the collection cannot be read");
+pub(super) const CORRUPT: CommandError = CommandError::Fixed("ERR the collection cannot be read");
 
 /// Overwrites `key` with the collection at `source`, including its expiry time. `found` is the result of reading `source`. If
 /// `is_moved` is set and both keys are in the same hash slot, the pages are reused instead of copied.
@@ -124,7 +124,7 @@ pub(crate) struct Collection<'a> {
     trees: Vec<Tree>,
     /// The page numbers of removed trees. `save` frees these pages.
     unused_pages: Vec<u64>,
-    expires_at_ms: Option<u64>,
+    pub(super) expires_at_ms: Option<u64>,
     /// The expiry times of fields, if this is a hash with expiring fields.
     pub(crate) field_expiry: Option<FieldExpiry>,
     /// Whether the key exists.
@@ -410,10 +410,11 @@ impl<'a> Collection<'a> {
         self.trees.iter_mut().for_each(Tree::evict_clean_pages);
     }
 
-    /// Writes the collection to its key and preserves the expiry time. An empty collection is deleted, unless it is a stream.
+    /// Writes the collection to its key and preserves the expiry time. An empty set, hash, list or sorted set is deleted.
     /// Must be called in a transaction.
     pub(crate) async fn save(mut self) -> Result<(), CommandError> {
-        let is_deleted = self.len() == 0 && self.kind != Kind::Stream;
+        let is_deleted =
+            self.len() == 0 && matches!(self.kind, Kind::Set | Kind::Hash | Kind::List | Kind::SortedSet);
         // At data level 1, write the flat format. A collection that already has pages keeps them: the server that wrote it had already
         // seen the level being raised.
         if !self.store.supports_trees() && self.trees.iter().all(Tree::is_flat) {

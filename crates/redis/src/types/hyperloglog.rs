@@ -171,7 +171,7 @@ pub(crate) fn to_redis_format(string: &Bytes) -> Bytes {
 
 /// Returns whether a key exists, and its registers.
 pub(crate) async fn read(store: &Store<'_>, key: &Bytes) -> Result<(bool, Registers), CommandError> {
-    let value = store.read_string(key).await?;
+    let value = super::string::read(store, key).await?;
     Ok((value.is_some(), Registers::decode(value.as_ref())?))
 }
 

@@ -4,6 +4,7 @@
 //! parts are read on demand. [`load_value`] and [`write()`] load and store a complete value of any type. Parsing arguments and building
 //! replies is left to the `commands` module. `encoding` has the byte formats, and `legacy` stores collections at data level 1.
 
+pub(crate) mod chunks;
 pub(crate) mod collection;
 pub(crate) mod encoding;
 pub(crate) mod entry_id;
@@ -15,6 +16,7 @@ pub(crate) mod list;
 pub(crate) mod set;
 pub(crate) mod sorted_set;
 pub(crate) mod stream;
+pub(crate) mod string;
 pub(crate) mod value;
 
 use crate::keyspace::{ReadResult, Store};
@@ -34,7 +36,9 @@ pub(crate) async fn load_value(
 ) -> Result<Option<Value>, CommandError> {
     let Some(visible) = found.visible() else { return Ok(None) };
     Ok(Some(match visible.kind {
-        Kind::String => Value::String(visible.string()),
+        Kind::String | Kind::ChunkedString => {
+            Value::String(string::load(store, key, found).await?.unwrap_or_default())
+        }
         Kind::Json => Value::Json(visible.packed()),
         Kind::Set => Value::Set(set::members(store, key, found).await?),
         Kind::Hash => Value::Hash(hash::fields_with_expiry(store, key, found).await?),
@@ -52,10 +56,7 @@ pub(crate) async fn write(
     expires_at_ms: Option<u64>,
 ) -> Result<(), CommandError> {
     match value {
-        Value::String(string) => {
-            store.overwrite(key.clone(), string, expires_at_ms).await?;
-            return Ok(());
-        }
+        Value::String(bytes) => return string::write(store, key, bytes, expires_at_ms).await,
         Value::Json(text) => return json::write(store, key, &text, expires_at_ms).await,
         Value::List(elements) => list::write(store, key, &elements).await?,
         Value::Set(members) => set::write(store, key, &members).await?,

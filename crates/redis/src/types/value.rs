@@ -88,6 +88,12 @@ impl Value {
         }
     }
 
+    /// Whether the value has no elements, and more than 1 MiB.
+    #[must_use]
+    pub fn is_large_blob(&self) -> bool {
+        matches!(self, Self::String(bytes) | Self::Json(bytes) if bytes.len() > 1 << 20)
+    }
+
     /// Whether Redis needs a module for this type.
     #[must_use]
     pub fn is_module_type(&self) -> bool {

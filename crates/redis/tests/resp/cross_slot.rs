@@ -108,11 +108,12 @@ async fn below_the_atomic_level_a_conflict_in_the_second_watched_slot_returns_un
 #[tokio::test]
 async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() {
     let (server, mut connection) = start(DATA_LEVEL_CLAIMS, None).await;
+    connection.setrange::<_, _, ()>("source", 7_000_000, "x").await.unwrap();
     // Small requests with large writes, and further commands that make the `EXEC` large.
     let exec = |keys: &[&str], further_commands| {
         let mut exec = pipe();
         exec.cmd("MULTI").ignore();
-        keys.iter().for_each(|key| _ = exec.setrange(key, 7_000_000, "x").ignore());
+        keys.iter().for_each(|key| _ = exec.bit_or(key, "source").ignore());
         (0..further_commands).for_each(|_| _ = exec.setrange(keys[0], 0, "").ignore());
         exec.cmd("EXEC");
         exec
@@ -135,6 +136,7 @@ async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() 
     assert_eq!(exec(&five_slots, 64).query_async(&mut connection).await, Ok((vec![7_000_001; 5 + 64],)));
     // Until the data level is raised, a small `EXEC` is split too.
     let (_server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
+    connection.setrange::<_, _, ()>("source", 7_000_000, "x").await.unwrap();
     assert_eq!(exec(&five_slots, 0).query_async(&mut connection).await, Ok((vec![7_000_001; 5],)));
 }
 

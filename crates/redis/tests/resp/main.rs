@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod bitmaps;
 mod blocking;
 mod collections;
 mod cross_slot;

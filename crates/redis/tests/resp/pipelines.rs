@@ -115,8 +115,9 @@ async fn merged_command_that_fails_does_not_affect_the_others() {
     let unavailable = "-CLUSTERDOWN 1 of 2 required replicas responded; missing: demo-2\r\n";
     let expected = format!("{}{unavailable}{}", ":1\r\n".repeat(3), ":1\r\n".repeat(4));
     exchange(&mut client, for_keys(8, "RPUSH KEY x\r\n").as_bytes(), &expected).await;
+    exchange(&mut client, b"SETRANGE {large}source 7000000 x\r\n", ":7000001\r\n").await;
     // Together, but not separately, these transactions write more than one may.
-    let exec = "MULTI\r\nSETRANGE {large}KEY 7000000 x\r\nINCR {large}count\r\nEXEC\r\n";
+    let exec = "MULTI\r\nBITOP OR {large}KEY {large}source\r\nINCR {large}count\r\nEXEC\r\n";
     let reply = |count| format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:7000001\r\n:{count}\r\n");
     exchange(&mut client, for_keys(3, exec).as_bytes(), &String::from_iter((1..=3).map(reply))).await;
 }
@@ -176,7 +177,10 @@ async fn writes_of_a_client_that_never_reads_are_executed_when_it_times_out() {
     };
     let server = serve(MemoryStore::new(limits)).await;
     let mut client = TcpStream::connect(server.address).await.unwrap();
-    let request = format!("SETRANGE large 100000 x\r\n{}SET last 1\r\n", "GET large\r\n".repeat(2000));
+    let request = format!(
+        "SETRANGE sparse 100000 x\r\nBITOP OR large sparse\r\n{}SET last 1\r\n",
+        "GET large\r\n".repeat(2000)
+    );
     client.write_all(request.as_bytes()).await.unwrap();
     wait_until_written(&server, "last").await;
 }

@@ -65,7 +65,7 @@ pub(super) fn scan_item(key: Bytes, object: &Object, now_ms: u64, keys_only: boo
 /// Returns the siblings that a reader sees. Tombstones, expired values and overwrites that lost a race are omitted, although the
 /// object's context still covers them. A counter is returned as one sibling, and a collection as no siblings.
 fn siblings(object: &Object, now_ms: u64, include_values: bool) -> Vec<Sibling> {
-    if object.visible(now_ms).is_some_and(|visible| visible.kind != Kind::String) {
+    if object.visible(now_ms).is_some_and(|visible| !matches!(visible.kind, Kind::String | Kind::ChunkedString)) {
         return Vec::new();
     }
     // A *plain* object has only siblings. Other objects also have CRDT state, such as a counter's increments, and yield one value.

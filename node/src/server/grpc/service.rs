@@ -9,14 +9,16 @@ use annulus_proto::v1::operation::Operation as AnyOperation;
 use annulus_proto::v1::operation_result::Result as AnyResult;
 use annulus_proto::v1::{
     BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, Operation,
-    OperationError, OperationResult, PutRequest, PutResponse, ScanRequest, ScanResponse,
+    OperationError, OperationResult, PutRequest, PutResponse, ScanRequest, ScanResponse, Sibling,
 };
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::clients::memory::MemoryReservation;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
+use annulus_redis::dataset::{PutError, read_chunked_string};
 use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
 use bytes::Bytes;
+use dynamo::object::{Kind, Object};
 use dynamo::token::Token;
 use futures::stream::{self, StreamExt};
 use prost::Message;
@@ -63,7 +65,26 @@ impl Service {
         let options = consistency(request.quorum)?;
         let object =
             self.store.get(to_stored_key(&request.key), options).await.map_err(|error| to_status(&error))?;
-        get_response(&object, self.store.now_ms())
+        if !self.is_chunked(&object) {
+            return get_response(&object, self.store.now_ms());
+        }
+        let siblings = self.read_chunked(&request.key, &object).await?;
+        Ok(GetResponse { siblings, context: object.context().encode() })
+    }
+
+    fn is_chunked(&self, object: &Object) -> bool {
+        object.visible(self.store.now_ms()).is_some_and(|visible| visible.kind == Kind::ChunkedString)
+    }
+
+    /// Returns a large bitmap as one sibling, whose value may be newer than `object`.
+    async fn read_chunked(&self, key: &Bytes, object: &Object) -> Result<Vec<Sibling>, Status> {
+        let timestamp = object.max_timestamp().unwrap_or_default().0;
+        let expires_at_ms = object.visible_ignoring_expiry().and_then(|visible| visible.expires_at_ms);
+        match read_chunked_string(&*self.store, key).await {
+            Ok(value) => Ok(Vec::from_iter(value.map(|value| Sibling { value, timestamp, expires_at_ms }))),
+            Err(PutError::Request(error)) => Err(to_status(&error)),
+            Err(PutError::Refused(reason)) => Err(Status::failed_precondition(reason)),
+        }
     }
 
     async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Status> {
@@ -189,8 +210,16 @@ impl Service {
             Some((token, key)) if readable_key(&key).is_none() => Some(storage_key(token, &[])),
             _ => (!request.after.is_empty()).then_some(request.after),
         };
-        let page = self.store.scan(request.partition, after, items_max as usize).await;
-        let page = page.map_err(|error| to_status(&error))?;
+        let mut count = items_max as usize;
+        let page = loop {
+            let page = self.store.scan(request.partition, after.clone(), count).await;
+            let page = page.map_err(|error| to_status(&error))?;
+            // A chunked string gets a page of its own, because the store does not count its size.
+            match page.items.iter().position(|(_, object)| self.is_chunked(object)) {
+                Some(index) if !request.keys_only && count > 1 => count = index.clamp(1, count - 1),
+                _ => break page,
+            }
+        };
         let now_ms = self.store.now_ms();
         // The cursor contains the last key that was scanned. If the caller may not see that key, resume at the next token instead.
         let next = match page.next.as_ref().and_then(split_storage_key) {
@@ -199,9 +228,20 @@ impl Service {
             }
             _ => page.next,
         };
-        let items = page.items.into_iter().filter_map(|(key, object)| Some((readable_key(&key)?, object)));
-        let items = items.filter_map(|(key, object)| scan_item(key, &object, now_ms, request.keys_only));
-        Ok(ScanResponse { items: items.collect(), next: next.unwrap_or_default() })
+        let mut items = Vec::new();
+        for (key, object) in page.items {
+            let item = readable_key(&key).and_then(|key| scan_item(key, &object, now_ms, request.keys_only));
+            let Some(mut item) = item else { continue };
+            if !request.keys_only && self.is_chunked(&object) {
+                item.siblings = match self.read_chunked(&item.key, &object).await {
+                    // A string that is too long for a response is listed without values, like a collection.
+                    Err(status) if status.code() == tonic::Code::FailedPrecondition => Vec::new(),
+                    siblings => siblings?,
+                };
+            }
+            items.push(item);
+        }
+        Ok(ScanResponse { items, next: next.unwrap_or_default() })
     }
 
     /// Records a request in the metrics, and wraps its result in a response. `method` is one of the `…_METRICS` constants.

@@ -1,0 +1,119 @@
+//! A sparse array of bytes, stored as a [`Collection`] of *chunks*, so that an update rewrites only a few pages.
+//!
+//! The key of a chunk is its offset. Trailing zeros are not stored, and a chunk of only zeros is absent.
+
+use super::collection::Collection;
+use crate::collections::Entry;
+use crate::protocol::error::CommandError;
+use bytes::{Buf, Bytes};
+use std::ops::Range;
+
+/// The size of a chunk. It is part of the stored format.
+pub(crate) const CHUNK_BYTES: usize = 1 << 10;
+/// Maximum size of the array, which is that of a string in Redis.
+pub(crate) const CHUNKED_BYTES_MAX: usize = 512 << 20;
+/// The number of the collection's only tree.
+const CHUNKS: usize = 0;
+
+/// An array of [`CHUNKED_BYTES_MAX`] bytes, which are initially zero.
+pub(super) struct Chunks<'a>(pub(super) Collection<'a>);
+
+/// Returns the key of the chunk that contains an offset.
+fn key_of(offset: usize) -> [u8; 4] {
+    u32::try_from(offset - offset % CHUNK_BYTES).unwrap_or(u32::MAX).to_be_bytes()
+}
+
+/// Returns the offsets of the chunks that overlap a range.
+fn chunk_offsets(range: Range<usize>) -> impl Iterator<Item = usize> {
+    (range.start - range.start % CHUNK_BYTES..range.end).step_by(CHUNK_BYTES)
+}
+
+/// Returns the part of the chunk at `offset` that lies within `range`, and the offset of that part.
+fn overlap(offset: usize, chunk: &Bytes, range: &Range<usize>) -> (usize, Bytes) {
+    let position = |bound: usize| bound.saturating_sub(offset).min(chunk.len());
+    (offset.max(range.start), chunk.slice(position(range.start)..position(range.end)))
+}
+
+/// Counts the bits that are set.
+pub(crate) fn count_ones(bytes: &[u8]) -> u64 {
+    bytes.iter().map(|byte| u64::from(byte.count_ones())).sum()
+}
+
+impl Chunks<'_> {
+    /// Fetches the pages for these offsets together.
+    pub(super) async fn prefetch(&mut self, offsets: &[usize]) -> Result<(), CommandError> {
+        self.0.prefetch(CHUNKS, offsets, |tree, &offset| tree.rank(&key_of(offset)).map(drop)).await
+    }
+
+    /// Returns the stored bytes of the chunk that contains an offset.
+    async fn chunk(&mut self, offset: usize) -> Result<Bytes, CommandError> {
+        Ok(self.0.with_tree(CHUNKS, |tree| tree.find(&key_of(offset))).await?.unwrap_or_default().value)
+    }
+
+    /// Calls `visit` with the offset and content of each stored part of a range, in order, until it returns `false`.
+    pub(super) async fn walk(
+        &mut self,
+        range: Range<usize>,
+        mut visit: impl FnMut(usize, Bytes) -> bool + Send,
+    ) -> Result<(), CommandError> {
+        if range.len() <= CHUNK_BYTES {
+            // Walking the tree would evict the pages that were prefetched.
+            for offset in chunk_offsets(range.clone()) {
+                let (offset, part) = overlap(offset, &self.chunk(offset).await?, &range);
+                if !visit(offset, part) {
+                    break;
+                }
+            }
+            return Ok(());
+        }
+        let (first, _) = self.0.with_tree(CHUNKS, |tree| tree.rank(&key_of(range.start))).await?;
+        let (last, has_last) = self.0.with_tree(CHUNKS, |tree| tree.rank(&key_of(range.end - 1))).await?;
+        let visit_entry = |_, mut entry: Entry| {
+            let (offset, part) = overlap(entry.key.try_get_u32().unwrap_or(0) as usize, &entry.value, &range);
+            Ok(visit(offset, part))
+        };
+        let backwards = false;
+        self.0.walk(CHUNKS, first..last + u64::from(has_last), backwards, visit_entry).await
+    }
+
+    /// Returns the bytes in a range. Fails if it is longer than `bytes_max`.
+    pub(super) async fn read(&mut self, range: Range<usize>, bytes_max: usize) -> Result<Bytes, CommandError> {
+        if range.len() > bytes_max {
+            return Err(CommandError::ReplyTooLarge { bytes_max });
+        }
+        let (start, mut bytes) = (range.start, vec![0; range.len()]);
+        let copy = |offset: usize, part: Bytes| {
+            bytes[offset - start..][..part.len()].copy_from_slice(&part);
+            true
+        };
+        self.walk(range, copy).await?;
+        Ok(bytes.into())
+    }
+
+    /// Overwrites bytes, starting at an offset.
+    pub(super) async fn write(&mut self, start: usize, bytes: &[u8]) -> Result<(), CommandError> {
+        let end = start + bytes.len();
+        if bytes.len() > CHUNK_BYTES {
+            self.prefetch(&Vec::from_iter(chunk_offsets(start..end))).await?;
+        }
+        for offset in chunk_offsets(start..end) {
+            let (from, to) = (start.max(offset), end.min(offset + CHUNK_BYTES));
+            let (stored, mut chunk) = (self.chunk(offset).await?, vec![0; CHUNK_BYTES]);
+            chunk[..stored.len()].copy_from_slice(&stored);
+            chunk[from - offset..to - offset].copy_from_slice(&bytes[from - start..to - start]);
+            chunk.truncate(chunk.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1));
+            let entry = Entry { key: Bytes::copy_from_slice(&key_of(offset)), value: chunk.into() };
+            let is_zero = entry.value.is_empty();
+            self.0
+                .with_tree(CHUNKS, |tree| if is_zero { tree.take(&entry.key) } else { tree.set(&entry) })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Stores the array with its metadata. Must be called in a transaction.
+    pub(super) async fn save(mut self, metadata: Bytes) -> Result<(), CommandError> {
+        self.0.set_metadata(metadata);
+        self.0.save().await
+    }
+}

@@ -1,0 +1,97 @@
+//! Strings that are stored in chunks.
+
+use crate::memory::MemoryStore;
+use crate::transcript::{Client, command};
+use annulus_redis::config::Limits;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+#[tokio::test]
+async fn bitmap_has_up_to_2_to_the_32_bits() {
+    let transcript = "
+        SETBIT b 67108864 1 => :0
+        SETBIT b 4294967295 1 => :0
+        SETBIT b 4294967296 1 => -ERR bit offset is not an integer or out of range
+        APPEND b x => -ERR string exceeds maximum allowed size…
+        STRLEN b => :536870912
+        GET b => -ERR reply too large…
+        BITFIELD b INCRBY u8 #536870911 2 => (:3)
+        BITOP OR copy b missing => :536870912
+        BITOP NOT copy b => -ERR invalid request: the transaction writes…
+        BITCOUNT copy => :3
+        BITPOS copy 1 8388609 => :4294967294";
+    Client::new().await.check(transcript).await;
+    Client::at_level(5).await.check("SETBIT b 67108864 1 => -ERR bit offset…").await;
+}
+
+#[tokio::test]
+async fn setbit_rewrites_only_a_few_pages() {
+    let mut client = Client::new().await;
+    client.check(&format!("SET b {} => OK\nSETBIT b 0 1 => :0", "x".repeat(1 << 20))).await;
+    let before = client.server.store.clone_at_level(6);
+    client.check("SETBIT b 4000000 1 => :0").await;
+    let after = &client.server.store;
+    let changed = after.keys().into_iter().filter(|key| after.object(key) != before.object(key));
+    let bytes: usize = changed.map(|key| after.object(&key).encoded_len()).sum();
+    assert!((1..12_000).contains(&bytes), "{bytes} bytes were written");
+}
+
+#[tokio::test]
+async fn string_beyond_the_value_limit_survives_a_backup() {
+    let limits = Limits { value_bytes_max: 100_000, ..Limits::default() };
+    let mut client = Client::start(MemoryStore::new(limits), "resp2").await;
+    client
+        .check("SETRANGE b 2097150 abcd => :2097154\nSETBIT b 39999999 0 => :0\nEXPIREAT b 9999999999 => :1")
+        .await;
+    let transcript = "
+        GETRANGE b 2097150 2097153 => abcd
+        BITCOUNT b => :13
+        STRLEN b => :5000000
+        EXPIRETIME b => :9999999999
+        KEYS * => (b)";
+    client.restored_from_backup().await.check(transcript).await;
+}
+
+/// Updates, which mostly leave a string in chunks. `K` is a key, `B` a bit offset, `O` a byte offset, `V` a value, and `Z` 0 or 1.
+const UPDATES: &str =
+    "SETBIT K B Z,SETRANGE K O V,SETRANGE K O V,BITFIELD K SET i64 B -1 INCRBY u13 B O GET i64 B,APPEND K V";
+const OTHERS: &str = "GET K,MGET K K,STRLEN K,GETRANGE K O O,GETBIT K B,BITCOUNT K,BITCOUNT K O O,BITCOUNT K B B BIT,\
+    BITPOS K Z,BITPOS K Z O,BITPOS K Z B B BIT,BITOP AND K K K,BITOP XOR K K K,BITOP NOT K K,GETDEL K,GETSET K V,\
+    SET K V NX GET,SET K V IFEQ V,SET K V IFNE V KEEPTTL,DELEX K IFDNE 0000000000000000,GETEX K EXAT 9999999999,GETEX K,\
+    EXPIRETIME K,INCR K,INCRBYFLOAT K 1,DIGEST K,DUMP K,TYPE K,OBJECT ENCODING K,COPY K K REPLACE,RENAME K K,LCS K none,\
+    PFCOUNT K,LLEN K,SORT_RO names ALPHA GET *,APPEND names V";
+
+/// At data level 5, all strings are stored whole.
+#[tokio::test]
+async fn chunked_strings_behave_like_whole_strings() {
+    let (mut chunked, mut whole) = (Client::new().await, Client::at_level(5).await);
+    let mut random = StdRng::seed_from_u64(1);
+    let pairs = UPDATES.split(',').cycle().zip(OTHERS.split(',').cycle()).take(360);
+    for template in ["RPUSH names a b"].into_iter().chain(pairs.flat_map(<[&str; 2]>::from)) {
+        let mut request = redis::Cmd::new();
+        for word in template.split(' ') {
+            let near_boundary = random.random_range(1..40) * 1024 + random.random_range(-9..9);
+            match word {
+                "K" => request.arg(["a", "b"][random.random_range(0..2)]),
+                "B" => request.arg(near_boundary * 8 + random.random_range(0..8)),
+                "O" => request.arg(near_boundary),
+                "V" => {
+                    request.arg(vec![[0, 0xff, b'x'][random.random_range(0..3)]; random.random_range(0..12_000)])
+                }
+                "Z" => request.arg(random.random_range(0..2)),
+                word => request.arg(word),
+            };
+        }
+        for request in [request, command("MGET a b")] {
+            let found = chunked.connection.send_packed_command(&request).await.unwrap();
+            let expected = whole.connection.send_packed_command(&request).await.unwrap();
+            assert!(
+                found == expected,
+                "{template}: {:.99} instead of {:.99}",
+                format!("{found:?}"),
+                format!("{expected:?}")
+            );
+        }
+    }
+    assert!(chunked.server.store.keys().len() > 100, "no pages were written");
+}
