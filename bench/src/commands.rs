@@ -154,6 +154,11 @@ fn workloads() -> Vec<Workload> {
         on_documents("JSON.SET of 2 KB", &format!("JSON.SET document:__rand_int__ $ {document}")),
         on_documents("JSON.GET of 2 KB", "JSON.GET document:__rand_int__ $"),
         Workload {
+            setup: vec![String::from("BF.RESERVE filter 0.01 10000000")],
+            keys: Some(1 << 30),
+            ..Workload::new("BF.ADD to a filter for 10⁷ items", 1, "BF.ADD filter __rand_int__")
+        },
+        Workload {
             setup: vec![format!("SETBIT bitmap {} 1", 1 << 30)],
             keys: Some(1 << 30),
             ..Workload::new("SETBIT below 2³⁰", 1, &format!("SETBIT bitmap {OFFSET} 1"))

@@ -147,12 +147,12 @@ SUITES = {
     "redis-py-modules": Pytest(
         *REDIS_PY,
         port=6379,
-        tests=[f"tests/test_{name}.py" for name in ["json"]],
+        tests=[f"tests/test_{name}.py" for name in ["json", "bloom"]],
         options=["-p", "plain_client", "--redis-cluster-nodes=3", "--redis-mod-url=redis://localhost:6379"],
     ),
     "fakeredis": Pytest(*FAKEREDIS, port=6390, tests=["test/test_mixins"], options=["-m", "real"]),
     "fakeredis-modules": Pytest(
-        *FAKEREDIS, port=6390, tests=[f"test/test_stack/test_{name}.py" for name in ["json", "json_arr_commands"]], options=["-m", "real"]
+        *FAKEREDIS, port=6390, tests=[f"test/test_stack/test_{name}.py" for name in ["json", "json_arr_commands", "bloomfilter"]], options=["-m", "real"]
     ),
     "jsonpath": JsonPath(),
     "asynq": GoTest("github.com/hibiken/asynq@v0.26.0", [".", "./internal/rdb"]),

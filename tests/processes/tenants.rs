@@ -19,7 +19,7 @@ const INTRUDER: &str = "intruder.app";
 /// The database in which the intruder has a connection before it selects one.
 const INITIAL_DATABASE: u64 = 0;
 /// Commands that create the keys of `commands.txt`, and a key whose name is secret. `$` stands for the prefix.
-const SAMPLE_KEYS: [&str; 11] = [
+const SAMPLE_KEYS: [&str; 12] = [
     "SET $string SECRET",
     "HSET $hash 0 SECRET",
     "RPUSH $list SECRET a",
@@ -28,6 +28,7 @@ const SAMPLE_KEYS: [&str; 11] = [
     "XADD $stream 1-1 a SECRET",
     "XGROUP CREATE $stream group 0",
     "PFADD $hll a",
+    "BF.ADD $bloom a",
     r#"JSON.SET $json . ["SECRET",1,true,{"SECRET":1}]"#,
     "SET $SECRET 1",
     "DEL $missing",

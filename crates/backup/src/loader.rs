@@ -349,7 +349,7 @@ fn memory_bytes(item: &Item) -> usize {
     let strings_bytes = |strings: &[Bytes]| strings.iter().map(|string| string.len() + 32).sum::<usize>();
     let value = match &item.value {
         Err(_) => 0,
-        Ok(Value::String(string) | Value::Json(string)) => string.len(),
+        Ok(Value::String(bytes) | Value::Json(bytes) | Value::Bloom(_, bytes)) => bytes.len(),
         Ok(Value::List(elements) | Value::Set(elements)) => strings_bytes(elements),
         Ok(Value::Hash(fields)) => fields.iter().map(|field| field.name.len() + field.value.len() + 64).sum(),
         Ok(Value::SortedSet(members)) => members.iter().map(|(member, _)| member.len() + 40).sum(),

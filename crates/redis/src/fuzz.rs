@@ -8,6 +8,7 @@ use crate::config::Limits;
 use crate::glob;
 use crate::protocol::parse::{ProtocolError, Request, RequestParser, integer};
 use crate::rdb::{File, Piece, dump};
+use crate::types::encoding::bloom::Header;
 use crate::types::value::{Field, Value};
 use crate::users::acl_file;
 use annulus_fuzz::{FuzzRng, fuzz, mutate, mutate_text, with_memory_limit};
@@ -194,6 +195,7 @@ fn rdb_parser_survives_any_input() {
         Value::Hash(fields),
         Value::Hash(expiring),
         Value::SortedSet(scored),
+        Value::Bloom(Header::new(10, 0.1, 2).unwrap(), text("64 bits.")),
         Value::Json(text(r#"{"a":[1,2.5,"b"]}"#)),
     ];
     fuzz("files of other servers", |rng| {

@@ -255,5 +255,6 @@ pub(crate) fn kind_name(kind: Kind) -> &'static str {
         Kind::SortedSet => "zset",
         Kind::Stream => "stream",
         Kind::Json => "ReJSON-RL",
+        Kind::Bloom => "MBbloom--",
     }
 }

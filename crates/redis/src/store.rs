@@ -236,7 +236,7 @@ pub trait KeyValue: Send + Sync + 'static {
         false
     }
 
-    /// Records the steps of parsing or searching a JSON document. Inside a program, aborts the program if their total is too high.
+    /// Records work on a JSON document or a Bloom filter. Inside a program, aborts the program if the total is too high.
     fn spend_steps(&self, _steps: usize) -> Result<(), RequestError> {
         Ok(())
     }

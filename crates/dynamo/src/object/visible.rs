@@ -37,6 +37,8 @@ pub enum Kind {
     Json,
     /// A string that is stored as a tree, such as a large bitmap. A [`Change`](super::Change) cannot read it.
     ChunkedString,
+    /// A Bloom filter.
+    Bloom,
 }
 
 /// A key as a client sees it at a given time.
@@ -255,6 +257,7 @@ fn type_byte(kind: Kind) -> u8 {
         Kind::SortedSet => b'z',
         Kind::Stream => b'x',
         Kind::Json => b'j',
+        Kind::Bloom => b'b',
         Kind::ChunkedString => b'c',
         Kind::String | Kind::Set | Kind::Hash => b's',
     }
@@ -322,6 +325,7 @@ fn kind_of(value: &[u8]) -> Kind {
         Some(b'x' | b'X') => Kind::Stream,
         Some(b'j') => Kind::Json,
         Some(b'C') => Kind::ChunkedString,
+        Some(b'B') => Kind::Bloom,
         Some(b'S') => Kind::Set,
         Some(&(b'H' | EXPIRING_HASH)) => Kind::Hash,
         _ => Kind::String,

@@ -8,7 +8,7 @@ use super::table::{Access, Id, Spec};
 use bytes::Bytes;
 
 /// All categories, in the order in which Redis lists them.
-pub(crate) const CATEGORIES: [&str; 22] = [
+pub(crate) const CATEGORIES: [&str; 23] = [
     "keyspace",
     "read",
     "write",
@@ -31,6 +31,7 @@ pub(crate) const CATEGORIES: [&str; 22] = [
     "transaction",
     "scripting",
     "json",
+    "bloom",
 ];
 
 /// Administrative commands and subcommands. All of them are also in `@dangerous`.

@@ -143,7 +143,7 @@ impl Spec {
 
     /// Whether the command requires data level 6, because version 0.6.0 does not know its name.
     pub(crate) fn needs_level_6(&self) -> bool {
-        self.group == "json"
+        matches!(self.group, "json" | "bloom")
     }
 
     /// Whether the command is listed for clients and other nodes at a data level.
@@ -219,6 +219,17 @@ macro_rules! for_commands {
     Append("append", 3, WRITE, [at(1, INSERT)], "string", "Atomically appends to a string.") => strings::append(store, args),
     Asking("asking", 1, LOCAL, [], "cluster", "Does nothing: every node serves every key."),
     Auth("auth", -2, LOCAL, [], "connection", "Authenticates the connection."),
+    BfAdd("bf.add", 3, ATOMIC, [at(1, INSERT)], "bloom", "Adds an item to a Bloom filter.") => bloom::add(store, args),
+    BfCard("bf.card", 2, READ, [at(1, ACCESS)], "bloom", "Counts the items that were added to a Bloom filter.") => bloom::card(store, &args[1]),
+    BfDebug("bf.debug", 2, READ, [at(1, ACCESS)], "bloom", "Describes the sub-filters of a Bloom filter.") => bloom::debug(store, &args[1]),
+    BfExists("bf.exists", 3, READ, [at(1, ACCESS)], "bloom", "Checks whether an item may be in a Bloom filter.") => bloom::exists(store, args).map_ok(|mut replies| replies.swap_remove(0)),
+    BfInfo("bf.info", -2, READ, [at(1, ACCESS)], "bloom", "Describes a Bloom filter.") => bloom::info(store, args),
+    BfInsert("bf.insert", -4, ATOMIC_SLOW, [at(1, INSERT)], "bloom", "Adds items to a Bloom filter, with options for creating it.") => bloom::insert(store, args),
+    BfLoadchunk("bf.loadchunk", 4, ATOMIC_SLOW, [at(1, UPDATE)], "bloom", "Restores a part of a Bloom filter.") => bloom::loadchunk(store, args),
+    BfMadd("bf.madd", -3, ATOMIC_SLOW, [at(1, INSERT)], "bloom", "Adds items to a Bloom filter.") => bloom::madd(store, args),
+    BfMexists("bf.mexists", -3, READ_SLOW, [at(1, ACCESS)], "bloom", "Checks which items may be in a Bloom filter.") => bloom::exists(store, args).map_ok(Reply::Array),
+    BfReserve("bf.reserve", -4, ATOMIC, [at(1, INSERT)], "bloom", "Creates an empty Bloom filter.") => bloom::reserve(store, args),
+    BfScandump("bf.scandump", 3, READ_SLOW, [at(1, ACCESS)], "bloom", "Returns a part of a Bloom filter, for BF.LOADCHUNK.") => bloom::scandump(store, args),
     Bitcount("bitcount", -2, READ_SLOW, [at(1, ACCESS)], "bitmap", "Counts the bits that are set.") => bits::bitcount(store, args),
     Bitfield("bitfield", -2, ATOMIC_SLOW, [at(1, CHANGE)], "bitmap", "Atomically reads and writes integers within a string.") => bitfield::bitfield(store, args, /* read_only */ false),
     BitfieldRo("bitfield_ro", -2, READ, [at(1, ACCESS)], "bitmap", "Reads integers within a string.") => bitfield::bitfield(store, args, /* read_only */ true),

@@ -13,6 +13,7 @@ pub(crate) mod arguments;
 pub(crate) mod bitfield;
 mod bitop;
 pub(crate) mod bits;
+pub(crate) mod bloom;
 pub(crate) mod concurrent_reads;
 pub(crate) mod digest;
 pub(crate) mod dispatch;

@@ -37,7 +37,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
             let encoding = match visible.kind {
                 Kind::String => string_encoding(&visible.string()),
                 Kind::Stream => "stream",
-                Kind::ChunkedString | Kind::Json => "raw",
+                Kind::ChunkedString | Kind::Json | Kind::Bloom => "raw",
                 kind => collection_encoding(Collection::from_read(store, key, kind, &found)?, kind).await?,
             };
             Ok(Reply::Bulk(Bytes::from(encoding)))

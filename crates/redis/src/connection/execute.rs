@@ -2,6 +2,7 @@
 //! as one transaction on all their keys ([`program`]).
 
 mod blocking;
+mod bloom;
 mod pipeline;
 pub(super) mod plan;
 mod program;
@@ -82,6 +83,9 @@ async fn run_without_blocking(server: &Server, command: &mut Command) {
         }
     };
     match is_atomic {
+        true if matches!(spec.id, Id::BfMadd | Id::BfInsert) => {
+            Box::pin(bloom::add_in_batches(server, command)).await
+        }
         true => Box::pin(run_as_transaction(server, command)).await,
         false => command.outcome = Some(run_per_key(server, command).await),
     }

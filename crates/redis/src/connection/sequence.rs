@@ -54,7 +54,7 @@ pub(super) fn is_ordered(command: &Command, order: PipelineOrder) -> bool {
         Id::Restore | Id::RestoreAsking => false,
         _ => {
             spec.access == Access::Write
-                && !matches!(spec.group, "string" | "bitmap" | "hyperloglog" | "hash" | "json")
+                && !matches!(spec.group, "string" | "bitmap" | "hyperloglog" | "hash" | "json" | "bloom")
         }
     }
 }

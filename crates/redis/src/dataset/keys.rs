@@ -11,6 +11,7 @@ use crate::database::Database;
 use crate::execution::legacy::transfer::is_moved_value;
 use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
+use crate::protocol::unsupported::NEEDS_LEVEL_6;
 use crate::rdb::{Item, restore_command};
 use crate::scripting::functions::{self, Functions};
 use crate::scripting::scripts::scripts_database;
@@ -23,6 +24,7 @@ use crate::types::string::needs_chunks;
 use crate::types::value::Value;
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
+use dynamo::ring::DATA_LEVEL_MODULE_TYPES;
 use dynamo::token::hash_tag;
 use std::collections::HashMap;
 
@@ -132,7 +134,7 @@ fn to_item(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Opti
 /// # Errors
 /// Returns a [`PutError`] if the key was not restored.
 pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
-    let (database, value) = check_storable(item)?;
+    let (database, value) = check_storable(store, item)?;
     let (key, expires_at_ms) = (&item.key, item.expires_at_ms);
     if let Value::String(string) = value
         && !needs_chunks(store, string)
@@ -145,8 +147,8 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     let parts = split(key, value);
     // Write a list that has several parts to a unique temporary key. An RPUSH that seemed to fail may still be executed later. If it
     // went to `key`, it could append duplicates to the list that a retry of this function has written. Likewise, clients
-    // must not see a string whose parts are still zero.
-    if matches!(value, Value::List(_) | Value::String(_))
+    // must not see a string or filter whose parts are still zero.
+    if matches!(value, Value::List(_) | Value::String(_) | Value::Bloom(..))
         && !parts.rest.is_empty()
         && let Some(temporary) = write_temporary(store, database, key, value).await?
     {
@@ -161,7 +163,7 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
 /// # Errors
 /// Returns a [`PutError`] if the write failed.
 pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
-    let (database, value) = check_storable(item)?;
+    let (database, value) = check_storable(store, item)?;
     let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
     let database_view = Store::new(store, scope);
     if let Value::String(string) = value
@@ -207,11 +209,14 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
 }
 
 /// Returns an item's database and value. Fails if Annulus cannot store them.
-fn check_storable(item: &Item) -> Result<(Database, &Value), PutError> {
+fn check_storable<'a>(store: &dyn KeyValue, item: &'a Item) -> Result<(Database, &'a Value), PutError> {
     let value = item
         .value
         .as_ref()
         .map_err(|type_name| PutError::Refused(format!("{type_name} cannot be stored in Annulus")))?;
+    if value.is_module_type() && store.level() < DATA_LEVEL_MODULE_TYPES {
+        return Err(PutError::Refused(format!("its type {NEEDS_LEVEL_6}")));
+    }
     let no_database = || PutError::Refused(String::from("there are only 16 databases"));
     Ok((Database::from_number(item.database).ok_or_else(no_database)?, value))
 }
@@ -273,7 +278,7 @@ pub async fn put_difference(
     item: &Item,
     (current, current_expiry_ms): &(Value, Option<u64>),
 ) -> Result<(), PutError> {
-    let (database, value) = check_storable(item)?;
+    let (database, value) = check_storable(store, item)?;
     let Some(mut commands) = difference(&item.key, current, value) else { return put(store, item).await };
     if item.expires_at_ms != *current_expiry_ms {
         commands.push(expiry_command(&item.key, item.expires_at_ms));

@@ -41,7 +41,18 @@ pub(super) fn split(key: &Bytes, value: &Value) -> Split {
             let parts = nonzero_parts(string).map(|(offset, part)| vec![offset.to_string().into(), part]);
             Split { first: Value::String(Bytes::new()), rest: to_transactions("SETRANGE", parts.collect()) }
         }
-        Value::String(_) | Value::Json(_) => Split { first: value.clone(), rest: Vec::new() },
+        Value::Bloom(header, bits) if bits.len() > PART_BYTES_MAX => {
+            let parts =
+                nonzero_parts(bits).map(|(offset, part)| vec![(1 + offset + part.len()).to_string().into(), part]);
+            let mut rest: Vec<_> = to_transactions(
+                "BF.LOADCHUNK",
+                [vec![argument("1"), header.encode()]].into_iter().chain(parts).collect(),
+            );
+            // RESTORE cannot create a filter without its bits, so the first part is a placeholder that the header replaces.
+            rest[0].insert(0, vec![argument("DEL"), key.clone()]);
+            Split { first: Value::String(Bytes::new()), rest }
+        }
+        Value::String(_) | Value::Json(_) | Value::Bloom(..) => Split { first: value.clone(), rest: Vec::new() },
         Value::List(elements) => {
             let (first, rest) = split_parts(elements, Bytes::len);
             let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();

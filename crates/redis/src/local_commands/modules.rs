@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_MODULE_TYPES;
 
 /// The name of each module, and the group of its commands.
-const MODULES: [(&str, &str); 1] = [("ReJSON", "json")];
+const MODULES: [(&str, &str); 2] = [("ReJSON", "json"), ("bf", "bloom")];
 /// Version 2.8.0, which accompanies Redis 7.4.
 const VERSION: i64 = 20_800;
 

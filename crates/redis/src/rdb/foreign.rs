@@ -52,7 +52,7 @@ fn skip_dragonfly_value<R: Read>(input: &mut Reader<R>, kind: u8) -> Result<&'st
                 skip_lengths(input, 1)?;
                 if kind == DRAGONFLY_BLOOM { drop(input.string()?) } else { skip_chunks(input)? }
             }
-            Ok("a Bloom filter")
+            Ok("a Bloom filter of Dragonfly")
         }
         DRAGONFLY_COUNT_MIN => {
             let counters = input.length()?.saturating_mul(input.length()?);

@@ -5,6 +5,7 @@ use super::writer::{put_length, put_string};
 use super::{RdbError, cbor};
 use crate::json::Json;
 use crate::store::SLOT_WRITTEN_BYTES_MAX;
+use crate::types::encoding::bloom::{Header, SUB_FILTERS_MAX, SubFilter};
 use crate::types::value::Value;
 use bytes::{BufMut, Bytes, BytesMut};
 use std::io::Read;
@@ -16,6 +17,10 @@ const JSON_TYPE: &str = "ReJSON-RL";
 /// The encoding of a document as one string of JSON text. Version 2 may have further fields.
 const JSON_TEXT_VERSION: u64 = 3;
 const JSON_CBOR_VERSION: u64 = 4;
+const BLOOM_TYPE: &str = "MBbloom--";
+const BLOOM_VERSION: u64 = 4;
+/// A Bloom filter has four fields, and eight for each sub-filter.
+const FIELDS_MAX: usize = 4 + 8 * SUB_FILTERS_MAX;
 
 /// An ID consists of nine of these characters, at six bits each, followed by the version.
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -30,6 +35,8 @@ const DOUBLE: u64 = 4;
 const STRING: u64 = 5;
 
 enum Field {
+    Integer(u64),
+    Double(f64),
     String(Bytes),
     Other,
 }
@@ -42,10 +49,14 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>) -> Result<Value, RdbError> {
     let id = input.length()?;
     let letter = |index: u32| char::from(LETTERS[(id >> (VERSION_BITS + 6 * index) & 0x3f) as usize]);
     let (name, version) = ((0..9).rev().map(letter).collect::<String>(), id % (1 << VERSION_BITS));
-    let fields = read_fields(input, if name == JSON_TYPE { 1 } else { 0 })?;
+    let fields =
+        read_fields(input, if [JSON_TYPE, BLOOM_TYPE].contains(&name.as_str()) { FIELDS_MAX } else { 0 })?;
     match (name.as_str(), version, &fields[..]) {
-        (JSON_TYPE, 2 | JSON_TEXT_VERSION, [Field::String(text)]) => document_from_text(text),
+        (JSON_TYPE, 2 | JSON_TEXT_VERSION, [Field::String(text), ..]) => document_from_text(text),
         (JSON_TYPE, JSON_CBOR_VERSION, [Field::String(encoded)]) => document(cbor::decode(encoded)),
+        (BLOOM_TYPE, BLOOM_VERSION, fields) => filter(fields).ok_or_else(|| {
+            RdbError::Unsupported(String::from("a Bloom filter that is too large, too old or invalid"))
+        }),
         _ => Err(RdbError::Unsupported(format!("data of the module {name}"))),
     }
 }
@@ -61,9 +72,9 @@ fn read_fields<R: Read>(input: &mut Reader<R>, count_max: usize) -> Result<Vec<F
     loop {
         let field = match input.length()? {
             END => return Ok(fields),
-            SIGNED | UNSIGNED => input.length().map(|_| Field::Other)?,
+            SIGNED | UNSIGNED => Field::Integer(input.length()?),
             FLOAT => input.skip(4).map(|()| Field::Other)?,
-            DOUBLE => input.skip(8).map(|()| Field::Other)?,
+            DOUBLE => Field::Double(f64::from_le_bytes(input.array()?)),
             STRING => Field::String(input.string()?),
             _ => return Err(RdbError::Corrupt("module data cannot be skipped")),
         };
@@ -81,6 +92,61 @@ fn document(root: Option<Json<'_>>) -> Result<Value, RdbError> {
     let unsupported =
         || RdbError::Unsupported(String::from("a JSON document that is too large, too deep or invalid"));
     text.map(|text| Value::Json(text.into())).ok_or_else(unsupported)
+}
+
+fn filter(fields: &[Field]) -> Option<Value> {
+    use Field::{Double, Integer};
+    let (&[Integer(items), Integer(count), Integer(options), Integer(expansion)], rest) =
+        fields.split_first_chunk()?
+    else {
+        return None;
+    };
+    let (mut sub_filters, mut all_bits) = (Vec::new(), Vec::new());
+    for fields in rest.chunks(8) {
+        let (&[Integer(capacity), Double(error_rate), Integer(hashes), Double(bits_per_item)], rest) =
+            fields.split_first_chunk()?
+        else {
+            return None;
+        };
+        let &[Integer(bits), Integer(bits_log2), Field::String(ref content), Integer(items)] = rest else {
+            return None;
+        };
+        let (bytes, hashes, bits_log2) =
+            (content.len() as u64, hashes.try_into().ok()?, bits_log2.try_into().ok()?);
+        sub_filters.push(SubFilter { bytes, bits, items, error_rate, bits_per_item, hashes, capacity, bits_log2 });
+        all_bits.push(content.clone());
+    }
+    let header =
+        Header { items, options: options.try_into().ok()?, expansion: expansion.try_into().ok()?, sub_filters };
+    let header = header.validated().filter(|header| header.sub_filters.len() as u64 == count)?;
+    Some(Value::Bloom(header, if let [only] = &all_bits[..] { only.clone() } else { all_bits.concat().into() }))
+}
+
+/// Writes a Bloom filter, including its type byte.
+pub(super) fn put_filter(output: &mut BytesMut, header: &Header, bits: &[u8]) {
+    let put_integers = |output: &mut BytesMut, integers: &[u64]| {
+        integers.iter().flat_map(|&integer| [UNSIGNED, integer]).for_each(|number| put_length(output, number));
+    };
+    let put_double = |output: &mut BytesMut, double| {
+        put_length(output, DOUBLE);
+        output.put_f64_le(double);
+    };
+    put_id(output, BLOOM_TYPE, BLOOM_VERSION);
+    put_integers(
+        output,
+        &[header.items, header.sub_filters.len() as u64, header.options.into(), header.expansion.into()],
+    );
+    for (index, sub_filter) in header.sub_filters.iter().enumerate() {
+        put_integers(output, &[sub_filter.capacity]);
+        put_double(output, sub_filter.error_rate);
+        put_integers(output, &[sub_filter.hashes.into()]);
+        put_double(output, sub_filter.bits_per_item);
+        put_integers(output, &[sub_filter.bits, sub_filter.bits_log2.into()]);
+        put_length(output, STRING);
+        put_string(output, &bits[header.offset_of(index)..header.offset_of(index + 1)]);
+        put_integers(output, &[sub_filter.items]);
+    }
+    put_length(output, END);
 }
 
 /// Writes a JSON document, including its type byte.

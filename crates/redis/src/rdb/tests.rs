@@ -391,8 +391,8 @@ fn unsupported_types_are_reported() {
     let bloom = [&b"\0"[..], &double, &double, b"\x01\x02\x03\x02\x05"].concat();
     let cases: [(u8, &str, Vec<u8>); 6] = [
         (30, "a JSON document that is too large, too deep or invalid", string.to_vec()),
-        (33, "a Bloom filter", [&bloom[..], string, b"\x05", string].concat()),
-        (34, "a Bloom filter", [&bloom[..], b"\x05\x02ab", string, b"\x05\x01\x01a"].concat()),
+        (33, "a Bloom filter of Dragonfly", [&bloom[..], string, b"\x05", string].concat()),
+        (34, "a Bloom filter of Dragonfly", [&bloom[..], b"\x05\x02ab", string, b"\x05\x01\x01a"].concat()),
         (35, "a Count-Min sketch", [&b"\x02\x01\x09"[..], &[0; 16]].concat()),
         (36, "a Top-K list", [&b"\0\x01\x02\x03"[..], &double, b"\x01", string, b"\x07", string].concat()),
         (37, "a cuckoo filter", b"\x01\x02\x03\x04\x05\x06\x01\x03\x03abc".to_vec()),

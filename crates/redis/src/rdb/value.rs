@@ -131,6 +131,7 @@ pub(super) fn put_value_draining(output: &mut BytesMut, value: &Value, drain: Dr
             put_string(output, &to_redis_format(string));
         }
         Value::Json(text) => modules::put_document(output, text),
+        Value::Bloom(header, bits) => modules::put_filter(output, header, bits),
         Value::List(elements) => put_strings(output, LIST, elements, drain),
         Value::Set(members) => put_strings(output, SET, members, drain),
         Value::Hash(fields) if value.has_expiring_fields() => expiring::put(output, fields, drain),

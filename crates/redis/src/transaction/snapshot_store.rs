@@ -491,7 +491,7 @@ impl KeyValue for SnapshotStore {
         let mut state = self.0.state.lock();
         state.spent_steps += steps;
         if state.spent_steps > STEPS_MAX {
-            let reason = "the transaction parses or visits too much JSON; nothing was written. Split it";
+            let reason = "the transaction does too much work on JSON documents or Bloom filters; nothing was written. Split it";
             return Err(state.abort(RequestError::Invalid(reason.to_owned())));
         }
         Ok(())

@@ -50,6 +50,10 @@ impl Chunks<'_> {
         Ok(self.0.with_tree(CHUNKS, |tree| tree.find(&key_of(offset))).await?.unwrap_or_default().value)
     }
 
+    pub(super) async fn byte(&mut self, offset: usize) -> Result<u8, CommandError> {
+        Ok(self.chunk(offset).await?.get(offset % CHUNK_BYTES).copied().unwrap_or(0))
+    }
+
     /// Calls `visit` with the offset and content of each stored part of a range, in order, until it returns `false`.
     pub(super) async fn walk(
         &mut self,

@@ -70,7 +70,7 @@ impl Registers {
 
     /// Adds an element. Returns whether a register changed.
     pub(crate) fn add(&mut self, element: &[u8]) -> bool {
-        let hash = murmur(element);
+        let hash = murmur(element, SEED);
         #[allow(clippy::cast_possible_truncation, reason = "the mask leaves 14 bits")]
         let register = &mut self.0[(hash as usize) & (REGISTERS - 1)];
         // A sentinel bit above the hash bits terminates the run of zeros.
@@ -137,10 +137,13 @@ fn sigma(mut x: f64) -> f64 {
     }
 }
 
-/// `MurmurHash64A` with the seed of Redis.
-fn murmur(bytes: &[u8]) -> u64 {
+/// The seed with which Redis hashes elements.
+const SEED: u64 = 0xadc8_3b19;
+
+/// `MurmurHash64A`.
+pub(super) fn murmur(bytes: &[u8], seed: u64) -> u64 {
     const M: u64 = 0xc6a4_a793_5bd1_e995;
-    let mut hash = 0xadc8_3b19 ^ (bytes.len() as u64).wrapping_mul(M);
+    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(M);
     let mut words = bytes.chunks_exact(8);
     for mut word in words.by_ref() {
         let word = word.get_u64_le().wrapping_mul(M);

@@ -4,6 +4,7 @@
 //! parts are read on demand. [`load_value`] and [`write()`] load and store a complete value of any type. Parsing arguments and building
 //! replies is left to the `commands` module. `encoding` has the byte formats, and `legacy` stores collections at data level 1.
 
+pub(crate) mod bloom;
 pub(crate) mod chunks;
 pub(crate) mod collection;
 pub(crate) mod encoding;
@@ -40,6 +41,10 @@ pub(crate) async fn load_value(
             Value::String(string::load(store, key, found).await?.unwrap_or_default())
         }
         Kind::Json => Value::Json(visible.packed()),
+        Kind::Bloom => {
+            let mut filter = bloom::Filter::from_read(store, key, found)?;
+            Value::Bloom(filter.header.clone(), filter.read(0..filter.header.bytes()).await?)
+        }
         Kind::Set => Value::Set(set::members(store, key, found).await?),
         Kind::Hash => Value::Hash(hash::fields_with_expiry(store, key, found).await?),
         Kind::List => Value::List(list::elements(store, key, found).await?),
@@ -58,6 +63,11 @@ pub(crate) async fn write(
     match value {
         Value::String(bytes) => return string::write(store, key, bytes, expires_at_ms).await,
         Value::Json(text) => return json::write(store, key, &text, expires_at_ms).await,
+        Value::Bloom(header, bits) => {
+            let mut filter = bloom::Filter::new(store, key, header);
+            filter.write(0, &bits).await?;
+            filter.save().await?;
+        }
         Value::List(elements) => list::write(store, key, &elements).await?,
         Value::Set(members) => set::write(store, key, &members).await?,
         Value::Hash(fields) => hash::write(store, key, fields).await?,

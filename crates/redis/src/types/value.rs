@@ -1,5 +1,6 @@
 //! The complete value of a key in memory, independent of how it is stored or serialized.
 
+use super::encoding::bloom::Header;
 use super::entry_id::EntryId;
 use bytes::Bytes;
 use prost::Message;
@@ -39,6 +40,8 @@ pub enum Value {
     Stream(Stream),
     /// A JSON document, as valid text without whitespace.
     Json(Bytes),
+    /// A Bloom filter's parameters and bits.
+    Bloom(Header, Bytes),
 }
 
 impl Value {
@@ -49,7 +52,7 @@ impl Value {
             Self::List(strings) | Self::Set(strings) => strings.is_empty(),
             Self::Hash(fields) => fields.is_empty(),
             Self::SortedSet(members) => members.is_empty(),
-            Self::String(_) | Self::Stream(_) | Self::Json(_) => false,
+            Self::String(_) | Self::Stream(_) | Self::Json(_) | Self::Bloom(..) => false,
         }
     }
 
@@ -57,7 +60,7 @@ impl Value {
     #[must_use]
     pub fn element_count(&self) -> usize {
         match self {
-            Self::String(_) | Self::Json(_) => 0,
+            Self::String(_) | Self::Json(_) | Self::Bloom(..) => 0,
             Self::List(strings) | Self::Set(strings) => strings.len(),
             Self::Hash(fields) => fields.len(),
             Self::SortedSet(members) => members.len(),
@@ -91,13 +94,13 @@ impl Value {
     /// Whether the value has no elements, and more than 1 MiB.
     #[must_use]
     pub fn is_large_blob(&self) -> bool {
-        matches!(self, Self::String(bytes) | Self::Json(bytes) if bytes.len() > 1 << 20)
+        matches!(self, Self::String(bytes) | Self::Json(bytes) | Self::Bloom(_, bytes) if bytes.len() > 1 << 20)
     }
 
     /// Whether Redis needs a module for this type.
     #[must_use]
     pub fn is_module_type(&self) -> bool {
-        matches!(self, Self::Json(_))
+        matches!(self, Self::Json(_) | Self::Bloom(..))
     }
 
     /// Whether any score is NaN.
@@ -129,7 +132,7 @@ impl Value {
             }
             Self::Set(members) => members.retain(is_unexpired),
             Self::SortedSet(members) => members.retain(|(member, _)| is_unexpired(member)),
-            Self::String(_) | Self::List(_) | Self::Stream(_) | Self::Json(_) => {}
+            Self::String(_) | Self::List(_) | Self::Stream(_) | Self::Json(_) | Self::Bloom(..) => {}
         }
         expiring.values().filter(|&&at_ms| at_ms > now_ms).count() as u64
     }

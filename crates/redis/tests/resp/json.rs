@@ -161,7 +161,7 @@ async fn exceeding_a_limit_writes_nothing() {
         JSON.SET k $[1] 1 => QUEUED
         JSON.DEL deep $..*..*..*..* => QUEUED
         JSON.DEL deep $..*..*..*..* => QUEUED
-        EXEC => -ERR invalid request: the transaction parses or visits too much JSON…
+        EXEC => -ERR invalid request: the transaction does too much work on JSON documents or Bloom filters…
         JSON.GET k [1] => 0"#
     );
     let store = MemoryStore::new(Limits { value_bytes_max: 1000, ..Limits::default() });

@@ -8,6 +8,7 @@
 
 mod bitmaps;
 mod blocking;
+mod bloom;
 mod collections;
 mod cross_slot;
 mod differential;

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 pub fn modules(header: &str) -> String {
     let fields = "$3\r\nver\r\n:20800\r\n$4\r\npath\r\n$0\r\n\r\n$4\r\nargs\r\n*0\r\n";
     let modules =
-        ["ReJSON"].map(|name| format!("{header}\r\n$4\r\nname\r\n${}\r\n{name}\r\n{fields}", name.len()));
+        ["ReJSON", "bf"].map(|name| format!("{header}\r\n$4\r\nname\r\n${}\r\n{name}\r\n{fields}", name.len()));
     format!("*{}\r\n{}", modules.len(), modules.concat())
 }
 

@@ -24,7 +24,10 @@ impl<'a> CollectionRead<'a> {
     /// Returns `None` if a replica cannot tell which pages the command needs.
     pub(super) fn new(spec: &Spec, arguments: &'a [Bytes], database: Database) -> Option<Self> {
         let is_suitable = spec.is_single_key_read()
-            && matches!(spec.group, "hash" | "set" | "list" | "sorted-set" | "stream" | "geo" | "bitmap")
+            && matches!(
+                spec.group,
+                "hash" | "set" | "list" | "sorted-set" | "stream" | "geo" | "bitmap" | "bloom"
+            )
             && !matches!(spec.id, Id::Hrandfield | Id::Srandmember | Id::Zrandmember)
             && arguments.iter().map(|argument| argument.len() + 1).sum::<usize>() <= COMMAND_BYTES_MAX;
         is_suitable.then(|| Self { arguments, database, pages: Mutex::default() })

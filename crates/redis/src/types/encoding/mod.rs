@@ -2,6 +2,7 @@
 //!
 //! `field_order` encodes the order in which the fields of a small hash were added.
 
+pub(crate) mod bloom;
 pub(super) mod field_order;
 pub(super) mod hyperloglog;
 pub(crate) mod sorted_set;
