@@ -347,6 +347,11 @@ pub struct Write {
 /// The error for a client's write while the [policy](KeyValue::policy) is read-only.
 pub const READ_ONLY: &str = "READONLY You can't write against a read only replica. This cluster is a standby, or a standby has replaced it";
 
+/// Returns the cluster's w, or 0 if the node has no ring.
+pub(crate) fn write_quorum(store: &dyn KeyValue) -> u32 {
+    store.ring().map_or(0, |view| view.ring().quorums.w.into())
+}
+
 /// The value of `maxmemory-policy`.
 pub(crate) fn eviction_policy(store: &dyn KeyValue) -> &'static str {
     store.policy().eviction.map_or("noeviction", |eviction| eviction.order.name())

@@ -1,10 +1,12 @@
 //! Argument parsers that several command modules share.
 
+use crate::catalogue::table::Id;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
-use crate::protocol::parse::integer;
+use crate::protocol::parse::{integer, parse_timeout_seconds};
 use crate::types::entry_id::EntryId;
 use bytes::Bytes;
+use std::time::Duration;
 
 const INVALID_ID: CommandError = CommandError::Fixed("ERR Invalid stream ID specified as stream command argument");
 
@@ -17,6 +19,11 @@ pub(super) fn parse_positive(text: &Bytes) -> Option<usize> {
 pub(crate) fn parse_database(number: &Bytes) -> Result<Database, CommandError> {
     let number = integer(number).ok_or(CommandError::NotInteger)?;
     Database::from_number(number).ok_or(CommandError::Fixed("ERR DB index is out of range"))
+}
+
+/// Parses the timeout of a blocking command on lists or sorted sets.
+pub(crate) fn parse_pop_timeout(id: Id, arguments: &[Bytes]) -> Result<Duration, CommandError> {
+    parse_timeout_seconds(&arguments[if matches!(id, Id::Blmpop | Id::Bzmpop) { 1 } else { arguments.len() - 1 }])
 }
 
 impl EntryId {

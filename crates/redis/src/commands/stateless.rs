@@ -1,7 +1,8 @@
-//! Commands that do not access the store: PING, TIME, and the reduced INFO that scripts get.
+//! Commands that do not access the store: PING, TIME, WAIT, and the reduced INFO that scripts get.
 
 use crate::protocol::REDIS_VERSION;
 use crate::protocol::error::CommandError;
+use crate::protocol::parse::{integer, parse_timeout_ms};
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
@@ -36,4 +37,24 @@ pub(crate) fn script_info(requested: &[Bytes], report_standalone: bool) -> Reply
     Reply::verbatim(
         chosen.map(|(name, fields)| format!("# {name}\r\n{fields}\r\n")).collect::<Vec<_>>().join("\r\n"),
     )
+}
+
+/// `WAITAOF local replicas timeout`. Replies immediately, because every acknowledged write is already on the disks of w nodes, the
+/// write quorum. The reply counts one of those nodes as local, even if it is not this node, and the other w − 1 as replicas.
+pub(crate) fn waitaof(w: u32, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    let local = integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
+    if !(0..=1).contains(&local) {
+        return Err(CommandError::Fixed("ERR value is out of range, must be positive"));
+    }
+    // Skip one argument, so that `replicas` and `timeout` are at the positions that they have in WAIT.
+    let replica_count = wait(w, &arguments[1..])?;
+    Ok(Reply::Array(vec![Reply::Integer(1), replica_count]))
+}
+
+/// `WAIT replicas timeout`. Replies immediately, because every acknowledged write is already on the disks of w nodes, the write
+/// quorum. The reply is w − 1, because Redis does not count the primary.
+pub(crate) fn wait(w: u32, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+    integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
+    parse_timeout_ms(&arguments[2])?;
+    Ok(Reply::Integer(i64::from(w.saturating_sub(1))))
 }

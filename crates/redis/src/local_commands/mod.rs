@@ -15,15 +15,16 @@ mod tracking;
 
 use crate::catalogue::table::{Id, Spec};
 use crate::commands::arguments::parse_database;
-use crate::commands::stateless::{ping, time};
+use crate::commands::stateless::{ping, time, wait, waitaof};
 use crate::protocol::REDIS_VERSION;
 use crate::protocol::error::{CommandError, excerpt};
-use crate::protocol::parse::{integer, parse_timeout_ms};
+use crate::protocol::parse::integer;
 use crate::protocol::reply::{Protocol, Reply};
 use crate::state::clients::Client;
 use crate::state::server::Server;
 use crate::state::session::Session;
 use crate::state::subscriptions::{changes_subscriptions, update_subscriptions};
+use crate::store::write_quorum;
 use crate::users::acl::Login;
 use bytes::Bytes;
 
@@ -67,8 +68,8 @@ pub(crate) fn answer(
         Id::Config => config::answer(server, arguments),
         Id::Info => Ok(info::answer(server, session.user.as_deref(), &arguments[1..])),
         Id::Time => Ok(time(server.store.now_ms() * 1000)),
-        Id::Wait => wait(server, arguments),
-        Id::Waitaof => waitaof(server, arguments),
+        Id::Wait => wait(write_quorum(&*server.store), arguments),
+        Id::Waitaof => waitaof(write_quorum(&*server.store), arguments),
         _ => Err(CommandError::unknown_command(arguments)),
     }
 }
@@ -194,25 +195,4 @@ fn reset(server: &Server, client: &Client, session: &mut Session) -> Reply {
     session.log_in(server.acl.anonymous(), client);
     client.names.lock().name.clear();
     Reply::Status("RESET")
-}
-
-/// `WAITAOF local replicas timeout`. Replies immediately, because every acknowledged write is already on the disks of w nodes, the
-/// write quorum. The reply counts one of those nodes as local, even if it is not this node, and the other w − 1 as replicas.
-fn waitaof(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let local = integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
-    if !(0..=1).contains(&local) {
-        return Err(CommandError::Fixed("ERR value is out of range, must be positive"));
-    }
-    // Skip one argument, so that `replicas` and `timeout` are at the positions that they have in WAIT.
-    let replica_count = wait(server, &arguments[1..])?;
-    Ok(Reply::Array(vec![Reply::Integer(1), replica_count]))
-}
-
-/// `WAIT replicas timeout`. Replies immediately, because every acknowledged write is already on the disks of w nodes, the write
-/// quorum. The reply is w − 1, because Redis does not count the primary.
-fn wait(server: &Server, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    integer(&arguments[1]).ok_or(CommandError::NotInteger)?;
-    parse_timeout_ms(&arguments[2])?;
-    let w = server.store.ring().map_or(0, |view| view.ring().quorums.w);
-    Ok(Reply::Integer(i64::from(w.saturating_sub(1))))
 }

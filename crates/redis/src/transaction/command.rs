@@ -7,7 +7,7 @@ use crate::catalogue::events::events;
 use crate::catalogue::table::{Access, Id, Spec};
 use crate::commands::arguments::parse_database;
 use crate::commands::scan::{self, ScanOptions};
-use crate::commands::stateless::{ping, script_info, time};
+use crate::commands::stateless::{ping, script_info, time, wait, waitaof};
 use crate::commands::{annulus, dispatch};
 use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
@@ -39,6 +39,8 @@ pub(crate) fn execute_command(
         Id::Echo => Ok(Reply::Bulk(arguments[1].clone())),
         Id::Time => Ok(time(store.now_us())),
         Id::Info => Ok(script_info(&arguments[1..], store.limits().redis.report_standalone)),
+        Id::Wait => wait(store.write_quorum(), arguments),
+        Id::Waitaof => waitaof(store.write_quorum(), arguments),
         Id::Select => {
             scope.database = parse_database(&arguments[1])?;
             Ok(Reply::OK)

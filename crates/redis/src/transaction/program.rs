@@ -65,6 +65,8 @@ pub(crate) struct RunOptions {
     pub(crate) returns_events: bool,
     /// The results of the `KEYS` and `SCAN` calls that earlier runs of the program requested.
     pub(crate) listings: Vec<Listing>,
+    /// The cluster's w, from which `WAIT` in a script derives its reply.
+    pub(crate) write_quorum: u32,
 }
 
 /// The encoding of a [`Program`]. The kind of program is given by which fields are set.
@@ -103,6 +105,8 @@ struct ProgramMessage {
     is_time_limited: bool,
     #[prost(bytes = "bytes", optional, tag = "16")]
     key_to_claim: Option<Bytes>,
+    #[prost(uint32, tag = "17")]
+    write_quorum: u32,
 }
 
 impl Program {
@@ -143,12 +147,13 @@ impl Program {
             partial_listings,
             is_time_limited,
             key_to_claim,
+            write_quorum,
         } = ProgramMessage::decode(encoded)?;
         if let Some(key) = key_to_claim {
             return Ok(Self::Claim(key));
         }
         let listings = partial_listings.into_iter().chain(listings).collect();
-        let options = RunOptions { protocol, multi_slot, seed, returns_events, listings };
+        let options = RunOptions { protocol, multi_slot, seed, returns_events, listings, write_quorum };
         Ok(match transfer {
             Some(transfer) => Self::Transfer(transfer, options),
             None if !pages_to_sweep.is_empty() => Self::SweepPages(pages_to_sweep),
@@ -172,9 +177,20 @@ impl Commands {
 }
 
 impl From<RunOptions> for ProgramMessage {
-    fn from(RunOptions { protocol, multi_slot, seed, returns_events, listings }: RunOptions) -> Self {
+    fn from(
+        RunOptions { protocol, multi_slot, seed, returns_events, listings, write_quorum }: RunOptions,
+    ) -> Self {
         let (listings, partial_listings) = listings.into_iter().partition(Listing::is_complete);
-        Self { protocol, multi_slot, seed, returns_events, listings, partial_listings, ..Self::default() }
+        Self {
+            protocol,
+            multi_slot,
+            seed,
+            returns_events,
+            listings,
+            write_quorum,
+            partial_listings,
+            ..Self::default()
+        }
     }
 }
 
@@ -193,7 +209,7 @@ mod tests {
             commands: vec![Command { arguments: vec![key.clone()], database: 0 }],
             user: String::from("u"),
             is_time_limited: true,
-            options: RunOptions { protocol: 3, multi_slot: true, seed: 1, returns_events: false, listings },
+            options: RunOptions { protocol: 3, multi_slot: true, seed: 1, listings, ..RunOptions::default() },
         };
         let writes = vec![ObjectWrite { key: key.clone(), object: Bytes::new() }];
         let sources = vec![KeyTimestamp { key: key.clone(), timestamp: 0 }];

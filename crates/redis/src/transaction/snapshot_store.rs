@@ -54,6 +54,7 @@ struct Shared {
     limits: Arc<Limits>,
     /// The ring's data level.
     level: u32,
+    write_quorum: u32,
     state: Mutex<State>,
 }
 
@@ -112,7 +113,7 @@ pub(crate) struct ProgramEffects {
 
 impl SnapshotStore {
     pub(crate) fn new(limits: Arc<Limits>, snapshot: &Snapshot, options: RunOptions) -> Self {
-        let RunOptions { multi_slot, seed, returns_events, listings, protocol: _ } = options;
+        let RunOptions { multi_slot, seed, returns_events, listings, write_quorum, protocol: _ } = options;
         let state = State {
             snapshot: snapshot.objects.clone(),
             objects: HashMap::new(),
@@ -132,7 +133,12 @@ impl SnapshotStore {
             write_context: snapshot.write_context,
             effects: ProgramEffects::default(),
         };
-        Self(Arc::new(Shared { limits, level: snapshot.write_context.level, state: Mutex::new(state) }))
+        Self(Arc::new(Shared {
+            limits,
+            level: snapshot.write_context.level,
+            write_quorum,
+            state: Mutex::new(state),
+        }))
     }
 
     /// Creates a store that contains only these objects.
@@ -213,6 +219,11 @@ impl SnapshotStore {
     pub(crate) fn now_us(&self) -> u64 {
         let write_context = self.0.state.lock().write_context;
         write_context.now_ms * 1000 + u64::from(write_context.timestamp.counter() % 1000)
+    }
+
+    /// Returns the cluster's w, if the program has a script.
+    pub(crate) fn write_quorum(&self) -> u32 {
+        self.0.write_quorum
     }
 
     /// Ends the transaction's run, and returns its effects.

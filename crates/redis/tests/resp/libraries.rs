@@ -3,6 +3,7 @@
 //! The server under test runs on an in-memory store. `exchange` sends raw bytes, and asserts which bytes are received next.
 
 use crate::memory::{MemoryStore, TestServer, acl_file, connect, exchange, open_connection, serve};
+use crate::transcript::Client;
 use annulus_redis::config::Limits;
 use redis::FromRedisValue;
 use redis::aio::MultiplexedConnection;
@@ -139,4 +140,17 @@ async fn monitor_redacts_passwords_and_ends_on_reset() {
     exchange(&mut monitor, b"", "+RESET\r\n").await;
     exchange(&mut other, b"PING\r\nMONITOR\r\n", "+PONG\r\n-NOPERM").await;
     exchange(&mut monitor, b"PING\r\n", "+PONG\r\n").await;
+}
+
+/// Redis 7.0 rejects these calls, and Redis 7.2 executes them.
+#[tokio::test]
+async fn scripts_execute_blocking_commands_without_blocking() {
+    let transcript = "
+        RPUSH list a => :1
+        EVAL return(redis.call('blpop','missing','list',0)) 0 => (list a)
+        EVAL return(redis.call('blpop','list',0)) 0 => nil
+        EVAL return(redis.call('bzmpop','x',1,'set','min')) 0 => -ERR timeout is not a float…
+        EVAL return(redis.call('xread','block',0,'streams','stream','$')) 0 => nil
+        EVAL return{redis.call('wait',9,0),redis.call('waitaof',1,9,0)} 0 => (:1 (:1 :1))";
+    Client::new().await.check(transcript).await;
 }

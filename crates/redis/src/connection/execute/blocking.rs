@@ -11,11 +11,11 @@
 use super::run_without_blocking;
 use crate::catalogue::table::{Id, Spec};
 use crate::clients::memory::{MemoryReservation, REPLY_COPIES};
+use crate::commands::arguments::parse_pop_timeout;
 use crate::commands::lists::MultiPop;
 use crate::commands::{sorted_sets, stream_groups, streams, wait_condition};
 use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
-use crate::protocol::parse::parse_timeout_seconds;
 use crate::protocol::reply::Reply;
 use crate::state::clients::{Client, Unblock};
 use crate::state::command::Command;
@@ -50,10 +50,7 @@ pub(super) async fn wait(server: &Server, client: &Client, command: &mut Command
     if matches!(spec.id, Id::Xread | Id::Xreadgroup) {
         return wait_for_entries(server, client, command).await;
     }
-    let timeout = parse_timeout_seconds(match spec.id {
-        Id::Blmpop | Id::Bzmpop => &arguments[1],
-        _ => &arguments[arguments.len() - 1],
-    })?;
+    let timeout = parse_pop_timeout(spec.id, arguments)?;
     check_options(spec, arguments)?;
     // `BLMOVE` and `BRPOPLPUSH` wait only for their first key, the source. Data in the destination must not trigger a pop.
     let keys_max = if matches!(spec.id, Id::Blmove | Id::Brpoplpush) { 1 } else { usize::MAX };

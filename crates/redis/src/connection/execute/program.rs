@@ -16,7 +16,9 @@ use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::store::{Consistency, ProgramOutcome, ProgramRunner, RequestError, Snapshot, placeholder_actor};
+use crate::store::{
+    Consistency, ProgramOutcome, ProgramRunner, RequestError, Snapshot, placeholder_actor, write_quorum,
+};
 use crate::transaction::messages::{self, Listing, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program};
 use crate::users::user::User;
@@ -106,6 +108,7 @@ pub(super) async fn run_commands(
     (program.options.protocol, program.options.multi_slot) = (scope.protocol.number(), is_atomic);
     let script = commands.iter().find(|command| command.spec.group == "scripting");
     program.user = script.map(|script| caller_acl_line(script, server.store.level())).unwrap_or_default();
+    program.options.write_quorum = script.map_or(0, |_| write_quorum(&*server.store));
     let user = script.and_then(|script| script.user.clone());
     // A program's messages are sent only after the commit, so a PUBLISH inside a program cannot count its receivers, and replies 1.
     // PUBLISH is therefore deferred until after the commit. The exception is a program with a script: PUBLISH stays in the program,

@@ -17,6 +17,7 @@ mod values;
 
 use crate::catalogue::subcommands;
 use crate::catalogue::table::{Access, Id, Spec};
+use crate::commands::arguments::parse_pop_timeout;
 use crate::keyspace::Scope;
 use crate::protocol::REDIS_VERSION;
 use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
@@ -512,14 +513,10 @@ fn execute_command(state: &mut ScriptState, arguments: &[Bytes]) -> Result<Reply
                 ));
             }
         }
-        Id::Xread | Id::Xreadgroup if arguments.iter().any(|word| word.eq_ignore_ascii_case(b"block")) => {
-            return Err(CommandError::Other(format!(
-                "ERR {} command is not allowed with BLOCK option from scripts",
-                spec.name
-            )));
-        }
         Id::Xread | Id::Xreadgroup => {}
-        _ if spec.is_blocking() || matches!(spec.group, "scripting" | "transactions") => {
+        // As in a transaction, a blocking command returns immediately.
+        _ if spec.is_blocking() => _ = parse_pop_timeout(spec.id, arguments)?,
+        _ if matches!(spec.group, "scripting" | "transactions") => {
             return Err(command::NOT_ALLOWED);
         }
         _ => {}
