@@ -39,6 +39,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         for (spec, arguments) in executed().filter(|(spec, _)| spec.access == Access::Write) {
             spec.keys_of(arguments).for_each(|key| tracking.record_access(command.number, Access::Write, key));
         }
+        if executed().any(|(spec, _)| spec.is_flush()) {
+            tracking.record_flush(command.number);
+        }
     }
 
     /// Moves messages from the mailbox to the output, as fast as the client reads them.

@@ -68,7 +68,8 @@ pub(crate) struct Tracking {
     pub(crate) is_redirect_broken: bool,
     /// The argument of `CLIENT CACHING` (`true` for `YES`), which applies only to the next command.
     pub(crate) caching_choice: Option<bool>,
-    /// Keys of the commands in flight, in order, each with its command's sequence number on this connection.
+    /// Keys of the commands in flight, in order, each with its command's sequence number on this connection. A flush has
+    /// `Access::All`, and no key.
     in_flight: VecDeque<(u64, Access, Bytes)>,
     /// Keys that the client caches. A key is added once the command that read it has been answered.
     cached: HashSet<Bytes>,
@@ -98,6 +99,11 @@ impl Tracking {
         }
     }
 
+    /// Records that a command flushes a database. As in Redis, that invalidates all keys, even with `NOLOOP`.
+    pub(crate) fn record_flush(&mut self, command_number: u64) {
+        self.in_flight.push_back((command_number, Access::All, Bytes::new()));
+    }
+
     /// Returns the next invalidation. If none is due, returns `None` and arranges for the task to be woken when one is.
     ///
     /// `first_unanswered` is the sequence number of the first command that has no reply yet. `all_nodes_report` is whether all
@@ -108,7 +114,13 @@ impl Tracking {
         first_unanswered: u64,
         all_nodes_report: bool,
     ) -> Option<Invalidation> {
+        let mut answered = self.in_flight.iter().take_while(|(number, ..)| *number < first_unanswered);
+        let has_flushed = answered.any(|(_, access, _)| *access == Access::All);
         let written = self.finish_commands(first_unanswered);
+        if has_flushed {
+            self.cached.clear();
+            return Some(Invalidation::All);
+        }
         if !written.is_empty() {
             return Some(Invalidation::Keys(written));
         }

@@ -172,6 +172,21 @@ async fn tracking_client_receives_invalidations() {
     exchange(&mut connection, b"CLIENT CACHING NO\r\nPING\r\n", "-ERR CLIENT CACHING NO is only valid when").await;
 }
 
+#[tokio::test]
+async fn flush_invalidates_all_keys_of_its_client() {
+    let (_server, mut connection) = connect(Limits::default()).await;
+    exchange(&mut connection, b"HELLO 3\r\n", &hello()).await;
+    exchange(&mut connection, b"CLIENT TRACKING ON NOLOOP\r\n", "+OK\r\n").await;
+    let invalidation = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
+    exchange(&mut connection, b"FLUSHDB\r\n", &format!("+OK\r\n{invalidation}")).await;
+    exchange(
+        &mut connection,
+        b"MULTI\r\nFLUSHALL\r\nEXEC\r\n",
+        &format!("+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n{invalidation}"),
+    )
+    .await;
+}
+
 /// By default, the test store does not report changed keys, like a node of an older version.
 #[tokio::test]
 async fn tracking_bcast_invalidates_everything_if_changed_keys_are_not_reported() {
