@@ -8,11 +8,10 @@
 //! transaction, a page may change after the head was read. Its hash then fails to match its parent page, and the command restarts.
 
 mod fetch;
+mod scan;
 
 use super::legacy;
-use crate::collections::{
-    Entry, Head, MissingPages, PageKey, Tree, cursor_of, first_key_at_cursor, hash_prefixed,
-};
+use crate::collections::{Entry, Head, MissingPages, PageKey, Tree, hash_prefixed};
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use crate::store::{Causality, Write};
@@ -273,35 +272,6 @@ impl<'a> Collection<'a> {
             entries.extend(self.with_tree(tree, |tree| tree.get(index)).await?);
         }
         Ok(entries)
-    }
-
-    /// Returns about `count` entries starting at `cursor`, and the next cursor, which is zero at the end. The tree's keys must be
-    /// [hash_prefixed], because a cursor is such a hash. As in Redis, a small tree is returned in one call.
-    pub(crate) async fn scan(
-        &mut self,
-        tree: usize,
-        cursor: u64,
-        count: u64,
-    ) -> Result<(Vec<Entry>, u64), CommandError> {
-        if cursor == 0 && self.trees[tree].is_leaf() {
-            return Ok((self.entries(tree, 0..u64::MAX).await?, 0));
-        }
-        let first = first_key_at_cursor(cursor);
-        let (start, _) = self.with_tree(tree, |tree| tree.rank(&first)).await?;
-        let mut end = start.saturating_add(count);
-        loop {
-            // Read one extra entry to obtain the next cursor. Entries with the same hash are returned together.
-            let mut entries = self.entries(tree, start..end.saturating_add(1)).await?;
-            let next = match entries.last() {
-                Some(last) if entries.len() as u64 > end - start => cursor_of(&last.key),
-                _ => return Ok((entries, 0)),
-            };
-            entries.truncate(entries.partition_point(|entry| cursor_of(&entry.key) < next));
-            if !entries.is_empty() {
-                return Ok((entries, next));
-            }
-            end = end.saturating_add(count);
-        }
     }
 
     fn page(&self, number: u64) -> PageKey {

@@ -154,3 +154,17 @@ async fn scripts_execute_blocking_commands_without_blocking() {
         EVAL return{redis.call('wait',9,0),redis.call('waitaof',1,9,0)} 0 => (:1 (:1 :1))";
     Client::new().await.check(transcript).await;
 }
+
+/// Redisson's distributed iterators share a cursor, and expect each call to return only a part.
+#[tokio::test]
+async fn scans_honor_count_beyond_128_members() {
+    let mut client = Client::new().await;
+    for (add, scan, words_per_member) in [("ZADD z 1", "ZSCAN z 0", 2), ("SADD s", "SSCAN s 0", 1)] {
+        for (members, expected) in [(0..128, 128), (128..129, 10)] {
+            for member in members {
+                client.query(&format!("{add} m{member}")).await;
+            }
+            assert_eq!(client.query(scan).await.split(' ').count(), 1 + expected * words_per_member, "{scan}");
+        }
+    }
+}
