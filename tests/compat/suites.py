@@ -22,6 +22,8 @@ import tempfile
 import time
 from xml.etree import ElementTree
 
+from redis_8 import Redis8
+
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache")) / "annulus/compat/suites"
 # The directory suites/, which has the lists of expected failures and a pytest plugin.
 SUITES_DIRECTORY = pathlib.Path(__file__).resolve().with_suffix("")
@@ -155,6 +157,7 @@ SUITES = {
         *FAKEREDIS, port=6390, tests=[f"test/test_stack/test_{name}.py" for name in ["json", "json_arr_commands", "bloomfilter"]], options=["-m", "real"]
     ),
     "jsonpath": JsonPath(),
+    "redis-8": Redis8(CACHE),
     "asynq": GoTest("github.com/hibiken/asynq@v0.26.0", [".", "./internal/rdb"]),
 }
 

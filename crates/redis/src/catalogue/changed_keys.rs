@@ -16,7 +16,8 @@ pub enum ChangedKeys {
 }
 
 /// Commands that Annulus does not support, and that change at most the key in their first argument.
-const SINGLE_KEY_COMMANDS: &str = "expiremember expirememberat pexpirememberat vadd vrem vsetattr xcfgset";
+const SINGLE_KEY_COMMANDS: &str = "expiremember expirememberat pexpirememberat vadd vrem vsetattr xcfgset xidmprecord \
+                                   ardel ardelrange arinsert armset arring arseek arset";
 /// Commands that Annulus does not support, and that change no key.
 const KEYLESS_COMMANDS: &str = "replconf";
 

@@ -100,7 +100,8 @@ fn event_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
     match spec.id {
         Id::Setnx | Id::Setex | Id::Psetex | Id::Getset | Id::Mset | Id::Msetex | Id::Msetnx | Id::Bitop => "set",
         Id::Bitfield => "setbit",
-        Id::Incr | Id::Decr | Id::Decrby => "incrby",
+        Id::Increx if has_option(b"byfloat") => "incrbyfloat",
+        Id::Incr | Id::Decr | Id::Decrby | Id::Increx => "incrby",
         Id::Pfmerge => "pfadd",
         Id::Unlink | Id::Getdel | Id::Delex | Id::Delifeq => "del",
         Id::Pexpire | Id::Expireat | Id::Pexpireat => "expire",
@@ -151,13 +152,15 @@ fn sets_expiry(id: Id, arguments: &[Bytes]) -> bool {
     let options = match id {
         Id::Setex | Id::Psetex => return true,
         Id::Set => &arguments[3..],
-        Id::Msetex => {
-            let pairs = integer(&arguments[1]).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
-            arguments.get(pairs.saturating_mul(2).saturating_add(2)..).unwrap_or_default()
-        }
+        Id::Msetex => msetex_options(arguments),
         _ => return false,
     };
     options.iter().any(is_expiry_option)
+}
+
+fn msetex_options(arguments: &[Bytes]) -> &[Bytes] {
+    let pairs = integer(&arguments[1]).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
+    arguments.get(pairs.saturating_mul(2).saturating_add(2)..).unwrap_or_default()
 }
 
 fn is_expiry_option(option: &Bytes) -> bool {
@@ -168,7 +171,10 @@ fn is_expiry_option(option: &Bytes) -> bool {
 pub(crate) fn is_plain_write(id: Id, arguments: &[Bytes]) -> bool {
     match id {
         Id::Set => arguments.len() == 3 || (arguments.len() == 5 && is_expiry_option(&arguments[3])),
-        Id::Setex | Id::Psetex | Id::Mset | Id::Msetex | Id::Del | Id::Unlink => true,
+        Id::Msetex => !msetex_options(arguments)
+            .iter()
+            .any(|word| word.eq_ignore_ascii_case(b"nx") || word.eq_ignore_ascii_case(b"xx")),
+        Id::Setex | Id::Psetex | Id::Mset | Id::Del | Id::Unlink => true,
         _ => false,
     }
 }

@@ -143,7 +143,7 @@ impl Spec {
 
     /// Whether the command requires data level 6, because version 0.6.0 does not know its name.
     pub(crate) fn needs_level_6(&self) -> bool {
-        matches!(self.group, "json" | "bloom")
+        matches!(self.group, "json" | "bloom") || matches!(self.id, Id::Increx | Id::Xnack)
     }
 
     /// Whether the command is listed for clients and other nodes at a data level.
@@ -320,6 +320,7 @@ macro_rules! for_commands {
     Incr("incr", 2, WRITE, [at(1, CHANGE)], "string", "Increments a counter by one.") => numbers::increment(store, &args[1], 1),
     Incrby("incrby", 3, WRITE, [at(1, CHANGE)], "string", "Increments a counter by a number.") => numbers::incrby(store, args),
     Incrbyfloat("incrbyfloat", 3, ATOMIC, [at(1, CHANGE)], "string", "Atomically increments a value by a floating point number.") => numbers::incrbyfloat(store, args),
+    Increx("increx", -2, ATOMIC, [at(1, CHANGE)], "string", "Atomically increments a number within bounds, and sets its expiry.") => increx::increx(store, args),
     Info("info", -1, LOCAL_SLOW, [], "server", "Returns information and statistics about this node."),
     JsonArrappend("json.arrappend", -4, ATOMIC_SLOW, [at(1, CHANGE)], "json", "Appends values to JSON arrays.") => json::update::arrappend(store, args),
     JsonArrindex("json.arrindex", -4, READ_SLOW, [at(1, ACCESS)], "json", "Finds a value in JSON arrays.") => json::read::arrindex(store, args),
@@ -369,7 +370,7 @@ macro_rules! for_commands {
     Monitor("monitor", 1, LOCAL_SLOW, [], "server", "Shows the commands that clients send to this node."),
     Move("move", 3, ATOMIC, [at(1, CHANGE)], "generic", "Moves a key to another database.") => multi_key::move_key(store, args),
     Mset("mset", -3, WRITE_SLOW, [all(1, OVERWRITE).with_values()], "string", "Sets keys, each independently.") => strings::mset(store, &args[1..]),
-    Msetex("msetex", -4, WRITE_SLOW, [counted(2, OVERWRITE).with_values()], "string", "Sets keys and their expiry, each independently.") => set::msetex(store, args),
+    Msetex("msetex", -4, WRITE_SLOW, [counted(2, OVERWRITE).with_values()], "string", "Sets keys and their expiry, atomically if there is a condition.") => set::msetex(store, args),
     Msetnx("msetnx", -3, ATOMIC_SLOW, [all(1, CREATE).with_values()], "string", "Sets keys if none of them exists.") => multi_key::msetnx(store, args),
     Multi("multi", 1, LOCAL, [], "transactions", "Starts a transaction: queues commands until EXEC."),
     Object("object", -2, READ_SLOW, [at(2, EXISTS)], "generic", "Returns how Redis would encode a key.") => object::object(store, args),
@@ -448,13 +449,14 @@ macro_rules! for_commands {
     Xack("xack", -4, ATOMIC, [at(1, UPDATE)], "stream", "Acknowledges entries for a consumer group.") => stream_groups::xack(store, args),
     Xackdel("xackdel", -6, ATOMIC, [at(1, DELETE)], "stream", "Acknowledges entries for a consumer group and deletes them.") => stream_removal::xackdel(store, args),
     Xadd("xadd", -5, ATOMIC, [at(1, UPDATE)], "stream", "Adds an entry to a stream.") => streams::xadd(store, args),
-    Xautoclaim("xautoclaim", -6, ATOMIC, [at(1, DELETE)], "stream", "Transfers idle pending entries to a consumer.") => stream_groups::xautoclaim(store, args),
-    Xclaim("xclaim", -6, ATOMIC, [at(1, UPDATE)], "stream", "Transfers pending entries to a consumer.") => stream_groups::xclaim(store, args),
+    Xautoclaim("xautoclaim", -6, ATOMIC, [at(1, DELETE)], "stream", "Transfers idle pending entries to a consumer.") => stream_claims::xautoclaim(store, args),
+    Xclaim("xclaim", -6, ATOMIC, [at(1, UPDATE)], "stream", "Transfers pending entries to a consumer.") => stream_claims::xclaim(store, args),
     Xdel("xdel", -3, ATOMIC, [at(1, DELETE)], "stream", "Removes entries of a stream.") => streams::xdel(store, args),
     Xdelex("xdelex", -5, ATOMIC, [at(1, DELETE)], "stream", "Deletes entries of a stream, optionally only those that all groups have acknowledged.") => stream_removal::xdelex(store, args),
     Xgroup("xgroup", -2, ATOMIC_SLOW, [at(2, INSERT)], "stream", "Manages consumer groups.") => stream_groups::xgroup(store, args),
     Xinfo("xinfo", -2, READ_SLOW, [at(2, ACCESS)], "stream", "Returns information about a stream and its consumer groups.") => stream_info::xinfo(store, args),
     Xlen("xlen", 2, READ, [at(1, EXISTS)], "stream", "Counts the entries of a stream.") => streams::xlen(store, &args[1]),
+    Xnack("xnack", -7, ATOMIC, [at(1, UPDATE)], "stream", "Releases pending entries, so that other consumers can claim them.") => stream_claims::xnack(store, args),
     Xpending("xpending", -3, READ_SLOW, [at(1, ACCESS)], "stream", "Returns the entries that were delivered but not acknowledged.") => stream_groups::xpending(store, args),
     Xrange("xrange", -4, READ_SLOW, [at(1, ACCESS)], "stream", "Returns a range of entries of a stream.") => streams::xrange(store, args, /* reverse */ false),
     Xread("xread", -4, Attributes { access: Access::Read, plan: Plan::Blocking, fast: false }, [streams(1, ACCESS)], "stream", "Returns new entries of streams, optionally blocking until there are any.") => streams::xread(store, args),

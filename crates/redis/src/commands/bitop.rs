@@ -9,7 +9,7 @@ use crate::types::string::{self, StoredString};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// `BITOP AND | OR | XOR | NOT destination key [key …]`
+/// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key …]`
 pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let keys = &arguments[3..];
     let result = match arguments[1].to_ascii_lowercase().as_slice() {
@@ -18,6 +18,16 @@ pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
         b"xor" => reduce(store, keys, |a, b| a ^ b).await?,
         b"not" if keys.len() == 1 => Bitmap::read(store, &keys[0]).await?.inverted()?,
         b"not" => return Err(CommandError::Fixed("ERR BITOP NOT must be called with a single source key.")),
+        name @ (b"diff" | b"diff1" | b"andor") if keys.len() == 1 => {
+            let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+            return Err(CommandError::Other(format!(
+                "ERR BITOP {name} must be called with at least two source keys."
+            )));
+        }
+        b"diff" => with_union(store, keys, |first, others| first & !others).await?,
+        b"diff1" => with_union(store, keys, |first, others| !first & others).await?,
+        b"andor" => with_union(store, keys, |first, others| first & others).await?,
+        b"one" => in_exactly_one(store, keys).await?,
         _ => return Err(CommandError::Syntax),
     };
     result.write(store, &arguments[2]).await?;
@@ -34,6 +44,25 @@ async fn reduce(
         result = result.combine(&Bitmap::read(store, key).await?, &operation);
     }
     Ok(result)
+}
+
+/// Combines the first string with the union of the others.
+async fn with_union(
+    store: &Store<'_>,
+    keys: &[Bytes],
+    operation: impl Fn(u8, u8) -> u8,
+) -> Result<Bitmap, CommandError> {
+    Ok(Bitmap::read(store, &keys[0]).await?.combine(&reduce(store, &keys[1..], |a, b| a | b).await?, operation))
+}
+
+async fn in_exactly_one(store: &Store<'_>, keys: &[Bytes]) -> Result<Bitmap, CommandError> {
+    let (mut in_any, mut in_several) = (Bitmap::default(), Bitmap::default());
+    for key in keys {
+        let next = Bitmap::read(store, key).await?;
+        in_several = in_several.combine(&next.clone().combine(&in_any, |a, b| a & b), |a, b| a | b);
+        in_any = in_any.combine(&next, |a, b| a | b);
+    }
+    Ok(in_any.combine(&in_several, |a, b| a & !b))
 }
 
 /// A string in memory.

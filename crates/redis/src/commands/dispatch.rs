@@ -6,9 +6,9 @@ use super::sets::SetOperation::{Difference, Intersection, Union};
 use super::sorted_sets::{self, RangeBy};
 use super::ttl::{self, Origin, Unit};
 use super::{
-    annulus, bitfield, bitop, bits, bloom, digest, dump, field_expiry, geo, hashes, hyperloglog, json, keys, lcs,
-    lists, multi_key, numbers, object, pubsub, scan, set, sets, slot_keys, sort, sorted_set_algebra,
-    stream_groups, stream_info, stream_removal, streams, strings,
+    annulus, bitfield, bitop, bits, bloom, digest, dump, field_expiry, geo, hashes, hyperloglog, increx, json,
+    keys, lcs, lists, multi_key, numbers, object, pubsub, scan, set, sets, slot_keys, sort, sorted_set_algebra,
+    stream_claims, stream_groups, stream_info, stream_removal, streams, strings,
 };
 use crate::catalogue::table::{Access, Id, Spec, for_commands};
 use crate::keyspace::Store;

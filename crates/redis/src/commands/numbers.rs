@@ -89,13 +89,13 @@ pub(crate) async fn hincrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Resu
     Ok(Reply::Bulk(hash::update(store, key, field, increment_field).await?))
 }
 
-const NOT_FLOAT: &str = "ERR value is not a valid float";
+pub(super) const NOT_FLOAT: &str = "ERR value is not a valid float";
 
 /// Returns the sum, formatted as in Redis. `not_float` is the error for a `before` that is not a number.
 ///
 /// Redis adds in extended precision and prints 17 decimal places, so 0.1 + 0.2 gives 0.3. This function imitates that with
 /// fixed-point numbers, and falls back to `f64` for numbers that do not fit.
-fn add_floats(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, CommandError> {
+pub(super) fn add_floats(before: &[u8], by: &[u8], not_float: &'static str) -> Result<Bytes, CommandError> {
     let exact =
         parse_fixed_point(before).zip(parse_fixed_point(by)).and_then(|(before, by)| before.checked_add(by));
     if let Some(sum) = exact {

@@ -12,7 +12,6 @@ use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::protocol::unsupported;
 use crate::store::OPERATIONS_MAX;
 use crate::types::string;
 use bytes::Bytes;
@@ -39,18 +38,25 @@ pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply,
     })
 }
 
-/// `MSETEX numkeys key value [key value …] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL]`: writes
-/// each key independently. If one write fails, others may have succeeded.
+/// `MSETEX numkeys key value [key value …] [NX | XX] [EX seconds | PX milliseconds | EXAT seconds | PXAT milliseconds | KEEPTTL]`
+///
+/// With a condition, it runs in a transaction. Otherwise it writes each key independently.
 pub(crate) async fn msetex(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let count = parse_positive(&arguments[1]).ok_or(CommandError::Fixed("ERR invalid numkeys value"))?;
     let end = count.checked_mul(2).and_then(|words| words.checked_add(2)).filter(|&end| end <= arguments.len());
     let end = end.ok_or(CommandError::Fixed("ERR wrong number of key-value pairs"))?;
     let SetOptions { expiry, condition, get } = SetOptions::parse("msetex", &arguments[end..], store.now_ms())?;
-    if condition.is_some() || get {
-        return Err(CommandError::Unsupported {
-            command: String::from("msetex"),
-            reason: unsupported::MULTI_KEY_CONDITION,
-        });
+    match condition {
+        _ if get => return Err(CommandError::Syntax),
+        None => {}
+        Some(WriteCondition::If(condition @ (Condition::Absent | Condition::Present))) => {
+            for key in arguments[2..end].iter().step_by(2) {
+                if store.read(key).await?.visible().is_some() != (condition == Condition::Present) {
+                    return Ok(Reply::Integer(0));
+                }
+            }
+        }
+        Some(_) => return Err(CommandError::Syntax),
     }
     write_each(store, &arguments[2..end], expiry).await?;
     Ok(Reply::Integer(1))

@@ -82,6 +82,7 @@ async fn combine(
         };
         let members = input_members(store, key, &found).await?.into_iter();
         let weighted = |score: f64| match operation {
+            _ if matches!(aggregate, Aggregate::Count) => weight,
             // As in Redis, an intersection keeps a NaN product (0 × infinity) of any set but the first. Adding the NaN then
             // resets the member's sum to 0.
             SetOperation::Intersection if position > 0 => score * weight,
@@ -107,7 +108,7 @@ async fn combine(
     Ok(result)
 }
 
-/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]` and the like, and their STORE
+/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]` and the like, and their STORE
 /// variants if `destination` is given. `arguments` starts at `numkeys`. The inputs may also be plain sets.
 pub(crate) async fn execute(
     store: &Store<'_>,
@@ -173,6 +174,8 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the sets that have the member.
+    Count,
 }
 
 impl Aggregate {
@@ -181,6 +184,7 @@ impl Aggregate {
             b"sum" => Ok(Self::Sum),
             b"min" => Ok(Self::Min),
             b"max" => Ok(Self::Max),
+            b"count" => Ok(Self::Count),
             _ => Err(CommandError::Syntax),
         }
     }
@@ -188,7 +192,7 @@ impl Aggregate {
     fn apply(self, first: f64, second: f64) -> f64 {
         match self {
             // The sum of opposite infinities is zero, as in Redis.
-            Self::Sum => nan_to_zero(first + second),
+            Self::Sum | Self::Count => nan_to_zero(first + second),
             Self::Min => first.min(second),
             Self::Max => first.max(second),
         }

@@ -1,4 +1,4 @@
-//! Consumer groups of streams: XGROUP, XREADGROUP, XACK, XPENDING, XCLAIM, XAUTOCLAIM.
+//! Consumer groups of streams: XGROUP, XREADGROUP, XACK and XPENDING.
 //!
 //! A stream's entries and pending entries are stored in *pages*, which a [`Stream`] reads on demand. Changes take effect on `save`.
 //! `stream.head` is the metadata: `last` is the last ID that was added, and `added` counts all entries ever added. `group: usize` is
@@ -16,19 +16,14 @@ use crate::types::stream::Stream;
 use crate::types::value::Entry;
 use bytes::Bytes;
 
-/// Number of pending entries that XAUTOCLAIM reads from storage at a time.
-const BATCH_ENTRIES: usize = 100;
-/// XAUTOCLAIM examines at most COUNT times this many pending entries, as in Redis.
-const SCAN_FACTOR: usize = 10;
-/// The maximum COUNT of XAUTOCLAIM, as in Redis.
-const CLAIM_COUNT_MAX: usize = (i64::MAX / 16) as usize;
-
+/// Maximum number of idle entries among which the option CLAIM selects.
+const IDLE_ENTRIES_MAX: usize = 100_000;
 /// The value of a group's entries-read counter while the true count is unknown.
 const READ_UNKNOWN: u64 = 0;
 /// The sequence number of an ID that a client gives as milliseconds only.
-const DEFAULT_SEQUENCE: u64 = 0;
+pub(super) const DEFAULT_SEQUENCE: u64 = 0;
 /// Makes `parse_bound` parse the start of a range.
-const RANGE_START: bool = true;
+pub(super) const RANGE_START: bool = true;
 /// Makes `parse_bound` parse the end of a range.
 const RANGE_END: bool = false;
 /// Makes `parse_read` parse XREADGROUP instead of XREAD.
@@ -36,7 +31,8 @@ const IN_GROUP: bool = true;
 
 const MISSING_GROUP_OPTION: CommandError = CommandError::Fixed("ERR Missing GROUP option for XREADGROUP");
 
-/// Delivers to a consumer the entries that have not yet been delivered to its group.
+/// Delivers to a consumer the entries that have not yet been delivered to its group. With CLAIM, first delivers idle pending
+/// entries.
 async fn deliver_new(
     stream: &mut Stream<'_>,
     group: usize,
@@ -44,9 +40,25 @@ async fn deliver_new(
     now_ms: u64,
     query: &ReadQuery<'_>,
 ) -> Result<Vec<Reply>, CommandError> {
+    let reply = |entry: &Entry, idle_ms, deliveries| match entry.reply() {
+        Reply::Array(parts) if query.min_idle_ms.is_some() => {
+            Reply::Array([parts, vec![Reply::number(idle_ms), Reply::number(deliveries)]].concat())
+        }
+        reply => reply,
+    };
+    let mut replies = Vec::new();
+    for (entry, before) in idle_entries(stream, group, now_ms, query).await? {
+        let pending = Pending {
+            consumer: consumer.clone(),
+            delivered_ms: now_ms,
+            delivery_count: before.delivery_count + 1,
+        };
+        stream.set_pending(group, entry.id, Some(&pending)).await?;
+        replies.push(reply(&entry, now_ms.saturating_sub(before.delivered_ms), before.delivery_count));
+    }
     let start = stream.count_up_to(stream.head.groups[group].last).await?;
-    let new = stream.entries(start..start.saturating_add(query.count)).await?;
-    let Some(last) = new.last() else { return Ok(Vec::new()) };
+    let new = stream.entries(start..start.saturating_add(query.count - replies.len() as u64)).await?;
+    let Some(last) = new.last() else { return Ok(replies) };
     let remaining = stream.len() - start - new.len() as u64;
     let (added, state) = (stream.head.added, &mut stream.head.groups[group]);
     state.last = last.id;
@@ -59,7 +71,41 @@ async fn deliver_new(
             stream.set_pending(group, entry.id, Some(&pending)).await?;
         }
     }
-    Ok(new.iter().map(Entry::reply).collect())
+    replies.extend(new.iter().map(|entry| reply(entry, 0, 0)));
+    Ok(replies)
+}
+
+/// Returns the pending entries that the option CLAIM selects, those that have been idle longest first. Reads all pending entries of the
+/// group, because they are ordered by ID.
+async fn idle_entries(
+    stream: &mut Stream<'_>,
+    group: usize,
+    now_ms: u64,
+    query: &ReadQuery<'_>,
+) -> Result<Vec<(Entry, Pending)>, CommandError> {
+    let (mut idle, mut selected) = (Vec::new(), Vec::new());
+    let Some(min_idle_ms) = query.min_idle_ms else { return Ok(selected) };
+    let visit = |id, pending: Pending| {
+        idle.extend(
+            (now_ms.saturating_sub(pending.delivered_ms) >= min_idle_ms.min(now_ms)).then_some((id, pending)),
+        );
+        idle.len() < IDLE_ENTRIES_MAX
+    };
+    stream.visit_pending(group, EntryId::MIN, visit).await?;
+    idle.sort_by_key(|(_, pending)| pending.delivered_ms);
+    let count = usize::try_from(query.count).unwrap_or(usize::MAX);
+    for batch in idle.chunks(count) {
+        // Entries that were deleted from the stream are skipped.
+        let entries = stream.find(&Vec::from_iter(batch.iter().map(|(id, _)| *id))).await?;
+        selected.extend(
+            entries.into_iter().zip(batch).filter_map(|(entry, (_, pending))| Some((entry?, pending.clone()))),
+        );
+        if selected.len() >= count {
+            break;
+        }
+    }
+    selected.truncate(count);
+    Ok(selected)
 }
 
 /// Redelivers a consumer's pending entries with IDs greater than `after`.
@@ -92,40 +138,6 @@ async fn redeliver_pending(
     Ok(replies)
 }
 
-/// The options with which XCLAIM and XAUTOCLAIM transfer entries to another consumer.
-struct Claim<'a> {
-    consumer: &'a Bytes,
-    now_ms: u64,
-    /// Only entries that have been idle for at least this long are claimed.
-    min_idle_ms: u64,
-    /// The delivery time to record.
-    delivered_ms: u64,
-    /// The delivery count to record. If `None`, the count is incremented, unless JUSTID was given.
-    delivery_count: Option<u64>,
-    just_id: bool,
-}
-
-impl<'a> Claim<'a> {
-    fn new(consumer: &'a Bytes, min_idle_ms: i64, now_ms: u64) -> Self {
-        // Cap the minimum at `now_ms`, so that a pending entry that FORCE creates is always claimed. Such an entry has a delivery time
-        // of zero, and so an idle time of `now_ms`.
-        let min_idle_ms = u64::try_from(min_idle_ms).unwrap_or(0).min(now_ms);
-        Self { consumer, now_ms, min_idle_ms, delivered_ms: now_ms, delivery_count: None, just_id: false }
-    }
-
-    /// Transfers a pending entry to the consumer, and returns the entry's part of the reply. Returns `None` if the entry has not
-    /// been idle long enough.
-    fn apply(&self, pending: &mut Pending, entry: &Entry) -> Option<Reply> {
-        if self.now_ms.saturating_sub(pending.delivered_ms) < self.min_idle_ms {
-            return None;
-        }
-        pending.consumer = self.consumer.clone();
-        pending.delivered_ms = self.delivered_ms;
-        pending.delivery_count = self.delivery_count.unwrap_or(pending.delivery_count + u64::from(!self.just_id));
-        Some(if self.just_id { Reply::Text(entry.id.to_string()) } else { entry.reply() })
-    }
-}
-
 fn no_such_key_or_group(key: &Bytes, group: &Bytes) -> CommandError {
     let (key, group) = (excerpt(Some(key)), excerpt(Some(group)));
     CommandError::Other(format!("NOGROUP No such key '{key}' or consumer group '{group}'"))
@@ -138,7 +150,7 @@ pub(super) fn no_such_group(key: &Bytes, group: &Bytes) -> CommandError {
 }
 
 /// Opens a stream and returns it with the index of the named group.
-async fn open_with_group<'a>(
+pub(super) async fn open_with_group<'a>(
     store: &'a Store<'a>,
     key: &'a Bytes,
     name: &Bytes,
@@ -263,7 +275,7 @@ async fn delete_consumer(stream: &mut Stream<'_>, group: usize, consumer: &Bytes
     Ok(owned.len())
 }
 
-/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id | > …`
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key … id | > …`
 ///
 /// Never blocks. To implement BLOCK, the connection runs the command again when [`has_work`] returns `true`.
 pub(crate) async fn xreadgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -310,6 +322,7 @@ pub(crate) async fn has_work(
         if *after != ">"
             || !consumer_exists
             || last_delivered < stream.head.last && stream.count_up_to(last_delivered).await? < stream.len()
+            || !idle_entries(&mut stream, group, store.now_ms(), &query).await?.is_empty()
         {
             return Ok(true);
         }
@@ -372,13 +385,14 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
             let mut replies = Vec::new();
             let visit = |id: EntryId, pending: Pending| {
                 let idle = now_ms.saturating_sub(pending.delivered_ms);
+                let is_released = pending.consumer.is_empty() && pending.delivered_ms == 0;
                 let is_match =
                     consumer.iter().all(|consumer| pending.consumer == *consumer) && idle >= min_idle_ms;
                 if is_match && id <= end && replies.len() < count {
                     replies.push(Reply::Array(vec![
                         Reply::Text(id.to_string()),
                         Reply::Bulk(pending.consumer),
-                        Reply::number(idle),
+                        if is_released { Reply::Integer(-1) } else { Reply::number(idle) },
                         Reply::number(pending.delivery_count),
                     ]));
                 }
@@ -389,125 +403,4 @@ pub(crate) async fn xpending(store: &Store<'_>, arguments: &[Bytes]) -> Result<R
         }
         _ => Err(CommandError::Syntax),
     }
-}
-
-/// `XCLAIM key group consumer min-idle-time id [id …] [IDLE ms | TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID]
-/// [LASTID id]`
-pub(crate) async fn xclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, name, consumer, now_ms) = (&arguments[1], &arguments[2], &arguments[3], store.now_ms());
-    let number = |text: &Bytes, invalid| integer(text).ok_or(CommandError::Fixed(invalid));
-    let min_idle_ms = number(&arguments[4], "ERR Invalid min-idle-time argument for XCLAIM")?;
-    let ids: Vec<EntryId> =
-        arguments[5..].iter().map_while(|id| EntryId::parse(id, DEFAULT_SEQUENCE).ok()).collect();
-    let (mut claim, mut force, mut last) = (Claim::new(consumer, min_idle_ms, now_ms), false, EntryId::MIN);
-    let mut rest = &arguments[5 + ids.len()..];
-    while let [option, tail @ ..] = rest {
-        // Skip the option and its value. FORCE and JUSTID have no value, so their arms set `rest` again.
-        rest = tail.get(1..).unwrap_or_default();
-        match (option.to_ascii_lowercase().as_slice(), tail) {
-            (b"force", _) => (force, rest) = (true, tail),
-            (b"justid", _) => (claim.just_id, rest) = (true, tail),
-            // For IDLE and TIME, a delivery time in the future or before 1970 is replaced by the current time.
-            (b"idle", [ms, ..]) => {
-                let ms = u64::try_from(number(ms, "ERR Invalid IDLE option argument for XCLAIM")?).ok();
-                claim.delivered_ms = ms.and_then(|ms| now_ms.checked_sub(ms)).unwrap_or(now_ms);
-            }
-            (b"time", [ms, ..]) => {
-                let ms = number(ms, "ERR Invalid TIME option argument for XCLAIM")?;
-                claim.delivered_ms = u64::try_from(ms).unwrap_or(now_ms).min(now_ms);
-            }
-            (b"retrycount", [count, ..]) => {
-                let count = number(count, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?;
-                claim.delivery_count = u64::try_from(count).ok();
-            }
-            (b"lastid", [id, ..]) => last = EntryId::parse(id, DEFAULT_SEQUENCE)?,
-            _ => {
-                let option = excerpt(Some(option));
-                return Err(CommandError::Other(format!("ERR Unrecognized XCLAIM option '{option}'")));
-            }
-        }
-    }
-    let (mut stream, group) = open_with_group(store, key, name).await?;
-    stream.touch_consumer(group, consumer, now_ms).await?;
-    let state = &mut stream.head.groups[group];
-    state.last = state.last.max(last);
-    let (entries, mut claimed) = (stream.find(&ids).await?, Vec::new());
-    // The result is unused: this only loads, in advance, the pages that the loop below needs.
-    stream.pending(group, &ids).await?;
-    for (id, entry) in ids.into_iter().zip(entries) {
-        let Some(entry) = entry else {
-            // The entry was deleted from the stream, so remove it from the pending entries list.
-            stream.set_pending(group, id, None).await?;
-            continue;
-        };
-        let pending = stream.pending(group, &[id]).await?.pop().flatten();
-        let forced = || force.then(|| Pending { delivery_count: 1, ..Pending::default() });
-        let Some(mut pending) = pending.or_else(forced) else { continue };
-        if let Some(reply) = claim.apply(&mut pending, &entry) {
-            stream.set_pending(group, id, Some(&pending)).await?;
-            claimed.push(reply);
-        }
-    }
-    stream.save().await?;
-    Ok(Reply::Array(claimed))
-}
-
-/// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`
-pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (key, name, consumer) = (&arguments[1], &arguments[2], &arguments[3]);
-    let invalid = CommandError::Fixed("ERR Invalid min-idle-time argument for XAUTOCLAIM");
-    let mut claim = Claim::new(consumer, integer(&arguments[4]).ok_or(invalid)?, store.now_ms());
-    let start = parse_bound(&arguments[5], RANGE_START)?;
-    let (mut count, mut rest) = (100, &arguments[6..]);
-    while let [option, tail @ ..] = rest {
-        rest = match (option.to_ascii_lowercase().as_slice(), tail) {
-            (b"justid", rest) => {
-                claim.just_id = true;
-                rest
-            }
-            (b"count", [number, rest @ ..]) => {
-                let number = integer(number).and_then(|count| usize::try_from(count).ok());
-                let number = number.filter(|count| (1..=CLAIM_COUNT_MAX).contains(count));
-                count = number.ok_or(CommandError::Fixed("ERR COUNT must be > 0"))?;
-                rest
-            }
-            _ => return Err(CommandError::Syntax),
-        };
-    }
-    let (mut stream, group) = open_with_group(store, key, name).await?;
-    stream.touch_consumer(group, consumer, claim.now_ms).await?;
-    // `cursor` is the ID at which the client should continue. `from` is the start of the next batch, if there is one.
-    let (mut claimed, mut deleted, mut cursor, mut from) = (Vec::new(), Vec::new(), None, Some(start));
-    let mut scan_budget = count * SCAN_FACTOR;
-    while let Some(start) = from.take() {
-        let mut batch = Vec::new();
-        let visit = |id, pending: Pending| {
-            batch.push((id, pending));
-            batch.len() < BATCH_ENTRIES
-        };
-        stream.visit_pending(group, start, visit).await?;
-        let ids: Vec<EntryId> = batch.iter().map(|(id, _)| *id).collect();
-        let entries = stream.find(&ids).await?;
-        for ((id, mut pending), entry) in batch.into_iter().zip(entries) {
-            if scan_budget == 0 || claimed.len() + deleted.len() >= count {
-                (cursor, from) = (Some(id), None);
-                break;
-            }
-            scan_budget -= 1;
-            // Only a full batch can be followed by another.
-            from = id.next().filter(|_| ids.len() == BATCH_ENTRIES);
-            let Some(entry) = entry else {
-                stream.set_pending(group, id, None).await?;
-                deleted.push(Reply::Text(id.to_string()));
-                continue;
-            };
-            if let Some(reply) = claim.apply(&mut pending, &entry) {
-                stream.set_pending(group, id, Some(&pending)).await?;
-                claimed.push(reply);
-            }
-        }
-    }
-    stream.save().await?;
-    let cursor = cursor.unwrap_or(EntryId::MIN).to_string();
-    Ok(Reply::Array(vec![Reply::Text(cursor), Reply::Array(claimed), Reply::Array(deleted)]))
 }

@@ -1,4 +1,4 @@
-//! XDELEX and XACKDEL, which take consumer groups into account when they delete entries.
+//! XDELEX, XACKDEL and trimming, which can take consumer groups into account when they delete entries.
 
 use super::arguments::parse_positive;
 use crate::keyspace::Store;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 /// How a deletion treats an entry that consumer groups have not read or not acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum DeletePolicy {
+pub(super) enum DeletePolicy {
     /// KEEPREF: the entry's ID stays in the groups' pending entries lists.
     KeepRef,
     /// DELREF: the entry's ID is also removed from the groups' pending entries lists.
@@ -18,6 +18,16 @@ enum DeletePolicy {
     /// ACKED: the entry is deleted only if all groups have acknowledged it.
     Acked,
 }
+
+impl DeletePolicy {
+    pub(super) fn parse(word: &[u8]) -> Option<Self> {
+        let policies = [("keepref", Self::KeepRef), ("delref", Self::DelRef), ("acked", Self::Acked)];
+        policies.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes())).map(|(_, policy)| policy)
+    }
+}
+
+/// Number of entries that `trim` examines at a time.
+const BATCH_ENTRIES: u64 = 256;
 
 // The reply contains one of these result codes for each ID.
 
@@ -36,9 +46,6 @@ fn parse(mut options: &[Bytes]) -> Result<(DeletePolicy, Vec<EntryId>), CommandE
     while let [option, rest @ ..] = options {
         options = rest;
         let chosen = match option.to_ascii_lowercase().as_slice() {
-            b"keepref" => DeletePolicy::KeepRef,
-            b"delref" => DeletePolicy::DelRef,
-            b"acked" => DeletePolicy::Acked,
             b"ids" if ids.is_none() => {
                 let [count, rest @ ..] = options else { return Err(CommandError::Syntax) };
                 let not_positive = CommandError::Fixed("ERR Number of IDs must be a positive integer");
@@ -51,7 +58,7 @@ fn parse(mut options: &[Bytes]) -> Result<(DeletePolicy, Vec<EntryId>), CommandE
                 options = rest;
                 continue;
             }
-            _ => return Err(CommandError::Syntax),
+            _ => DeletePolicy::parse(option).ok_or(CommandError::Syntax)?,
         };
         if policy.replace(chosen).is_some() {
             return Err(CommandError::Syntax);
@@ -94,6 +101,33 @@ pub(crate) async fn xackdel(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     }
     let must_save = false;
     save_and_reply(stream, outcomes, must_save).await
+}
+
+/// Deletes up to `count` of the oldest entries that `policy` allows, among the first `candidates`. Returns their number.
+pub(super) async fn trim(
+    stream: &mut Stream<'_>,
+    count: u64,
+    mut candidates: u64,
+    policy: DeletePolicy,
+) -> Result<u64, CommandError> {
+    match (policy, stream.head.groups.iter().map(|group| group.last).min()) {
+        (DeletePolicy::KeepRef, _) | (_, None) => return stream.trim(count).await.map(|()| count),
+        (DeletePolicy::Acked, Some(read_by_all)) => {
+            candidates = candidates.min(stream.count_up_to(read_by_all).await?)
+        }
+        (DeletePolicy::DelRef, _) => {}
+    }
+    let (max_deleted, mut deleted, mut examined) = (stream.head.max_deleted, 0, 0);
+    while deleted < count && examined < candidates {
+        let (start, batch) = (examined - deleted, BATCH_ENTRIES.min(count - deleted).min(candidates - examined));
+        for entry in stream.entries(start..start + batch).await? {
+            deleted += u64::from(remove(stream, entry.id, policy).await? == DELETED);
+        }
+        examined += batch;
+    }
+    // As in Redis, trimming does not count as deletion in XINFO.
+    stream.head.max_deleted = max_deleted;
+    Ok(deleted)
 }
 
 /// Deletes an entry if `policy` allows it, and returns the result code.

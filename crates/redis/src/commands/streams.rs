@@ -2,10 +2,12 @@
 //!
 //! `arguments` always starts with the command name. A stream's `head` is its metadata, such as the last ID that was added.
 
+use super::stream_removal::{self, DeletePolicy};
 use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::{integer, parse_timeout_ms};
 use crate::protocol::reply::Reply;
+use crate::protocol::unsupported;
 use crate::types::entry_id::EntryId;
 use crate::types::stream::Stream;
 use crate::types::value::Entry;
@@ -73,27 +75,35 @@ impl Trim {
     }
 
     /// Removes the oldest entries beyond the threshold, and returns their number.
-    async fn apply(&self, stream: &mut Stream<'_>) -> Result<u64, CommandError> {
+    async fn apply(&self, stream: &mut Stream<'_>, policy: Option<DeletePolicy>) -> Result<u64, CommandError> {
         let excess = match self.threshold {
             Threshold::MaxLen(length) => stream.len().saturating_sub(length),
             // The rank of an ID is the number of entries with lower IDs.
             Threshold::MinId(id) => stream.rank(id).await?,
         };
-        let removed = excess.min(self.limit);
-        stream.trim(removed).await?;
-        Ok(removed)
+        // With MAXLEN, newer entries are removed in place of those that the policy retains.
+        let candidates = if matches!(self.threshold, Threshold::MaxLen(_)) { stream.len() } else { excess };
+        stream_removal::trim(stream, excess.min(self.limit), candidates, policy.unwrap_or(DeletePolicy::KeepRef))
+            .await
     }
 }
 
-/// `XADD key [NOMKSTREAM] [MAXLEN | MINID …] * | id field value [field value …]`
+/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [MAXLEN | MINID …] * | id field value [field value …]`
 pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (mut only_existing, mut trim, mut rest) = (false, None, &arguments[2..]);
+    let (mut only_existing, mut trim, mut policy, mut rest) = (false, None, None, &arguments[2..]);
     let id = loop {
         let [word, tail @ ..] = rest else { return Err(CommandError::Syntax) };
         match word.to_ascii_lowercase().as_slice() {
             b"nomkstream" => {
                 only_existing = true;
                 rest = tail;
+            }
+            b"keepref" | b"delref" | b"acked" if policy.is_none() => {
+                (policy, rest) = (DeletePolicy::parse(word), tail)
+            }
+            option @ (b"idmp" | b"idmpauto") => {
+                let command = format!("xadd {}", String::from_utf8_lossy(option));
+                return Err(CommandError::Unsupported { command, reason: unsupported::IDEMPOTENT_PRODUCERS });
             }
             b"maxlen" | b"minid" => {
                 let (parsed, tail) = Trim::parse(rest)?;
@@ -120,7 +130,7 @@ pub(crate) async fn xadd(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     let id = new_id(id, stream.head.last, store.now_ms())?;
     stream.push(&Entry { id, fields: rest.to_vec() }).await?;
     if let Some(trim) = trim
-        && trim.apply(&mut stream).await? > 0
+        && trim.apply(&mut stream, policy).await? > 0
     {
         // Publish the keyspace event.
         store.notify(&arguments[1], "xtrim");
@@ -165,11 +175,17 @@ pub(crate) async fn xlen(store: &Store<'_>, key: &Bytes) -> Result<Reply, Comman
     Ok(Reply::number(Stream::open(store, key).await?.len()))
 }
 
-/// `XTRIM key MAXLEN | MINID …`
+/// `XTRIM key MAXLEN | MINID … [KEEPREF | DELREF | ACKED]`
 pub(crate) async fn xtrim(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (trim, []) = Trim::parse(&arguments[2..])? else { return Err(CommandError::Syntax) };
+    let leading_policy = DeletePolicy::parse(&arguments[2]);
+    let (trim, rest) = Trim::parse(&arguments[2 + usize::from(leading_policy.is_some())..])?;
+    let policy = match rest {
+        [] => leading_policy,
+        [word] if leading_policy.is_none() => Some(DeletePolicy::parse(word).ok_or(CommandError::Syntax)?),
+        _ => return Err(CommandError::Syntax),
+    };
     let mut stream = Stream::open(store, &arguments[1]).await?;
-    let removed = trim.apply(&mut stream).await?;
+    let removed = trim.apply(&mut stream, policy).await?;
     if removed > 0 {
         stream.save().await?;
     }
@@ -290,6 +306,8 @@ pub(crate) struct ReadQuery<'a> {
     /// The BLOCK timeout. Zero blocks indefinitely, and `None` does not block.
     pub(crate) timeout: Option<Duration>,
     pub(crate) no_ack: bool,
+    /// CLAIM: pending entries that have been idle for this long are delivered first.
+    pub(super) min_idle_ms: Option<u64>,
     pub(crate) streams: &'a [Bytes],
     pub(crate) ids: &'a [Bytes],
     /// Index of the first ID among the command's arguments.
@@ -304,7 +322,7 @@ const KEYWORD_SEARCH_START: usize = 4;
 /// `[GROUP group consumer] [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`
 pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<ReadQuery<'_>, CommandError> {
     let (mut group, mut count, mut timeout, mut no_ack) = (None, u64::MAX, None, false);
-    let mut position = 1;
+    let (mut position, mut min_idle_ms) = (1, None);
     while let Some(option) = arguments.get(position) {
         let number =
             || arguments.get(position + 1).and_then(|number| integer(number)).ok_or(CommandError::NotInteger);
@@ -328,7 +346,16 @@ pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<Rea
                 no_ack = true;
                 1
             }
-            b"noack" | b"group" if !is_xreadgroup => {
+            b"claim" if is_xreadgroup => {
+                let ms = number()
+                    .map_err(|_| CommandError::Fixed("ERR min-idle-time is not an integer or out of range"))?;
+                min_idle_ms = Some(
+                    u64::try_from(ms)
+                        .map_err(|_| CommandError::Fixed("ERR min-idle-time must be a positive integer"))?,
+                );
+                2
+            }
+            b"noack" | b"group" | b"claim" if !is_xreadgroup => {
                 let option = excerpt(Some(option)).to_ascii_uppercase();
                 return Err(CommandError::Other(format!(
                     "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
@@ -342,18 +369,7 @@ pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<Rea
                     ));
                 }
                 let (streams, ids) = rest.split_at(rest.len() / 2);
-                if !is_xreadgroup && ids.iter().any(|id| *id == ">") {
-                    return Err(CommandError::Fixed(
-                        "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
-                    ));
-                }
-                if is_xreadgroup && ids.iter().any(|id| *id == "$") {
-                    return Err(CommandError::Fixed(
-                        "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
-                         consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return \
-                         an empty result set.",
-                    ));
-                }
+                check_relative_ids(ids, is_xreadgroup)?;
                 // Reject a group or consumer that is named STREAMS and is at or after `KEYWORD_SEARCH_START`. The command table
                 // would mistake that name for the keyword, and identify the wrong keys.
                 let is_streams = |word: &Bytes| word.eq_ignore_ascii_case(b"streams");
@@ -361,12 +377,29 @@ pub(crate) fn parse_read(arguments: &[Bytes], is_xreadgroup: bool) -> Result<Rea
                     return Err(CommandError::Syntax);
                 }
                 let first_id_index = position + 1 + streams.len();
-                return Ok(ReadQuery { group, count, timeout, no_ack, streams, ids, first_id_index });
+                return Ok(ReadQuery { group, count, timeout, no_ack, min_idle_ms, streams, ids, first_id_index });
             }
             _ => return Err(CommandError::Syntax),
         };
     }
     Err(CommandError::Syntax)
+}
+
+/// Rejects `>` in XREAD, and `$` in XREADGROUP.
+fn check_relative_ids(ids: &[Bytes], is_xreadgroup: bool) -> Result<(), CommandError> {
+    if !is_xreadgroup && ids.iter().any(|id| *id == ">") {
+        return Err(CommandError::Fixed(
+            "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+        ));
+    }
+    if is_xreadgroup && ids.iter().any(|id| *id == "$") {
+        return Err(CommandError::Fixed(
+            "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
+             consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return \
+             an empty result set.",
+        ));
+    }
+    Ok(())
 }
 
 /// `XREAD …`: reads the streams once. This function never blocks, even with BLOCK.

@@ -63,7 +63,7 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
         (
             b"addslots" | b"addslotsrange" | b"bumpepoch" | b"delslots" | b"delslotsrange" | b"failover"
             | b"flushslots" | b"forget" | b"meet" | b"replicate" | b"reset" | b"saveconfig" | b"set-config-epoch"
-            | b"setslot",
+            | b"setslot" | b"migration" | b"syncslots",
             _,
         ) => Err(CommandError::Unsupported {
             command: format!("cluster {}", excerpt(arguments.get(1)).to_ascii_lowercase()),

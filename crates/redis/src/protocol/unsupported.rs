@@ -18,9 +18,9 @@ struct Family {
     reason: &'static str,
 }
 
-/// The reason for rejecting `MSETEX` with `NX`, `XX` or `GET`.
-pub(crate) const MULTI_KEY_CONDITION: &str =
-    "NX, XX and GET are not supported, because the keys are written independently; use a script instead";
+/// The reason for rejecting `XADD` with `IDMP` or `IDMPAUTO`, and the related commands.
+pub(crate) const IDEMPOTENT_PRODUCERS: &str =
+    "is not available: streams do not track producers; use a script that calls SET with NX before XADD";
 
 /// The reason for rejecting hash field expiry below data level 3.
 pub(crate) const EXPIRING_FIELDS: &str =
@@ -35,14 +35,16 @@ pub(crate) const DEBUGGER: &str = "is not available: scripts cannot run for long
 
 static FAMILIES: &[Family] = &[
     Family {
-        names: "vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrem vsetattr vsim \
-                cf. cms. tdigest. topk. ts.",
+        names: "vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
+                arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext \
+                arop arring arscan arseek arset cf. cms. tdigest. topk. ts.",
         reason: "operates on an unsupported type: Annulus has no vector sets, arrays, time series, Cuckoo filters or sketches",
     },
+    Family { names: "xcfgset xidmprecord", reason: IDEMPOTENT_PRODUCERS },
     Family { names: "ft.", reason: "is not available: Annulus has no search indexes" },
     Family {
         names: "bgrewriteaof bgsave clusterscan commandlog debug failover migrate pfdebug pfselftest psync replconf replicaof \
-                save shutdown slaveof swapdb sync lolwut",
+                save shutdown slaveof swapdb sync lolwut hotkeys trimslots",
         reason: "administers a Redis server; Annulus is managed by its operator and reports its state in INFO, \
                  /metrics and /ui",
     },

@@ -6,6 +6,7 @@
 
 use crate::memory::{connect, exchange};
 use crate::raw::{check, modules};
+use crate::transcript::Client;
 use annulus_redis::config::Limits;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -41,6 +42,12 @@ async fn keys_of_a_hash_slot_can_be_counted_and_listed() {
         ("CLUSTER REPLICAS 1234", "-ERR Unknown node 1234"),
     ])
     .await;
+}
+
+/// `tests/compat/redis_8.py` checks that Redis 8.8 gives the same replies.
+#[tokio::test]
+async fn commands_of_redis_8_reply_as_in_redis() {
+    Client::new().await.check(include_str!("redis_8.txt")).await;
 }
 
 /// Sends a request whose reply is an array of strings.

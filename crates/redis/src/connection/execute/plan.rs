@@ -6,6 +6,7 @@
 //! * `Program`: one transaction on all keys, which is sent to the leader of their hash slot.
 //! * `Blocking`: the command waits until there is data to pop or read.
 
+use crate::catalogue::events::is_plain_write;
 use crate::catalogue::table::{Id, Plan, Spec};
 use crate::commands::{annulus, slot_keys, streams};
 use crate::local_commands::config;
@@ -24,6 +25,7 @@ pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
         Id::Cluster if slot_keys::is_key_query(arguments) => Plan::PerKey,
         // `notify-keyspace-events`, the only cluster-wide setting, is read and written through the store.
         Id::Config if config::is_cluster_wide(arguments) => Plan::PerKey,
+        Id::Msetex if !is_plain_write(spec.id, arguments) => Plan::Program,
         Id::Xread if !has_block_option() => Plan::PerKey,
         Id::Xreadgroup if !has_block_option() => Plan::Program,
         _ => spec.plan,
@@ -53,6 +55,8 @@ mod tests {
             ("BLPOP a 0", Plan::Blocking),
             ("LPOP a", Plan::Program),
             // Commands whose plan depends on their arguments.
+            ("MSETEX 1 nx 1", Plan::PerKey),
+            ("MSETEX 1 a 1 NX", Plan::Program),
             ("ANNULUS RING", Plan::Local),
             ("ANNULUS GET a", Plan::PerKey),
             ("ANNULUS WHERE a", Plan::Local),
