@@ -42,6 +42,31 @@ fn a_backup_holds_one_large_collection_at_a_time() -> anyhow::Result<()> {
 }
 
 #[test]
+fn sparse_values_are_not_copied_and_module_keys_are_counted() -> anyhow::Result<()> {
+    const BYTES: usize = 64 << 20;
+    let (ring, directory) = (Ring::start(&ONE_NODE)?, tempfile::tempdir()?);
+    let url = format!("file://{}", directory.path().display());
+    let mut client = connect(&ring, 0)?;
+    let (_, baseline) = measure(&ring, &["backup", "--to", &url, "--name", "empty"])?;
+    let _: () = client.setbit("bitmap", BYTES * 8, true)?;
+    cmd("BF.INSERT").arg(&["filter", "CAPACITY", "2000000", "ITEMS", "a"]).exec(&mut client)?;
+    cmd("JSON.SET").arg(&["document", "$", "[1.0]"]).exec(&mut client)?;
+    let (output, peak) = measure(&ring, &["backup", "--to", &url, "--name", "sparse"])?;
+    ensure!(output.status.success() && peak > 0, "{output:?}");
+    ensure!(peak < baseline + 2 * BYTES, "unexpected peak memory: {} MiB", peak >> 20);
+    let manifest: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(directory.path().join("sparse/manifest.json"))?)?;
+    ensure!(manifest["files"][0]["moduleKeys"] == 2, "{manifest}");
+
+    cmd("FLUSHALL").exec(&mut client)?;
+    ensure!(run_tool(&ring, &["restore", "--from", &format!("{url}/sparse")])?.status.success());
+    ensure!(client.getbit::<_, bool>("bitmap", BYTES * 8)?);
+    ensure!(cmd("BF.MEXISTS").arg(&["filter", "a", "b"]).query::<Vec<bool>>(&mut client)? == [true, false]);
+    ensure!(cmd("JSON.GET").arg("document").query::<String>(&mut client)? == "[1.0]");
+    Ok(())
+}
+
+#[test]
 fn one_large_collection_is_in_memory_only_once() -> anyhow::Result<()> {
     const ELEMENTS: usize = 1024;
     const ELEMENT_BYTES: usize = 250_000;

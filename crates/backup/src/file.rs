@@ -32,6 +32,9 @@ pub struct DataFile {
     pub name: String,
     /// Number of keys, excluding the internal keys that hold a value during a cross-slot `RENAME` below data level 5.
     pub keys: u64,
+    /// Number of those keys that are JSON documents or Bloom filters. Redis cannot load the file without their modules.
+    #[serde(default)]
+    pub module_keys: u64,
     /// Size in bytes.
     pub bytes: u64,
     /// SHA-256 of the stored file, in hexadecimal.
@@ -79,8 +82,9 @@ impl DataFileWriter {
     }
 
     /// Appends some keys and their values.
-    pub(crate) async fn write(&mut self, FileBatch { piece, large }: FileBatch) -> Result<(), Error> {
+    pub(crate) async fn write(&mut self, FileBatch { piece, large, module_keys }: FileBatch) -> Result<(), Error> {
         self.file.keys += piece.keys();
+        self.file.module_keys += module_keys;
         let piece = piece.into_bytes();
         self.rdb.add(&piece);
         self.append(piece).await?;
@@ -93,6 +97,7 @@ impl DataFileWriter {
     /// Encodes a collection no faster than it is uploaded. The encoder runs on another thread, where it can block.
     async fn write_large(&mut self, Item { database, key, value, expires_at_ms }: Item) -> Result<(), Error> {
         let Ok(value) = value else { return Ok(()) };
+        self.file.module_keys += u64::from(value.is_module_type());
         let (sender, mut chunks) = mpsc::channel(1);
         let encoding = tokio::task::spawn_blocking(move || {
             // Sending fails only if the upload has failed.

@@ -70,6 +70,8 @@ pub(crate) struct FileBatch {
     pub(crate) piece: Piece,
     /// Collections that are encoded only while they are written. A batch with such a collection is full.
     pub(crate) large: Vec<Item>,
+    /// Number of keys in `piece` whose type needs a module in Redis.
+    pub(crate) module_keys: u64,
 }
 
 impl Batch for FileBatch {
@@ -77,9 +79,15 @@ impl Batch for FileBatch {
         self.large.push(item);
     }
 
-    fn add(&mut self, Item { database, key, value, expires_at_ms }: Item) {
-        if let Ok(value) = value {
-            self.piece.push(database, &key, &value, expires_at_ms);
+    fn add(&mut self, item: Item) {
+        match &item.value {
+            // A sparse bitmap or filter is small in the cluster, but not in the file.
+            Ok(value) if value.is_large_blob() => self.add_large(item),
+            Ok(value) => {
+                self.module_keys += u64::from(value.is_module_type());
+                self.piece.push(item.database, &item.key, value, item.expires_at_ms);
+            }
+            Err(_) => {}
         }
     }
 

@@ -1,7 +1,7 @@
 //! The values of Redis modules. Such a value is an ID, which names its type and the version of its encoding, and a list of fields.
 
 use super::reader::Reader;
-use super::writer::{put_length, put_string};
+use super::writer::{Drain, put_length, put_long_string, put_string};
 use super::{RdbError, cbor};
 use crate::json::Json;
 use crate::store::SLOT_WRITTEN_BYTES_MAX;
@@ -123,7 +123,7 @@ fn filter(fields: &[Field]) -> Option<Value> {
 }
 
 /// Writes a Bloom filter, including its type byte.
-pub(super) fn put_filter(output: &mut BytesMut, header: &Header, bits: &[u8]) {
+pub(super) fn put_filter(output: &mut BytesMut, header: &Header, bits: &[u8], drain: Drain<'_>) {
     let put_integers = |output: &mut BytesMut, integers: &[u64]| {
         integers.iter().flat_map(|&integer| [UNSIGNED, integer]).for_each(|number| put_length(output, number));
     };
@@ -143,7 +143,7 @@ pub(super) fn put_filter(output: &mut BytesMut, header: &Header, bits: &[u8]) {
         put_double(output, sub_filter.bits_per_item);
         put_integers(output, &[sub_filter.bits, sub_filter.bits_log2.into()]);
         put_length(output, STRING);
-        put_string(output, &bits[header.offset_of(index)..header.offset_of(index + 1)]);
+        put_long_string(output, &bits[header.offset_of(index)..header.offset_of(index + 1)], drain);
         put_integers(output, &[sub_filter.items]);
     }
     put_length(output, END);

@@ -135,6 +135,7 @@ impl FileWriter {
 mod tests {
     use super::*;
     use crate::rdb::{Entry, EntryId, Field, File, Stream};
+    use crate::types::encoding::bloom::Header;
 
     #[test]
     fn collections_of_every_type_are_encoded_in_bounded_chunks() {
@@ -144,7 +145,11 @@ mod tests {
         };
         let id = |ms| EntryId { ms, sequence: 0 };
         let entries = strings().zip(1..).map(|(name, ms)| Entry { id: id(ms), fields: vec![name, Bytes::new()] });
+        let filter = Header::new(2_000_000, 0.01, 2).unwrap();
+        let bits = Bytes::from(vec![7; filter.bytes()]);
         for value in [
+            Value::String(bits.clone()),
+            Value::Bloom(filter, bits),
             Value::List(strings().collect()),
             Value::Set(strings().collect()),
             Value::SortedSet(strings().map(|member| (member, 1.5)).collect()),

@@ -4,7 +4,7 @@
 use super::compact::{intset, listpack, ziplist, zipmap};
 use super::expiring::{self, Decoded};
 use super::reader::Reader;
-use super::writer::{Drain, put_length, put_string};
+use super::writer::{Drain, put_length, put_long_string, put_string};
 use super::{DRAGONFLY_VERSION_MAX, RdbError, foreign, modules, stream};
 use crate::types::hyperloglog::{from_redis_format, to_redis_format};
 use crate::types::value::{Field, Value};
@@ -128,10 +128,10 @@ pub(super) fn put_value_draining(output: &mut BytesMut, value: &Value, drain: Dr
         Value::String(string) => {
             output.put_u8(STRING);
             // `to_redis_format` converts a HyperLogLog, and returns other strings unchanged.
-            put_string(output, &to_redis_format(string));
+            put_long_string(output, &to_redis_format(string), drain);
         }
         Value::Json(text) => modules::put_document(output, text),
-        Value::Bloom(header, bits) => modules::put_filter(output, header, bits),
+        Value::Bloom(header, bits) => modules::put_filter(output, header, bits, drain),
         Value::List(elements) => put_strings(output, LIST, elements, drain),
         Value::Set(members) => put_strings(output, SET, members, drain),
         Value::Hash(fields) if value.has_expiring_fields() => expiring::put(output, fields, drain),

@@ -27,3 +27,13 @@ pub(super) fn put_string(output: &mut BytesMut, string: &[u8]) {
     put_length(output, string.len());
     output.put_slice(string);
 }
+
+/// Like `put_string`, for a string of any length.
+pub(super) fn put_long_string(output: &mut BytesMut, string: &[u8], drain: Drain<'_>) {
+    const PART_BYTES: usize = 64 << 10;
+    put_length(output, string.len());
+    for part in string.chunks(PART_BYTES) {
+        output.put_slice(part);
+        drain(output);
+    }
+}
