@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key …]`
 pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let keys = &arguments[3..];
+    request_pages(store, keys).await?;
     let result = match arguments[1].to_ascii_lowercase().as_slice() {
         b"and" => reduce(store, keys, |a, b| a & b).await?,
         b"or" => reduce(store, keys, |a, b| a | b).await?,
@@ -32,6 +33,18 @@ pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
     };
     result.write(store, &arguments[2]).await?;
     Ok(Reply::count(result.length))
+}
+
+/// Requests the missing pages of all operands together. Otherwise the transaction would run again for each operand. Other errors
+/// are reported when the operand is read.
+async fn request_pages(store: &Store<'_>, keys: &[Bytes]) -> Result<(), CommandError> {
+    let mut lacks_pages = false;
+    for key in keys {
+        let Ok(mut string) = StoredString::open(store, key).await else { break };
+        let all = 0..string.len();
+        lacks_pages |= matches!(string.walk(all, |_, _| true).await, Err(CommandError::MissingPages));
+    }
+    if lacks_pages { Err(CommandError::MissingPages) } else { Ok(()) }
 }
 
 async fn reduce(

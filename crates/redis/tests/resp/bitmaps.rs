@@ -5,6 +5,7 @@ use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use std::sync::atomic::Ordering::SeqCst;
 
 #[tokio::test]
 async fn bitmap_has_up_to_2_to_the_32_bits() {
@@ -34,6 +35,20 @@ async fn setbit_rewrites_only_a_few_pages() {
     let changed = after.keys().into_iter().filter(|key| after.object(key) != before.object(key));
     let bytes: usize = changed.map(|key| after.object(&key).encoded_len()).sum();
     assert!((1..12_000).contains(&bytes), "{bytes} bytes were written");
+}
+
+#[tokio::test]
+async fn bitop_requests_the_pages_of_all_operands_together() {
+    let mut client = Client::new().await;
+    let keys = Vec::from_iter((0..30).map(|day| format!("day:{day}")));
+    for key in &keys {
+        client.check(&format!("SETRANGE {key} 0 {} => :20000", "x".repeat(20_000))).await;
+    }
+    let runs_before = client.server.store.program_runs.load(SeqCst);
+    client.check(&format!("BITOP OR month {} => :20000", keys.join(" "))).await;
+    let runs = client.server.store.program_runs.load(SeqCst) - runs_before;
+    assert!((1..=5).contains(&runs), "the program ran {runs} times");
+    client.check("BITCOUNT month => :80000").await;
 }
 
 #[tokio::test]

@@ -77,6 +77,8 @@ pub struct Shared {
     pub in_flight_peak: AtomicU64,
     /// Number of programs so far.
     pub transactions: AtomicU64,
+    /// Number of runs of those programs. A program runs again if it needs more keys.
+    pub program_runs: AtomicU64,
     /// Number of calls of `announce_listeners`, with which a real node sends its keyspace event subscriptions to its peers.
     pub announcements: AtomicU64,
     /// Number of upcoming programs that will find that another client has just written their keys.
@@ -140,6 +142,7 @@ impl MemoryStore {
             in_flight: AtomicU64::new(0),
             in_flight_peak: AtomicU64::new(0),
             transactions: AtomicU64::new(0),
+            program_runs: AtomicU64::new(0),
             announcements: AtomicU64::new(0),
             conflicts_left: AtomicU64::new(0),
             ring_missing: AtomicBool::new(false),
@@ -302,6 +305,7 @@ impl KeyValue for MemoryStore {
                 let timestamp = self.next_timestamp(now_ms);
                 let actor = TRANSACTION_ACTOR;
                 let write_context = WriteContext { actor, timestamp, now_ms, level: self.level() };
+                self.program_runs.fetch_add(1, SeqCst);
                 match self.program_runner.run(&program, &Snapshot { objects, slot, write_context }) {
                     // Large collections are split into pages, each under its own key. A program requests a page a second time only
                     // if the page is missing or has the wrong version. This store has no other copy, so fail.
