@@ -117,9 +117,12 @@ fn force_flush(ring: &Ring) -> anyhow::Result<()> {
     let mut client = ring.client(0)?;
     for number in 0..80 {
         let filler = format!("filler:{number}");
-        for line in [format!("SETRANGE {filler} 1000000 x"), format!("DEL {filler}")] {
-            let reply = client.execute_inline(&line)?;
-            ensure!(!matches!(reply, Value::ServerError(_)), "{line}: {reply:?}");
+        let set = redis::cmd("SET").arg(&filler).arg(vec![0_u8; 1_000_000]).clone();
+        let delete = redis::cmd("DEL").arg(&filler).clone();
+        // In a pipeline, the two commands could be merged, and the value never written.
+        for command in [set, delete] {
+            let replies = client.send(&[command])?;
+            ensure!(!matches!(replies[0], Value::ServerError(_)), "{filler}: {replies:?}");
         }
     }
     Ok(())
