@@ -88,6 +88,8 @@ pub struct ObjectStats {
     /// When a scan is due for the object: its first hash field expires, a cross-slot transfer must be finished, it lists unused
     /// pages, or it starts a new collection.
     due_from_ms: Option<u64>,
+    /// Whether the object has a value that [shrinking](Object::shrunk) would replace.
+    pub is_shrinkable: bool,
     /// Number of obsolete version vector entries.
     obsolete_entries: usize,
     /// The timestamp of the object's last write.
@@ -117,11 +119,33 @@ impl ObjectStats {
         object.map(|(object, bytes)| Self::of(key, &object, bytes)).unwrap_or_default()
     }
 
-    pub(super) fn written(self) -> Hlc {
+    /// Whether these are the stats of an object that could be decoded.
+    #[must_use]
+    pub fn exists(self) -> bool {
+        self.items > 0
+    }
+
+    /// The size of the key and the encoded object.
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        self.bytes.try_into().unwrap_or_default()
+    }
+
+    /// Whether the object is deleted or has expired.
+    #[must_use]
+    pub fn is_dead_at(self, now_ms: u64) -> bool {
+        self.dead_from_ms.is_some_and(|dead_from_ms| dead_from_ms <= now_ms)
+    }
+
+    /// The timestamp of the object's last write.
+    #[must_use]
+    pub fn written(self) -> Hlc {
         self.written
     }
 
-    pub(super) fn position(self) -> Option<Position> {
+    /// The object's position in the index, if it has one.
+    #[must_use]
+    pub fn position(self) -> Option<Position> {
         self.position
     }
 
@@ -150,6 +174,7 @@ impl ObjectStats {
             dead_from_ms,
             position: dead_from_ms.map(|at_ms| Position::of(object, live > 0, at_ms)),
             due_from_ms,
+            is_shrinkable: object.has_siblings_with_values(),
             obsolete_entries: object.obsolete_entries(),
             written,
             collections,

@@ -9,7 +9,7 @@
 
 mod announced;
 
-use super::{Counters, Replica, ReplicaError, token_and_key};
+use super::{Counters, ObjectStats, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
 use crate::storage::{Change, Engine, EngineError, Keyspace, ScanRange, Submitted, Work};
 use announced::AnnouncedFlushes;
@@ -88,9 +88,14 @@ impl FlushTimes {
     }
 
     fn is_flushed(&self, key: &[u8], object: &Object) -> bool {
+        object.max_timestamp().is_some_and(|newest| self.hides(key, newest))
+    }
+
+    /// Returns whether a flush hides an object whose last write has the timestamp `newest`.
+    pub(super) fn hides(&self, key: &[u8], newest: Hlc) -> bool {
         // Both times are zero for the claim of a missing key in a database that has never been flushed.
         let flush_time = self.time_of(key);
-        flush_time > Hlc::default() && object.max_timestamp().is_some_and(|newest| newest <= flush_time)
+        flush_time > Hlc::default() && newest <= flush_time
     }
 
     /// Returns whether any hash slot may still contain hidden keys.
@@ -212,6 +217,12 @@ impl Replica {
     #[must_use]
     pub fn is_flushed(&self, key: &[u8], object: &Object) -> bool {
         self.flushed.is_flushed(key, object)
+    }
+
+    /// Like [`Self::is_flushed`], for the stats of an object.
+    #[must_use]
+    pub fn are_stats_flushed(&self, key: &[u8], stats: ObjectStats) -> bool {
+        stats.exists() && self.flushed.hides(key, stats.written())
     }
 
     /// Returns whether a flush may hide some object in a hash slot.

@@ -9,7 +9,7 @@
 //! so after one of them has used the volume, the index is *stale* until a background task has rebuilt it. Removal never relies on an
 //! entry: every replica checks the object itself.
 
-use super::{ObjectStats, Replica, ReplicaError, token_and_key};
+use super::{Digest, ObjectStats, Replica, ReplicaError, token_and_key};
 use crate::storage::{Change, Engine, EngineError, INDEX_PREFIX, Keyspace, Purpose, ScanRange, Submitted};
 use bytes::{BufMut, Bytes};
 use dynamo::hlc::Hlc;
@@ -122,11 +122,12 @@ impl IndexEntry {
         Some(Self { position, token: token_and_key(&storage_key)?.0, storage_key })
     }
 
-    /// Whether the entry belongs to this version of its key's object.
-    #[must_use]
-    pub fn matches(&self, object: &Object) -> bool {
-        let has_value = object.visible_ignoring_expiry().is_some();
-        object.dead_from_ms().is_some_and(|at_ms| Position::of(object, has_value, at_ms) == self.position)
+    /// Returns the digest of the entry's object. Returns `None` if the object has changed, so that the entry is obsolete.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot be read.
+    pub fn digest(&self, replica: &Replica) -> Result<Option<Digest>, EngineError> {
+        Ok(replica.digest(&self.storage_key)?.filter(|digest| digest.stats.position() == Some(self.position)))
     }
 
     /// The object's key.

@@ -15,7 +15,7 @@
 
 use super::counters::Delta;
 use super::flushed::FlushTimes;
-use super::{Counters, HashedValue, Leaves, ObjectStats, index, token_and_key};
+use super::{Counters, Digest, Leaves, index, token_and_key};
 use crate::storage::Change;
 use annulus_redis::collections::is_page;
 use bytes::{Buf, BufMut};
@@ -23,6 +23,7 @@ use dynamo::anti_entropy::{leaf, leaf_tokens};
 use dynamo::token::Token;
 use std::sync::Arc;
 
+const ENTRY_BYTES_MAX: usize = 27;
 const DATABASE_MASK: u8 = 0x3f;
 /// Version 0.6.0 writes a redundant count of -1, 0 or 1 in place of `page_database`. With this offset, it is read as database 0.
 const PAGE_DATABASE_OFFSET: i64 = 1;
@@ -44,26 +45,24 @@ impl Ledger {
     pub(super) fn record(
         &self,
         storage_key: &[u8],
-        before: Option<&HashedValue>,
-        after: Option<&HashedValue>,
+        before: Digest,
+        after: Digest,
         (changes, log): (&mut Vec<Change>, &mut Vec<u8>),
     ) {
         let Some((token, key)) = token_and_key(storage_key) else { return };
-        let [old, new] =
-            [before, after].map(|object| ObjectStats::of_stored(key, object.map(|object| &object.value)));
+        let (old, new) = (before.stats, after.stats);
         changes.extend(index::changes(storage_key, old.position(), new.position()));
-        let [old_hash, new_hash] = [before, after].map(|object| object.map_or(0, |object| object.hash));
-        let hash_delta = new_hash.wrapping_sub(old_hash);
+        let hash_delta = after.hash.wrapping_sub(before.hash);
         self.leaves.add(leaf(token), hash_delta);
         let mut delta = self.counters.replace(token, old, new);
         // A page (a part of a large collection, under its own key) is garbage if its collection has been deleted. The garbage
         // collector tracks possible garbage only in memory. So log every page write with `due_ms` = 0: after a crash, the slot is then
         // scanned immediately.
-        if after.is_some() && is_page(key) {
+        if new.exists() && is_page(key) {
             delta.due_ms = Some(0);
         }
-        let is_hidden =
-            after.is_some() && new.written() <= self.flushed.time_of(key) && self.flushed.time_of(key).0 > 0;
+        let is_hidden = new.exists() && self.flushed.hides(key, new.written());
+        log.reserve(ENTRY_BYTES_MAX);
         log.put_u16_le(u16::try_from(leaf(token)).unwrap_or(u16::MAX));
         log.put_u64_le(hash_delta);
         log.put_int_le(delta.bytes, 4);

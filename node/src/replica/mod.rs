@@ -49,7 +49,7 @@ pub use hints::{HintPage, Hints, StoredHint};
 pub use index::{Follower, IndexEntry, IndexState, Position, Section};
 pub use last_reads::LastReads;
 pub use leaves::Leaves;
-pub use objects::{HashedValue, Objects, Overlay, Prefetch, RecordChange};
+pub use objects::{Digest, HashedValue, Objects, Overlay, Prefetch, RecordChange};
 pub use pause::Pauses;
 pub use read_leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
@@ -432,15 +432,7 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn stored(&self, storage_key: &Bytes) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.stored_hashed(storage_key)?.map(|hashed| hashed.value))
-    }
-
-    /// Like `stored`, but also returns the object's hash.
-    ///
-    /// # Errors
-    /// Fails if the engine cannot be read.
-    pub fn stored_hashed(&self, storage_key: &[u8]) -> Result<Option<HashedValue>, EngineError> {
-        self.objects.read(storage_key)
+        Ok(self.objects.read(storage_key)?.map(|hashed| hashed.value))
     }
 
     /// Called by [`RingState::install`] for a new ring. Applies the ring's data level, and blocks until every change that was

@@ -8,13 +8,16 @@
 //! in the engine takes longer than the rest of the write. That lookup is the only I/O under a lock; a [prefetch](Objects::prefetch)
 //! avoids it.
 
+mod digest;
 mod record;
 
+pub use digest::Digest;
 pub use record::RecordChange;
 
 use super::ledger::Ledger;
 use crate::storage::{Change, Committer, EngineError, Keyspace, Reader, Reservation, Submitted, Work};
 use bytes::{BufMut, Bytes, BytesMut};
+use digest::Digests;
 use dynamo::anti_entropy::item_hash;
 use futures::future::{BoxFuture, FutureExt, OptionFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
@@ -54,6 +57,7 @@ struct Shard {
     pending: HashMap<Bytes, Option<HashedValue>, FxBuildHasher>,
     /// Committed values. An entry is valid only while its key has no pending write.
     cache: Cache<Bytes, Cached, ByteWeighter, FxBuildHasher>,
+    digests: Digests,
     /// Maximum size of an object whose value is cached, in bytes.
     cached_bytes_max: usize,
     /// Number of changes whose commit has finished, successfully or not.
@@ -123,7 +127,13 @@ impl Shard {
             FxBuildHasher,
             DefaultLifecycle::default(),
         );
-        Self { pending: HashMap::default(), cache, cached_bytes_max: cache_bytes / 4, finished_changes: 0 }
+        let (pending, digests) = (HashMap::default(), Digests::new(cache_bytes));
+        Self { pending, cache, digests, cached_bytes_max: cache_bytes / 4, finished_changes: 0 }
+    }
+
+    /// Whether a key is certain to have the same committed value as when `finished_changes` was `finished_before`, and no pending one.
+    fn is_unchanged(&self, key: &[u8], finished_before: u64) -> bool {
+        self.finished_changes == finished_before && !self.pending.contains_key(key)
     }
 
     /// Returns the newest value of a key. `None` means that the engine must be read, and `Some(None)` that a removal is pending.
@@ -195,6 +205,7 @@ impl Overlay {
             }
             let mut shard = self.shard(key).lock();
             shard.finished_changes += 1;
+            shard.digests.remove(key);
             let is_newest = shard.is_newest(key, value);
             let pending = if is_newest { shard.pending.remove_entry(key) } else { None };
             match pending {
@@ -271,8 +282,14 @@ impl Objects {
         commit: (&mut Vec<Change>, &mut Vec<u8>),
     ) {
         if let Some(ledger) = &self.ledger {
-            ledger.record(key, before, after, commit);
+            ledger.record(key, self.ledger_digest(key, before), self.ledger_digest(key, after), commit);
         }
+    }
+
+    /// Returns the digest of a value. Without a ledger, nothing needs it, so the value is not decoded.
+    fn ledger_digest(&self, key: &[u8], hashed: Option<&HashedValue>) -> Digest {
+        let hashed = hashed.filter(|_| self.ledger.is_some());
+        hashed.map(|hashed| Digest::new(key, &hashed.value, hashed.hash)).unwrap_or_default()
     }
 
     /// Returns the newest value of a key, which may not be durable yet.
@@ -289,11 +306,8 @@ impl Objects {
             (shard.finished_changes, shard.hash(key).flatten(), shard.cached_bytes_max)
         };
         let Some(value) = self.reader.get(self.overlay.space, key)? else { return Ok(None) };
-        // Whether the key is certain not to have changed since the lock was released above.
-        let is_unchanged =
-            |shard: &Shard| shard.finished_changes == finished_before && !shard.pending.contains_key(key);
         // For a large value, the cache may have had the hash. It is valid for `value` only if the key has not changed.
-        if let Some(hash) = hash.filter(|_| is_unchanged(&shard.lock())) {
+        if let Some(hash) = hash.filter(|_| shard.lock().is_unchanged(key, finished_before)) {
             return Ok(Some(HashedValue { value, hash }));
         }
         let (key, value) = match charged_bytes(key, &value) > cached_bytes_max {
@@ -302,7 +316,7 @@ impl Objects {
         };
         let found = HashedValue::new(&key, value);
         let mut shard = shard.lock();
-        if is_unchanged(&shard) {
+        if shard.is_unchanged(&key, finished_before) {
             shard.cache(key, found.clone());
         }
         Ok(Some(found))
@@ -317,10 +331,15 @@ impl Objects {
     /// If reads are currently slow, reads the keys on other threads to cache their objects. For nonexistent keys and very large
     /// objects, this warms only the block cache and the page cache. Errors are ignored; the caller's own read will report them.
     pub fn prefetch(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
+        let uncached = keys.into_iter().filter(|key| !self.is_cached(key));
+        self.fetch_if_slow(uncached, |objects, key| drop(objects.read(key)))
+    }
+
+    fn fetch_if_slow(&self, uncached: impl Iterator<Item = Bytes>, fetch: fn(&Self, &[u8])) -> Prefetch {
         if !self.reader.is_slow() {
             return None.into();
         }
-        let uncached: Vec<Bytes> = keys.into_iter().filter(|key| !self.is_cached(key)).collect();
+        let uncached: Vec<Bytes> = uncached.collect();
         if uncached.is_empty() {
             return None.into();
         }
@@ -328,7 +347,7 @@ impl Objects {
         let fetch_all = async move {
             let fetches = uncached.chunks(uncached.len().div_ceil(PREFETCH_THREADS_MAX)).map(|keys| {
                 let (handle, keys) = (objects.clone(), keys.to_vec());
-                objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| drop(handle.read(key))))
+                objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| fetch(&handle, key)))
             });
             join_all(fetches.collect::<Vec<_>>()).await;
         };
@@ -395,130 +414,29 @@ impl Objects {
         let mut shard = self.overlay.shard(key).lock();
         let current = self.current(&shard, key)?;
         let Some(current) = current.filter(|current| decide(&current.value)) else { return Ok(None) };
+        Ok(Some(self.submit_removal(&mut shard, key, self.ledger_digest(key, Some(&current)), reservation)))
+    }
+
+    fn submit_removal(
+        &self,
+        shard: &mut Shard,
+        key: &[u8],
+        removed: Digest,
+        reservation: Reservation,
+    ) -> Submitted {
         let (mut changes, mut log) = (Vec::new(), Vec::new());
-        self.account(key, Some(&current), None, (&mut changes, &mut log));
+        if let Some(ledger) = &self.ledger {
+            ledger.record(key, removed, Digest::default(), (&mut changes, &mut log));
+        }
         // `is_newest` recognizes this removal by the address of its key, so copy the key. Remove any pending entry before inserting,
         // because `insert` would keep that entry's key instead of the copy.
         let key = Bytes::copy_from_slice(key);
         changes.push(Change::Remove { space: self.overlay.space, key: key.clone() });
         shard.pending.remove(&key);
         shard.pending.insert(key, None);
-        Ok(Some(self.committer.submit_logged(changes, &log, reservation)))
+        self.committer.submit_logged(changes, &log, reservation)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::Limits;
-    use crate::storage::{Engine, MemoryEngine};
-    use std::time::Duration;
-
-    /// The simulated duration of each commit.
-    const COMMIT_TIME: Duration = Duration::from_millis(5);
-
-    fn key(number: u64) -> Bytes {
-        let mut key = number.to_be_bytes().to_vec();
-        key.extend_from_slice(b"key");
-        Bytes::from(key)
-    }
-
-    /// Returns objects on an in-memory engine, and the engine itself, so that a test can bypass the cache.
-    fn objects(cache_bytes: usize) -> (Objects, Arc<dyn Engine>) {
-        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-        let overlay = Overlay::new(Keyspace::Data, cache_bytes);
-        let shared = overlay.clone();
-        let committer =
-            Committer::inline(engine.clone(), &Limits::default(), COMMIT_TIME, move |changes, outcome| {
-                shared.committed(changes, outcome.is_ok());
-            });
-        (Objects::new(Reader::new(engine.clone(), cache_bytes).unwrap(), committer, overlay), engine)
-    }
-
-    /// Queues a write. Returns a second future, which resolves when the write is durable.
-    async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted {
-        let reservation = objects.committer.reserve(100).await.unwrap();
-        let decide = |_| Ok::<_, EngineError>((Some(Bytes::from_static(value)), ()));
-        objects.update(key(number), reservation, decide).unwrap().1.expect("the update stores a value")
-    }
-
-    fn put_bypassing_cache(engine: &Arc<dyn Engine>, number: u64, value: &'static [u8]) {
-        let value = Bytes::from_static(value);
-        engine.commit(&[Change::Put { space: Keyspace::Data, key: key(number), value }]).unwrap();
-    }
-
-    #[tokio::test]
-    async fn recent_reads_and_commits_are_cached_and_removals_are_visible() {
-        let (objects, engine) = objects(SHARDS << 20);
-        put(&objects, 1, b"one").await.await.unwrap();
-        put_bypassing_cache(&engine, 1, b"changed without the objects' knowledge");
-        assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "one");
-        put_bypassing_cache(&engine, 2, b"two");
-        assert_eq!(objects.read(&key(2)).unwrap().unwrap().value, "two");
-        put_bypassing_cache(&engine, 2, b"changed too");
-        assert_eq!(objects.read(&key(2)).unwrap().unwrap().value, "two");
-        let reservation = objects.committer.reserve_maintenance().await;
-        let removed = objects.remove_if(&key(1), reservation, |value| value == "one").unwrap().unwrap();
-        assert!(objects.read(&key(1)).unwrap().is_none());
-        removed.await.unwrap();
-        assert!(objects.read(&key(1)).unwrap().is_none());
-    }
-
-    #[tokio::test]
-    async fn newest_of_several_pending_changes_wins() {
-        let (objects, engine) = objects(SHARDS << 20);
-        let first = put(&objects, 1, b"first").await;
-        tokio::time::sleep(COMMIT_TIME / 2).await;
-        let second = put(&objects, 1, b"second").await;
-        first.await.unwrap();
-        assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "second");
-        second.await.unwrap();
-        assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "second");
-        assert_eq!(engine.get(Keyspace::Data, &key(1)).unwrap().unwrap(), "second");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn removal_stays_pending_when_an_earlier_removal_commits() {
-        let ((objects, engine), key) = (objects(SHARDS << 20), key(1));
-        let remove = |reservation| objects.remove_if(&key, reservation, |_| true).unwrap().unwrap();
-        put_bypassing_cache(&engine, 1, b"old");
-        let first = remove(objects.committer.reserve_maintenance().await);
-        drop(put(&objects, 1, b"between").await);
-        tokio::time::sleep(COMMIT_TIME / 2).await;
-        let second = remove(objects.committer.reserve_maintenance().await);
-        first.await.unwrap();
-        assert_eq!(engine.get(Keyspace::Data, &key).unwrap().unwrap(), "between");
-        assert!(objects.read(&key).unwrap().is_none());
-        second.await.unwrap();
-        assert!(!objects.overlay.has_pending());
-    }
-
-    #[tokio::test]
-    async fn hash_of_a_large_object_is_cached_without_its_value() {
-        let (objects, engine) = objects(SHARDS * 1000);
-        put(&objects, 1, &[1; 900]).await.await.unwrap();
-        let hash = objects.hash(&key(1)).unwrap();
-        put_bypassing_cache(&engine, 1, b"changed without the objects' knowledge");
-        assert_eq!(objects.hash(&key(1)).unwrap(), hash);
-        assert_eq!(objects.read(&key(1)).unwrap().map(|hashed| hashed.hash), hash);
-        put(&objects, 1, &[2; 900]).await.await.unwrap();
-        assert_ne!(objects.hash(&key(1)).unwrap(), hash);
-    }
-
-    #[tokio::test]
-    async fn cache_respects_its_size_limit_and_zero_disables_it() {
-        let (objects, engine) = objects(0);
-        put(&objects, 1, b"one").await.await.unwrap();
-        put_bypassing_cache(&engine, 1, b"changed");
-        assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "changed");
-        let mut shard = Shard::new(10_000);
-        let mut cache = |number, bytes| {
-            let (key, value) = in_one_allocation(&key(number), &vec![0; bytes]);
-            shard.cache(key, HashedValue { value, hash: 0 });
-        };
-        (0..100).for_each(|number| cache(number, 1000));
-        cache(99, 9000);
-        assert!(shard.cache.weight() <= 10_000 && shard.cache.len() > 4, "{}", shard.cache.weight());
-        assert!(shard.get(&key(99)).is_none(), "an oversized value evicts the key's older value");
-    }
-}
+mod tests;

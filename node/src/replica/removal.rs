@@ -4,14 +4,27 @@
 //! A *partition* is a token range whose keys have the same replicas. It consists of *leaves*, the smallest token ranges that
 //! anti-entropy compares. The checksum of a leaf is the sum of the hashes of its objects.
 
-use super::{Replica, ReplicaError, token_and_key};
+use super::{Digest, Prefetch, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
-use crate::storage::Submitted;
+use crate::storage::{EngineError, Submitted};
 use bytes::Bytes;
 use dynamo::anti_entropy::{item_hash, leaf};
 use dynamo::object::Object;
 
 impl Replica {
+    /// Returns the digest of an object, which may not be durable yet. Later calls and the object's removal reuse it.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot be read.
+    pub fn digest(&self, storage_key: &[u8]) -> Result<Option<Digest>, EngineError> {
+        self.objects.digest(storage_key)
+    }
+
+    /// Prefetches the digests of objects.
+    pub fn prefetch_digests(&self, storage_keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
+        self.objects.prefetch_digests(storage_keys)
+    }
+
     /// Removes an object of a partition that this node no longer replicates. Returns the pending removal, or `None` if the object
     /// is kept or does not exist.
     ///
@@ -49,7 +62,7 @@ impl Replica {
         })?)
     }
 
-    /// Removes an object if the ring is still at `epoch` and `is_garbage` returns `true` for its current value. Returns the pending
+    /// Removes an object if the ring is still at `epoch` and `is_garbage` returns `true` for its digest. Returns the pending
     /// removal, or `None` if the object is kept or does not exist.
     ///
     /// # Errors
@@ -58,13 +71,13 @@ impl Replica {
         &self,
         storage_key: &Bytes,
         epoch: u64,
-        is_garbage: impl FnOnce(&Bytes) -> bool,
+        is_garbage: impl FnOnce(&Digest) -> bool,
     ) -> Result<Option<Submitted>, ReplicaError> {
         let reservation = self.committer().reserve_maintenance().await;
         // Check the epoch under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
-        Ok(self
-            .objects
-            .remove_if(storage_key, reservation, |current| self.ring.epoch() == epoch && is_garbage(current))?)
+        Ok(self.objects.remove_by_digest(storage_key, reservation, |current| {
+            self.ring.epoch() == epoch && is_garbage(current)
+        })?)
     }
 
     /// [Shrinks](Object::shrunk) an object if `should_shrink` accepts its hashes before and after the change. Returns whether it was

@@ -3,7 +3,6 @@
 use super::collector::{Collector, OwnedSlots};
 use super::cursor::Cursor;
 use super::expiry::{DeadKey, EVENT_AGE_MAX_MS, Expiry, Watermarks};
-use super::scan::ScannedObject;
 use crate::replica::{Follower, Section};
 use crate::storage::EngineError;
 use bytes::Bytes;
@@ -53,9 +52,9 @@ impl<'a> Announcer<'a> {
                 if (replica.index.is_stale() || replica.may_have_flushed(entry.token.slot()))
                     && watermarks.is_new(expiry, now_ms)
                 {
-                    replica.prefetch_stored([entry.storage_key.clone()]).await;
-                    let item = ScannedObject::of_entry(replica, entry)?;
-                    if item.is_none_or(|item| replica.is_flushed(&item.key, &item.object)) {
+                    replica.prefetch_digests([entry.storage_key.clone()]).await;
+                    let digest = entry.digest(replica)?;
+                    if digest.is_none_or(|digest| replica.are_stats_flushed(entry.key(), digest.stats)) {
                         continue;
                     }
                 }

@@ -11,7 +11,7 @@
 
 use crate::fault_injection;
 use crate::peers::{Peers, read_error_status};
-use crate::replica::{Replica, storage_key};
+use crate::replica::{Digest, ObjectStats, Replica, storage_key};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::EngineError;
 use crate::sync::ring_for_request;
@@ -19,7 +19,6 @@ use annulus_proto::v1::collect_request::Stage;
 use annulus_proto::v1::{CollectReply, CollectRequest, DeadObject, Read, request::Operation};
 use annulus_redis::store::is_commit_record;
 use bytes::Bytes;
-use dynamo::anti_entropy::item_hash;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object};
 use dynamo::ring::DATA_LEVEL_SHRINKING;
@@ -54,10 +53,7 @@ pub(super) async fn handle_stage(
     if request.objects.len() > OBJECTS_MAX {
         return Err(Status::invalid_argument("too many objects"));
     }
-    if matches!(request.stage(), Stage::Confirm | Stage::Check | Stage::Remove | Stage::Shrink) {
-        let storage_key_of = |object: &DeadObject| storage_key(installed.view.token(&object.key), &object.key);
-        replica.prefetch_stored(request.objects.iter().map(storage_key_of)).await;
-    }
+    prefetch(&installed, replica, request).await;
     let refused = match request.stage() {
         Stage::Confirm | Stage::Check => {
             let refused = refused_positions(&installed, replica, request).await?;
@@ -74,6 +70,18 @@ pub(super) async fn handle_stage(
         Stage::Unknown => return Err(Status::invalid_argument("no such stage")),
     };
     Ok(CollectReply { refused })
+}
+
+/// Prefetches what a stage reads. Only shrinking and pruning need whole objects.
+async fn prefetch(installed: &InstalledRing, replica: &Replica, request: &CollectRequest) {
+    let storage_key_of = |object: &DeadObject| storage_key(installed.view.token(&object.key), &object.key);
+    let is_rewritten =
+        |object: &&DeadObject| request.stage() == Stage::Shrink || object.context_to_prune.is_some();
+    if request.stage() != Stage::Lead {
+        let (rewritten, removed): (Vec<_>, Vec<_>) = request.objects.iter().partition(is_rewritten);
+        replica.prefetch_digests(removed.into_iter().map(storage_key_of)).await;
+        replica.prefetch_stored(rewritten.into_iter().map(storage_key_of)).await;
+    }
 }
 
 /// Returns the positions of the objects that this node cannot confirm as removable. Also waits until the local copies of the
@@ -133,15 +141,12 @@ fn can_confirm(installed: &InstalledRing, replica: &Replica, object: &DeadObject
     if may_resurrect || is_watched || is_needed_by_intent(replica, object) {
         return Ok(false);
     }
-    let local = replica.stored_hashed(&storage_key)?;
+    let matches = match &object.context_to_prune {
+        None => replica.digest(&storage_key)?.map(|local| is_requested_garbage(replica, object, &local)),
+        Some(entries) => replica.stored(&storage_key)?.map(|local| has_replaced(&local, entries)),
+    };
     let is_replica = installed.me.is_some_and(|me| placement.contains(me));
-    Ok(match (local, &object.context_to_prune) {
-        (Some(local), None) => {
-            is_replica && local.hash == object.hash && is_removable_or_flushed(replica, &object.key, &local.value)
-        }
-        (Some(local), Some(entries)) => is_replica && has_replaced(&local.value, entries),
-        (None, _) => !is_replica,
-    })
+    Ok(matches.map_or(!is_replica, |matches| is_replica && matches))
 }
 
 /// Whether the request would prune version-vector entries that a local *intent* (the prepared writes of a cross-slot transaction)
@@ -175,19 +180,16 @@ pub(super) fn is_dead(object: &Object, now_ms: u64) -> bool {
 /// Whether an object is dead, and older than the *write lifetime*: how long after its timestamp a write may still be stored. A
 /// younger object must stay, so that it supersedes any write that arrives late with a lower timestamp. Such a write can be a retry,
 /// or the result of a transaction, which is timestamped just after the value that the transaction read. See `dynamo::timestamping`.
-pub(super) fn is_removable(replica: &Replica, object: &Object, now_ms: u64) -> bool {
-    is_dead(object, now_ms) && age(object, now_ms) > replica.write_lifetime()
+pub(super) fn is_removable(replica: &Replica, stats: ObjectStats, now_ms: u64) -> bool {
+    let age = Duration::from_millis(now_ms.saturating_sub(stats.written().millis()));
+    stats.is_dead_at(now_ms) && age > replica.write_lifetime()
 }
 
-/// The time since an object was last written.
-fn age(object: &Object, now_ms: u64) -> Duration {
-    Duration::from_millis(now_ms.saturating_sub(object.max_timestamp().map_or(0, Hlc::millis)))
-}
-
-/// Whether an encoded object is removable, or was deleted by `FLUSHDB` or `FLUSHALL`.
-fn is_removable_or_flushed(replica: &Replica, key: &[u8], encoded: &Bytes) -> bool {
-    let object = Object::decode(encoded.clone());
-    object.is_ok_and(|object| replica.is_flushed(key, &object) || is_removable(replica, &object, replica.now_ms()))
+/// Whether the local copy is the requested object, and is removable or was deleted by `FLUSHDB` or `FLUSHALL`.
+fn is_requested_garbage(replica: &Replica, object: &DeadObject, local: &Digest) -> bool {
+    local.hash == object.hash
+        && (replica.are_stats_flushed(&object.key, local.stats)
+            || is_removable(replica, local.stats, replica.now_ms()))
 }
 
 /// Waits for the operations that are currently in flight on this node. Then waits until every peer has started all requests that
@@ -234,10 +236,8 @@ async fn remove(installed: &InstalledRing, replica: &Replica, objects: &[DeadObj
             );
             continue;
         }
-        let may_remove = |current: &Bytes| {
-            let is_unchanged = placement.pending.is_none() && item_hash(&storage_key, current) == object.hash;
-            is_unchanged && is_removable_or_flushed(replica, &object.key, current)
-        };
+        let may_remove =
+            |current: &Digest| placement.pending.is_none() && is_requested_garbage(replica, object, current);
         match replica.remove_garbage(&storage_key, installed.view.epoch(), may_remove).await? {
             Some(removal) => removals.push(removal),
             None => refused.push(position),

@@ -13,13 +13,14 @@ use super::cursor::Cursor;
 use super::expiry::Expiry;
 use super::handlers::is_removable;
 use super::removals::ExpiredCounts;
-use super::scan::{Budget, ScannedObject, SlotReader, scan_cost};
+use super::scan::{Budget, SlotReader, scan_cost};
 use super::wave::{Source, Wave};
-use crate::replica::{Follower, IndexEntry, Section};
+use crate::replica::{Digest, Follower, IndexEntry, Section};
 use crate::ring_state::InstalledRing;
 use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
 use annulus_redis::database::Database;
+use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_SHRINKING;
 use dynamo::token::slot;
 use std::collections::BTreeMap;
@@ -135,7 +136,7 @@ impl<'a> Remover<'a> {
             let (to_visit, blocked): (Vec<_>, Vec<_>) =
                 entries.into_iter().partition(|entry| self.needs_object(pass, entry));
             blocked.iter().for_each(|entry| self.postpone(pass, section, entry.position.at_ms, entry.key()));
-            replica.prefetch_stored(to_visit.iter().map(|entry| entry.storage_key.clone())).await;
+            replica.prefetch_digests(to_visit.iter().map(|entry| entry.storage_key.clone())).await;
             for entry in to_visit {
                 self.visit(pass, entry).await?;
             }
@@ -153,30 +154,29 @@ impl<'a> Remover<'a> {
     async fn visit(&mut self, pass: &mut Pass<'_>, entry: IndexEntry) -> Result<(), EngineError> {
         let Collector { replica, removals, announced_expiries, .. } = self.collector;
         let (section, at_ms, slot) = (entry.position.section, entry.position.at_ms, entry.token.slot());
-        let item = ScannedObject::of_entry(replica, &entry)?;
-        let units = LOOKUP_UNITS + scan_cost(item.as_ref().map_or(0, ScannedObject::bytes));
+        let (key, token, digest) = (entry.key(), entry.token, entry.digest(replica)?);
+        let units = LOOKUP_UNITS + scan_cost(digest.map_or(0, |digest| digest.stats.bytes()));
         self.cursors[section as usize].1.charge(units).await;
-        let Some(item) = item.filter(|item| pass.installed.view.token(&item.key) == item.token) else {
+        let Some(Digest { hash, stats }) = digest.filter(|_| pass.installed.view.token(key) == token) else {
             return Ok(());
         };
-        if replica.is_flushed(&item.key, &item.object) {
+        if replica.are_stats_flushed(key, stats) {
             removals.flushed.insert(slot);
             return Ok(());
         }
         let is_expiring = section == Section::Expiring;
         let is_ready = match pass.is_blocked(slot) {
             // The key's `expired` event has not been published yet.
-            _ if is_expiring && announced_expiries.is_new(Expiry { at_ms, token: item.token }, pass.now_ms) => {
-                false
-            }
-            true => is_expiring && pass.may_shrink() && item.object.has_siblings_with_values(),
-            false => is_removable(replica, &item.object, pass.now_ms),
+            _ if is_expiring && announced_expiries.is_new(Expiry { at_ms, token }, pass.now_ms) => false,
+            true => is_expiring && pass.may_shrink() && stats.is_shrinkable,
+            false => is_removable(replica, stats, pass.now_ms),
         };
         if is_ready {
-            let object = DeadObject { dead_from_ms: at_ms, ..item.removal_request() };
+            let object =
+                DeadObject { key: Bytes::copy_from_slice(key), hash, dead_from_ms: at_ms, context_to_prune: None };
             self.add_to_wave(pass, object, Source::Index(section), units).await;
         } else {
-            self.postpone(pass, section, at_ms, &item.key);
+            self.postpone(pass, section, at_ms, key);
         }
         Ok(())
     }

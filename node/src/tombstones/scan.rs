@@ -2,7 +2,7 @@
 //! scans in periodic *passes*. A pass has a `Budget`, measured in *units*: one unit is the cost of scanning one small object.
 //! Finding garbage increases the budget.
 
-use crate::replica::{IndexEntry, Replica, split_storage_key};
+use crate::replica::{Replica, split_storage_key};
 use crate::storage::{EngineError, Keyspace, ScanRange};
 use annulus_proto::v1::DeadObject;
 use annulus_redis::collections::PageKey;
@@ -93,13 +93,6 @@ impl ScannedObject {
     pub fn decode(storage_key: Bytes, encoded: Bytes) -> Option<Self> {
         let (token, key) = split_storage_key(&storage_key)?;
         Some(Self { token, key, object: Object::decode(encoded.clone()).ok()?, storage_key, encoded })
-    }
-
-    /// Reads the object of an entry in the index. Returns `None` if the object has changed, so that the entry is obsolete.
-    pub fn of_entry(replica: &Replica, entry: &IndexEntry) -> Result<Option<Self>, EngineError> {
-        let stored = replica.stored(&entry.storage_key)?;
-        let item = stored.and_then(|encoded| Self::decode(entry.storage_key.clone(), encoded));
-        Ok(item.filter(|item| entry.matches(&item.object)))
     }
 
     /// Identifies this version of the object.
