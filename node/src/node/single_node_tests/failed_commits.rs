@@ -42,8 +42,9 @@ async fn read_does_not_miss_a_value_that_is_being_rolled_back() {
         "the value is visible before it is durable"
     );
     // The commit of a decided batch normally starts on a timer, which cannot fire while this thread is blocked. A barrier starts the
-    // commit immediately.
-    drop(node.parts.replica.committer().barrier());
+    // commit immediately, if it comes from a thread outside the runtime.
+    let committer = node.parts.replica.committer();
+    std::thread::scope(|scope| drop(scope.spawn(|| drop(committer.barrier()))));
     drop(commits_blocked);
     // The commit fails. Its rollback handles the first key, and then blocks as it reads the second key from disk.
     node.engine.wait_for_get();

@@ -46,6 +46,9 @@ struct StopOnDrop {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// Wakes the worker when it is dropped, which also happens if its task is cancelled.
+struct WakeOnDrop(Arc<Shared>);
+
 /// The state that a [`Committer`] shares with its `Worker`, which commits the batches.
 struct Shared {
     queue: Mutex<Queue>,
@@ -283,6 +286,12 @@ impl Drop for StopOnDrop {
     }
 }
 
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.has_work.notify_one();
+    }
+}
+
 impl Shared {
     fn new(engine: Arc<dyn Engine>, limits: &Limits) -> Self {
         let bytes_max = limits.commit_queue_bytes_max.clamp(1, Semaphore::MAX_PERMITS.min(u32::MAX as usize));
@@ -338,12 +347,20 @@ impl Shared {
         self.has_work.notify_one();
     }
 
-    /// Wakes the worker if it is idle and a batch is ready to be committed.
-    fn wake_if_due(&self, mut queue: MutexGuard<'_, Queue>) {
+    /// Wakes the worker if it is idle and a batch is ready to be committed. The runtime first runs its ready tasks, so that the
+    /// writes of a pipeline, an `MSET` or a frame from a peer share one sync. Otherwise all but the first would wait for two.
+    fn wake_if_due(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>) {
         let must_wake = queue.is_due() && std::mem::replace(&mut queue.idle, false);
         drop(queue);
         if must_wake {
-            self.has_work.notify_one();
+            let wake = WakeOnDrop(self.clone());
+            match Handle::try_current() {
+                Ok(runtime) => drop(runtime.spawn(async move {
+                    tokio::task::yield_now().await;
+                    drop(wake);
+                })),
+                Err(_) => drop(wake),
+            }
         }
     }
 

@@ -65,9 +65,9 @@ fn is_pending(submitted: &mut Submitted) -> bool {
 }
 
 /// Waits until the committer has started `batches` batches.
-fn wait_for_batches(engine: &Gated, batches: usize) {
+async fn wait_for_batches(engine: &Gated, batches: usize) {
     while engine.batch_sizes.lock().len() < batches {
-        std::thread::yield_now();
+        tokio::task::yield_now().await;
     }
 }
 
@@ -75,6 +75,23 @@ fn wait_for_batches(engine: &Gated, batches: usize) {
 async fn submit(committer: &Committer, change: Change) -> Submitted {
     let reservation = committer.reserve(change.len_bytes()).await.unwrap();
     committer.submit([change], reservation)
+}
+
+#[tokio::test]
+async fn changes_that_a_task_submits_without_yielding_share_one_sync() {
+    let (engine, permit) = gated();
+    let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
+    while !committer.0.shared.queue.lock().idle {
+        tokio::task::yield_now().await;
+    }
+    for key in ["a", "b", "c"] {
+        permit.send(()).unwrap();
+        drop(submit(&committer, put(key, "1")).await);
+        // Give the committer's thread time to start too early.
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    committer.barrier().await.unwrap();
+    assert_eq!(*engine.batch_sizes.lock(), [3]);
 }
 
 #[tokio::test]
@@ -86,7 +103,7 @@ async fn changes_submitted_during_a_sync_form_one_batch_in_order() {
     };
     let committer = Committer::start(engine.clone(), &Limits::default(), on_committed).unwrap();
     let mut first = submit(&committer, put("a", "0")).await;
-    wait_for_batches(&engine, 1);
+    wait_for_batches(&engine, 1).await;
     let mut later = Vec::new();
     for number in 1..=100 {
         later.push(submit(&committer, put("a", &number.to_string())).await);
@@ -138,7 +155,7 @@ async fn batch_size_is_bounded_and_barrier_waits_for_all_earlier_batches() {
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let changes = queue::BATCH_CHANGES_MAX * 2 + 10;
     let first = submit(&committer, put("first", "")).await;
-    wait_for_batches(&engine, 1);
+    wait_for_batches(&engine, 1).await;
     for number in 0..changes {
         drop(submit(&committer, put(&format!("{number:05}"), "")).await);
     }
@@ -148,7 +165,7 @@ async fn batch_size_is_bounded_and_barrier_waits_for_all_earlier_batches() {
         permit.send(()).unwrap();
     }
     first.await.unwrap();
-    wait_for_batches(&engine, 4);
+    wait_for_batches(&engine, 4).await;
     assert!(is_pending(&mut barrier));
     permit.send(()).unwrap();
     barrier.await.unwrap();
@@ -198,7 +215,7 @@ async fn failed_commit_fails_queued_changes_but_not_later_ones() {
     let committer = Committer::start(engine.clone(), &Limits::default(), on_committed).unwrap();
     engine.memory.fail_commits(1);
     let first = submit(&committer, put("a", "1")).await;
-    wait_for_batches(&engine, 1);
+    wait_for_batches(&engine, 1).await;
     let behind = submit(&committer, put("b", "built on a")).await;
     permit.send(()).unwrap();
     assert!(matches!(first.await, Err(StorageError::CommitFailed(_))));
@@ -279,7 +296,7 @@ async fn invalid_key_length_fails_only_its_own_submission() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let first = submit(&committer, put("a", "")).await;
-    wait_for_batches(&engine, 1);
+    wait_for_batches(&engine, 1).await;
     let good = submit(&committer, put("b", "")).await;
     let long = submit(&committer, put(&"k".repeat(65_536), "")).await;
     let empty = submit(&committer, put("", "")).await;
@@ -298,7 +315,7 @@ async fn close_commits_queued_changes_and_rejects_new_ones() {
     let (engine, permit) = gated();
     let committer = Committer::start(engine.clone(), &Limits::default(), |_, _| {}).unwrap();
     let first = submit(&committer, put("a", "")).await;
-    wait_for_batches(&engine, 1);
+    wait_for_batches(&engine, 1).await;
     let second = submit(&committer, put("b", "")).await;
     let reservation = committer.reserve(1).await.unwrap();
     (0..2).for_each(|_| permit.send(()).unwrap());
