@@ -23,9 +23,6 @@ const MERGED_SLOTS_MAX: usize = 128;
 /// Commands on different hash slots are merged only if they would otherwise take this many steps. A two-phase commit takes about as
 /// long as three transactions on one slot.
 const MERGED_STEPS_MIN: usize = 4;
-/// Replaces `MERGED_STEPS_MIN` for commands that are a minority of those that the client has sent with them. They probably come from
-/// independent callers that share the connection. Merging only a few of them would cost more CPU time and lock conflicts than it saves.
-const SCATTERED_STEPS_MIN: usize = 10;
 /// A run of this many `DEL`s is never merged, because plain writes cost a quarter as much.
 const LONG_DELETION_RUN: usize = 16;
 
@@ -75,18 +72,10 @@ pub(super) fn next_step(waiting: &[&Command], order: PipelineOrder, may_span_slo
         (is_deletion(first) && is_deletion(second))
             || (is_same_slot && (is_transaction(first) || is_transaction(second)))
     };
-    let span = candidates.last().map_or(0, |(last, _)| last.number - waiting[0].number);
-    // An `EXEC` also stands for its `MULTI` and its queued commands.
-    let requests = |(command, _): &Candidate<'_>| {
-        command.transaction.as_ref().map_or(1, |queued| queued.commands.len() as u64 + 2)
-    };
-    let steps_min = if span < 2 * candidates.iter().map(requests).sum::<u64>() {
-        MERGED_STEPS_MIN
-    } else {
-        SCATTERED_STEPS_MIN
-    };
     let two_phase_commits = candidates.iter().filter(|(command, slot)| slot.is_none() && is_transaction(command));
-    if may_span_slots && (two_phase_commits.count() > 1 || candidates.chunk_by(shares_step).count() >= steps_min) {
+    if may_span_slots
+        && (two_phase_commits.count() > 1 || candidates.chunk_by(shares_step).count() >= MERGED_STEPS_MIN)
+    {
         return Step::Merged(candidates.len());
     }
     let first_slot = candidates.first().and_then(|(_, slot)| *slot);
@@ -193,15 +182,6 @@ mod tests {
             assert_eq!(step(lines, true), expected, "{lines}");
         }
         assert_eq!(step("lpush a 1, lpush a 2, lpush b 1, lpush c 1, lpush d 1", false), Merged(2));
-    }
-
-    #[test]
-    fn scattered_commands_are_merged_only_if_they_are_many() {
-        for (count, distance, expected) in [(4, 2_u64, Merged(4)), (9, 3, Separately(1)), (10, 3, Merged(10))] {
-            let push = |key: u64| Command { number: key * distance, ..Command::parse(&format!("lpush {key} 1")) };
-            let commands: Vec<Command> = (0..count).map(push).collect();
-            assert_eq!(next_step(&Vec::from_iter(&commands), PipelineOrder::Connection, true), expected);
-        }
     }
 
     #[test]
