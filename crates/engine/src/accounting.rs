@@ -10,6 +10,7 @@
 use crate::compaction::Compactions;
 use crate::engine::{DiskSpace, DiskUsage, EngineError, Keyspace, LiveData};
 use crate::headroom::{HEADROOM_BYTES, disk_space};
+use crate::inspection::SEALED_JOURNAL_BYTES_MIN;
 use crate::reclaim::{self, Candidate, FreeSpace};
 use crate::store::Store;
 use crate::tree::Tree;
@@ -23,8 +24,8 @@ use std::time::Instant;
 
 /// The space reserved for deletions is the size of the largest shard divided by this number.
 const DELETIONS_DIVISOR: u64 = 4;
-/// The size that a journal usually reaches at most. fjall seals it at the first flush after 64 MB.
-const JOURNAL_BYTES_MAX: u64 = 80_000_000;
+/// The size that a journal usually reaches at most. fjall seals it only at the first flush after it is due.
+const JOURNAL_BYTES_MAX: u64 = SEALED_JOURNAL_BYTES_MIN / 4 * 5;
 /// Time constant of the moving average of a tree's write rate.
 const RATE_WINDOW_SECONDS: f64 = 20.0;
 
