@@ -23,12 +23,16 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Object};
 use dynamo::ring::DATA_LEVEL_SHRINKING;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 /// Maximum number of objects in one GC attempt.
 pub(super) const OBJECTS_MAX: usize = 1024;
 /// Number of lookups between yields to other tasks.
 const LOOKUPS_PER_YIELD: u32 = 128;
+/// Maximum number of stages that go through their objects at a time. A node takes part in dozens of concurrent attempts. If each had
+/// its turn before the runtime polled its sockets again, the node could be silent for so long that its peers consider it down.
+pub(super) const ACTIVE_STAGES_MAX: usize = 4;
 /// How long `settle` waits for a peer to answer its ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,6 +48,7 @@ pub(super) async fn handle_stage(
     replica: &Replica,
     peers: &Peers,
     request: &CollectRequest,
+    active_stages: &Semaphore,
     accept_delegated: impl Future<Output = Result<Vec<u32>, Status>>,
 ) -> Result<CollectReply, Status> {
     let installed = ring_for_request(ring, &request.cluster, &request.incarnation, request.epoch).await?;
@@ -53,7 +58,15 @@ pub(super) async fn handle_stage(
     if request.objects.len() > OBJECTS_MAX {
         return Err(Status::invalid_argument("too many objects"));
     }
-    prefetch(&installed, replica, request).await;
+    // `Settle` and `Lead` wait for other nodes, so they must not hold a permit.
+    let _permit = match request.stage() {
+        Stage::Settle | Stage::Lead => None,
+        _ => {
+            let permit = active_stages.acquire().await;
+            prefetch(&installed, replica, request).await;
+            Some(permit)
+        }
+    };
     let refused = match request.stage() {
         Stage::Confirm | Stage::Check => {
             let refused = refused_positions(&installed, replica, request).await?;
@@ -77,11 +90,9 @@ async fn prefetch(installed: &InstalledRing, replica: &Replica, request: &Collec
     let storage_key_of = |object: &DeadObject| storage_key(installed.view.token(&object.key), &object.key);
     let is_rewritten =
         |object: &&DeadObject| request.stage() == Stage::Shrink || object.context_to_prune.is_some();
-    if request.stage() != Stage::Lead {
-        let (rewritten, removed): (Vec<_>, Vec<_>) = request.objects.iter().partition(is_rewritten);
-        replica.prefetch_digests(removed.into_iter().map(storage_key_of)).await;
-        replica.prefetch_stored(rewritten.into_iter().map(storage_key_of)).await;
-    }
+    let (rewritten, removed): (Vec<_>, Vec<_>) = request.objects.iter().partition(is_rewritten);
+    replica.prefetch_digests(removed.into_iter().map(storage_key_of)).await;
+    replica.prefetch_stored(rewritten.into_iter().map(storage_key_of)).await;
 }
 
 /// Returns the positions of the objects that this node cannot confirm as removable. Also waits until the local copies of the

@@ -6,7 +6,7 @@
 //! Owners *delegate* small batches to the first member, which combines them into one attempt. This saves messages, because an attempt
 //! needs as many for one key as for a thousand.
 
-use super::handlers::{OBJECTS_MAX, handle_stage};
+use super::handlers::{ACTIVE_STAGES_MAX, OBJECTS_MAX, handle_stage};
 use crate::peers::{CallError, Peers, call};
 use crate::replica::Replica;
 use crate::ring_state::{InstalledRing, RingState};
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
@@ -60,6 +60,7 @@ pub(super) struct Leader {
     pub ring: Arc<RingState>,
     pub replica: Arc<Replica>,
     pub peers: Arc<Peers>,
+    active_stages: Semaphore,
     /// Queues delegations for `run_delegated`, which takes `receiver` when it starts.
     sender: mpsc::Sender<Delegation>,
     receiver: Mutex<Option<mpsc::Receiver<Delegation>>>,
@@ -74,13 +75,20 @@ struct Delegation {
 impl Leader {
     pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>) -> Self {
         let (sender, receiver) = mpsc::channel(DELEGATIONS_MAX);
-        Self { ring, replica, peers, sender, receiver: Mutex::new(Some(receiver)) }
+        Self {
+            ring,
+            replica,
+            peers,
+            active_stages: Semaphore::new(ACTIVE_STAGES_MAX),
+            sender,
+            receiver: Mutex::new(Some(receiver)),
+        }
     }
 
     /// Executes one stage of an attempt on this node, or accepts delegated objects if the request's stage is `Lead`.
     pub async fn handle_request(&self, request: &CollectRequest) -> Result<CollectReply, Status> {
         let accept_delegated = async { self.accept_delegated(request.objects.clone()).await };
-        handle_stage(&self.ring, &self.replica, &self.peers, request, accept_delegated).await
+        handle_stage(&self.ring, &self.replica, &self.peers, request, &self.active_stages, accept_delegated).await
     }
 
     /// Removes objects from all replicas, and returns for each whether it was removed. With `may_wait`, a small batch may be

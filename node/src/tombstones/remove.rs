@@ -25,12 +25,16 @@ use dynamo::ring::DATA_LEVEL_SHRINKING;
 use dynamo::token::slot;
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Reading this many entries of the index costs one unit of a budget.
 const ENTRIES_PER_UNIT: usize = 8;
 /// Looking up the object of an entry costs this many units, in addition to the cost of its size.
 const LOOKUP_UNITS: i64 = 3;
+
+/// A blocked pass ends after this time, so that a brief failure does not make it shrink a whole backlog that could be removed.
+const BLOCKED_PASS_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Remover<'a> {
     collector: &'a Collector,
@@ -47,6 +51,8 @@ struct Pass<'a> {
     installed: &'a InstalledRing,
     owned: OwnedSlots,
     now_ms: u64,
+    started: Instant,
+    has_filled_a_wave: bool,
     /// Why nothing can be removed in the rest of this pass: a member is unreachable, or a wave has failed.
     failure: Option<String>,
 }
@@ -83,6 +89,8 @@ impl<'a> Remover<'a> {
                 installed: &installed,
                 owned: self.collector.owned_slots(&installed),
                 now_ms: replica.now_ms(),
+                started: Instant::now(),
+                has_filled_a_wave: false,
                 failure: leader.check_all_reachable(&installed).err().map(|error| error.to_string()),
             };
             if let Err(error) = self.find_garbage(&mut pass).await {
@@ -129,7 +137,8 @@ impl<'a> Remover<'a> {
         }
         loop {
             let (cursor, budget) = &mut self.cursors[section as usize];
-            let batch = if budget.is_spent() { None } else { cursor.next_batch(replica).await? };
+            let is_over = budget.is_spent() || pass.failure.is_some() && pass.started.elapsed() > BLOCKED_PASS_MAX;
+            let batch = if is_over { None } else { cursor.next_batch(replica).await? };
             let Some(mut entries) = batch else { return Ok(()) };
             budget.charge(entries.len().div_ceil(ENTRIES_PER_UNIT) as i64).await;
             entries.retain(|entry| pass.owned.contains(entry.token.slot()));
@@ -233,9 +242,10 @@ impl<'a> Remover<'a> {
 
     /// Removes the objects of the wave from all replicas, and shrinks the expired ones that cannot be removed.
     async fn finish_wave(&mut self, pass: &mut Pass<'_>) {
-        // A small wave may wait to be combined with the waves of other nodes. That saves messages, but takes seconds. A full wave
-        // does not wait, because more garbage is likely to follow.
-        let may_wait = !self.wave.is_full();
+        // A small wave may wait to be combined with the waves of other nodes. That saves messages, but takes seconds. After a full wave,
+        // none waits, because more garbage is likely to follow.
+        pass.has_filled_a_wave |= self.wave.is_full();
+        let may_wait = !pass.has_filled_a_wave;
         let (objects, sources) = self.wave.take();
         let mut is_done = self.remove(pass, &objects, may_wait).await;
         let may_shrink = |at: &usize| !is_done[*at] && sources[*at].0 == Source::Index(Section::Expiring);
