@@ -148,6 +148,7 @@ fn workloads() -> Vec<Workload> {
         Workload::new("MSET of 10 keys", 1, &format!("MSET{pairs}")),
         Workload::new("INCR", 1, "INCR counter:__rand_int__"),
         Workload::new("HSET", 1, &format!("HSET hash:__rand_int__ field {value}")),
+        Workload::new("HGETALL", 1, "HGETALL hash:__rand_int__"),
         Workload::new("LPUSH to one key", 1, &format!("LPUSH queue {value}")),
         Workload::new("ZADD to one key", 1, "ZADD board __rand_int__ member:__rand_int__"),
         Workload { command: script, ..Workload::new("rate-limit script", 1, "") },
@@ -214,8 +215,8 @@ impl Arguments {
         Ok(systems)
     }
 
-    /// Creates the keys that `GET` reads. Also runs `INCR` on many keys, so that the hash slots of Annulus elect their leaders
-    /// before the measurements start.
+    /// Creates the keys that `GET` reads, and about two thirds of those that `HGETALL` reads. The latter also make the hash slots of
+    /// Annulus elect their leaders before the measurements start.
     fn fill(&self, system: &System) -> anyhow::Result<()> {
         let mut connection = connect(&address(system.port))?;
         let (numbers, value): (Vec<u32>, _) = ((0..self.keys).collect(), random_value());
@@ -223,8 +224,8 @@ impl Arguments {
             let pairs: Vec<_> = numbers.iter().map(|number| (format!("key:{number:012}"), &value)).collect();
             redis::cmd("MSET").arg(&pairs).exec(&mut connection)?;
         }
-        self.measure(system, &Workload::new("", 16, "INCR counter:__rand_int__"), f64::from(self.keys) / 2.0)
-            .map(drop)
+        let hashes = Workload::new("", 16, &format!("HSET hash:__rand_int__ field {value}"));
+        self.measure(system, &hashes, f64::from(self.keys)).map(drop)
     }
 
     /// Measures a workload on each system in turn, `rounds` times. Returns the measurements of each round, excluding the probe.
