@@ -58,15 +58,14 @@ pub(super) async fn handle_stage(
     if request.objects.len() > OBJECTS_MAX {
         return Err(Status::invalid_argument("too many objects"));
     }
-    // `Settle` and `Lead` wait for other nodes, so they must not hold a permit.
+    // `Settle` and `Lead` wait for other nodes, so they must not hold a permit. `Shrink` evicts keys, so it must not wait for one.
     let _permit = match request.stage() {
-        Stage::Settle | Stage::Lead => None,
-        _ => {
-            let permit = active_stages.acquire().await;
-            prefetch(&installed, replica, request).await;
-            Some(permit)
-        }
+        Stage::Confirm | Stage::Check | Stage::Remove => Some(active_stages.acquire().await),
+        _ => None,
     };
+    if request.stage() != Stage::Lead {
+        prefetch(&installed, replica, request).await;
+    }
     let refused = match request.stage() {
         Stage::Confirm | Stage::Check => {
             let refused = refused_positions(&installed, replica, request).await?;
