@@ -78,9 +78,8 @@ fn run(client: &mut Client, lines: &[String]) -> anyhow::Result<Vec<Value>> {
                 client.execute_inline(line)?;
             }
             // Not every release allows `FLUSHALL`, so also delete the keys individually.
-            let Value::Array(keys) = client.execute_inline("KEYS *")? else {
-                anyhow::bail!("KEYS did not return an array")
-            };
+            let keys = client.execute_inline("KEYS *")?;
+            let Value::Array(keys) = keys else { anyhow::bail!("KEYS returned {keys:?}") };
             let keys = keys.into_iter().map(redis::from_redis_value::<Vec<u8>>);
             let deletions = keys.map(|key| Ok(redis::cmd("DEL").arg(key?).clone()));
             client.send(&deletions.collect::<anyhow::Result<Vec<_>>>()?)?;

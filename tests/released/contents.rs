@@ -47,7 +47,8 @@ pub fn read(client: &mut Client) -> anyhow::Result<String> {
         if matches!(client.execute_inline(&format!("SELECT {database}"))?, Value::ServerError(_)) {
             continue;
         }
-        let Value::Array(found) = client.execute_inline("KEYS *")? else { bail!("KEYS did not return an array") };
+        let found = client.execute_inline("KEYS *")?;
+        let Value::Array(found) = found else { bail!("KEYS returned {found:?}") };
         let mut keys: Vec<Vec<u8>> = found.into_iter().map(into_bytes).collect::<anyhow::Result<_>>()?;
         keys.retain(|key| !key.starts_with(EXCLUDED_PREFIX.as_bytes()));
         keys.sort();
