@@ -1,7 +1,7 @@
 //! Opens a data directory. Data that is corrupt or belongs to another cluster is left unchanged, and the reason is reported.
 //!
 //! A volume can outlive its cluster. A new cluster can *adopt* the data by sending a ring that *continues* the ring on the volume:
-//! both rings have the same hash key, the random seed with which a cluster hashes its keys. See `docs/operator.md`.
+//! both rings have the same hash key, the random seed with which a cluster hashes its keys. See `docs/contributing/operator.md`.
 //!
 //! An *incarnation* is the UUID of a data directory. It also identifies the node as a ring member. A node that discards its data gets
 //! a new incarnation.

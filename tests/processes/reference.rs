@@ -393,15 +393,16 @@ fn documentation_has_no_broken_links() -> anyhow::Result<()> {
     let mut pages: Vec<PathBuf> = Vec::new();
     let tests = [
         "../tests",
+        "../tests/checker",
         "../tests/cluster",
         "../tests/compat",
         "../tests/faults",
         "../tests/released",
         "../tests/sim",
     ];
-    let others =
-        ["..", "../bench", "../charts/annulus", "../docs", "../docs/reference", "../operator/tests/operator"];
-    for directory in others.into_iter().chain(tests) {
+    let docs = ["../docs", "../docs/contributing", "../docs/reference"];
+    let others = ["..", "../bench", "../charts/annulus", "../operator/tests/operator"];
+    for directory in others.into_iter().chain(docs).chain(tests) {
         let files = std::fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
         let files: Vec<PathBuf> = files.collect::<Result<_, _>>()?;
         pages.extend(files.into_iter().filter(|path| path.extension().is_some_and(|kind| kind == "md")));
