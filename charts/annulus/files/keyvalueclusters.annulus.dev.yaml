@@ -323,9 +323,11 @@ spec:
                 description: |-
                   Format level of the stored data. It is never lowered, and earlier releases cannot read levels newer than they support.
                   Level 2 adds collections that are limited only by disk size. Level 3 adds hash field expiry. Level 4 completes interrupted
-                  cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds sharded storage, which can reclaim space
-                  on a full disk, as well as eviction, read-only standbys and ordered hash fields. Level 6 frees the space of expired keys while
-                  a node is down, and adds `lru` eviction. Default: the newest level for a new cluster; an upgraded cluster keeps its level.
+                  cross-slot commands such as `RENAME`, and bounds the metadata of each key. Level 5 adds atomic transactions across hash slots,
+                  consistent backups, eviction, read-only standbys, ordered hash fields, and sharded storage, which can reclaim space on a full
+                  disk. Level 6 adds exactly-once transactions, the continuous archive, JSON, Bloom filters, large bitmaps and `lru` eviction, and
+                  frees the space of expired keys while a node is down. Default: the newest level for a new cluster; an upgraded cluster keeps
+                  its level.
                 format: int32
                 maximum: 6.0
                 minimum: 1.0
