@@ -28,6 +28,8 @@ run_page() {
       *--watch* | *port-forward*) eval "timeout --foreground 20 $command" || (($? == 124)) ;;
       # Skipped: quick_start has already run `make try`, and the images were built locally.
       'make try' | 'make push '*) continue ;;
+      # Skipped: `demo` is not a standby. The end-to-end tests cover failover.
+      */spec/restore/follow*) continue ;;
       *) eval "$command" ;;
     esac
   done 3< <(commands_of "$1" | sed "s/HOST/${HOST-}/g")
@@ -78,6 +80,7 @@ on_kubernetes() {
         kubectl apply -f - <<<'{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"},
           "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}'
         kubectl patch kvc/demo --type=merge -p '{"spec":{"backup":{"to":"pvc://backups/demo"}}}'
+        kubectl annulus backup demo
         scripts_of "$name" | bash -euo pipefail
         ;;
       monitor) kubectl apply -f tests/cluster/manifests/monitoring-crds.yaml ;;
