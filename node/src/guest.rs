@@ -14,13 +14,13 @@ use crate::ring_state::InstallError;
 use crate::storage::MemoryEngine;
 use crate::sync::{ExportReader, unpack_objects};
 use crate::tls::Tls;
-use annulus_backup::archive::{Cursor, KeyLogs, LogPage, LogStatus};
+use annulus_backup::archive::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
 use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::snapshot_request::Step;
 use annulus_proto::v1::{
-    GetRingRequest, NodeStatus, PollKeyLogRequest, ReadKeyLogRequest, ReadSnapshotRequest, SignedRing,
+    GetRingRequest, KeyLogMark, NodeStatus, PollKeyLogRequest, ReadKeyLogRequest, ReadSnapshotRequest, SignedRing,
     SnapshotRequest, StatusRequest,
 };
 use annulus_redis::BackupRegistry;
@@ -226,6 +226,7 @@ impl KeyLogs for Guest {
             archived_position: cursor.position.unwrap_or(0),
             archived_epoch,
             is_drained: cursor.is_drained,
+            seen: Some(KeyLogMark { run: cursor.seen.run, position: cursor.seen.position }),
         };
         let reply = call(CALL_TIMEOUT, client.poll_key_log(request)).await.map_err(|error| error.to_string())?;
         let ids = |ids: &[Bytes]| ids.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
@@ -235,7 +236,13 @@ impl KeyLogs for Guest {
             keys_owned: 0,
             bytes: reply.bytes,
         };
-        Ok(LogStatus { member, first: reply.first, end: reply.end, writers: ids(&reply.writers) })
+        Ok(LogStatus {
+            member,
+            first: reply.first,
+            end: decode_mark(reply.end),
+            is_rolled_back: reply.is_rolled_back,
+            writers: ids(&reply.writers),
+        })
     }
 
     async fn read_log(&self, member: MemberIndex, snapshot: u64, position: u64) -> Result<LogPage, String> {
@@ -243,7 +250,12 @@ impl KeyLogs for Guest {
             self.dispatcher.parts.peers.client(member).await.map_err(|error| error.to_string())?;
         let reply = call(READ_TIMEOUT, client.read_key_log(ReadKeyLogRequest { snapshot, position })).await;
         let reply = reply.map_err(|error| error.to_string())?;
-        Ok(LogPage { keys: reply.keys, next: reply.next, flushed_until: reply.flushed_until })
+        Ok(LogPage {
+            keys: reply.keys,
+            next: reply.next,
+            end: decode_mark(reply.end),
+            flushed_until: reply.flushed_until,
+        })
     }
 
     async fn read_objects(
@@ -258,6 +270,11 @@ impl KeyLogs for Guest {
         unpack_objects(page.map_err(|error| error.to_string())?)
             .ok_or_else(|| String::from("its reply is corrupt"))
     }
+}
+
+fn decode_mark(mark: Option<KeyLogMark>) -> Mark {
+    let KeyLogMark { run, position } = mark.unwrap_or_default();
+    Mark { run, position }
 }
 
 /// Reads the data that a member exports, one page of keys and objects at a time.

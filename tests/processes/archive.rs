@@ -304,6 +304,31 @@ fn unavailable_bucket_and_full_log_fail_no_write() -> Result<()> {
 }
 
 #[test]
+fn rolled_back_volume_causes_a_gap_and_undoes_a_flush() -> Result<()> {
+    let (mut primary, bucket) = (Ring::start(&one_logging_node())?, Bucket::new()?);
+    let (volume, snapshot) = (primary.dir.path().join("node-0"), primary.dir.path().join("snapshot"));
+    let _: () = connect(&primary, 0)?.set("before", 1)?;
+    primary.stop()?;
+    ensure!(std::process::Command::new("cp").arg("-a").args([&volume, &snapshot]).status()?.success());
+    primary.supervisor = supervise(primary.dir.path(), primary.resp_port, &[], &["--key-log"])?;
+    cmd("FLUSHALL").exec(&mut connect(&primary, 0)?)?;
+    bucket
+        .archive(&primary)?
+        .wait_until("it has the flush", |report| report["archive"]["segment"].as_u64() > Some(1))?;
+
+    primary.stop()?;
+    std::fs::remove_dir_all(&volume)?;
+    std::fs::rename(snapshot, volume)?;
+    primary.supervisor = supervise(primary.dir.path(), primary.resp_port, &[], &["--key-log"])?;
+    // The log grows past the archiver's cursor.
+    let _: () = connect(&primary, 0)?.set("after".repeat(20), 1)?;
+    ensure!(catch_up(&bucket.archive(&primary)?)?["archive"]["gapAt"].is_string(), "there is no gap");
+    let restored = Ring::start(&ONE_NODE)?;
+    bucket.restore(&restored, &[])?;
+    check_equal(&primary, &restored)
+}
+
+#[test]
 fn failovers_lose_nothing_before_up_to_and_the_old_primary_archives_the_rest() -> Result<()> {
     let mut primary = Ring::start(&one_logging_node())?;
     fill_hash(&mut connect(&primary, 0)?, "large")?;

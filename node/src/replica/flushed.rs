@@ -11,7 +11,7 @@ mod announced;
 
 use super::{Counters, ObjectStats, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
-use crate::storage::{Change, Engine, EngineError, Keyspace, ScanRange, Submitted, Work};
+use crate::storage::{Change, Engine, EngineError, FLUSH_TIMES_KEY, Keyspace, ScanRange, Submitted, Work};
 use announced::AnnouncedFlushes;
 use annulus_redis::database::Database;
 use bytes::Bytes;
@@ -22,8 +22,6 @@ use parking_lot::Mutex;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// The key under which the flush times are stored in the engine's metadata.
-const FLUSH_TIMES_KEY: &[u8] = b"flushed";
 /// A due time in the past, so that garbage collection scans a slot as soon as it can.
 const DUE_NOW_MS: u64 = 0;
 /// Number of hash slots to scan before yielding to requests.

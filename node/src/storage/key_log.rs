@@ -4,13 +4,17 @@
 //! log is complete from position `first` on, so a reader whose cursor is below `first` has missed changes. A log that is too large
 //! or is disabled *restarts*: `first` moves past every cursor.
 //!
+//! A volume that is rolled back to a snapshot reuses positions. Each process therefore writes a *run* with a random ID, and the log
+//! remembers where the runs ended. A *mark* is a position in a run. If the log lacks a mark that it once had, it was rolled back.
+//!
 //! ```text
-//! record = (length:u16  key)*                                    big endian
-//! header = first:u64  end:u64  (incarnation:u128  epoch:u64)*    the log may have grown beyond `end`
+//! record = (length:u16  key)*                                                                 big endian
+//! header = first:u64  end:u64  runs:u8  (run:u64  end:u64)*  (incarnation:u128  epoch:u64)*   the last run may have grown since
 //! ```
 
 use crate::fault_injection;
 use annulus_engine::{Change, Engine, EngineError, Keyspace, ScanRange};
+use annulus_proto::v1::KeyLogMark;
 use annulus_redis::dataset::is_archived;
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::ring::Ring;
@@ -22,12 +26,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+/// The key under which the flush times are stored in [`Keyspace::Meta`].
+pub const FLUSH_TIMES_KEY: &[u8] = b"flushed";
 const HEADER_KEY: &[u8] = b"key-log";
 const RECORD_PREFIX: &[u8] = b"key-log/";
 /// The header is stored whenever the log has grown by this much, which bounds the scan at startup.
 const HEADER_INTERVAL_BYTES: u64 = 16 << 20;
 /// Maximum number of members that the header lists.
 const WRITERS_MAX: usize = 4096;
+/// Maximum number of runs that the header lists.
+const RUNS_MAX: usize = 64;
 /// How long a departing node waits for its log to be archived.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,8 +49,12 @@ struct State {
     first: u64,
     /// The position of the next record.
     end: u64,
-    /// The value of `end` in the last successful commit. Unlike `end`, it does not fall in a crash.
-    durable_end: u64,
+    /// The end of the last successful commit. Unlike `end`, it does not fall in a crash.
+    durable_end: KeyLogMark,
+    /// The end of each run, oldest first.
+    runs: Vec<KeyLogMark>,
+    /// Whether the last run is that of this process.
+    has_own_run: bool,
     /// For each member, the last epoch in which it could store writes. From this, the archiver learns of members that have joined and
     /// left while it was down.
     writers: BTreeMap<Uuid, u64>,
@@ -55,7 +67,7 @@ struct State {
 
 /// What becomes durable with a commit.
 pub(super) struct Appended {
-    end: u64,
+    end: KeyLogMark,
     version: u64,
 }
 
@@ -66,16 +78,21 @@ impl KeyLog {
     /// Fails if the engine cannot be read.
     pub fn load(&self, engine: &dyn Engine) -> Result<(), EngineError> {
         let Some(mut header) = engine.get(Keyspace::Meta, HEADER_KEY)? else { return Ok(()) };
-        let (Ok(first), Ok(mut end)) = (header.try_get_u64(), header.try_get_u64()) else {
+        let (Ok(first), Ok(mut end), Ok(runs)) = (header.try_get_u64(), header.try_get_u64(), header.try_get_u8())
+        else {
             return Err(EngineError::Corrupt(String::from("the header of the key log is truncated")));
         };
+        let run = || Some(KeyLogMark { run: header.try_get_u64().ok()?, position: header.try_get_u64().ok()? });
+        let runs = std::iter::from_fn(run).take(runs.into()).collect();
         let writer = || Some((Uuid::from_u128(header.try_get_u128().ok()?), header.try_get_u64().ok()?));
         let writers = std::iter::from_fn(writer).collect();
         engine.visit(Keyspace::Meta, &Self::records(end..u64::MAX), &mut |key, record| {
             end = Self::position_after(key, record);
             ControlFlow::Continue(())
         })?;
-        *self.0.lock() = State { is_enabled: true, first, end, durable_end: end, writers, ..State::default() };
+        let mut state = State { is_enabled: true, first, end, runs, writers, ..State::default() };
+        state.durable_end = state.extend_last_run();
+        *self.0.lock() = state;
         Ok(())
     }
 
@@ -110,10 +127,18 @@ impl KeyLog {
         state.first..state.end
     }
 
-    /// Returns the position before which all commits have finished.
+    /// Returns the mark before which all commits have finished.
     #[must_use]
-    pub fn durable_end(&self) -> u64 {
+    pub fn durable_end(&self) -> KeyLogMark {
         self.0.lock().durable_end
+    }
+
+    /// Returns whether the log has passed through a mark. If so, forgets the earlier runs.
+    pub fn confirm(&self, mark: KeyLogMark) -> bool {
+        let runs = &mut self.0.lock().runs;
+        let index = runs.iter().position(|end| end.run == mark.run && end.position >= mark.position);
+        runs.drain(..index.unwrap_or(0));
+        index.is_some() || mark.position == 0
     }
 
     /// Returns the size of the records that are not archived yet.
@@ -127,7 +152,7 @@ impl KeyLog {
     /// Returns the members that could store writes in later rings.
     pub fn trim(&self, position: u64, epoch: u64, is_drained: bool) -> Vec<Uuid> {
         let mut state = self.0.lock();
-        if position > state.first && position <= state.durable_end {
+        if position > state.first && position <= state.durable_end.position {
             state.first = position;
             state.version += 1;
         }
@@ -170,10 +195,18 @@ impl KeyLog {
                 key: Self::record_key(position),
                 value: record.into(),
             });
-        } else if state.end != state.durable_end {
+        } else if state.is_enabled && changes.iter().any(is_flush) {
+            // A flush names no keys. It still takes a position, so that its rollback is noticed.
+            state.end += 1;
+            state.version += 1;
+        } else if state.end != state.durable_end.position {
             // A commit has failed. Only the header can keep its positions from being reused after a crash.
             state.version += 1;
         }
+        if !state.has_own_run && state.end != state.durable_end.position {
+            state.start_run();
+        }
+        let end = state.extend_last_run();
         if state.version != state.durable_version {
             changes.push(Change::Put {
                 space: Keyspace::Meta,
@@ -181,7 +214,7 @@ impl KeyLog {
                 value: state.header(),
             });
         }
-        Some(Appended { end: state.end, version: state.version })
+        Some(Appended { end, version: state.version })
     }
 
     pub(super) fn committed(&self, Appended { end, version }: Appended) {
@@ -223,14 +256,37 @@ impl State {
         self.version += 1;
     }
 
+    fn start_run(&mut self) {
+        if self.runs.len() >= RUNS_MAX {
+            // The archiver's mark is in one of the first runs, or in one of the last.
+            self.runs.remove(RUNS_MAX / 2);
+        }
+        self.runs.push(KeyLogMark { run: rand::random(), position: self.end });
+        self.has_own_run = true;
+        self.version += 1;
+    }
+
+    /// Extends the last run to the end of the log, and returns that mark.
+    fn extend_last_run(&mut self) -> KeyLogMark {
+        let Some(last) = self.runs.last_mut() else { return KeyLogMark::default() };
+        last.position = self.end;
+        *last
+    }
+
     fn header(&self) -> Bytes {
         let mut header = [self.first, self.end].map(u64::to_be_bytes).concat();
+        header.put_u8(self.runs.len() as u8);
+        header.extend(self.runs.iter().flat_map(|end| [end.run, end.position]).flat_map(u64::to_be_bytes));
         for (incarnation, epoch) in &self.writers {
             header.put_u128(incarnation.as_u128());
             header.put_u64(*epoch);
         }
         header.into()
     }
+}
+
+fn is_flush(change: &Change) -> bool {
+    matches!(change, Change::Put { space: Keyspace::Meta, key, .. } if key == FLUSH_TIMES_KEY)
 }
 
 /// Lists the written keys. A removal changes nothing that clients can see.
@@ -294,7 +350,7 @@ mod tests {
         assert_eq!(keys_from(&engine, 0), ["a", ""]);
         log.append(&mut puts(&["failed"]), &[]);
         commit(&engine, &log, &["copied"], &[0]);
-        let cursor = log.durable_end();
+        let cursor = log.durable_end().position;
         for key in ["b", "c"] {
             commit(&engine, &open(&engine, true), &[key], &[]);
         }
@@ -307,6 +363,24 @@ mod tests {
         let log = open(&engine, true);
         commit(&engine, &log, &["a"], &[]);
         commit(&engine, &open(&engine, false), &["b"], &[]);
-        assert!(open(&engine, true).positions().start > log.durable_end());
+        assert!(open(&engine, true).positions().start > log.durable_end().position);
+    }
+
+    #[test]
+    fn mark_survives_any_number_of_restarts_but_no_rollback() {
+        let (engine, snapshot) = (MemoryEngine::new(), MemoryEngine::new());
+        let log = open(&engine, true);
+        commit(&engine, &log, &["a"], &[]);
+        let before = log.durable_end();
+        for (key, value) in engine.scan(Keyspace::Meta, &ScanRange::everything(), 100, 1000).unwrap().items {
+            snapshot.commit(&[Change::Put { space: Keyspace::Meta, key, value }]).unwrap();
+        }
+        commit(&engine, &log, &["b"], &[]);
+        let after = log.durable_end();
+        for _ in 0..RUNS_MAX * 5 {
+            assert!(open(&engine, true).confirm(after));
+            assert_eq!([before, after].map(|mark| open(&snapshot, true).confirm(mark)), [true, false]);
+            [&engine, &snapshot].into_iter().for_each(|volume| commit(volume, &open(volume, true), &["c"], &[]));
+        }
     }
 }

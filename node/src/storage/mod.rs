@@ -25,7 +25,7 @@ pub use committer::{CommitListener, Committer, Reservation, Submitted};
 pub use directory::{DataDirectory, DirectoryError};
 pub use disk_guard::Purpose;
 pub use error::StorageError;
-pub use key_log::KeyLog;
+pub use key_log::{FLUSH_TIMES_KEY, KeyLog};
 pub use reader::{Reader, Work};
 pub use stats::{DiskMetrics, StorageStats};
 pub use summary_log::SummaryLog;

@@ -34,12 +34,14 @@ impl Snapshots {
         let writers = log.trim(request.archived_position, request.archived_epoch, request.is_drained);
         let (first, end) = (log.positions().start, log.durable_end());
         // Load the ring last, so that it is at least as new as the values above.
-        let installed = self.ring.load().filter(|installed| installed.view.ring().policy.key_log && first <= end);
+        let installed =
+            self.ring.load().filter(|installed| installed.view.ring().policy.key_log && first <= end.position);
         let installed = installed.ok_or_else(|| Status::unavailable("the key log has not started"))?;
         Ok(PollKeyLogReply {
             epoch: installed.view.epoch(),
             first,
-            end,
+            end: Some(end),
+            is_rolled_back: !log.confirm(request.seen.unwrap_or_default()),
             hint_targets: self.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
             writers: writers.into_iter().map(uuid_bytes).collect(),
             bytes: self.replica.counters().sum(installed.view.count(), |_| true).bytes,
@@ -52,14 +54,19 @@ impl Snapshots {
     /// Fails with `NOT_FOUND` if the snapshot is not retained, and `OUT_OF_RANGE` if the log has dropped the position.
     pub async fn read_key_log(&self, request: &ReadKeyLogRequest) -> Result<ReadKeyLogReply, Status> {
         let snapshot = self.get(request.snapshot)?;
+        let log = self.replica.committer().key_log();
         let range = KeyLog::records(request.position..snapshot.log_end);
         let page = self.replica.reader().scan(Keyspace::Meta, range, PAGE_ITEMS_MAX, LOG_PAGE_BYTES).await;
         let page = page.map_err(read_error_status)?;
         // Check after the scan, during which records may have been removed.
-        if request.position < self.replica.committer().key_log().positions().start {
+        if request.position < log.positions().start {
             return Err(Status::out_of_range("the key log has been dropped"));
         }
+        if log.durable_end().position < snapshot.log_end {
+            self.replica.committer().barrier().await.map_err(ReplicaError::from)?;
+        }
         Ok(ReadKeyLogReply {
+            end: Some(log.durable_end()),
             next: page.items.last().filter(|_| page.more).map(|(key, record)| KeyLog::position_after(key, record)),
             keys: page.items.into_iter().flat_map(|(_, record)| KeyLog::keys(record)).collect(),
             flushed_until: snapshot.flushed_until.clone(),

@@ -127,7 +127,7 @@ impl Archiver<'_> {
         }
         if segment.gap == segment.number && segment.number > 1 {
             tracing::warn!(
-                "too many key logs were lost, so the archive has a gap until the next base is complete"
+                "key logs were lost or rolled back, so the archive has a gap until the next base is complete"
             );
         }
         Ok(())

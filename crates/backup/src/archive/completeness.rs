@@ -6,8 +6,11 @@
 //!
 //! A write from a lost log may reach its other replicas up to one write lifetime later. The member therefore counts as not current
 //! until a round that starts after that time has committed. If lost logs alone violate the rule, the archive has a *gap*.
+//!
+//! A single volume that is rolled back also causes a gap. No log lists the keys that it has reverted, and the other replicas may be
+//! rolled back before they repair them.
 
-use super::logs::{Cursor, LogStatus};
+use super::logs::{Cursor, LogStatus, Mark};
 use super::settings::{WRITE_LIFETIME, is_planted, millis};
 use crate::snapshots::Members;
 use dynamo::preference::MemberIndex;
@@ -62,7 +65,7 @@ impl Poll<'_> {
         let mut not_current: BTreeSet<Uuid> =
             absent.map(|member| member.incarnation).filter(|&id| !self.is_drained(id)).collect();
         let (lost, quorum) = (self.lost(), smallest_quorum(self.ring).min(self.previous.quorum));
-        if lost.len() >= quorum {
+        if lost.len() >= quorum || self.statuses.values().any(|status| status.is_rolled_back) {
             // An absent member gets no cursor, so too many of them would cause another gap.
             let has_cursors = not_current.len() < smallest_quorum(self.ring);
             return if has_cursors { Verdict::Gap } else { Verdict::Incomplete(not_current) };
@@ -81,8 +84,9 @@ impl Poll<'_> {
         self.ring.member(member).and_then(|member| self.valid_position(member)).unwrap_or(first)
     }
 
-    /// Returns the state after a complete round, whose poll started at `started_ms` and whose cut ended at `cut_ms`.
-    pub(super) fn after_round(self, participants: &Members, started_ms: u64, cut_ms: u64) -> Coverage {
+    /// Returns the state after a complete round, whose poll started at `started_ms` and whose cut ended at `cut_ms`. `seen` has a
+    /// mark after each participant's snapshot.
+    pub(super) fn after_round(self, seen: &BTreeMap<MemberIndex, Mark>, started_ms: u64, cut_ms: u64) -> Coverage {
         let is_recent = |lost_at_ms: &u64| {
             started_ms < lost_at_ms + millis(WRITE_LIFETIME) && !is_planted("archive-trusts-restarted-log")
         };
@@ -97,9 +101,9 @@ impl Poll<'_> {
         }
         for member in self.members() {
             let previous = self.previous.cursor(member.incarnation);
-            let cursor = match self.statuses.get(&member.index).filter(|_| participants.contains(&member.index)) {
+            let cursor = match self.statuses.get(&member.index).zip(seen.get(&member.index)) {
                 None => Cursor { is_drained: self.is_drained(member.incarnation), ..previous },
-                Some(status) => {
+                Some((status, &seen)) => {
                     let lost_at_ms = self
                         .valid_position(member)
                         .map_or(Some(cut_ms), |_| previous.lost_at_ms)
@@ -107,7 +111,7 @@ impl Poll<'_> {
                     let is_drained = self.ring.is_released(member.index)
                         && status.member.hint_targets.is_empty()
                         && lost_at_ms.is_none();
-                    Cursor { position: Some(status.end), lost_at_ms, is_drained }
+                    Cursor { position: Some(status.end.position), seen, lost_at_ms, is_drained }
                 }
             };
             cursors.insert(member.incarnation, cursor);
@@ -118,8 +122,9 @@ impl Poll<'_> {
     /// Returns the state after a gap. Earlier writes no longer matter, because the next base copies them.
     pub(super) fn after_gap(self) -> Coverage {
         let cursor = |member: &Member| {
-            let position = self.statuses.get(&member.index).map(|status| status.end);
-            (member.incarnation, Cursor { position, ..Cursor::default() })
+            let end = self.statuses.get(&member.index).map(|status| status.end);
+            let (position, seen) = (end.map(|end| end.position), end.unwrap_or_default());
+            (member.incarnation, Cursor { position, seen, ..Cursor::default() })
         };
         self.coverage(self.members().map(cursor).collect())
     }
@@ -139,7 +144,7 @@ impl Poll<'_> {
         if is_planted("archive-ignores-dropped-logs") {
             return Some(position.max(status.first));
         }
-        (status.first..=status.end).contains(&position).then_some(position)
+        (status.first..=status.end.position).contains(&position).then_some(position)
     }
 
     /// Whether a member's writes are all archived, and no ring has let it store more since.
@@ -182,7 +187,7 @@ mod tests {
     /// Plays rounds that are four seconds apart, and returns their verdicts: complete (`C`), gap (`G`) or incomplete (`I`).
     ///
     /// Each round has a letter for each member: current (`.`), absent (`a`), awaiting hints (`h`), log dropped (`d`), released (`r`),
-    /// not in the ring (`-`), or in the ring only between two rounds (`w`).
+    /// rolled back (`b`), not in the ring (`-`), or in the ring only between two rounds (`w`).
     fn play(rounds: &str) -> String {
         let mut previous = Coverage::default();
         let round = |(number, letters): (u64, &str)| {
@@ -195,23 +200,30 @@ mod tests {
             };
             let partitions =
                 vec![Placement { preference: (0..3).map(MemberIndex).collect(), pending: None, epoch: 1 }];
-            let ring = Ring { members: with(".ahdr").map(member).collect(), partitions, ..Ring::default() };
+            let ring = Ring { members: with(".ahdrb").map(member).collect(), partitions, ..Ring::default() };
             let status = |(index, letter)| {
                 let member =
                     crate::MemberStatus { hint_targets: with("h").map(id).collect(), ..Default::default() };
                 let first = if letter == 'd' { number } else { 0 };
                 (
                     MemberIndex(index),
-                    LogStatus { member, first, end: number, writers: with("w").map(id).collect() },
+                    LogStatus {
+                        member,
+                        first,
+                        end: Mark { run: 1, position: number },
+                        is_rolled_back: letter == 'b',
+                        writers: with("w").map(id).collect(),
+                    },
                 )
             };
-            let statuses: Statuses = with(".hdr").map(status).collect();
+            let statuses: Statuses = with(".hdrb").map(status).collect();
             let (poll, participants) = (
                 Poll { previous: &previous, ring: &ring, statuses: &statuses },
                 statuses.keys().copied().collect(),
             );
+            let seen = statuses.iter().map(|(&member, status)| (member, status.end)).collect();
             let (letter, next) = match poll.verdict(&participants) {
-                Verdict::Complete => ('C', poll.after_round(&participants, number * 4000, number * 4000)),
+                Verdict::Complete => ('C', poll.after_round(&seen, number * 4000, number * 4000)),
                 Verdict::Gap => ('G', poll.after_gap()),
                 Verdict::Incomplete(_) => return 'I',
             };
@@ -229,6 +241,7 @@ mod tests {
             ("a dropped log counts for a write lifetime", "... d.. .a. ... .a.", "GCICC"),
             ("and until a round commits after that", "... d.. ... .a. .a.", "GCCII"),
             ("so does a lost member", ".... ...- a..- ...- a..-", "GCICC"),
+            ("one volume is rolled back", "... baa b.. ...", "GIGC"),
             ("two dropped logs", "... dd. a..", "GGC"),
             ("two in quick succession", "... d.. .d.", "GCG"),
             ("two far apart", "... d.. ... ... .d.", "GCCCC"),

@@ -33,12 +33,23 @@ pub trait KeyLogs: Cluster {
     ) -> Result<Vec<Bytes>, String>;
 }
 
+/// A point in the history of a log. Positions repeat after a volume is rolled back to a snapshot, but marks do not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// Random ID of the process that wrote up to the position.
+    pub run: u64,
+    /// The position.
+    pub position: u64,
+}
+
 /// How much of a member's log has been archived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Cursor {
     /// The position from which the next round reads. `None` if the member has not taken part since the last gap.
     pub position: Option<u64>,
+    /// The archive may contain the changes up to this mark.
+    pub seen: Mark,
     /// When part of the log was found to be lost, if writes from that part may not have been archived yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_at_ms: Option<u64>,
@@ -54,8 +65,10 @@ pub struct LogStatus {
     pub member: MemberStatus,
     /// The log has every change from this position on.
     pub first: u64,
-    /// Later snapshots contain all changes before this position.
-    pub end: u64,
+    /// Later snapshots contain all changes before this mark.
+    pub end: Mark,
+    /// Whether the log lacks the mark that the cursor has seen.
+    pub is_rolled_back: bool,
     /// The members that could store writes in a ring that is newer than the newest segment.
     pub writers: BTreeSet<Uuid>,
 }
@@ -67,6 +80,8 @@ pub struct LogPage {
     pub keys: Vec<Bytes>,
     /// The position of the next page, if there is one.
     pub next: Option<u64>,
+    /// A mark after all changes in the snapshot.
+    pub end: Mark,
     /// The timestamp of each database's last `FLUSHDB`, as of the snapshot.
     pub flushed_until: Vec<u64>,
 }

@@ -22,7 +22,7 @@ mod source;
 
 pub use archiver::run;
 pub use bucket::Archive;
-pub use logs::{Cursor, KeyLogs, LogPage, LogStatus};
+pub use logs::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
 pub use replay::{Replay, Target};
 pub(crate) use restore::restore;
 pub use segment::Segment;

@@ -37,8 +37,7 @@ pub(super) async fn run(
 ) -> Result<Segment, Error> {
     let (time_ms, view) = (cluster.now_ms(), cluster.ring().ok_or_else(no_ring_error)?);
     let ring = view.ring();
-    // A new cluster may run on snapshots of the volumes, whose logs reuse positions. Without cursors, the round declares a gap.
-    let coverage = if previous.cluster == ring.cluster { &previous.coverage } else { &Coverage::default() };
+    let coverage = &previous.coverage_for(ring.cluster);
     let statuses = poll_members(cluster, &view, coverage).await?;
     let poll = Poll { previous: coverage, ring, statuses: &statuses };
     let number = previous.number + 1;
@@ -56,6 +55,8 @@ pub(super) async fn run(
         Verdict::Gap => {
             (segment.gap, segment.gap_ms, segment.cut_ms) = (number, time_ms, cluster.now_ms());
             segment.coverage = poll.after_gap();
+            // A rollback may have undone a flush. The next round reads the times again.
+            segment.flushed_until.clear();
         }
         Verdict::Complete => {
             let snapshots = plan_cut(&view, &statuses);
@@ -147,7 +148,7 @@ impl Round<'_> {
     async fn read_changes(&mut self) -> Result<(), Error> {
         self.take_cut().await?;
         self.segment.cut_ms = self.cluster.now_ms();
-        let (mut keys, mut keys_bytes) = (HashSet::new(), 0);
+        let (mut keys, mut keys_bytes, mut seen) = (HashSet::new(), 0, BTreeMap::new());
         let mut positions: Vec<_> =
             self.participants.iter().map(|&member| (member, self.poll.start_of(member))).collect();
         // Read the logs side by side, because replicas list the same keys at about the same time.
@@ -159,6 +160,7 @@ impl Round<'_> {
             let pages = try_join_all(pages).await?;
             for (member, page) in pages {
                 positions.extend(page.next.map(|next| (member, next)));
+                seen.insert(member, page.end);
                 let flushed = &mut self.segment.flushed_until;
                 flushed.resize(flushed.len().max(page.flushed_until.len()), 0);
                 flushed.iter_mut().zip(page.flushed_until).for_each(|(known, time)| *known = time.max(*known));
@@ -174,8 +176,7 @@ impl Round<'_> {
                 keys_bytes = 0;
             }
         }
-        self.segment.coverage =
-            self.poll.after_round(&self.participants, self.segment.time_ms, self.segment.cut_ms);
+        self.segment.coverage = self.poll.after_round(&seen, self.segment.time_ms, self.segment.cut_ms);
         Ok(())
     }
 

@@ -85,6 +85,11 @@ impl Segment {
         self.base.is_some()
     }
 
+    /// Returns the state from which a cluster continues. A cluster that has adopted the volumes has other rings, so it starts with a gap.
+    pub(super) fn coverage_for(&self, cluster: Uuid) -> Coverage {
+        if self.cluster == cluster { self.coverage.clone() } else { Coverage::default() }
+    }
+
     /// Shortens the window to what is still stored. If a base's segments are gone, for example because of a bucket's lifecycle rule,
     /// the next round starts another base.
     pub(super) fn forget_deleted(&mut self, oldest_segment: u64, retained_from_ms: u64) {
@@ -144,7 +149,11 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
+    use super::super::completeness::{Poll, Statuses, Verdict};
+    use super::super::logs::LogStatus;
     use super::*;
+    use dynamo::preference::MemberIndex;
+    use dynamo::ring::{Member, Ring};
 
     #[test]
     fn base_starts_when_the_last_one_is_outdated_or_unusable() {
@@ -161,5 +170,16 @@ mod tests {
         assert_eq!(check(|segment| segment.gap = 9), (true, false));
         assert_eq!(check(|segment| segment.encrypted_for = Some(String::from("another key"))), (true, false));
         assert_eq!(check(|segment| segment.forget_deleted(2, 0)), (true, false));
+    }
+
+    #[test]
+    fn recreated_cluster_starts_with_a_gap_although_its_logs_continue() {
+        let ring = Ring { members: vec![Member::default()], ..Ring::default() };
+        let statuses = Statuses::from([(MemberIndex(0), LogStatus::default())]);
+        let poll = Poll { previous: &Coverage::default(), ring: &ring, statuses: &statuses };
+        let newest = Segment { cluster: ring.cluster, coverage: poll.after_gap(), ..Segment::default() };
+        let verdict =
+            |cluster| Poll { previous: &newest.coverage_for(cluster), ..poll }.verdict(&[MemberIndex(0)].into());
+        assert_eq!([ring.cluster, Uuid::max()].map(verdict), [Verdict::Complete, Verdict::Gap]);
     }
 }

@@ -99,7 +99,7 @@ impl<'a> ArchiveRun<'a> {
                 .await
                 .map_err(|why| anyhow!(why))
         };
-        poll(Some(poll(None).await?.end)).await.map(drop)
+        poll(Some(poll(None).await?.end.position)).await.map(drop)
     }
 
     /// Sends commands, whose arguments are separated by spaces. Returns the last reply if all of them succeeded.
