@@ -187,6 +187,12 @@ impl Promotion {
         }
     }
 
+    /// Returns when the cluster with this data ID was replaced, if it was. The time is empty if the record is corrupt.
+    pub(crate) async fn time(parent: &Location, data: Uuid) -> Result<Option<String>, Error> {
+        let text = Self::path(parent, data).read().await?;
+        Ok(text.map(|text| serde_json::from_slice(&text).map(|Self { at, .. }| at).unwrap_or_default()))
+    }
+
     /// Looks for a record under each of `ids`, a cluster's data ID and its UID. Returns a description of the first record found.
     pub(crate) async fn find(parent: &Location, ids: [Uuid; 2]) -> Result<Option<String>, Error> {
         for location in ids.map(|id| Self::path(parent, id)) {

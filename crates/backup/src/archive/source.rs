@@ -4,6 +4,7 @@ use super::bucket::{ARCHIVES, Archive};
 use super::segment::{Segment, Window};
 use crate::manifest::{backups, rfc3339};
 use crate::marker::RestoreMarker;
+use crate::retention;
 use crate::source::RestoreOptions;
 use crate::standby::Promotion;
 use crate::{Error, Location, Manifest};
@@ -81,9 +82,7 @@ pub(crate) async fn find_source(
         archives.retain(|archive| archive.root.name() == location.name());
     }
     let found = last_segments(archives, options.until_ms.unwrap_or(u64::MAX)).await?;
-    if !is_required
-        && prefers_backup(&directory, found.first().map(|(_, segment)| segment), options, now_ms).await?
-    {
+    if !is_required && prefers_backup(&directory, found.first(), options, now_ms).await? {
         return Ok(None);
     }
     if let Some(source) = recovery_point(&directory, found, options).await? {
@@ -116,18 +115,36 @@ async fn last_segments(archives: Vec<Archive>, until_ms: u64) -> Result<Vec<(Arc
 
 async fn prefers_backup(
     directory: &Location,
-    newest: Option<&Segment>,
+    latest: Option<&(Archive, Segment)>,
     options: &RestoreOptions,
     now_ms: u64,
 ) -> Result<bool, Error> {
-    let Some(newest) = newest else { return Ok(true) };
+    let Some((archive, newest)) = latest else { return Ok(true) };
+    let mut all = backups(directory).await?;
+    all.retain(|backup| !backup.is_dated_in_future(now_ms));
+    let Some(chosen) = retention::latest(all.iter()) else { return Ok(false) };
+    let is_foreign = |backup: &Manifest| backup.data != archive.data && backup.cluster != newest.cluster;
+    // A replaced primary continues its archive and its backups, which lack all writes since the failover.
+    if let Some(replaced_at) = Promotion::time(directory, archive.data).await? {
+        match all.iter().find(|backup| is_foreign(backup) && backup.started_at >= replaced_at) {
+            Some(successor) if successor.cluster == chosen.cluster => return Ok(true),
+            Some(Manifest { name, cluster, .. }) => {
+                return Err(Error::Invalid(format!(
+                    "cluster {} was replaced by a standby; append /{name} to the URL for the backup of cluster {cluster}, or /{ARCHIVES}/{} for the replaced cluster",
+                    newest.cluster, archive.data
+                )));
+            }
+            None => {}
+        }
+    } else if is_foreign(chosen)
+        && Promotion::time(directory, chosen.data).await?.is_some_and(|at| at <= rfc3339(newest.time_ms))
+    {
+        return Ok(false);
+    }
     // A standby can wait for a base.
     let archived_ms =
         if options.follow { newest.time_ms } else { newest.window.map_or(0, |window| window.up_to_ms) };
-    let is_newer = |backup: &Manifest| {
-        !backup.is_dated_in_future(now_ms) && backup.started_at > rfc3339(archived_ms + STALE_MS)
-    };
-    Ok(backups(directory).await?.iter().any(is_newer))
+    Ok(chosen.started_at > rfc3339(archived_ms + STALE_MS))
 }
 
 async fn recovery_point(
@@ -154,4 +171,70 @@ async fn recovery_point(
     let Some(base) = point.base else { return Ok(None) };
     let is_retained = archive.segment_file(base.segment).size().await?.is_some();
     Ok(is_retained.then(|| Source { archive, point: Some(Box::new(point)) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::bundle::BundleWriter;
+    use super::super::segment::Base;
+    use super::*;
+    use uuid::Uuid;
+
+    const MINUTE_MS: u64 = 60_000;
+
+    /// Plays events, and describes what a restore chooses. An event is `KIND CLUSTER MINUTE`.
+    async fn choose(events: &str, until_ms: Option<u64>) -> String {
+        let directory = Location::in_memory();
+        for event in events.split(", ") {
+            let words: Vec<&str> = event.split(' ').collect();
+            let cluster = Uuid::from_u128(words[1].parse().unwrap());
+            let time_ms = words[2].parse::<u64>().unwrap() * MINUTE_MS;
+            match words[0] {
+                "backup" => {
+                    let manifest = Manifest { data: cluster, ..Manifest::new(words[2], cluster, time_ms) };
+                    manifest.write(&directory.child(words[2])).await.unwrap();
+                }
+                "replaced" => {
+                    let record = serde_json::json!({"by": "", "at": rfc3339(time_ms)}).to_string();
+                    directory.child(&format!("taken-over-{cluster}.json")).write(record.into()).await.unwrap();
+                }
+                kind => {
+                    let archive = Archive::new(&directory, cluster);
+                    let number = archive.newest().await.unwrap().unwrap_or_default().number + 1;
+                    let mut segment = Segment { number, cluster, time_ms, cut_ms: time_ms, ..Segment::default() };
+                    if kind == "gap" {
+                        segment.gap = number;
+                    } else {
+                        segment.base = Some(Base { segment: 1, ..Base::default() });
+                        segment.window = Some(Window { from_ms: 0, up_to_ms: time_ms, segment: number });
+                    }
+                    BundleWriter::new(archive.segment_file(number), None).commit(|_| segment).await.unwrap();
+                }
+            }
+        }
+        let options = RestoreOptions { until_ms, ..RestoreOptions::default() };
+        match find_source(("", &directory), None, &options, 100 * MINUTE_MS).await {
+            Ok(Some(source)) => format!("archive {}", source.archive.data.as_u128()),
+            Ok(None) => String::from("latest backup"),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[tokio::test]
+    async fn replaced_primary_never_beats_its_successor() {
+        for (events, expected) in [
+            ("point 1 10, backup 1 14", "archive 1"),
+            ("point 1 10, backup 1 16", "latest backup"),
+            ("point 2 20, point 1 30", "archive 1"),
+            ("backup 2 5, replaced 1 10, backup 1 20, point 1 30", "archive 1"),
+            ("replaced 1 10, point 2 20, point 1 30", "two clusters have archives"),
+            ("replaced 1 10, point 1 20, point 2 30", "archive 2"),
+            ("replaced 1 10, backup 2 20, point 1 30", "latest backup"),
+            ("replaced 1 10, backup 2 20, backup 1 25, point 1 30", "append /20 to the URL"),
+            ("replaced 1 10, point 2 20, backup 1 30", "archive 2"),
+        ] {
+            let chosen = choose(events, None).await;
+            assert!(chosen.contains(expected), "{events}: {chosen}");
+        }
+    }
 }
