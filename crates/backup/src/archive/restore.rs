@@ -9,7 +9,7 @@ use super::bundle::Bundle;
 use super::replay::{Replay, Target};
 use super::segment::Segment;
 use super::settings::WRITE_LIFETIME;
-use super::source::{Source, version};
+use super::source::{Source, check_until, version};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::loader::{cluster_error, with_retries};
@@ -41,8 +41,6 @@ const REQUEST_BYTES_MAX: usize = 2 << 20;
 const HEADERS_AHEAD: usize = 8;
 /// Number of leftover keys that are deleted at a time.
 const DELETIONS_MAX: usize = 1024;
-/// A recovery point that is this much older than the requested time is reported.
-const DISTANT_MS: u64 = 60_000;
 
 /// Restores the data that the cluster lacks, and returns the marker. `resumable` is the marker of an incomplete restore.
 pub(crate) async fn restore(
@@ -109,6 +107,9 @@ pub(crate) async fn restore(
     let is_standby = target.marker.lock().standby.is_some();
     if is_standby && let Some(goal) = next_goal(&replay.archive, state.applied, options, progress).await? {
         target.advance(&replay, &mut state, &goal, options).await?;
+    }
+    if is_standby && options.until_ms.is_some() {
+        check_until(&replay.archive, &own_segment(&replay.archive, state.applied).await?, options).await?;
     }
     Ok(target.marker.lock().clone())
 }
@@ -227,12 +228,7 @@ impl ClusterTarget {
         }
         self.marker.lock().standby.iter_mut().for_each(|standby| standby.started_at.clone_from(&up_to));
         self.save(state).await?;
-        self.progress.update(|report| {
-            if options.until_ms.is_some_and(|until_ms| until_ms > goal.time_ms + DISTANT_MS) {
-                report.message = format!("the last recovery point before the requested time is {up_to}");
-            }
-            (report.up_to, report.percent) = (Some(up_to), Some(100));
-        });
+        self.progress.update(|report| (report.up_to, report.percent) = (Some(up_to), Some(100)));
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Decides whether a restore reads an archive, and finds its recovery point.
 
 use super::bucket::{ARCHIVES, Archive};
+use super::bundle::Bundle;
 use super::segment::{Segment, Window};
 use crate::manifest::{backups, rfc3339};
 use crate::marker::RestoreMarker;
@@ -11,6 +12,8 @@ use crate::{Error, Location, Manifest};
 
 /// An archive counts as stopped if it is this far behind a backup, or behind another archive.
 const STALE_MS: u64 = 5 * 60_000;
+/// A recovery point stands for the times up to this much later: twice the longest interval between rounds.
+const POINT_AGE_MS_MAX: u64 = 60_000;
 
 /// The archive that a restore reads.
 pub(crate) struct Source {
@@ -86,6 +89,9 @@ pub(crate) async fn find_source(
         return Ok(None);
     }
     if let Some(source) = recovery_point(&directory, found, options).await? {
+        if let Some(point) = &source.point {
+            check_until(&source.archive, point, options).await?;
+        }
         return Ok(Some(source));
     }
     let windows: Vec<String> = describe_all(&directory).await?.iter().map(ToString::to_string).collect();
@@ -94,6 +100,28 @@ pub(crate) async fn find_source(
     let why =
         format!("{} has no recovery point {time}; its archives are [{}]", location.path(), windows.join(", "));
     Err(if options.follow { Error::Cluster(why) } else { Error::Invalid(why) })
+}
+
+/// Checks that the requested time, if any, is not in a gap or a pause after `point`, the last recovery point before it.
+pub(super) async fn check_until(
+    archive: &Archive,
+    point: &Segment,
+    options: &RestoreOptions,
+) -> Result<(), Error> {
+    let exact_ms = (point.cut_ms + 1).next_multiple_of(1000);
+    let Some(until_ms) = options.until_ms.filter(|&until_ms| until_ms > exact_ms) else { return Ok(()) };
+    let is_interrupted = match Bundle::<Segment>::find(&archive.segment_file(point.number + 1)).await {
+        Ok(next) => next.is_some_and(|next| next.header.gap > point.number),
+        Err(Error::Corrupt { .. }) => true,
+        Err(error) => return Err(error),
+    };
+    if is_interrupted || until_ms > point.cut_ms + POINT_AGE_MS_MAX {
+        let (until, exact) = (rfc3339(until_ms), rfc3339(exact_ms));
+        return Err(Error::Invalid(format!(
+            "there is no recovery point for {until}, because the archive was interrupted; to restore the last one before it, specify {exact}"
+        )));
+    }
+    Ok(())
 }
 
 /// Distinguishes restores from the same URL.
@@ -235,6 +263,23 @@ mod tests {
         ] {
             let chosen = choose(events, None).await;
             assert!(chosen.contains(expected), "{events}: {chosen}");
+        }
+    }
+
+    #[tokio::test]
+    async fn time_in_a_gap_or_pause_is_refused() {
+        let refusal = "specify 1970-01-01T00:01:01Z";
+        for (events, until_seconds, expected) in [
+            ("point 1 1, point 1 2", 90, "archive 1"),
+            ("point 1 1", 90, "archive 1"),
+            ("point 1 1, gap 1 2", 61, "archive 1"),
+            ("point 1 1, gap 1 2", 90, refusal),
+            ("point 1 1, gap 1 2, point 1 3", 150, "no recovery point"),
+            ("point 1 1, point 1 9", 150, refusal),
+            ("point 1 1", 150, refusal),
+        ] {
+            let chosen = choose(events, Some(until_seconds * 1000)).await;
+            assert!(chosen.contains(expected), "{events} until {until_seconds}: {chosen}");
         }
     }
 }
