@@ -145,20 +145,29 @@ impl<H: DeserializeOwned> Bundle<H> {
         }))
     }
 
+    /// Verifies the checksums of all chunks, and returns the header.
+    pub(super) async fn verify(self) -> Result<H, Error> {
+        for (name, expected) in self.files {
+            read_chunk(&sibling(&self.location, &name), &expected).await?;
+        }
+        Ok(self.header)
+    }
+
     /// Returns the entries of the next chunk, or `None` at the end.
     pub(super) async fn next_chunk(&mut self, identity: Option<&Identity>) -> Result<Option<Vec<Entry>>, Error> {
         let chunk = match self.files.next() {
-            Some((name, expected)) => {
-                let file = sibling(&self.location, &name);
-                let chunk = file.read().await?.filter(|chunk| checksum(chunk) == expected);
-                Some(chunk.ok_or_else(|| corrupt(&file, "it is missing, or its checksum does not match"))?)
-            }
+            Some((name, expected)) => Some(read_chunk(&sibling(&self.location, &name), &expected).await?),
             None => self.last_chunk.take(),
         };
         chunk
             .map(|chunk| decode_chunk(&chunk, identity).map_err(|error| corrupt(&self.location, error)))
             .transpose()
     }
+}
+
+async fn read_chunk(file: &Location, expected: &str) -> Result<Bytes, Error> {
+    let chunk = file.read().await?.filter(|chunk| checksum(chunk) == expected);
+    chunk.ok_or_else(|| corrupt(file, "it is missing, or its checksum does not match"))
 }
 
 fn encode_chunk(entries: &[u8], recipient: Option<Recipient>) -> Result<Bytes, Error> {

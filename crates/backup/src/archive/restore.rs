@@ -37,8 +37,8 @@ use tokio::time::sleep;
 const REQUESTS_MAX: usize = 128;
 /// Maximum size of those requests.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Number of segment headers that are downloaded concurrently.
-const HEADERS_AHEAD: usize = 8;
+/// Number of segments that are verified concurrently.
+const SEGMENTS_AHEAD: usize = 8;
 /// Number of leftover keys that are deleted at a time.
 const DELETIONS_MAX: usize = 1024;
 
@@ -78,7 +78,7 @@ pub(crate) async fn restore(
         target.clear(&Reader::new(cluster.clone(), None, options.wait_max)).await?;
         *target.marker.lock() = marker;
     }
-    let mut state = target.marker.lock().archive.clone().unwrap_or_default();
+    let state = target.marker.lock().archive.clone().unwrap_or_default();
     if point.is_none() && state.applied < state.goal {
         // Writes of the interrupted attempt may still be in flight.
         sleep(WRITE_LIFETIME).await;
@@ -90,6 +90,18 @@ pub(crate) async fn restore(
         workers,
         progress: progress.clone(),
     };
+    catch_up(&target, &replay, state, options).await?;
+    Ok(target.marker.lock().clone())
+}
+
+/// Completes the checkpoint's goal, and then advances a standby as far as possible.
+async fn catch_up(
+    target: &ClusterTarget,
+    replay: &Replay,
+    mut state: ReplayState,
+    options: &RestoreOptions,
+) -> Result<(), Error> {
+    let progress = &replay.progress;
     // A standby that stopped long ago must stay promotable after retention has deleted its last segment.
     let standby = target.marker.lock().standby.clone();
     if let Some(standby) = standby.filter(|_| !options.follow && options.until_ms.is_none())
@@ -98,20 +110,24 @@ pub(crate) async fn restore(
     {
         let why = String::from("this standby's last segment has expired, so it lacks all later writes");
         progress.update(|report| (report.up_to, report.message) = (Some(standby.started_at), why));
-        return Ok(target.marker.lock().clone());
+        return Ok(());
     }
     if !options.follow || state.applied < state.goal || target.marker.lock().standby.is_none() {
-        let goal = own_segment(&replay.archive, state.goal).await?;
-        target.advance(&replay, &mut state, &goal, options).await?;
+        match own_segment(&replay.archive, state.goal).await {
+            // The cluster no longer needs a segment that it has applied.
+            Err(Error::Corrupt { .. })
+                if state.applied == state.goal && !options.follow && options.until_ms.is_none() => {}
+            goal => target.advance(replay, &mut state, &goal?, options).await?,
+        }
     }
     let is_standby = target.marker.lock().standby.is_some();
     if is_standby && let Some(goal) = next_goal(&replay.archive, state.applied, options, progress).await? {
-        target.advance(&replay, &mut state, &goal, options).await?;
+        target.advance(replay, &mut state, &goal, options).await?;
     }
     if is_standby && options.until_ms.is_some() {
         check_until(&replay.archive, &own_segment(&replay.archive, state.applied).await?, options).await?;
     }
-    Ok(target.marker.lock().clone())
+    Ok(())
 }
 
 /// Reads the segment that the cluster's marker refers to.
@@ -142,9 +158,10 @@ async fn next_goal(
     }
     let newest = archive.segments().await?.map_or(0, |numbers| *numbers.end());
     let mut goal: Option<Segment> = None;
-    // Read every header, so that the standby does not start on a goal that it cannot reach. It then stays promotable.
-    let headers = futures::stream::iter(applied + 1..=newest).map(|number| archive.segment(number));
-    let mut headers = headers.buffered(HEADERS_AHEAD);
+    // Verify every segment, so that the standby does not start on a goal that it cannot reach. It then stays promotable.
+    let verify =
+        |number| async move { Bundle::<Segment>::open(archive.segment_file(number)).await?.verify().await };
+    let mut headers = futures::stream::iter(applied + 1..=newest).map(verify).buffered(SEGMENTS_AHEAD);
     while let Some(next) = headers.next().await {
         let obstacle = match next {
             Ok(next) if options.until_ms.is_some_and(|until_ms| next.cut_ms >= until_ms) => break,
@@ -309,5 +326,30 @@ impl Target for ClusterTarget {
         self.marker.lock().archive = Some(state.clone());
         let marker = self.marker.lock().clone();
         write_marker(&*self.store, &marker).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::bundle::BundleWriter;
+    use super::*;
+    use crate::Location;
+
+    #[tokio::test]
+    async fn standby_stops_before_a_segment_with_a_corrupt_chunk() {
+        let archive = Archive::new(&Location::in_memory(), uuid::Uuid::nil());
+        for (number, bytes) in [(1, 1), (2, 1), (3, 3 << 20), (4, 1)] {
+            let mut writer = BundleWriter::new(archive.segment_file(number), None);
+            writer.add(&vec![0; bytes], &[]).await.unwrap();
+            writer.commit(|_| Segment { number, ..Segment::default() }).await.unwrap();
+        }
+        let (options, progress) = (RestoreOptions::default(), Progress::default());
+        let goal = async || next_goal(&archive, 1, &options, &progress).await.unwrap().unwrap().number;
+        assert_eq!(goal().await, 4);
+        let directory = archive.segment_file(3).parent().unwrap();
+        let chunk = directory.files().await.unwrap().into_iter().find(|name| name.contains('.')).unwrap();
+        directory.child(&chunk).write(Bytes::from_static(b"corrupt")).await.unwrap();
+        assert_eq!(goal().await, 2);
+        assert!(progress.report().message.contains(&chunk));
     }
 }
