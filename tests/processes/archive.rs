@@ -380,6 +380,7 @@ fn interrupted_base_and_restore_are_resumed_and_corruption_is_detected() -> Resu
     let intact = std::fs::read(&last)?;
     std::fs::write(&last, &intact[..intact.len() - 1])?;
     bucket.refuses(&restored, &[], "15360 is corrupt")?;
+    ensure!(archive.join("leases/0000000001").exists(), "retention could delete the base");
     std::fs::write(&last, intact)?;
     ensure!(bucket.restore(&restored, &[])?["keys"].as_u64() < Some(100), "the restore has started over");
     check_equal(&primary, &restored)

@@ -180,7 +180,8 @@ impl Archiver<'_> {
 
     async fn run_retention(&self) -> ! {
         loop {
-            match self.archive.retain_from(self.cluster.now_ms().saturating_sub(millis(self.options.keep))).await {
+            let now_ms = self.cluster.now_ms();
+            match self.archive.retain_from(now_ms.saturating_sub(millis(self.options.keep)), now_ms).await {
                 Ok(oldest) => {
                     _ = self.retained_from_ms.fetch_max(oldest.map_or(0, |base| base.usable_ms), Relaxed)
                 }

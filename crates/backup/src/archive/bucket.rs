@@ -3,21 +3,26 @@
 //! ```text
 //! _archive/DATA-ID/segments/THOUSAND/NUMBER    two short listings find the newest segment
 //! _archive/DATA-ID/bases/SEGMENT/FIRST-SLOT
+//! _archive/DATA-ID/leases/SEGMENT              the time until which a restore needs everything from this segment on
 //! ```
 //!
 //! A restored or promoted cluster has another data ID, so it never writes to the archive that it came from.
 
 use super::bundle::Bundle;
 use super::segment::{Base, Segment};
-use super::settings::is_planted;
+use super::settings::{is_planted, millis};
 use crate::{Error, Location};
 use bytes::Bytes;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 use uuid::Uuid;
 
 /// The subdirectory for archives. It is not a valid name for a backup.
 pub(super) const ARCHIVES: &str = "_archive";
 const SEGMENTS_PER_DIRECTORY: u64 = 1000;
+/// How long a lease lasts. It allows for the retries of a restore that has failed.
+const LEASE_DURATION: Duration = Duration::from_secs(6 * 3600);
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The archive of one cluster.
 #[derive(Clone)]
@@ -114,11 +119,35 @@ impl Archive {
         Ok(())
     }
 
-    /// Deletes everything that is not needed to restore `from_ms` or a later time. Returns the oldest base that remains, unless `from_ms`
-    /// has no recovery point. In that case nothing is deleted, because there may be no later one either.
-    pub(super) async fn retain_from(&self, from_ms: u64) -> Result<Option<Base>, Error> {
+    /// Keeps retention from deleting a segment, the base that it starts, and all later ones. A restore may lack the permission for that.
+    pub(super) async fn hold_lease(&self, segment: u64, now_ms: impl Fn() -> u64) -> ! {
+        let file = self.root.child("leases").child(&format!("{segment:010}"));
+        loop {
+            if let Err(error) = file.write((now_ms() + millis(LEASE_DURATION)).to_string().into()).await {
+                tracing::warn!(%error, "cannot write a lease, so retention may delete files that this restore needs");
+            }
+            tokio::time::sleep(LEASE_RENEW_INTERVAL).await;
+        }
+    }
+
+    /// Returns the first segment with a valid lease, or `u64::MAX`.
+    async fn first_leased(&self, now_ms: u64) -> Result<u64, Error> {
+        let (leases, mut first) = (self.root.child("leases"), u64::MAX);
+        for name in leases.files().await? {
+            let text = leases.child(&name).read().await?.unwrap_or_default();
+            if serde_json::from_slice(&text).is_ok_and(|until_ms: u64| now_ms < until_ms) {
+                first = first.min(name.parse().unwrap_or(first));
+            }
+        }
+        Ok(first)
+    }
+
+    /// Deletes everything that is neither leased, nor needed to restore `from_ms` or a later time. Returns the oldest base that remains,
+    /// unless that time has no recovery point. In that case nothing is deleted, because there may be no later one either.
+    pub(super) async fn retain_from(&self, from_ms: u64, now_ms: u64) -> Result<Option<Base>, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(None) };
-        let oldest = *numbers.start();
+        let (oldest, leased) = (*numbers.start(), self.first_leased(now_ms).await?);
+        let numbers = oldest..=leased.min(*numbers.end());
         let Some(point) = self.last_where(numbers, |segment| segment.cut_ms <= from_ms).await? else {
             return Ok(None);
         };
@@ -134,6 +163,7 @@ impl Archive {
                 remove_below(&directory, u64::MAX).await?;
             }
         }
+        remove_below(&self.root.child("leases"), base.segment).await?;
         Ok(Some(base))
     }
 }
@@ -193,7 +223,7 @@ mod tests {
         for (from_ms, oldest, bases) in
             [(0, 990, 4), (1002, 990, 4), (1013, 1010, 2), (1011, 1010, 2), (9999, 1020, 1)]
         {
-            archive.retain_from(from_ms).await.unwrap();
+            archive.retain_from(from_ms, 0).await.unwrap();
             assert_eq!(archive.segments().await.unwrap(), Some(oldest..=1030), "{from_ms}");
             assert_eq!(archive.root.child("bases").subdirectories().await.unwrap().len(), bases, "{from_ms}");
         }
@@ -216,5 +246,21 @@ mod tests {
         let (stored, _) =
             BundleWriter::new(archive.segment_file(1030), None).commit(|_| Segment::default()).await.unwrap();
         assert_eq!((stored.number, archive.newest().await.unwrap()), (1030, Some(stored)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retention_spares_a_restore_until_its_lease_expires() {
+        let (archive, started) = (archive().await, tokio::time::Instant::now());
+        let now_ms = || millis(started.elapsed());
+        let is_retained = async || {
+            archive.retain_from(9999, now_ms()).await.unwrap();
+            let part = archive.part_file(Base { segment: 1010, ..Base::default() }, 0);
+            [part.size().await.unwrap().is_some(), archive.segment(1010).await.is_ok()]
+        };
+        let _ = tokio::time::timeout(LEASE_DURATION * 3, archive.hold_lease(1010, now_ms)).await;
+        assert_eq!(is_retained().await, [true; 2]);
+        tokio::time::sleep(LEASE_DURATION).await;
+        assert_eq!(is_retained().await, [false; 2]);
+        assert!(archive.root.child("leases").is_empty().await.unwrap());
     }
 }

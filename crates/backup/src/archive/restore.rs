@@ -41,6 +41,8 @@ const REQUEST_BYTES_MAX: usize = 2 << 20;
 const SEGMENTS_AHEAD: usize = 8;
 /// Number of leftover keys that are deleted at a time.
 const DELETIONS_MAX: usize = 1024;
+/// A standby applies up to this many segments without a lease, so that it does not write one for each.
+const UNLEASED_SEGMENTS_MAX: u64 = 100;
 
 /// Restores the data that the cluster lacks, and returns the marker. `resumable` is the marker of an incomplete restore.
 pub(crate) async fn restore(
@@ -241,7 +243,11 @@ impl ClusterTarget {
         if state.applied < goal.number {
             check_readable(goal, &*self.store, options)?;
             self.progress.update(|report| report.phase = Phase::Running);
-            replay.advance(state, goal).await?;
+            let is_long = state.next_slot < SLOTS || goal.number - state.applied > UNLEASED_SEGMENTS_MAX;
+            tokio::select! {
+                never = replay.archive.hold_lease(state.applied, || self.store.now_ms()), if is_long => never,
+                outcome = replay.advance(state, goal) => outcome?,
+            }
         }
         self.marker.lock().standby.iter_mut().for_each(|standby| standby.started_at.clone_from(&up_to));
         self.save(state).await?;
