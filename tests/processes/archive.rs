@@ -385,3 +385,27 @@ fn interrupted_base_and_restore_are_resumed_and_corruption_is_detected() -> Resu
     ensure!(bucket.restore(&restored, &[])?["keys"].as_u64() < Some(100), "the restore has started over");
     check_equal(&primary, &restored)
 }
+
+#[test]
+fn restore_deletes_the_pages_of_an_abandoned_one() -> Result<()> {
+    let (first, second) = (Ring::start(&one_logging_node())?, Ring::start(&one_logging_node())?);
+    let (restored, corrupt, empty) = (Ring::start(&ONE_NODE)?, Bucket::new()?, Bucket::new()?);
+    fill_hash(&mut connect(&first, 0)?, "large")?;
+    [corrupt.archive(&first)?, empty.archive(&second)?].iter().try_for_each(|tool| catch_up(tool).map(drop))?;
+    let archive =
+        std::fs::read_dir(corrupt.directory.path().join("bucket/_archive"))?.next().context("no archive")??;
+    std::fs::remove_file(archive.path().join("bases/0000000001/15360"))?;
+    corrupt.refuses(&restored, &[], "is corrupt")?;
+    ensure!(connect(&restored, 0)?.del::<_, bool>("large")?);
+    let wait_for_pages = |expected| {
+        eventually(TIMEOUT, || {
+            let bytes = restored.status()?["nodes"][0]["bytes"].as_u64().context("no status")?;
+            ensure!(bytes > 0 && (bytes > FIELDS * 4) == expected, "the node stores {bytes} bytes");
+            Ok(())
+        })
+    };
+    wait_for_pages(true)?;
+    // A standby sweeps nothing, so only the restore can delete the pages.
+    let _follower = empty.follow(&restored)?;
+    wait_for_pages(false)
+}

@@ -159,3 +159,23 @@ pub async fn write_marker(store: &dyn KeyValue, marker: &RestoreMarker) -> Resul
     let put = || async { Ok(dataset::set_metadata(store, dataset::RESTORE_MARKER, text.clone()).await?) };
     with_retries(put).await?.map_err(Error::Cluster)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_recognize_only_their_own_incomplete_restore_of_an_archive() {
+        let suspends =
+            |marker| dataset::is_restoring_archive(&serde_json::to_vec::<RestoreMarker>(&marker).unwrap(), "own");
+        let marker = RestoreMarker {
+            cluster: "own".into(),
+            archive: Some(ReplayState::default()),
+            ..RestoreMarker::default()
+        };
+        assert!(suspends(marker.clone()));
+        assert!(!suspends(RestoreMarker { is_done: true, ..marker.clone() }));
+        assert!(!suspends(RestoreMarker { archive: None, ..marker.clone() }));
+        assert!(!suspends(RestoreMarker { cluster: "other".into(), ..marker }));
+    }
+}

@@ -61,7 +61,9 @@ pub async fn restore(
     if options.follow {
         return follow(&cluster, &store, from, options, progress).await;
     }
-    let Some(mut marker) = catch_up(&cluster, &store, from, options, progress).await? else { return Ok(()) };
+    let Some(mut marker) = catch_up(&cluster, &store, from, &Arc::default(), options, progress).await? else {
+        return Ok(());
+    };
     let (url, location) = from;
     if let Some(standby) = &marker.standby {
         // Write a file next to the backups, from which the original cluster learns that this standby has replaced it.
@@ -91,8 +93,9 @@ async fn follow(
     // Whether the cluster has become a standby. Until it has, every permanent error ends the process.
     let mut has_started =
         read_marker(&**store).await?.is_some_and(|marker| !marker.is_done && marker.standby.is_some());
+    let flagged = Arc::default();
     loop {
-        match catch_up(cluster, store, from, options, progress).await {
+        match catch_up(cluster, store, from, &flagged, options, progress).await {
             Ok(Some(marker)) => {
                 has_started = true;
                 if marker.archive.is_some() && progress.report().phase == Phase::Running {
@@ -122,6 +125,7 @@ async fn catch_up(
     cluster: &Arc<dyn Cluster>,
     store: &Arc<dyn KeyValue>,
     from: (&str, &Location),
+    flagged: &archive::FlaggedSlots,
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<Option<RestoreMarker>, Error> {
@@ -150,7 +154,8 @@ async fn catch_up(
         return Ok(None);
     }
     if let Some(source) = archive::find_source(from, resumable, options, now_ms).await? {
-        return archive::restore((cluster, store), (url, source), resumable, options, progress).await.map(Some);
+        let marker = archive::restore((cluster, store), (url, source), resumable, flagged, options, progress);
+        return marker.await.map(Some);
     }
     let source = match options.follow || standby.is_some() && !location.name().ends_with(".rdb") {
         true => next_source(from, resumable, options.follow, now_ms, progress).await?,

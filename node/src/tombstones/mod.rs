@@ -28,6 +28,7 @@ mod leader;
 mod pages;
 mod removals;
 mod remove;
+mod restore_gate;
 mod sample;
 mod scan;
 mod shrink;

@@ -6,21 +6,20 @@
 //! A sweep needs a quorum of its slot's replicas. Sweeps run concurrently, to keep up with the clients that create the garbage.
 
 use super::collector::Collector;
+use super::restore_gate::RestoreGate;
 use super::sweep_queue::{STEP_BYTES_MAX, STEP_PAGES_MAX, Sweep, SweepQueue};
-use annulus_redis::dataset::{RESTORE_MARKER, SWEEP_CHECK_INTERVAL, metadata};
 use annulus_redis::store::{Consistency, KeyValue};
 use annulus_redis::{
     BackupRegistry, CrossSlotExecutor, expire_program, expiry_events, has_more_expired_fields, sweep_program,
 };
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -38,7 +37,7 @@ pub async fn run_sweeps(store: Arc<dyn KeyValue>, collector: Arc<Collector>, shu
         store,
         collector: collector.clone(),
         read_budget: Semaphore::new(STEP_BYTES_MAX),
-        restore_checked_at: Mutex::default(),
+        restore_gate: RestoreGate::default(),
         shutdown,
     };
     tokio::join!(
@@ -64,8 +63,7 @@ struct Sweeper {
     collector: Arc<Collector>,
     /// Bounds the bytes that concurrent collection sweeps read.
     read_budget: Semaphore,
-    /// The start of the last check that found no restore in progress.
-    restore_checked_at: Mutex<Option<Instant>>,
+    restore_gate: RestoreGate,
     shutdown: CancellationToken,
 }
 
@@ -146,31 +144,14 @@ impl Sweeper {
     /// Runs a transaction that reads about `read_bytes`. `program` is its encoded body.
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, read_bytes: usize) -> Result<Bytes, SweepError> {
         let _permit = self.read_budget.acquire_many(read_bytes.min(STEP_BYTES_MAX) as u32).await?;
-        self.shutdown.run_until_cancelled(self.wait_for_restore()).await;
+        let slot = keys.first().map_or(0, |key| dynamo::token::slot(key));
+        if self.shutdown.run_until_cancelled(self.restore_gate.admit(&*self.store, slot)).await == Some(false) {
+            return Err("the restore marker is unreadable".into());
+        }
         if self.shutdown.is_cancelled() {
             return Err("the node is stopping".into());
         }
         Ok(self.store.transact(keys, program, Consistency::default()).await?)
-    }
-
-    /// Waits while an archive may be being restored. A sweep would delete pages whose collection has not arrived yet, or rewrite pages
-    /// that later segments refer to.
-    async fn wait_for_restore(&self) {
-        let Some(view) = self.store.ring().filter(|view| view.ring().level >= DATA_LEVEL_ARCHIVE) else { return };
-        // The fields are those of `annulus_backup::RestoreMarker`. A marker that came with another cluster's volumes does not count.
-        let is_restoring = |marker: &Bytes| {
-            let marker: serde_json::Value = serde_json::from_slice(marker).unwrap_or_default();
-            let is_own = marker["cluster"].as_str() == Some(&view.ring().cluster.to_string());
-            is_own && marker["archive"].is_object() && marker["isDone"] == false
-        };
-        let mut checked_at = self.restore_checked_at.lock().await;
-        while checked_at.is_none_or(|at| at.elapsed() > SWEEP_CHECK_INTERVAL) {
-            let started = Instant::now();
-            match metadata(&*self.store, RESTORE_MARKER).await {
-                Ok(marker) if !marker.as_ref().is_some_and(is_restoring) => return *checked_at = Some(started),
-                _ => tokio::time::sleep(SWEEP_CHECK_INTERVAL).await,
-            }
-        }
     }
 
     async fn sleep(&self, duration: Duration) {

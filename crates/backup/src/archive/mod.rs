@@ -24,7 +24,7 @@ pub use archiver::run;
 pub use bucket::Archive;
 pub use logs::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
 pub use replay::{Replay, Target};
-pub(crate) use restore::restore;
+pub(crate) use restore::{FlaggedSlots, restore};
 pub use segment::Segment;
 pub use settings::{Options, parse_interval, parse_time_ms};
 pub use source::describe_all;

@@ -25,10 +25,11 @@ use annulus_redis::store::KeyValue;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::object::Object;
-use dynamo::token::SLOTS;
+use dynamo::token::{SLOTS, slot};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::time::sleep;
@@ -44,11 +45,15 @@ const DELETIONS_MAX: usize = 1024;
 /// A standby applies up to this many segments without a lease, so that it does not write one for each.
 const UNLEASED_SEGMENTS_MAX: u64 = 100;
 
+/// The hash slots that this process has [flagged](dataset::flag_slot).
+pub(crate) type FlaggedSlots = Arc<Mutex<HashSet<u16>>>;
+
 /// Restores the data that the cluster lacks, and returns the marker. `resumable` is the marker of an incomplete restore.
 pub(crate) async fn restore(
     (cluster, store): (&Arc<dyn Cluster>, &Arc<dyn KeyValue>),
     (url, Source { archive, point }): (&str, Source),
     resumable: Option<&RestoreMarker>,
+    flagged: &FlaggedSlots,
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreMarker, Error> {
@@ -56,6 +61,7 @@ pub(crate) async fn restore(
     let target = Arc::new(ClusterTarget {
         store: store.clone(),
         marker: Mutex::new(resumable.cloned().unwrap_or_default()),
+        flagged: flagged.clone(),
         limiters: (0..workers).map(|_| RateLimiter::new(move || limit)).collect(),
         progress: progress.clone(),
     });
@@ -213,6 +219,7 @@ fn check_key(segment: &Segment, options: &RestoreOptions) -> Result<(), Error> {
 struct ClusterTarget {
     store: Arc<dyn KeyValue>,
     marker: Mutex<RestoreMarker>,
+    flagged: FlaggedSlots,
     /// One for each worker.
     limiters: Vec<RateLimiter>,
     progress: Progress,
@@ -275,6 +282,14 @@ impl ClusterTarget {
 
     /// Writes a group of entries, with retries. Sets `has_failed` if any attempt fails.
     async fn put(&self, group: &[Entry], has_failed: &AtomicBool) -> Result<(), Error> {
+        if let Some(slot) = group.first().filter(|entry| !dataset::is_plain(entry)).map(|(key, _)| slot(key))
+            && !self.flagged.lock().contains(&slot)
+        {
+            with_retries(|| async { Ok(dataset::flag_slot(&*self.store, slot).await?) })
+                .await?
+                .map_err(Error::Cluster)?;
+            self.flagged.lock().insert(slot);
+        }
         let put = |entries| {
             with_retries(move || async move {
                 dataset::put_entries(&*self.store, entries).await.inspect_err(|_| has_failed.store(true, Relaxed))

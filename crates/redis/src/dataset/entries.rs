@@ -14,12 +14,6 @@ use bytes::Bytes;
 use dynamo::object::{Kind, Object, Payload, pack_string};
 use dynamo::token::slot;
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// Name of the [metadata](super::metadata) entry that records the latest restore.
-pub const RESTORE_MARKER: &str = "restored";
-/// Nodes sweep no pages while an archive is being restored. They notice the start of the restore within this time.
-pub const SWEEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A transaction gets no more entries once they have this size.
 const GROUP_BYTES: usize = 512 << 10;
@@ -86,7 +80,8 @@ pub async fn put_entries(store: &dyn KeyValue, group: &[Entry]) -> Result<(), Pu
 }
 
 /// Whether a plain write can store the entry. Over a key that a transaction has written, it would turn a collection into a string.
-fn is_plain((key, object): &Entry) -> bool {
+#[must_use]
+pub fn is_plain((key, object): &Entry) -> bool {
     Database::of_key(key).is_client_database()
         && object.visible_ignoring_expiry().is_none_or(|visible| visible.kind == Kind::String)
 }
