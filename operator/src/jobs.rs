@@ -145,6 +145,18 @@ pub fn plan(
     }
 }
 
+/// Plans for a cluster whose spec is invalid. Nothing changes, except that a failed archiver restarts with its previous settings.
+#[must_use]
+pub fn plan_for_invalid_spec(cluster: &KeyValueCluster, observed: &ObservedJobs) -> JobPlan {
+    let Some(newest) = archive::current(observed, None) else { return JobPlan::default() };
+    let is_due = build::wants_archive(cluster) && archive::needs_restart(newest, observed.at);
+    let copy = newest.spec.clone().filter(|_| is_due).map(|spec| build::archiver_copy(cluster, &newest.uid, spec));
+    // Only the Job has those settings, so it is not deleted until its copy exists.
+    let replaced = archive::all(observed).filter(|job| job.uid != newest.uid);
+    let delete = replaced.map(|job| (job.name.clone(), job.uid.clone())).collect();
+    JobPlan { create: copy.into_iter().collect(), delete, ..JobPlan::default() }
+}
+
 /// Returns the name of a restore Job, other than the desired one, that may still write to the cluster: its pod is running or has yet
 /// to be created.
 fn previous_restore_job<'a>(desired: &DesiredJobs, observed: &'a ObservedJobs) -> Option<&'a String> {
@@ -270,7 +282,7 @@ fn backup_status(
     let previous = cluster.status.as_ref().and_then(|status| status.backup.clone());
     let Some(spec) = &cluster.spec.backup else {
         // Keep the status until the `CronJob` and the archiver are deleted, so that `may_have_jobs` stays true.
-        let has_archiver = observed.jobs.iter().any(|job| job.task == "archive");
+        let has_archiver = archive::all(observed).next().is_some();
         return previous.filter(|_| has_archiver || observed.cron_job_fingerprint.is_some());
     };
     let previous = previous.unwrap_or_default();
@@ -298,8 +310,7 @@ fn backup_status(
     let due = schedule.and_then(|schedule| schedule::next(schedule, due_after).ok().flatten());
     let backup_now_job =
         desired.name(JobPurpose::BackupNow).filter(|name| observed.jobs.iter().any(|job| job.name == *name));
-    let archiver =
-        desired.name(JobPurpose::Archive).and_then(|name| observed.jobs.iter().find(|job| job.name == name));
+    let archiver = archive::current(observed, desired.name(JobPurpose::Archive).as_deref());
     let archive = archive::status(cluster, archiver, previous.archive, now);
     let reports: Vec<_> = backups().chain(&last_success).chain(archiver.map(|job| &job.status)).collect();
     // The archiver lifts the fence by finding no promotion after the last report of one.

@@ -9,7 +9,7 @@ use super::{
     CLUSTER_UID_LABEL, Defaults, hex, is_awaiting_restore, labels, metadata, restore_would_delete_writes,
     set_fingerprint,
 };
-use crate::crd::{Backup, KeyValueCluster};
+use crate::crd::{Backup, Continuous, KeyValueCluster};
 use crate::location::{Location, LocationError, is_backup_name};
 use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use k8s_openapi::api::batch::v1::{
@@ -251,6 +251,18 @@ fn archiver(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<Job> {
     Some(job(cluster, defaults, &parameters, &name_seed))
 }
 
+/// Builds a Job with the same settings as the archiver with this UID and spec, and with another name.
+#[must_use]
+pub fn archiver_copy(cluster: &KeyValueCluster, uid: &str, mut spec: JobSpec) -> Job {
+    // Kubernetes generates the selector and these labels for each Job.
+    spec.selector = None;
+    let labels = spec.template.metadata.get_or_insert_default().labels.get_or_insert_default();
+    labels.retain(|label, _| {
+        !matches!(label.trim_start_matches("batch.kubernetes.io/"), "controller-uid" | "job-name")
+    });
+    named_job(cluster, &Task::Archive(Continuous::default()), spec, uid)
+}
+
 fn job_for_request(
     cluster: &KeyValueCluster,
     defaults: &Defaults,
@@ -316,12 +328,15 @@ fn backup_parameters<'a>(backup: &'a Backup, location: &'a Location, name: Optio
     }
 }
 
-/// Builds a Job whose name contains a hash of `name_seed`, so that the same operation cannot get a second Job.
 fn job(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobParameters<'_>, name_seed: &str) -> Job {
-    let name =
-        format!("{}-{}-{}", cluster.name_any(), parameters.task.name(), hex(&Sha256::digest(name_seed)[..4]));
-    let metadata = ObjectMeta { labels: Some(job_labels(cluster, &parameters.task)), ..metadata(cluster, name) };
-    Job { metadata, spec: Some(job_spec(cluster, defaults, parameters)), ..Job::default() }
+    named_job(cluster, &parameters.task, job_spec(cluster, defaults, parameters), name_seed)
+}
+
+/// Builds a Job whose name contains a hash of `name_seed`, so that the same operation cannot get a second Job.
+fn named_job(cluster: &KeyValueCluster, task: &Task, spec: JobSpec, name_seed: &str) -> Job {
+    let name = format!("{}-{}-{}", cluster.name_any(), task.name(), hex(&Sha256::digest(name_seed)[..4]));
+    let metadata = ObjectMeta { labels: Some(job_labels(cluster, task)), ..metadata(cluster, name) };
+    Job { metadata, spec: Some(spec), ..Job::default() }
 }
 
 fn job_labels(cluster: &KeyValueCluster, task: &Task) -> BTreeMap<String, String> {

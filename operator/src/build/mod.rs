@@ -25,8 +25,8 @@ pub use credentials::{
 };
 pub use guest::{GUEST_OF_LABEL, PROGRESS_PORT, STALL_SECONDS, TASK_LABEL, Task, marks_data_loss};
 pub use jobs::{
-    Command, JobPurpose, REQUEST_ANNOTATION, Request, RequestError, cron_job, cron_job_name, jobs, request,
-    wants_archive,
+    Command, JobPurpose, REQUEST_ANNOTATION, Request, RequestError, archiver_copy, cron_job, cron_job_name, jobs,
+    request, wants_archive,
 };
 pub use network_policy::{jobs_network_policy, jobs_network_policy_name, network_policy};
 pub use pdb::pod_disruption_budget;

@@ -26,11 +26,13 @@ pub(super) struct JobsOutcome {
     pub error: Option<ApplyError>,
 }
 
-/// Reconciles a cluster's backup and restore Jobs. Changes nothing unless `may_write` is true.
+/// Reconciles a cluster's backup and restore Jobs. Changes nothing unless `may_write` is true. `is_spec_valid` covers the rest of
+/// the spec.
 pub(super) async fn reconcile_jobs(
     operator: &Operator,
     executor: &ActionExecutor<'_>,
     may_write: bool,
+    is_spec_valid: bool,
 ) -> JobsOutcome {
     let cluster = executor.cluster;
     let previous = JobReport::previous(cluster);
@@ -39,10 +41,8 @@ pub(super) async fn reconcile_jobs(
     }
     let invalid = check_backups(cluster).err();
     let mut outcome = JobsOutcome { report: previous, invalid, error: None };
-    // If the settings are invalid, create nothing and leave existing Jobs unchanged.
-    if let Err(error) =
-        try_reconcile_jobs(operator, executor, may_write && outcome.invalid.is_none(), &mut outcome).await
-    {
+    let is_spec_valid = is_spec_valid && outcome.invalid.is_none();
+    if let Err(error) = try_reconcile_jobs(operator, executor, may_write, is_spec_valid, &mut outcome).await {
         outcome.error = Some(error);
     }
     for event in events::for_jobs(&JobReport::previous(cluster), &outcome.report) {
@@ -74,6 +74,7 @@ async fn try_reconcile_jobs(
     operator: &Operator,
     executor: &ActionExecutor<'_>,
     may_write: bool,
+    is_spec_valid: bool,
     outcome: &mut JobsOutcome,
 ) -> Result<(), ApplyError> {
     let cluster = executor.cluster;
@@ -86,19 +87,24 @@ async fn try_reconcile_jobs(
         // Backup and restore pods are *guests*: they connect to the nodes with their own credentials, but are not ring members.
         // Once per `resync_interval`, check those credentials and reapply the `CronJob`.
         let checked_at = operator.with_cache(cluster, |cache| cache.guests_checked_at);
-        let is_resync_due = desired.needs_guest_credentials()
-            && checked_at.is_none_or(|at| at.elapsed() >= operator.resync_interval);
+        let has_guests = if is_spec_valid { desired.needs_guest_credentials() } else { !observed.jobs.is_empty() };
+        let is_resync_due = has_guests && checked_at.is_none_or(|at| at.elapsed() >= operator.resync_interval);
         if is_resync_due {
             credentials::ensure_guest_credentials(executor.client, cluster).await?;
             operator.with_cache(cluster, |cache| cache.guests_checked_at = Some(Instant::now()));
         }
         let has_ring = executor.snapshot.observed.ring().is_some();
-        let plan = jobs::plan(cluster, &desired, &observed, has_ring, is_resync_due);
+        let plan = match is_spec_valid {
+            true => jobs::plan(cluster, &desired, &observed, has_ring, is_resync_due),
+            false => jobs::plan_for_invalid_spec(cluster, &observed),
+        };
         let applied = executor.apply_jobs(&plan).await?;
         let created = applied.created.into_iter().map(ObservedJob::just_created);
         observed.jobs.extend(created);
         let rejections: Vec<String> = applied.rejections.into_iter().map(|rejection| rejection.message).collect();
-        outcome.invalid = (!rejections.is_empty()).then(|| SpecError::Rejected(rejections.join("; ")));
+        if !rejections.is_empty() {
+            outcome.invalid.get_or_insert(SpecError::Rejected(rejections.join("; ")));
+        }
     }
     outcome.report = jobs::report(cluster, &desired, &observed, Timestamp::now());
     Ok(())

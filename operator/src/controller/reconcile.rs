@@ -117,10 +117,10 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
         cache.rejections.record(cluster, &desired_objects, rejections, Instant::now());
         cache.rejections.message().map(SpecError::Rejected)
     });
-    let may_write = applied.is_ok() && desired_unless_paused.is_some();
+    let may_write = applied.is_ok() && !cluster.spec.paused;
     // The backup and restore Jobs.
     let JobsOutcome { report: jobs, invalid: jobs_spec_error, error: api_error } =
-        jobs::reconcile_jobs(operator, &executor, may_write).await;
+        jobs::reconcile_jobs(operator, &executor, may_write, desired.is_ok()).await;
     plan.waiting.extend(jobs.waiting(cluster));
     // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, and the user may
     // delete the cluster at any time.

@@ -5,7 +5,7 @@
 
 use crate::build::{self, PROGRESS_PORT};
 use crate::crd::{ArchiveProgress, ArchiveStatus, KeyValueCluster};
-use crate::observe::ObservedJob;
+use crate::observe::{ObservedJob, ObservedJobs};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
@@ -16,6 +16,16 @@ const RESTART_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 pub(super) fn needs_restart(job: &ObservedJob, now: Timestamp) -> bool {
     let is_due = job.status.started_at.as_ref().is_none_or(|at| now.duration_since(at.0) >= RESTART_INTERVAL);
     job.is_terminating || job.status.phase.is_final() && is_due
+}
+
+/// Returns the archiver with the desired name, or else the newest. While the spec is invalid, it may have earlier settings.
+pub(super) fn current<'a>(observed: &'a ObservedJobs, desired: Option<&str>) -> Option<&'a ObservedJob> {
+    let newest = all(observed).max_by_key(|job| job.status.started_at.as_ref().map(|at| at.0));
+    observed.jobs.iter().find(|job| Some(job.name.as_str()) == desired).or(newest)
+}
+
+pub(super) fn all(observed: &ObservedJobs) -> impl Iterator<Item = &ObservedJob> {
+    observed.jobs.iter().filter(|job| job.task == "archive")
 }
 
 /// Returns the status of the archive. The last report remains valid while the archiver is being replaced.

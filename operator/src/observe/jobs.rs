@@ -13,7 +13,7 @@ use futures::future::join_all;
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -58,6 +58,8 @@ pub struct ObservedJob {
     pub is_stalled: bool,
     /// Whether its pod reported its progress in this reconcile. `None` if no pod is running.
     pub is_reachable: Option<bool>,
+    /// The Job's spec, from which an archiver can be restarted.
+    pub spec: Option<JobSpec>,
 }
 
 impl ObservedJob {
@@ -166,6 +168,7 @@ pub async fn jobs(
                 is_lost: pod.is_some_and(|pod| state::is_lost(pod, now)),
                 is_terminating: pod.is_some_and(|pod| pod.metadata.deletion_timestamp.is_some()),
                 is_stalled: false,
+                spec: job.spec.clone(),
             }
         }
     });

@@ -92,6 +92,32 @@ fn archiver_is_replaced_only_if_it_fails_or_is_evicted() {
 }
 
 #[test]
+fn archiver_restarts_with_its_previous_settings_while_the_spec_is_invalid() {
+    let mut world = archiving();
+    let (valid, settings) = (world.cluster.spec.clone(), world.observed.jobs[0].spec.clone());
+    world.cluster.spec = cluster(&json!({"backup": {"to": URL, "continuous": {"workers": 65}}})).spec;
+    for _ in 0..2 {
+        // Kubernetes adds these fields, and rejects another Job that has them.
+        let spec = world.observed.jobs[0].spec.as_mut().unwrap();
+        spec.selector.get_or_insert_default();
+        let labels = spec.template.metadata.as_mut().unwrap().labels.as_mut().unwrap();
+        labels.extend(["job-name", "batch.kubernetes.io/controller-uid"].map(|label| (label.into(), "1".into())));
+        assert!(world.reconcile().create.is_empty());
+        world.finish_jobs(JobPhase::Failed, "access denied");
+        world.second += 60;
+        let plan = world.reconcile();
+        assert_eq!((&plan.create[0].spec, plan.delete.len()), (&settings, 0));
+        world.reconcile();
+        assert_eq!(world.names(), [plan.create[0].name_any()]);
+    }
+    report(&mut world, json!({"takenOver": "cluster 7"}));
+    assert!(policy(&world).read_only);
+    world.cluster.spec = valid;
+    let plan = world.reconcile();
+    assert_eq!((plan.delete.len(), plan.create.len()), (1, 1));
+}
+
+#[test]
 fn archiver_follows_the_spec() {
     let mut world = archiving();
     report(&mut world, json!({"archive": {"upTo": time(1)}}));

@@ -11,7 +11,9 @@ use annulus_operator::crd::{
     BackupStatus, JobPhase, JobStatus, KeyValueCluster, KeyValueClusterStatus, LostData, RingStatus,
 };
 use annulus_operator::events;
-use annulus_operator::jobs::{DesiredJobs, JobPlan, JobReport, may_have_jobs, plan, report};
+use annulus_operator::jobs::{
+    DesiredJobs, JobPlan, JobReport, may_have_jobs, plan, plan_for_invalid_spec, report,
+};
 use annulus_operator::observe::{ObservedJob, ObservedJobs, StallDetector};
 use annulus_operator::validate::check_backups;
 use k8s_openapi::api::batch::v1::Job;
@@ -89,7 +91,10 @@ impl JobsWorld {
         let desired = DesiredJobs::of(&self.cluster, &defaults());
         let has_ring = self.status().ring.is_some();
         let is_resync_due = false;
-        let plan = plan(&self.cluster, &desired, &self.observed, has_ring, is_resync_due);
+        let plan = match check_backups(&self.cluster) {
+            Ok(()) => plan(&self.cluster, &desired, &self.observed, has_ring, is_resync_due),
+            Err(_) => plan_for_invalid_spec(&self.cluster, &self.observed),
+        };
         // The Job of a request has a TTL. A Job for `spec.backup.now` or `spec.restore` has none.
         let is_from_spec = |job: &Job| job.spec.as_ref().unwrap().ttl_seconds_after_finished.is_none();
         for job in &plan.create {
@@ -101,6 +106,7 @@ impl JobsWorld {
                 task,
                 is_from_spec: is_from_spec(job),
                 uid: job.name_any(),
+                spec: job.spec.clone(),
                 marks_data_loss,
                 ..created
             });
