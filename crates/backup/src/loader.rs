@@ -85,7 +85,10 @@ impl Loader {
         manifest_entry: Option<DataFile>,
         mut sync: Option<&mut SyncState>,
     ) -> Result<(), Error> {
-        let download = Download::start(location.download_parts(file_bytes));
+        // Count each part, so that the restore does not seem stalled while no key of a large file is wanted.
+        let progress = self.progress.clone();
+        let count = move |part: &Bytes| progress.update(|report| report.bytes += part.len() as u64);
+        let download = Download::start(location.download_parts(file_bytes).inspect_ok(count));
         let error_handle = download.error_handle();
         let (sender, mut items) = ItemSender::new();
         let (keys, now_ms, identity) = (self.keys.clone(), self.now_ms, self.identity.clone());

@@ -328,7 +328,6 @@ async fn load_files(
                 loader.restore_file(location, bytes, manifest_entry, sync_state).await?;
             }
         }
-        loader.progress.update(|report| report.bytes += bytes);
         marker.files += 1;
         if is_full {
             write_marker(&*loader.store, marker).await?;
@@ -360,7 +359,6 @@ async fn synchronize(
             return Err(Error::Cluster(format!("{} {why}", directory.path())));
         }
         written?;
-        loader.progress.update(|report| report.bytes += file.bytes);
     }
     loader.finish_sync(sync).await?;
     (marker.files, marker.is_synchronizing) = (manifest.files.len(), false);

@@ -34,6 +34,9 @@ pub const PROGRESS_PORT: u16 = 9090;
 /// Time without progress after which a backup or a requested restore is aborted.
 pub const STALL_SECONDS: i64 = 24 * 3600;
 
+/// Time without progress after which the pod of such a Job fails its probes. Ten minutes later, it is replaced. A backup may wait ten
+/// minutes each for the cluster, a fence, its replicas and its cut.
+const POD_STALL_SECONDS: i64 = 50 * 60;
 /// Time after which an archiver is evicted from an unreachable host. The default of Kubernetes is five minutes.
 const ARCHIVER_EVICTION_SECONDS: i64 = 10;
 /// Maximum number of seed nodes passed to a guest. The guest discovers the remaining nodes from the seeds.
@@ -198,7 +201,7 @@ pub(super) fn guest_pod(
 fn liveness_probe(task: &Task) -> Option<Probe> {
     let (path, period_seconds) = match task {
         Task::Backup { .. } | Task::Restore { keys: Some(_), .. } => {
-            (format!("/progress?stallSeconds={STALL_SECONDS}"), 60)
+            (format!("/progress?stallSeconds={POD_STALL_SECONDS}"), 60)
         }
         Task::Archive(_) => ("/progress".to_owned(), 10),
         Task::Restore { .. } | Task::List { .. } => return None,

@@ -33,13 +33,14 @@ fn backup_is_aborted_only_after_a_day_without_progress() {
 }
 
 #[test]
-fn kubelet_ends_a_stalled_pod_that_the_operator_cannot_reach() {
+fn kubelet_ends_a_stalled_pod_after_an_hour() {
     let mut world = JobsWorld::with_ring(&json!({"backup": {"to": "s3://backups/demo", "now": "one"}}));
     world.set_request(&json!({"id": "1", "command": {"restore": {"from": "latest", "keys": "*"}}}));
     let jobs = json!(world.reconcile().create);
     for index in 0..2 {
         let probe = &jobs[index]["spec"]["template"]["spec"]["containers"][0]["livenessProbe"];
-        assert_eq!(probe["httpGet"], json!({"path": "/progress?stallSeconds=86400", "port": 9090}));
+        assert_eq!(probe["httpGet"], json!({"path": "/progress?stallSeconds=3000", "port": 9090}));
+        assert_eq!([&probe["periodSeconds"], &probe["failureThreshold"]], [60, 10]);
     }
 }
 
