@@ -233,11 +233,11 @@ fn init_logging(format: LogFormat) {
     let filter = filter
         .unwrap_or_else(|| Targets::new().with_default(Level::INFO).with_target("kube_runtime", Level::WARN));
     let use_color = std::io::stderr().is_terminal();
-    let subscriber =
-        tracing_subscriber::fmt().with_ansi(use_color).with_max_level(Level::TRACE).with_writer(std::io::stderr);
+    let output = tracing_subscriber::fmt::layer().with_ansi(use_color).with_writer(std::io::stderr);
+    // Only the filter may set a maximum level. With a higher one, each disabled message of a library would be matched against the filter.
     match format {
-        LogFormat::Text => subscriber.finish().with(filter).init(),
-        LogFormat::Json => subscriber.json().finish().with(filter).init(),
+        LogFormat::Text => tracing_subscriber::registry().with(output).with(filter).init(),
+        LogFormat::Json => tracing_subscriber::registry().with(output.json()).with(filter).init(),
     }
 }
 
