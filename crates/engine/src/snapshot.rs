@@ -39,11 +39,16 @@ impl PinnedRange {
         let pin_tree = |(shard, part): (Option<usize>, ScanRange)| {
             let tree = &store.tree_for_shard(space, shard).keyspace.tree;
             let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
+            // The split drops tables of the original tree, which can expose overwritten entries.
+            let current = shard.map(|_| tree.clone());
             let read = move |bounds: Bounds| -> Entries {
-                // A range seeks in every run of tables, without filters. Recently written keys do not need that.
+                // A range seeks in every run of tables, without filters. A key needs that only if it is missing, or has changed since.
                 if let (Bound::Included(key), Bound::Included(last)) = &bounds
                     && key == last
-                    && let Some(entry) = version.active_memtable.get(key, seqno)
+                    && let Some(entry) = version.active_memtable.get(key, seqno).or_else(|| {
+                        let newest = current.as_ref()?.get_internal_entry(key, SeqNo::MAX).ok()?;
+                        newest.filter(|newest| newest.key.seqno < seqno)
+                    })
                 {
                     return Box::new((!entry.is_tombstone()).then_some(Ok(entry)).into_iter());
                 }

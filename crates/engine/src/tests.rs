@@ -244,6 +244,27 @@ fn a_snapshot_survives_the_split_and_holds_its_space_until_it_is_dropped() {
 }
 
 #[test]
+fn a_snapshot_finds_flushed_keys_whether_or_not_they_have_changed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut model = Model::new(temp_dir.path(), SHARDED);
+    let compact = |model: &Model| {
+        for tree in model.engine.store().trees() {
+            tree.keyspace.rotate_memtable_and_wait().unwrap();
+            tree.keyspace.major_compact().unwrap();
+        }
+    };
+    model.write(0..30, |number| Some(random_bytes(number, 10)));
+    compact(&model);
+    let (snapshot, expected) =
+        (model.engine.snapshot(Keyspace::Data, &ScanRange::everything()).unwrap(), model.data.clone());
+    model.write(10..40, |number| (number % 2 == 0).then(|| random_bytes(number, 20)));
+    for _ in 0..2 {
+        (0..40).map(key).for_each(|key| assert_eq!(snapshot.get(&key).unwrap().as_ref(), expected.get(&key)));
+        compact(&model);
+    }
+}
+
+#[test]
 fn a_snapshot_does_not_retain_later_memtables() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut model = Model::new(temp_dir.path(), SHARDED);

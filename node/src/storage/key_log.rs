@@ -294,11 +294,11 @@ fn encode_record(changes: &[Change], unlogged: &[usize]) -> Vec<u8> {
     let mut record = Vec::new();
     for (index, change) in changes.iter().enumerate() {
         let Change::Put { space: Keyspace::Data, key, .. } = change else { continue };
-        let key = key.slice(size_of::<Token>().min(key.len())..);
-        if is_archived(&key) && unlogged.binary_search(&index).is_err() {
+        let key = key.get(size_of::<Token>()..).unwrap_or_default();
+        if is_archived(key) && unlogged.binary_search(&index).is_err() {
             // The engine's limit for keys fits in 16 bits.
             record.put_u16(key.len() as u16);
-            record.put_slice(&key);
+            record.put_slice(key);
         }
     }
     record

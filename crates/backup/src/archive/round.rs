@@ -15,6 +15,7 @@ use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
+use dynamo::token::Token;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -204,18 +205,19 @@ impl Round<'_> {
     }
 
     /// Adds an entry for each key to the segment.
-    async fn copy(&mut self, mut keys: Vec<Bytes>) -> Result<(), Error> {
+    async fn copy(&mut self, keys: Vec<Bytes>) -> Result<(), Error> {
+        let mut keys: Vec<_> = keys.into_iter().map(|key| (self.snapshots.view.token(&key), key)).collect();
         // Nodes store keys in this order.
-        keys.sort_by_cached_key(|key| self.snapshots.view.token(key));
+        keys.sort_unstable();
         let mut rest = &keys[..];
         while !rest.is_empty() {
             let fetched = self.fetch(&rest[..rest.len().min(FETCH_KEYS_MAX)]).await?;
-            for (key, copies) in rest.iter().zip(&fetched) {
-                let objects: Result<Vec<_>, _> = copies.iter().cloned().map(Object::decode).collect();
-                let objects =
-                    objects.map_err(|error| Error::Cluster(format!("the object of a key is corrupt: {error}")))?;
-                let merged =
-                    objects.into_iter().reduce(|merged, object| merged.merge(&object)).unwrap_or_default();
+            for ((_, key), copies) in rest.iter().zip(&fetched) {
+                let objects = copies.iter().cloned().map(Object::decode);
+                let merged = objects.reduce(|merged, object| Ok(merged?.merge(&object?))).transpose();
+                let merged = merged
+                    .map_err(|error| Error::Cluster(format!("the object of a key is corrupt: {error}")))?
+                    .unwrap_or_default();
                 self.segment.newest_write =
                     self.segment.newest_write.max(merged.max_timestamp().unwrap_or_default().0);
                 let encoded = match &copies[..] {
@@ -233,18 +235,18 @@ impl Round<'_> {
 
     /// Returns the distinct copies of the first keys. It reads every participant that serves a key, because a transaction that commits
     /// during the cut may be in only one snapshot.
-    async fn fetch(&self, keys: &[Bytes]) -> Result<Vec<Vec<Bytes>>, Error> {
+    async fn fetch(&self, keys: &[(Token, Bytes)]) -> Result<Vec<Vec<Bytes>>, Error> {
         let (view, mut wanted) = (&self.snapshots.view, BTreeMap::<MemberIndex, Vec<usize>>::new());
         let replicas_max = if is_planted("archive-reads-one-replica") { 1 } else { usize::MAX };
-        for (index, key) in keys.iter().enumerate() {
-            let placement = view.placement(view.partition(view.token(key))).ok_or_else(no_ring_error)?;
+        for (index, &(token, _)) in keys.iter().enumerate() {
+            let placement = view.placement(view.partition(token)).ok_or_else(no_ring_error)?;
             for &member in self.participants.iter().filter(|&&member| placement.serves(member)).take(replicas_max)
             {
                 wanted.entry(member).or_default().push(index);
             }
         }
         let replies = wanted.iter().map(async |(&member, indexes)| {
-            let keys = indexes.iter().map(|&index| keys[index].clone()).collect();
+            let keys = indexes.iter().map(|&index| keys[index].1.clone()).collect();
             match self.cluster.read_objects(member, self.snapshots.cut.id, keys).await {
                 Ok(objects) if objects.is_empty() => Err(self.read_error(member, "its reply is empty")),
                 reply => reply.map_err(|why| self.read_error(member, &why)),

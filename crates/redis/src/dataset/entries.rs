@@ -25,10 +25,10 @@ pub type Entry = (Bytes, Object);
 
 /// Whether a stored key belongs in an archive. Other internal keys, such as commit records, must not reach another cluster.
 #[must_use]
-pub fn is_archived(stored: &Bytes) -> bool {
+pub fn is_archived(stored: &[u8]) -> bool {
     match Database::of_key(stored) {
         Database::PAGES => true,
-        Database::SCRIPTS => functions::is_library(stored) || functions::is_index(stored),
+        Database::SCRIPTS => functions::is_library_or_index(stored),
         database => database.is_client_database(),
     }
 }

@@ -99,9 +99,11 @@ pub(crate) fn is_library(stored: &Bytes) -> bool {
     database == Database::SCRIPTS && key.starts_with(format!("{{{INDEX_KEY}}}").as_bytes())
 }
 
-/// Whether a stored key is the index of the libraries.
-pub(crate) fn is_index(stored: &Bytes) -> bool {
-    *stored == stored_key(INDEX_KEY)
+/// Whether a stored key is a library, or the index of the libraries.
+pub(crate) fn is_library_or_index(stored: &[u8]) -> bool {
+    // Comparing the tag first avoids allocations for commit records, which are frequent.
+    dynamo::token::hash_tag(stored) == Some(INDEX_KEY.as_bytes())
+        && (stored_key(INDEX_KEY) == stored || is_library(&Bytes::copy_from_slice(stored)))
 }
 
 /// Reads a key from a majority.
