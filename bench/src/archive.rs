@@ -7,6 +7,7 @@ use crate::ring::Ring;
 use crate::rounds::Rounds;
 use crate::systems::{Process, node_binary};
 use crate::transactions::connect;
+use annulus_backup::archive::WRITE_LIFETIME;
 use anyhow::{Context, Result, anyhow, ensure};
 use redis::{Connection, Pipeline, pipe};
 use serde_json::Value;
@@ -27,7 +28,7 @@ const FILL_VALUE_BYTES: u64 = 4000;
 /// With the rate limit, one worker needs this time for each megabyte.
 const WORKER_SECONDS_PER_MEGABYTE: f64 = 0.5;
 /// A base waits this long before it copies anything.
-const BASE_DELAY_SECONDS: f64 = 6.0;
+const BASE_DELAY_SECONDS: f64 = WRITE_LIFETIME.as_secs_f64();
 const TOOL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Arguments of `archive`.

@@ -20,8 +20,10 @@ use dynamo::object::Object;
 use dynamo::token::{SLOTS, slot};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Segments are merged up to this size in memory, so that only the last entry of each key is written.
@@ -30,6 +32,8 @@ const MERGED_BYTES_MAX: usize = 64 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 /// Number of segments that are downloaded concurrently.
 const SEGMENTS_AHEAD: usize = 8;
+/// Number of parts that each worker may load beyond the checkpoint, so that it waits neither for a large part nor for the checkpoint.
+const PARTS_AHEAD: usize = 8;
 /// How long before a flush a write may have received a timestamp after the flush time, for example from a clock that is ahead.
 const FLUSH_OVERLAP_MS: u64 = 60_000;
 
@@ -94,20 +98,25 @@ impl Replay {
     async fn load_base(&self, base: Base, state: &mut ReplayState, goal: &Segment) -> Result<(), Error> {
         let mut parts = base.parts();
         parts.retain(|slots| *slots.start() >= state.next_slot);
-        let loads = parts.into_iter().enumerate().map(|(index, slots)| {
-            let (replay, flushed_until) = (self.clone(), goal.flushed_until.clone());
+        let idle = Arc::new((Semaphore::new(self.workers), Mutex::new(Vec::from_iter(0..self.workers))));
+        let loads = parts.into_iter().map(|slots| {
+            let (replay, idle, flushed_until) = (self.clone(), idle.clone(), goal.flushed_until.clone());
             spawn(async move {
+                let (permits, workers) = &*idle;
+                let _permit = permits.acquire().await.map_err(cluster_error)?;
+                let worker = workers.lock().pop().unwrap_or_default();
                 let mut part = Bundle::<()>::open(replay.archive.part_file(base, *slots.start())).await?;
                 while let Some(entries) = part.next_chunk(replay.identity.as_ref()).await? {
                     let entries = entries.into_iter().map(|entry| without_flushed(entry, &flushed_until));
                     let entries =
                         entries.filter(|(_, object)| object.visible_ignoring_expiry().is_some()).collect();
-                    replay.target.write(index % replay.workers, entries).await?;
+                    replay.target.write(worker, entries).await?;
                 }
+                workers.lock().push(worker);
                 Ok((slots.end() + 1, part.bytes))
             })
         });
-        let mut loads = stream::iter(loads).buffered(self.workers);
+        let mut loads = stream::iter(loads).buffered(self.workers * PARTS_AHEAD);
         while let Some((next_slot, bytes)) = loads.try_next().await? {
             state.next_slot = next_slot;
             self.target.save(state).await?;
@@ -212,5 +221,48 @@ fn without_flushed((key, object): Entry, flushed_until: &[u64]) -> Entry {
     match flush_time(flushed_until, Database::of_key(&key)) {
         time if time == 0 || is_planted("archive-restores-flushed-keys") => (key, object),
         time => (key, object.flushed(Hlc(time))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::bundle::BundleWriter;
+    use super::*;
+    use crate::Location;
+    use std::time::Duration;
+    use tokio::time::{Instant, sleep};
+
+    /// A target whose writes take these numbers of seconds, starting with the last.
+    struct Slow(Mutex<Vec<u64>>);
+
+    #[async_trait]
+    impl Target for Slow {
+        async fn write(&self, _: usize, _: Vec<Entry>) -> Result<(), Error> {
+            let seconds = self.0.lock().pop().unwrap();
+            sleep(Duration::from_secs(seconds)).await;
+            Ok(())
+        }
+
+        async fn flush(&self, _: Database) -> Result<(), Error> {
+            Ok(())
+        }
+
+        async fn save(&self, _: &ReplayState) -> Result<(), Error> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_part_delays_no_other_worker() {
+        let archive = Archive::new(&Location::in_memory(), uuid::Uuid::nil());
+        let base = Base { part_slots: SLOTS / 16, ..Base::default() };
+        for slots in base.parts() {
+            BundleWriter::new(archive.part_file(base, *slots.start()), None).commit(|_| ()).await.unwrap();
+        }
+        let target = Arc::new(Slow(Mutex::new([vec![1; 15], vec![5]].concat())));
+        let replay = Replay { archive, target, identity: None, workers: 4, progress: Progress::default() };
+        let (mut state, started) = (ReplayState::default(), Instant::now());
+        replay.load_base(base, &mut state, &Segment::default()).await.unwrap();
+        assert_eq!((started.elapsed().as_secs(), state.next_slot), (5, SLOTS));
     }
 }
