@@ -211,35 +211,11 @@ impl Puller {
         // both here and at the end.
         let failed_commits_before = self.replica.wait_for_rollbacks().await;
         let mut session = Session::new(self, view, peer, purpose).await?;
-        let mut unchecked = session.differing_leaves(spans).await?.into_iter();
-        let mut checked = Vec::from_iter(unchecked.by_ref().take(LEAVES_PER_COMPARISON)).into_iter();
-        while checked.len() + unchecked.len() > 0 {
-            let Some(leaf) = checked.next() else {
-                let leaves = unchecked.by_ref().take(LEAVES_PER_COMPARISON).collect();
-                checked = session.differing_leaves(leaves).await?.into_iter();
-                continue;
-            };
-            let (first, last) = leaf_tokens(leaf.leaves.start);
-            let mut next_token = Some(first);
-            // A checksum of zero means that the leaf is empty on this node, so there are no hashes to read.
-            if leaf.checksum(&self.replica) == 0 {
-                let empty_range = ItemRange {
-                    first_token: first,
-                    last_token: last,
-                    placement_epoch: leaf.placement_epoch,
-                    hashes: Bytes::new(),
-                };
-                session.request_range(empty_range, &on_page).await?;
-                next_token = None;
-            }
-            while let Some(first) = next_token {
-                let placement_epoch = leaf.placement_epoch;
-                let read_hashes =
-                    move |engine: &dyn Engine| Self::local_hashes(engine, first, last, placement_epoch);
-                let (range, next) = self.replica.reader().run(Work::Scan, read_hashes).await?;
-                tokio::task::yield_now().await;
-                session.request_range(range, &on_page).await?;
-                next_token = next;
+        let differing = session.differing_leaves(spans).await?;
+        for (index, leaves) in differing.chunks(LEAVES_PER_COMPARISON).map(<[Span]>::to_vec).enumerate() {
+            let still_differing = if index == 0 { leaves } else { session.differing_leaves(leaves).await? };
+            for leaf in still_differing {
+                session.request_leaf(&leaf, &on_page).await?;
             }
         }
         session.fetch(&on_page).await?;
@@ -358,6 +334,27 @@ impl<'a> Session<'a> {
         let [cluster, incarnation, sender] = self.ids.clone();
         let request = CompareRequest { cluster, incarnation, sender, ..request };
         Ok(call(CALL_TIMEOUT, self.client.compare(request)).await?.differing)
+    }
+
+    /// Adds a leaf to the next request, with the hashes of its local items.
+    async fn request_leaf(&mut self, leaf: &Span, on_page: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
+        let (replica, placement_epoch) = (&self.puller.replica, leaf.placement_epoch);
+        let (first_token, last_token) = leaf_tokens(leaf.leaves.start);
+        // A checksum of zero means that the leaf is empty on this node, so there are no hashes to read.
+        if leaf.checksum(replica) == 0 {
+            let range = ItemRange { first_token, last_token, placement_epoch, hashes: Bytes::new() };
+            return self.request_range(range, on_page).await;
+        }
+        let mut next_token = Some(first_token);
+        while let Some(first_token) = next_token {
+            let read_hashes =
+                move |engine: &dyn Engine| Puller::local_hashes(engine, first_token, last_token, placement_epoch);
+            let (range, next) = replica.reader().run(Work::Scan, read_hashes).await?;
+            tokio::task::yield_now().await;
+            self.request_range(range, on_page).await?;
+            next_token = next;
+        }
+        Ok(())
     }
 
     /// Adds a range to the next request, and sends the request if it is full.
