@@ -214,6 +214,9 @@ pub async fn check_final_state(shared: &Arc<Shared>) {
             shared.report_violation("collections-expire-whole", format!("{key:?} has lost some of its pages"));
         }
     }
+    // A replica keeps garbage until its own clock has passed it. Collection must resume once the clock is corrected.
+    let behind = (0..NODES_MAX).filter(|&node| shared.wall_ms(node) < shared.true_wall_ms());
+    behind.for_each(|node| shared.set_skew_ms(node, 0));
     let deadline = trace::now() + COLLECTION_TIMEOUT;
     while let Some(key) = keys.iter().find(|key| is_collectable(shared, key)) {
         if trace::now() > deadline {
