@@ -13,7 +13,7 @@ use crate::config::Limits;
 use crate::peers::Peers;
 use crate::replica::{Replica, slot_token};
 use crate::ring_state::{InstalledRing, RingState};
-use annulus_engine::DiskSpace;
+use annulus_engine::{DiskSpace, EngineError};
 use annulus_proto::v1::{CollectReply, CollectRequest};
 use annulus_redis::database::Database;
 use dynamo::preference::MemberIndex;
@@ -129,9 +129,17 @@ impl Collector {
         self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.now_ms())
     }
 
-    /// Returns how many expired keys cannot be removed yet. Counts only one database, and only the slots that `is_selected` accepts.
-    pub fn expired_keys(&self, database: Database, is_selected: impl Fn(u16) -> bool) -> u64 {
-        self.removals.expired_keys(database, self.replica.last_flush_version(database), is_selected)
+    /// Returns how many keys have expired but still have their values. Counts only one database, and only the slots that
+    /// `is_selected` accepts. While many keys expire, the result is too low, because the cost of a call is bounded.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot be read.
+    pub async fn expired_keys(
+        &self,
+        database: Database,
+        is_selected: impl Fn(u16) -> bool,
+    ) -> Result<u64, EngineError> {
+        self.removals.expired_keys(&self.replica, database, is_selected).await
     }
 
     /// Returns the statistics since the node started.

@@ -50,10 +50,13 @@ impl Cursor {
     /// Returns the next entries of the cycle, or `None` if it has ended.
     pub async fn next_batch(&mut self, replica: &Replica) -> Result<Option<Vec<IndexEntry>>, EngineError> {
         let Some(range) = self.rest.clone() else { return Ok(None) };
-        let page = replica.reader().scan(Keyspace::Index, range.clone(), BATCH_ITEMS_MAX, BATCH_BYTES_MAX).await?;
-        let last = page.items.last().filter(|_| page.more);
-        self.rest = last.map(|(key, _)| ScanRange { after: Some(key.clone()), ..range });
-        Ok(Some(page.items.iter().filter_map(|(key, _)| IndexEntry::decode(key)).collect()))
+        let (entries, rest) = read_batch(replica, range).await?;
+        self.rest = rest;
+        Ok(Some(entries))
+    }
+
+    pub fn next_from_ms(&self) -> u64 {
+        self.next_from_ms
     }
 
     pub fn has_ended(&self) -> bool {
@@ -64,4 +67,15 @@ impl Cursor {
     pub fn revisit(&mut self, at_ms: u64) {
         self.next_from_ms = self.next_from_ms.min(at_ms);
     }
+}
+
+/// Returns the first entries in a range of the index, and the rest of the range if there are more.
+pub(super) async fn read_batch(
+    replica: &Replica,
+    range: ScanRange,
+) -> Result<(Vec<IndexEntry>, Option<ScanRange>), EngineError> {
+    let page = replica.reader().scan(Keyspace::Index, range.clone(), BATCH_ITEMS_MAX, BATCH_BYTES_MAX).await?;
+    let last = page.items.last().filter(|_| page.more);
+    let rest = last.map(|(key, _)| ScanRange { after: Some(key.clone()), ..range });
+    Ok((page.items.iter().filter_map(|(key, _)| IndexEntry::decode(key)).collect(), rest))
 }

@@ -1,7 +1,10 @@
 //! What the [removal loop](super::remove) shares with other tasks.
 
+use super::cursor::read_batch;
 use super::leader::object_bytes;
 use super::scan::SlotSet;
+use crate::replica::{Replica, Section};
+use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
 use annulus_redis::database::Database;
 use bytes::Bytes;
@@ -32,6 +35,8 @@ pub(super) struct ExpiredCounts {
     /// Identifies the last `FLUSHDB` or `FLUSHALL` before the count. A later flush invalidates the counts of its databases.
     pub flush: u64,
     pub by_slot: BTreeMap<(u16, Database), u64>,
+    /// The time at which the next cycle starts. All earlier keys have been removed or shrunk.
+    pub unvisited_from_ms: u64,
 }
 
 impl Removals {
@@ -49,13 +54,32 @@ impl Removals {
         self.next_pass.notify_one();
     }
 
-    /// Returns the number of a database's expired keys in the blocked slots that `is_selected` accepts. `last_flush` identifies the latest flush
-    /// of the database.
-    pub fn expired_keys(&self, database: Database, last_flush: u64, is_selected: impl Fn(u16) -> bool) -> u64 {
-        let expired = self.expired.lock();
-        let selected = expired.by_slot.iter().filter(|((slot, counted), _)| {
-            *counted == database && expired.flush >= last_flush && is_selected(*slot)
-        });
-        selected.map(|(_, count)| count).sum()
+    /// Counts a database's expired keys in the slots that `is_selected` accepts: those that the removal loop has found in blocked
+    /// slots, and those in the next batch of the index.
+    pub async fn expired_keys(
+        &self,
+        replica: &Replica,
+        database: Database,
+        is_selected: impl Fn(u16) -> bool,
+    ) -> Result<u64, EngineError> {
+        let (from_ms, until_ms) = (self.expired.lock().unvisited_from_ms, replica.now_ms() + 1);
+        let (mut entries, _) = read_batch(replica, Section::Expiring.range(from_ms, until_ms)).await?;
+        entries.retain(|entry| Database::of_key(entry.key()) == database && is_selected(entry.token.slot()));
+        replica.prefetch_digests(entries.iter().map(|entry| entry.storage_key.clone())).await;
+        let mut by_slot = BTreeMap::<u16, u64>::new();
+        for entry in entries {
+            if entry.digest(replica)?.is_some_and(|digest| !replica.are_stats_flushed(entry.key(), digest.stats)) {
+                *by_slot.entry(entry.token.slot()).or_default() += 1;
+            }
+        }
+        let (last_flush, expired) = (replica.last_flush_version(database), self.expired.lock());
+        for (&(slot, counted), &blocked) in &expired.by_slot {
+            if counted == database && expired.flush >= last_flush && is_selected(slot) {
+                // Both counts may include the same keys.
+                let count = by_slot.entry(slot).or_default();
+                *count = blocked.max(*count);
+            }
+        }
+        Ok(by_slot.into_values().sum())
     }
 }

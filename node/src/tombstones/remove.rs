@@ -23,7 +23,6 @@ use annulus_redis::database::Database;
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_SHRINKING;
 use dynamo::token::slot;
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -99,8 +98,9 @@ impl<'a> Remover<'a> {
             }
             self.finish_wave(&mut pass).await;
             let mut expired = removals.expired.lock();
-            if self.cursors[Section::Expiring as usize].0.has_ended() {
-                *expired = take(&mut self.expired);
+            let (cursor, _) = &self.cursors[Section::Expiring as usize];
+            if cursor.has_ended() {
+                *expired = ExpiredCounts { unvisited_from_ms: cursor.next_from_ms(), ..take(&mut self.expired) };
             }
             expired.by_slot.retain(|&(slot, _), _| pass.owned.contains(slot) && pass.is_blocked(slot));
             let has_expired = !expired.by_slot.is_empty();
@@ -133,7 +133,7 @@ impl<'a> Remover<'a> {
         budget.start_pass(&mut []);
         if cursor.start_cycle(replica, &pass.owned, 0, latest_ms) && section == Section::Expiring {
             let flush = replica.flush_version();
-            self.expired = ExpiredCounts { flush, by_slot: BTreeMap::new() };
+            self.expired = ExpiredCounts { flush, ..ExpiredCounts::default() };
         }
         loop {
             let (cursor, budget) = &mut self.cursors[section as usize];

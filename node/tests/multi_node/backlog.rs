@@ -264,3 +264,20 @@ async fn expired_events_are_not_repeated_by_a_node_that_was_paused() {
 async fn expired_events_do_not_wait_for_a_removal_that_hangs() {
     assert_eq!(events_around_a_pause(2 * SECOND).await, [300, 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn dbsize_excludes_expired_keys_before_they_are_removed() {
+    let mut ring = start_ring().await;
+    let mut client = ring.client(0).await;
+    set_expiring(&mut client, &names("short", 10), 1000).await;
+    set_expiring(&mut client, &names("long", 10), 3_600_000).await;
+    sleep(Duration::from_millis(1200)).await;
+    let stored = ring.max_object_count();
+    // The count must not change while the keys are being removed.
+    for _ in 0..200 {
+        assert_eq!(dbsize(&mut client).await, 10);
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert!(ring.max_object_count() < stored);
+    ring.stop().await;
+}
