@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-/// A tree is compacted immediately once a third of it is garbage. Each byte freed then costs at most two bytes
+/// A tree is compacted immediately once a quarter of it is garbage. Each byte freed then costs at most three bytes
 /// rewritten.
-const IMMEDIATE_DIVISOR: u64 = 3;
+const IMMEDIATE_DIVISOR: u64 = 4;
 /// A tree is *wasteful* if at least a sixth of it is garbage. It is compacted once it has been wasteful for [`GARBAGE_DELAY`]. An idle
 /// tree therefore occupies at most 1.2 times the size of its live data.
 const DELAYED_DIVISOR: u64 = 6;
@@ -124,8 +124,9 @@ mod tests {
     }
 
     #[test]
-    fn one_third_garbage_is_reclaimed_immediately_and_one_sixth_after_a_delay() {
-        assert_eq!(chosen(&[tree(1, 300, 99)], 300, 1000), None);
+    fn one_quarter_garbage_is_reclaimed_immediately_and_one_sixth_after_a_delay() {
+        assert_eq!(chosen(&[tree(1, 300, 74)], 300, 1000), None);
+        assert_eq!(chosen(&[tree(1, 300, 75)], 300, 1000), Some((1, false)));
         assert_eq!(chosen(&[tree(1, 300, 100), tree(2, 100, 50), tree(3, 900, 310)], 900, 1000), Some((2, false)));
         let after_delay = |garbage_mib| Candidate { wasteful_for: GARBAGE_DELAY, ..tree(1, 300, garbage_mib) };
         assert_eq!(chosen(&[after_delay(50)], 300, 1000), Some((1, false)));

@@ -331,21 +331,20 @@ impl Objects {
     /// If reads are currently slow, reads the keys on other threads to cache their objects. For nonexistent keys and very large
     /// objects, this warms only the block cache and the page cache. Errors are ignored; the caller's own read will report them.
     pub fn prefetch(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
-        let uncached = keys.into_iter().filter(|key| !self.is_cached(key));
-        self.fetch_if_slow(uncached, |objects, key| drop(objects.read(key)))
-    }
-
-    fn fetch_if_slow(&self, uncached: impl Iterator<Item = Bytes>, fetch: fn(&Self, &[u8])) -> Prefetch {
         if !self.reader.is_slow() {
             return None.into();
         }
-        let uncached: Vec<Bytes> = uncached.collect();
+        let uncached = keys.into_iter().filter(|key| !self.is_cached(key));
+        self.fetch(uncached.collect(), |objects, key| drop(objects.read(key)))
+    }
+
+    fn fetch(&self, uncached: Vec<Bytes>, fetch: fn(&Self, &[u8])) -> Prefetch {
         if uncached.is_empty() {
             return None.into();
         }
-        let objects = self.clone();
+        let (objects, threads) = (self.clone(), if self.reader.is_slow() { PREFETCH_THREADS_MAX } else { 1 });
         let fetch_all = async move {
-            let fetches = uncached.chunks(uncached.len().div_ceil(PREFETCH_THREADS_MAX)).map(|keys| {
+            let fetches = uncached.chunks(uncached.len().div_ceil(threads)).map(|keys| {
                 let (handle, keys) = (objects.clone(), keys.to_vec());
                 objects.reader.run(Work::Lookup, move |_| keys.iter().for_each(|key| fetch(&handle, key)))
             });

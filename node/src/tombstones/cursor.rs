@@ -6,7 +6,7 @@ use super::collector::OwnedSlots;
 use crate::replica::{Follower, IndexEntry, Replica, Section};
 use crate::storage::{EngineError, Keyspace, ScanRange};
 
-const BATCH_ITEMS_MAX: usize = 1024;
+const BATCH_ITEMS_MAX: usize = 4096;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// A position in a section of the index.

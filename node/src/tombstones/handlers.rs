@@ -28,10 +28,10 @@ use tonic::Status;
 /// Maximum number of objects in one GC attempt.
 pub(super) const OBJECTS_MAX: usize = 1024;
 /// Number of lookups between yields to other tasks.
-const LOOKUPS_PER_YIELD: u32 = 128;
+const LOOKUPS_PER_YIELD: u32 = 256;
 /// Maximum number of stages that go through their objects at a time. A node takes part in dozens of concurrent attempts. If each had
 /// its turn before the runtime polled its sockets again, the node could be silent for so long that its peers consider it down.
-pub(super) const ACTIVE_STAGES_MAX: usize = 4;
+pub(super) const ACTIVE_STAGES_MAX: usize = 8;
 /// How long `settle` waits for a peer to answer its ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 

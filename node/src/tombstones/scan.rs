@@ -24,8 +24,8 @@ const SKIPPED_PASSES_MAX: i64 = 4;
 /// Each unit of garbage earns this many units of scanning. A pass therefore continues while at least 1/`UNITS_PER_GARBAGE` of
 /// the scanned data is garbage, so garbage cannot grow much beyond that fraction at any write rate.
 const UNITS_PER_GARBAGE: i64 = 16;
-/// Units of work between yields to other tasks: about a millisecond.
-const YIELD_UNITS: i64 = 1024;
+/// Units of work between yields to other tasks: about two milliseconds.
+const YIELD_UNITS: i64 = 2048;
 /// Units of work for the start of a scan.
 const SEEK_UNITS: i64 = 8;
 

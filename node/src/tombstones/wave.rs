@@ -4,6 +4,7 @@ use super::handlers::OBJECTS_MAX;
 use super::leader::object_bytes;
 use crate::replica::Section;
 use annulus_proto::v1::DeadObject;
+use dynamo::token::slot;
 use std::time::Duration;
 
 /// Maximum number of objects in a wave. One run of the removal protocol handles at most `OBJECTS_MAX` objects, but spends most of
@@ -61,10 +62,13 @@ impl Wave {
             || self.total_units >= WAVE_UNITS_MAX
     }
 
-    /// Empties the wave. Returns its objects, and the source and scan cost of each.
+    /// Empties the wave. Returns its objects, and the source and scan cost of each. They are sorted by hash slot, so that each
+    /// run of the removal protocol touches only a small part of the store.
     pub fn take(&mut self) -> (Vec<DeadObject>, Vec<(Source, i64)>) {
         let taken = std::mem::replace(self, Self { size_limit: self.size_limit, ..Self::new() });
-        (taken.objects, taken.sources)
+        let mut found: Vec<_> = taken.objects.into_iter().zip(taken.sources).collect();
+        found.sort_by_cached_key(|(object, _)| slot(&object.key));
+        found.into_iter().unzip()
     }
 
     /// Adapts the size after a wave that had `objects` objects and took `duration`, which is `None` if the wave failed.

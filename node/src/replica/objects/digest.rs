@@ -99,13 +99,17 @@ impl Objects {
         Ok(Some(digest))
     }
 
-    /// Like [`Objects::prefetch`], for digests.
+    /// Like [`Objects::prefetch`], for digests, but even while reads are fast. The garbage collector reads thousands of cold objects
+    /// at a time, which would keep a runtime thread from its clients and its heartbeats.
     pub fn prefetch_digests(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
         let is_missing = |key: &Bytes| {
             let shard = self.overlay.shard(key).lock();
             shard.kept_digest(key).is_none() && shard.get(key).is_none()
         };
-        self.fetch_if_slow(keys.into_iter().filter(is_missing), |objects, key| drop(objects.digest(key)))
+        let mut missing: Vec<Bytes> = keys.into_iter().filter(is_missing).collect();
+        // Adjacent keys share the index and filter blocks of the engine.
+        missing.sort_unstable();
+        self.fetch(missing, |objects, key| drop(objects.digest(key)))
     }
 
     /// Like [`Objects::remove_if`], but `decide` receives the digest.
