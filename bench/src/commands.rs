@@ -19,7 +19,7 @@ const VALUE_BYTES: usize = 200;
 /// Stands for a random number without leading zeros, which `redis-benchmark` cannot generate.
 const OFFSET: &str = "__offset__";
 const DOCUMENTS: u32 = 10_000;
-/// The *probe*, the first run of a workload, sends this many requests times the pipeline depth. The probe only estimates the rate,
+/// The *probe*, the first run of a workload, sends at most this many requests times the pipeline depth. The probe only estimates the rate,
 /// which determines how many requests the next run needs to last `--seconds`.
 const PROBE_REQUESTS: f64 = 3200.0;
 const RATE_LIMIT_SCRIPT: &str =
@@ -65,6 +65,8 @@ struct Workload {
     setup: Vec<String>,
     /// Replaces `--keys` as the bound of the random numbers.
     keys: Option<u32>,
+    /// Replaces `--clients`.
+    clients: Option<u16>,
 }
 
 /// Three servers, each with a copy of all data.
@@ -155,14 +157,16 @@ fn workloads() -> Vec<Workload> {
         on_documents("JSON.SET of 2 KB", &format!("JSON.SET document:__rand_int__ $ {document}")),
         on_documents("JSON.GET of 2 KB", "JSON.GET document:__rand_int__ $"),
         Workload {
-            setup: vec![String::from("BF.RESERVE filter 0.01 10000000")],
-            keys: Some(1 << 30),
-            ..Workload::new("BF.ADD to a filter for 10⁷ items", 1, "BF.ADD filter __rand_int__")
-        },
-        Workload {
             setup: vec![format!("SETBIT bitmap {} 1", 1 << 30)],
             keys: Some(1 << 30),
             ..Workload::new("SETBIT below 2³⁰", 1, &format!("SETBIT bitmap {OFFSET} 1"))
+        },
+        // Kvrocks rewrites the whole filter for each item. Many requests would fill the disk, and its compactions would disturb later rows.
+        Workload {
+            setup: vec![String::from("BF.RESERVE filter 0.01 10000000")],
+            clients: Some(8),
+            keys: Some(1 << 30),
+            ..Workload::new("BF.ADD to a filter for 10⁷ items by 8 clients", 1, "BF.ADD filter __rand_int__")
         },
     ]
 }
@@ -180,6 +184,7 @@ impl Workload {
             command: command.split(' ').map(String::from).collect(),
             setup: Vec::new(),
             keys: None,
+            clients: None,
         }
     }
 
@@ -234,7 +239,10 @@ impl Arguments {
         systems: &[&System],
         workload: &Workload,
     ) -> anyhow::Result<Vec<Vec<Measurement>>> {
-        let probe = |system| self.measure(system, workload, PROBE_REQUESTS * f64::from(workload.pipeline));
+        let probe = |system| {
+            let requests_max = self.measure(system, workload, 1.0)?.rate * self.seconds;
+            self.measure(system, workload, requests_max.min(PROBE_REQUESTS * f64::from(workload.pipeline)))
+        };
         let mut latest = systems.iter().copied().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
         let mut rounds = Rounds::start(self.rounds as usize)?;
         while rounds.needs_more() {
@@ -246,8 +254,12 @@ impl Arguments {
         Ok(rounds.finish(workload.name))
     }
 
+    fn clients_for(&self, workload: &Workload) -> u16 {
+        workload.clients.unwrap_or(self.clients)
+    }
+
     fn measure(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<Measurement> {
-        let requests = requests.max(f64::from(u32::from(self.clients) * workload.pipeline)).round();
+        let requests = requests.max(f64::from(u32::from(self.clients_for(workload)) * workload.pipeline)).round();
         let before = cpu_time(&system.pids)?;
         let rate = match workload.command.iter().any(|word| word == OFFSET) {
             true => self.run_threads(system, workload, requests)?,
@@ -270,7 +282,7 @@ impl Arguments {
             Ok(())
         };
         std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..self.clients).map(|_| scope.spawn(client)).collect();
+            let threads: Vec<_> = (0..self.clients_for(workload)).map(|_| scope.spawn(client)).collect();
             threads.into_iter().try_for_each(|thread| thread.join().ok().context("a client panicked")?)
         })?;
         Ok(requests / started.elapsed().as_secs_f64())
@@ -280,12 +292,13 @@ impl Arguments {
     fn run_redis_benchmark(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<f64> {
         let mut command = Command::new("redis-benchmark");
         command.args(["--csv", "-h", "127.0.0.1", "-p", &system.port.to_string(), "-n", &requests.to_string()]);
-        command.args(["-c", &self.clients.to_string(), "-P", &workload.pipeline.to_string()]);
+        command.args(["-c", &self.clients_for(workload).to_string(), "-P", &workload.pipeline.to_string()]);
         command.args(["-r", &workload.keys.unwrap_or(self.keys).to_string()]).args(&workload.command);
         let output = command.output().context("running redis-benchmark")?;
         ensure!(output.status.success(), "{}: {}", system.name, String::from_utf8_lossy(&output.stderr));
         let report = String::from_utf8_lossy(&output.stdout);
-        let rate = report.lines().last().and_then(|line| line.split("\",\"").nth(1)?.parse().ok());
+        // The rate is followed by six latencies. The command, which precedes it, may contain the separator.
+        let rate = report.lines().last().and_then(|line| line.rsplit("\",\"").nth(6)?.parse().ok());
         rate.with_context(|| format!("no rate in the output of redis-benchmark: {report}"))
     }
 }
