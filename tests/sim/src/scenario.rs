@@ -373,6 +373,9 @@ impl Scenario {
                 self.cuts_power_after_copy = true;
                 // If a node reported a copy before it was durable, slow commits would make the power loss more likely to expose that.
                 self.commit_time = Duration::from_millis(*pick(rng, &[60, 150, 300]));
+                // Two conflicting cross-slot transactions need eight commits in sequence, and each commit may wait for another.
+                self.request_timeout = self.request_timeout.max(self.commit_time * 16);
+                self.client_timeout = self.request_timeout + self.replica_timeout;
                 self.reconcile_interval = Duration::from_millis(50);
             }
             3 => {
