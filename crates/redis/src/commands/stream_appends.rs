@@ -11,9 +11,18 @@ use crate::types::stream::{MessageId, Stream};
 use crate::types::value::Entry;
 use bytes::Bytes;
 
+// Redis stores a stream in *nodes*, and approximate trimming (`~`) removes only whole nodes. These are its default settings.
+const NODE_ENTRIES_MAX: usize = 100;
+const NODE_BYTES_MAX: usize = 4096;
+const DEFAULT_LIMIT_ENTRIES: u64 = 10_000;
+// The typical overhead in such a node. Its entries share their field names.
+const ENTRY_OVERHEAD_BYTES: usize = 8;
+const VALUE_OVERHEAD_BYTES: usize = 3;
+
 /// The trimming options of XADD and XTRIM.
 struct Trim {
     threshold: Threshold,
+    is_approximate: bool,
     /// Maximum number of entries to remove.
     limit: u64,
 }
@@ -26,8 +35,7 @@ enum Threshold {
 }
 
 impl Trim {
-    /// Parses `MAXLEN | MINID [= | ~] threshold [LIMIT count]`, and also returns the remaining arguments. Unlike in Redis,
-    /// trimming is exact even with `~`.
+    /// Parses `MAXLEN | MINID [= | ~] threshold [LIMIT count]`, and also returns the remaining arguments.
     fn parse(options: &[Bytes]) -> Result<(Self, &[Bytes]), CommandError> {
         let [kind, rest @ ..] = options else { return Err(CommandError::Syntax) };
         let (is_approximate, rest) = match rest {
@@ -46,11 +54,11 @@ impl Trim {
                 }
                 (if limit == 0 { u64::MAX } else { limit }, rest)
             }
-            rest => (u64::MAX, rest),
+            rest => (if is_approximate { DEFAULT_LIMIT_ENTRIES } else { u64::MAX }, rest),
         };
         if kind.eq_ignore_ascii_case(b"minid") {
             let min_id = EntryId::parse(threshold, DEFAULT_SEQUENCE)?;
-            return Ok((Self { threshold: Threshold::MinId(min_id), limit }, rest));
+            return Ok((Self { threshold: Threshold::MinId(min_id), is_approximate, limit }, rest));
         }
         if !kind.eq_ignore_ascii_case(b"maxlen") {
             return Err(CommandError::Syntax);
@@ -58,7 +66,7 @@ impl Trim {
         let length = integer(threshold).ok_or(CommandError::NotInteger)?;
         let length =
             u64::try_from(length).map_err(|_| CommandError::Fixed("ERR The MAXLEN argument must be >= 0."))?;
-        Ok((Self { threshold: Threshold::MaxLen(length), limit }, rest))
+        Ok((Self { threshold: Threshold::MaxLen(length), is_approximate, limit }, rest))
     }
 
     /// Removes the oldest entries beyond the threshold, and returns their number.
@@ -70,9 +78,29 @@ impl Trim {
         };
         // With MAXLEN, newer entries are removed in place of those that the policy retains.
         let candidates = if matches!(self.threshold, Threshold::MaxLen(_)) { stream.len() } else { excess };
-        stream_removal::trim(stream, excess.min(self.limit), candidates, policy.unwrap_or(DeletePolicy::KeepRef))
-            .await
+        let (mut count, policy) = (excess.min(self.limit), policy.unwrap_or(DeletePolicy::KeepRef));
+        // With the other policies, Redis also removes parts of nodes.
+        if self.is_approximate && policy == DeletePolicy::KeepRef {
+            count = round_down_to_nodes(stream, count).await?;
+        }
+        stream_removal::trim(stream, count, candidates, policy).await
     }
+}
+
+/// Returns how many of the oldest `count` entries would fill whole nodes in Redis.
+///
+/// No node boundaries are stored, and a transaction cannot read all the entries that it can trim. This function therefore assumes that all
+/// entries have the size of the oldest one, and that only trimming has removed any.
+async fn round_down_to_nodes(stream: &mut Stream<'_>, count: u64) -> Result<u64, CommandError> {
+    if count == 0 || count == stream.len() {
+        return Ok(count);
+    }
+    let Some(oldest) = stream.entries(0..1).await?.pop() else { return Ok(0) };
+    let values = oldest.fields.iter().skip(1).step_by(2);
+    let entry_bytes = ENTRY_OVERHEAD_BYTES + values.map(|value| VALUE_OVERHEAD_BYTES + value.len()).sum::<usize>();
+    let node_entries = (NODE_BYTES_MAX / entry_bytes).clamp(1, NODE_ENTRIES_MAX) as u64;
+    let total_removed = stream.head.added.saturating_sub(stream.len() - count);
+    Ok(count.saturating_sub(total_removed % node_entries))
 }
 
 /// The options of XADD.

@@ -3,8 +3,9 @@
 //! The server under test runs on an in-memory store. `exchange` sends raw bytes, and asserts which bytes are received next.
 
 use crate::memory::{MemoryStore, TestServer, acl_file, connect, exchange, open_connection, serve};
-use crate::transcript::Client;
+use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
+use annulus_redis::rdb::{Entry, EntryId, Stream, Value, dump};
 use redis::FromRedisValue;
 use redis::aio::MultiplexedConnection;
 
@@ -28,6 +29,29 @@ async fn xtrim_removes_no_more_entries_than_its_limit() {
     query::<String>(&mut client, "XADD s MINID ~ 99999999999999 LIMIT 100 * a b").await;
     // `XADD` has added one entry to the remaining 250, and trimmed 100. `LIMIT 0` means no limit.
     assert_eq!(query::<u64>(&mut client, "XTRIM s MAXLEN ~ 0 LIMIT 0").await, 151);
+}
+
+#[tokio::test]
+async fn approximate_trimming_removes_whole_nodes_unless_it_checks_references() {
+    let mut client = Client::new().await;
+    let entry = |ms| Entry { id: EntryId { ms, sequence: 0 }, fields: vec!["f".into(), "v".into()] };
+    let (added, max_deleted) = (10_250, EntryId::default());
+    let entries = (1..=added).map(entry).collect();
+    let stream = Stream { entries, last: entry(added).id, added, max_deleted, groups: Vec::new() };
+    command("RESTORE s 0")
+        .arg(&dump(&Value::Stream(stream))[..])
+        .exec_async(&mut client.connection)
+        .await
+        .unwrap();
+    let transcript = "
+        XTRIM s MAXLEN ~ 0 => :10000
+        XTRIM s MAXLEN ~ 240 KEEPREF => :0
+        XTRIM s MAXLEN ~ 240 ACKED => :10
+        XTRIM s MAXLEN ~ 230 DELREF => :10
+        XTRIM s MINID ~ 10150 => :80
+        XADD s MAXLEN ~ 1 10251 f v => 10251-0
+        XLEN s => :51";
+    client.check(transcript).await;
 }
 
 #[tokio::test]
