@@ -4,11 +4,13 @@
 //! nodes many times, so every operation that is not linear in its input spends from a [`Budget`].
 
 mod path;
+mod precision;
 mod select;
 mod text;
 mod value;
 
 pub(crate) use path::Path;
+pub(crate) use precision::Precision;
 pub(crate) use text::{Layout, Writer};
 pub(crate) use value::{Json, Number};
 
@@ -30,6 +32,8 @@ pub(crate) enum JsonError {
     UnsupportedPath,
     #[error("invalid regular expression in JSON path: {0}")]
     Pattern(String),
+    #[error("value out of range for {0}")]
+    OutOfRange(String),
     #[error("JSON document too deep (limit {LEVELS_MAX} levels)")]
     TooDeep,
     #[error("JSON text too large (limit {bytes_max} bytes)")]

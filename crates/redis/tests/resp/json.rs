@@ -13,7 +13,7 @@ async fn nodes_are_set_read_and_deleted() {
         JSON.SET k $ {"b":2.0,"a":{"b":[1]}} NX => OK
         JSON.SET k . 1 NX => nil
         JSON.SET k $ {"a":} => -ERR expected value at line 1 column 6
-        JSON.SET k $ [1] FPHA FP16 => -ERR ANNULUS unsupported: 'json.set fpha'…
+        JSON.SET k $ [1] FORMAT JSON => -ERR ANNULUS unsupported: 'json.set format'…
         JSON.GET k $ => [{"b":2.0,"a":{"b":[1]}}]
         JSON.GET k b .a.b b => {"b":2.0,".a.b":[1]}
         JSON.GET k $..b c => {"$..b":[2.0,[1]],"c":[]}
@@ -39,6 +39,23 @@ async fn nodes_are_set_read_and_deleted() {
         JSON.GET k => [0]
         JSON.FORGET k => :1
         EXISTS k => :0"#;
+    Client::new().await.check(transcript).await;
+}
+
+#[tokio::test]
+async fn fpha_rounds_arrays_of_numbers() {
+    let transcript = r#"
+        JSON.SET k $ {"a":[[0.123456789,-0.1,2049,2051,65519,5e-8,1e-9],1],"b":0.123456789} FPHA fp16 NX => OK
+        JSON.GET k => {"a":[[0.1235,-0.1,2048.0,2052.0,65504.0,6e-8,0.0],1],"b":0.123456789}
+        JSON.SET k a [3.14159,257] XX FPHA BF16 => OK
+        JSON.SET k b [0.123456789] FPHA FP32 => OK
+        JSON.SET k c [0.123456789,1] FPHA FP64 => OK
+        JSON.SET k $ [-65520] FPHA FP16 => -ERR value out of range for F16
+        JSON.SET k $ [1e39] FPHA BF16 => -ERR value out of range for BF16
+        JSON.SET k $ [1e39] FPHA FP32 => -ERR value out of range for F32
+        JSON.SET k $ [1] FPHA FP8 => -ERR invalid FPHA type
+        JSON.SET k $ [1] FPHA => -ERR wrong number of arguments…
+        JSON.GET k => {"a":[3.14,256.0],"b":[0.12345679],"c":[0.123456789,1.0]}"#;
     Client::new().await.check(transcript).await;
 }
 

@@ -50,10 +50,10 @@ pub(super) fn no_such_path(path: &Path<'_>, detail: &str) -> CommandError {
     CommandError::Other(format!("ERR Path '{}' does not exist{detail}", path.text))
 }
 
-/// Returns the error for the option `FORMAT` or `FPHA`.
-pub(super) fn unsupported_option(command: &str, option: &[u8]) -> CommandError {
+/// Returns the error for the option `FORMAT`.
+pub(super) fn unsupported_format(command: &str) -> CommandError {
     CommandError::Unsupported {
-        command: format!("{command} {}", String::from_utf8_lossy(option)),
+        command: format!("{command} format"),
         reason: "is not available: documents are stored and returned as JSON text",
     }
 }

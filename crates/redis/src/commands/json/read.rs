@@ -1,7 +1,7 @@
 //! The JSON commands that only read.
 
 use super::arguments::{
-    NO_SUCH_KEY, check_count, clamp_index, index_or, no_such_path, only_path, path_or_root, unsupported_option,
+    NO_SUCH_KEY, check_count, clamp_index, index_or, no_such_path, only_path, path_or_root, unsupported_format,
 };
 use crate::commands::concurrent_reads::read_each;
 use crate::json::{Budget, Json, JsonError, Layout, Number, Path, Writer};
@@ -40,7 +40,7 @@ fn parse_get(words: &[Bytes]) -> Result<(Layout<'_>, Vec<Path<'_>>), CommandErro
             b"newline" => layout.newline = value()?,
             b"space" => layout.space = value()?,
             b"noescape" => {}
-            option @ b"format" if !is_last => return Err(unsupported_option("json.get", option)),
+            b"format" if !is_last => return Err(unsupported_format("json.get")),
             _ => paths.push(Path::parse(word)?),
         }
     }

@@ -1,7 +1,7 @@
 //! The JSON commands that set, merge, clear and delete nodes of any type. They run in a transaction.
 
-use super::arguments::{NO_SUCH_KEY, check_added_bytes, only_path, unsupported_option};
-use crate::json::{Budget, Json, Number, Path};
+use super::arguments::{NO_SUCH_KEY, check_added_bytes, only_path, unsupported_format};
+use crate::json::{Budget, Json, Number, Path, Precision};
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -17,18 +17,22 @@ enum Mode {
     Merge,
 }
 
-/// `JSON.SET key path value [NX | XX]`
+/// `JSON.SET key path value [NX | XX] [FPHA BF16 | FP16 | FP32 | FP64]`
 pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let mut mode = Mode::Set;
-    for option in &arguments[4..] {
-        mode = match option.to_ascii_lowercase().as_slice() {
-            b"nx" if mode == Mode::Set => Mode::SetIfAbsent,
-            b"xx" if mode == Mode::Set => Mode::SetIfPresent,
-            option @ (b"fpha" | b"format") => return Err(unsupported_option("json.set", option)),
+    let (mut mode, mut precision, mut options) = (Mode::Set, None, arguments[4..].iter());
+    while let Some(option) = options.next() {
+        match option.to_ascii_lowercase().as_slice() {
+            b"nx" if mode == Mode::Set => mode = Mode::SetIfAbsent,
+            b"xx" if mode == Mode::Set => mode = Mode::SetIfPresent,
+            b"fpha" if precision.is_none() => {
+                let name = options.next().ok_or_else(|| CommandError::Arity(String::from("json.set")))?;
+                precision = Some(Precision::parse(name).ok_or(CommandError::Fixed("ERR invalid FPHA type"))?);
+            }
+            b"format" => return Err(unsupported_format("json.set")),
             _ => return Err(CommandError::Syntax),
-        };
+        }
     }
-    put(store, &arguments[1], &arguments[2], &arguments[3], mode).await.map(ok_or_null)
+    put(store, &arguments[1], &arguments[2], &arguments[3], mode, precision).await.map(ok_or_null)
 }
 
 /// `JSON.MSET key path value [key path value …]`
@@ -38,14 +42,14 @@ pub(crate) async fn mset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
     };
     let mut are_all_written = true;
     for [key, path, value] in triples {
-        are_all_written &= put(store, key, path, value, Mode::Set).await?;
+        are_all_written &= put(store, key, path, value, Mode::Set, None).await?;
     }
     Ok(ok_or_null(are_all_written))
 }
 
 /// `JSON.MERGE key path patch`
 pub(crate) async fn merge(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    put(store, &arguments[1], &arguments[2], &arguments[3], Mode::Merge).await.map(ok_or_null)
+    put(store, &arguments[1], &arguments[2], &arguments[3], Mode::Merge, None).await.map(ok_or_null)
 }
 
 fn ok_or_null(is_written: bool) -> Reply {
@@ -59,9 +63,16 @@ async fn put(
     path: &Bytes,
     text: &Bytes,
     mode: Mode,
+    precision: Option<Precision>,
 ) -> Result<bool, CommandError> {
     let document = Document::open(store, key).await?;
-    let (path, value) = (Path::parse(path)?, Json::parse(text)?);
+    let (path, mut value) = (Path::parse(path)?, Json::parse(text)?);
+    if let Some(precision) = precision {
+        let mut budget = Budget::default();
+        let result = precision.apply(&mut value, &mut budget);
+        store.spend_steps(budget.spent())?;
+        result?;
+    }
     let document = match document {
         None if mode == Mode::SetIfPresent => return Ok(false),
         None if !path.is_root() => return Err(CommandError::Fixed("ERR new objects must be created at the root")),
