@@ -30,6 +30,7 @@ pub(crate) async fn restore(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
     }
     let ttl = integer(&arguments[2]).ok_or(CommandError::NotInteger)?;
     let ttl = u64::try_from(ttl).map_err(|_| NEGATIVE_TTL)?;
+    let _reservation = store.reserve(rdb::parsed_document_bytes(&arguments[3]))?;
     let value = rdb::restore(&arguments[3]).map_err(|error| match error {
         RdbError::Unsupported(_) | RdbError::UnknownType(_) => CommandError::Other(format!("ERR {error}")),
         RdbError::Checksum => BAD_PAYLOAD,

@@ -19,6 +19,13 @@ impl<'a> Json<'a> {
         if scanner.peek().is_some() { Err(scanner.error("trailing characters")) } else { Ok(value) }
     }
 
+    /// Estimates the memory that a parsed text needs.
+    pub(crate) fn parsed_bytes(text: &[u8]) -> usize {
+        // One of these characters precedes each nested value and each name.
+        let nodes = text.iter().filter(|byte| matches!(byte, b',' | b':' | b'[' | b'{')).count();
+        text.len() + nodes.min(text.len() / 2) * size_of::<Self>()
+    }
+
     /// Formats the value without whitespace. Fails if the text is too long or too deeply nested.
     pub(crate) fn to_text(&self, bytes_max: usize) -> Result<String, JsonError> {
         let mut writer = Writer::new(Layout::default(), bytes_max);

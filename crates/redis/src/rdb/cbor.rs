@@ -22,6 +22,11 @@ pub(super) fn decode(input: &[u8]) -> Option<Json<'_>> {
     decoder.value(LEVELS_MAX).filter(|_| decoder.input.is_empty())
 }
 
+/// Estimates the memory that a decoded document needs. Each byte may be a node.
+pub(super) fn parsed_bytes(input: &[u8]) -> usize {
+    input.len() + input.len().min(NODES_MAX as usize) * size_of::<Json<'_>>()
+}
+
 struct Decoder<'a> {
     input: &'a [u8],
     nodes_left: u64,

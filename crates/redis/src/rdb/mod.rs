@@ -29,6 +29,7 @@ pub use file::{File, Item};
 pub(crate) use libraries::{dump_libraries, restore_libraries};
 pub use pieces::{FileWriter, Piece, encode_key};
 
+use crate::json::Json;
 use bytes::{BufMut, Bytes, BytesMut};
 use crc::{CRC_64_REDIS, Crc};
 use expiring::Decoded;
@@ -148,14 +149,28 @@ pub fn restore_at(payload: &[u8], now_ms: u64) -> Result<(Value, u64), RdbError>
     Ok((value, lost_expiries))
 }
 
+/// Estimates the memory that [`restore`] needs to parse the JSON document in a payload. Returns 0 if there is none.
+pub(crate) fn parsed_document_bytes(payload: &[u8]) -> usize {
+    let mut input = Reader::new(payload).with_decompression_limit(DECOMPRESSED_BYTES_MAX);
+    match read_type(&mut input) {
+        Ok(modules::MODULE) => modules::parsed_bytes(&mut input).unwrap_or(0),
+        Ok(value::DRAGONFLY_JSON) => input.string().map_or(0, |text| Json::parsed_bytes(&text)),
+        _ => 0,
+    }
+}
+
+/// Reads the type byte of a payload.
+fn read_type(input: &mut Reader<&[u8]>) -> Result<u8, RdbError> {
+    match input.byte()? {
+        METADATA => foreign::skip_metadata(input).and_then(|()| input.byte()),
+        kind => Ok(kind),
+    }
+}
+
 fn decode(payload: &[u8], decompressed_bytes_max: u64) -> Result<Decoded, RdbError> {
     let (data, version) = verify_footer(payload)?;
     let mut input = Reader::new(data).with_decompression_limit(decompressed_bytes_max);
-    let mut kind = input.byte()?;
-    if kind == METADATA {
-        foreign::skip_metadata(&mut input)?;
-        kind = input.byte()?;
-    }
+    let kind = read_type(&mut input)?;
     let decoded = value::read(&mut input, kind, version)?;
     // KeyDB appends an auxiliary field with the time at which the value was written.
     while let Some(next) = input.byte_or_end()? {

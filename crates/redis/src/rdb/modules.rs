@@ -46,9 +46,7 @@ enum Field {
 /// # Errors
 /// After [`RdbError::Unsupported`], the value has been skipped and reading can continue.
 pub(super) fn read<R: Read>(input: &mut Reader<R>) -> Result<Value, RdbError> {
-    let id = input.length()?;
-    let letter = |index: u32| char::from(LETTERS[(id >> (VERSION_BITS + 6 * index) & 0x3f) as usize]);
-    let (name, version) = ((0..9).rev().map(letter).collect::<String>(), id % (1 << VERSION_BITS));
+    let (name, version) = read_id(input)?;
     let fields =
         read_fields(input, if [JSON_TYPE, BLOOM_TYPE].contains(&name.as_str()) { FIELDS_MAX } else { 0 })?;
     match (name.as_str(), version, &fields[..]) {
@@ -59,6 +57,23 @@ pub(super) fn read<R: Read>(input: &mut Reader<R>) -> Result<Value, RdbError> {
         }),
         _ => Err(RdbError::Unsupported(format!("data of the module {name}"))),
     }
+}
+
+/// Returns the name of a module's type, and the version of its encoding.
+fn read_id<R: Read>(input: &mut Reader<R>) -> Result<(String, u64), RdbError> {
+    let id = input.length()?;
+    let letter = |index: u32| char::from(LETTERS[(id >> (VERSION_BITS + 6 * index) & 0x3f) as usize]);
+    Ok(((0..9).rev().map(letter).collect(), id % (1 << VERSION_BITS)))
+}
+
+/// Estimates the memory that [`read`] needs to parse a JSON document. Returns 0 for other values.
+pub(super) fn parsed_bytes<R: Read>(input: &mut Reader<R>) -> Result<usize, RdbError> {
+    let (name, version) = read_id(input)?;
+    if name != JSON_TYPE || input.length()? != STRING {
+        return Ok(0);
+    }
+    let encoded = input.string()?;
+    Ok(if version == JSON_CBOR_VERSION { cbor::parsed_bytes(&encoded) } else { Json::parsed_bytes(&encoded) })
 }
 
 /// Skips the fields that a module has saved.

@@ -29,7 +29,7 @@ const HASH_LISTPACK: u8 = 16;
 const ZSET_LISTPACK: u8 = 17;
 const LIST_QUICKLIST_2: u8 = 18;
 const SET_LISTPACK: u8 = 20;
-const DRAGONFLY_JSON: u8 = 30;
+pub(super) const DRAGONFLY_JSON: u8 = 30;
 
 /// Reads a value with the type byte `kind`, interpreted according to the RDB `version`.
 ///

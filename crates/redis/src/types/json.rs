@@ -77,9 +77,7 @@ pub(crate) fn reserve_for_parsing(
     if length * node_bytes <= UNCOUNTED_BYTES_MAX {
         return Ok(None);
     }
-    // One of these characters precedes each nested value and each name.
-    let nodes = texts.iter().flatten().filter(|byte| matches!(byte, b',' | b':' | b'[' | b'{')).count();
-    store.reserve(length + nodes.min(length / 2) * node_bytes)
+    store.reserve(texts.iter().map(|text| Json::parsed_bytes(text)).sum())
 }
 
 /// Overwrites a key with a document, given as compact text.

@@ -5,8 +5,9 @@
 //! the rest of the line. `store.delay_ms` slows down the store's reads and writes, so that they overlap.
 
 use crate::memory::{MemoryStore, acl_file, connect, exchange};
-use crate::transcript::Client;
+use crate::transcript::{Client, command};
 use annulus_redis::config::Limits;
+use annulus_redis::rdb::{Value, dump};
 use futures::future::join_all;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -102,7 +103,11 @@ async fn parsed_json_needs_free_memory() {
         JSON.ARRAPPEND small . 1 => :1"
     );
     client.check(&transcript).await;
+    let mut restore = command("RESTORE restored 0");
+    restore.arg(&dump(&Value::Json(array.into()))[..]);
+    assert_eq!(restore.exec_async(&mut client.connection).await.unwrap_err().code(), Some("OVERLOADED"));
     memory.update_usage(5 << 20, 0);
+    restore.exec_async(&mut client.connection).await.unwrap();
     client.check("JSON.ARRLEN large => :150000\nGET a => nil").await;
 }
 
