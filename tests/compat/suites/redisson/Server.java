@@ -27,12 +27,15 @@ public class Server {
     void testWith(Consumer<RedissonClient> test, String... option) {
         assumeTrue(option[0].equals("--notify-keyspace-events"));
         var client = Redisson.create(config());
-        var node = client.getRedisNodes(RedisNodes.SINGLE).getInstance();
+        // Some tests shut their client down.
+        var admin = Redisson.create(config());
+        var node = admin.getRedisNodes(RedisNodes.SINGLE).getInstance();
         try {
             node.setConfig("notify-keyspace-events", option[1]);
             test.accept(client);
         } finally {
             node.setConfig("notify-keyspace-events", "");
+            admin.shutdown();
             client.shutdown();
         }
     }
