@@ -1,5 +1,5 @@
-//! The command-line tools `annulus-node backup`, `archive`, `restore`, `backups` and `export-rdb`. The first three connect to a cluster as a
-//! *guest*: a peer that reads and writes through the replicas as a node does, but is not a member of the ring and stores no data.
+//! The command-line tools `annulus-node backup`, `archive`, `restore`, `backups` and `export-rdb`. The first three connect to a
+//! cluster as a guest.
 
 use crate::serve::stop_signal;
 use annulus_backup::{

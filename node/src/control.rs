@@ -108,7 +108,6 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
     let usage = service.replica.engine().usage();
     NodeStatus {
         cluster: uuid_bytes(service.ring.cluster()),
-        // The incarnation is the ID of the node's data directory.
         incarnation: uuid_bytes(service.ring.incarnation()),
         epoch: installed.as_ref().map_or(0, |installed| installed.view.epoch()),
         assigned_partitions: saturating_u32(listed),

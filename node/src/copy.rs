@@ -1,5 +1,4 @@
-//! `annulus-node copy`: live migration from a running Redis. The command connects to the cluster as a *guest*: a peer that is not a
-//! member of the ring.
+//! `annulus-node copy`: live migration from a running Redis. The command connects to the cluster as a guest.
 
 use crate::backup::{self, GuestArguments, environment};
 use annulus_backup::{Error, wait_for_all_members};

@@ -110,7 +110,7 @@ impl Guest {
     ) -> Result<Self, GuestError> {
         let identity = Identity {
             cluster: from_json(&ring.document)?.cluster,
-            // An incarnation is the ID of a node's data directory. A guest has no directory, so it takes a random ID.
+            // A guest has no data directory, so it takes a random ID.
             incarnation: Uuid::new_v4(),
             name: String::from("guest"),
         };

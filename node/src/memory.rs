@@ -29,7 +29,7 @@ const HUGE_PAGES_MEMORY_BYTES_MIN: u64 = 2048 * MEBIBYTE;
 pub struct MemoryBudgets {
     /// Cache for the blocks of the storage engine's tables.
     pub block_cache: u64,
-    /// Cache for recently read or written objects. An *object* is a key's value with its version metadata.
+    /// Cache for recently read or written objects.
     pub object_cache: u64,
     /// Memtables: new objects that the engine has not yet flushed to tables.
     pub write_buffers: u64,

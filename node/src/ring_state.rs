@@ -1,8 +1,8 @@
 //! The node's current ring. The operator publishes the ring as signed *documents*, numbered by *epoch*. The node installs each epoch at
 //! most once, and persists the document before it takes effect.
 //!
-//! A node's *incarnation* is the UUID of its data directory, and identifies the node as a member. A node that is leaving the ring and
-//! is no longer a replica of any partition is *released*. It may then *retire*: permanently give up its data, so that it can be removed.
+//! A node that is leaving the ring and is no longer a replica of any partition is *released*. It may then *retire*: permanently give
+//! up its data, so that it can be removed.
 
 use crate::fault_injection;
 use crate::storage::{Change, Committer, Engine, EngineError, Keyspace, StorageError};

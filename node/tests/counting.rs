@@ -1,7 +1,6 @@
 //! Tests that a node's counts of its hints and objects stay correct across failed commits to disk, and across restarts.
 //!
-//! An *object* is a key's values with their version vector. The *committer* writes batches of changes to the storage engine. An
-//! *overlay* holds changes in memory until they are committed.
+//! An *overlay* holds changes in memory until they are committed.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 

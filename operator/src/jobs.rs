@@ -77,8 +77,7 @@ impl DesiredJobs {
         Self { cron_job: build::cron_job(cluster, defaults), network_policy, jobs, request_error }
     }
 
-    /// Returns whether any Job or `CronJob` is desired. Their pods need credentials to connect as *guests*: peers that are not members
-    /// of the ring.
+    /// Returns whether any Job or `CronJob` is desired. Their pods need credentials to connect as guests.
     #[must_use]
     pub fn needs_guest_credentials(&self) -> bool {
         self.cron_job.is_some() || !self.jobs.is_empty()

@@ -1,8 +1,8 @@
 //! Computes the status of a `KeyValueCluster` from the observed state and the action that the operator has just applied. The status
 //! describes what exists, not what the spec requests. This module performs no I/O.
 //!
-//! An *incarnation* is the ID of a node's data directory, and identifies a ring member. A member is `gone` if its data is known to
-//! be destroyed. A *placement* is a partition's preference list and, while the partition moves, a second, *pending* list.
+//! A member is `gone` if its data is known to be destroyed. A *placement* is a partition's preference list and, while the partition
+//! moves, a second, *pending* list.
 
 mod conditions;
 mod disks;

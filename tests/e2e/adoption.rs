@@ -32,7 +32,7 @@ async fn recreated_cluster_adopts_its_volumes_and_data() -> anyhow::Result<()> {
     let new_ring = kvc.ring().await?;
     // The ring has the UID of the new cluster, but keeps the old `hash_key`: the seed with which the stored keys were hashed.
     ensure!(new_ring.hash_key == old_ring.hash_key && new_ring.cluster != old_ring.cluster);
-    // An incarnation is the ID of a node's data directory, so a known incarnation shows that the volume was adopted.
+    // A known incarnation shows that the volume was adopted.
     for member in &new_ring.members {
         let old_member =
             old_ring.member_by_incarnation(member.incarnation).context("a node was rebuilt instead of adopted")?;

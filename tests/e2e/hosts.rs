@@ -30,7 +30,7 @@ pub async fn start(name: &str) -> anyhow::Result<()> {
     run_node_script("start", name).await
 }
 
-/// Waits until each of `lost_pods` is in the ring with another incarnation (the ID of its data directory) than in `old_ring`.
+/// Waits until each of `lost_pods` is in the ring with another incarnation than in `old_ring`.
 pub async fn wait_until_replaced(kvc: &Kvc, lost_pods: &[String], old_ring: &Ring) -> anyhow::Result<()> {
     let incarnation = |ring: &Ring, pod: &str| {
         ring.members.iter().find(|member| member.name == pod).map(|member| member.incarnation)

@@ -2,8 +2,7 @@
 //! data preserved.
 //!
 //! A `Kvc` is a test's handle on one `KeyValueCluster`. `cluster` creates one in a new namespace, and `load` fills it with data and
-//! starts a workload. The workload records its writes in a `Ledger`, against which the data is verified. An *incarnation* is the
-//! UUID of a member's data: a node that gets an empty volume is a new incarnation.
+//! starts a workload. The workload records its writes in a `Ledger`, against which the data is verified.
 
 use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, fresh_namespace, load, manifest};
 use annulus_operator::crd::KeyValueCluster;

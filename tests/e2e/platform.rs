@@ -1,5 +1,5 @@
 //! Tests features for platform teams: volume growth and eviction, Secrets in the format that Helm charts expect, and a standby cluster
-//! behind a restrictive `NetworkPolicy`. A *standby* continuously restores the backups of a primary, until it is promoted.
+//! behind a restrictive `NetworkPolicy`.
 //!
 //! `Kvc` is a handle to a `KeyValueCluster`. `cluster(namespace, nodes, extra_spec)` creates one named `kv`, and waits until it is
 //! ready. The last argument of `kubectl` and `kubectl_ok` is the standard input. `address_with_credentials(None)` uses the address of

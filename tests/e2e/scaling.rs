@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 async fn scaling_out_and_in_loses_nothing_and_moves_the_minimum() -> anyhow::Result<()> {
     let kvc = cluster("scale-out-in", 3, "").await?;
     let (addresses, workload) = load(&kvc).await?;
-    // An incarnation is the UUID under which a node joins the ring. A node that has left must rejoin with a new one.
+    // Nodes join the ring under their incarnations. A node that has left must rejoin with a new one.
     let mut incarnations = BTreeSet::new();
     // In the last step, kv-3 reuses the volume that was retained when it left.
     for replicas in [5, 3, 4] {

@@ -1,4 +1,4 @@
-//! The interface through which a backup reads a cluster. An *object* is the encoded value of a key, with its version metadata.
+//! The interface through which a backup reads a cluster.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -1,7 +1,6 @@
 //! The restore marker: a record, stored in the cluster, of the latest restore or live migration into that cluster.
 //!
 //! To *synchronize* a non-empty cluster with a backup is to add, replace and delete keys until the cluster matches the backup.
-//! A *standby* is a cluster that is synchronized again and again with the latest backup of another cluster.
 
 use crate::loader::with_retries;
 use crate::manifest::rfc3339;

@@ -1,7 +1,7 @@
 //! Merges the exports of the same hash slots from several replicas, key by key.
 //!
 //! An *export* is a replica's snapshot of some slots, sorted by token and then by key. It is fetched in *pages*, each a list of keys
-//! with their encoded objects. An *object* is the replicated state of a key: its values and version vector.
+//! with their encoded objects.
 
 use crate::cluster::Pages;
 use crate::rate_limiter::RateLimiter;

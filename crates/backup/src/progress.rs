@@ -1,6 +1,4 @@
 //! Progress reports of a backup or restore, for users and for the operator.
-//!
-//! A *standby* is a cluster that keeps restoring the newest backup of another cluster, until it is promoted to replace that cluster.
 
 use parking_lot::Mutex;
 use serde::Serialize;

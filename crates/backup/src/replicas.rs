@@ -5,8 +5,6 @@
 //! replica is the hint's *target*. A target lacks the write until the hint is delivered, so the backup does not read it until then.
 //! A member that has not responded may hold a hint that the backup does not know about, so one more replica is read for each such
 //! member.
-//!
-//! Members are identified by a UUID, their *incarnation*. A member is *gone* if its data is known to be destroyed.
 
 use crate::cluster::MemberStatus;
 use dynamo::preference::MemberIndex;

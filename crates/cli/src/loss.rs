@@ -5,8 +5,7 @@ use anyhow::Context;
 use kube::api::DynamicObject;
 use serde_json::Value;
 
-/// The annotation on a `KeyValueCluster` that lists the incarnations whose data is abandoned. An *incarnation* is the UUID of a
-/// node's data directory.
+/// The annotation on a `KeyValueCluster` that lists the incarnations whose data is abandoned.
 const GIVE_UP_ANNOTATION: &str = "annulus.dev/give-up";
 
 /// Confirms the data loss that the cluster reports.

@@ -1,6 +1,4 @@
 //! Formats a `KeyValueCluster` or a ring as human-readable text. Performs no I/O.
-//!
-//! A ring's *epoch* is its version number. Each partition has a *preference list*: its replicas, starting with its *owner*.
 
 use crate::backups::format_archive;
 use anyhow::Context;

@@ -48,7 +48,7 @@ pub struct DesiredRing {
 /// One member that should hold data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMember {
-    /// The *incarnation*: the identity of the member's data directory, as the node itself reported it.
+    /// The incarnation, as the node itself reported it.
     pub incarnation: Uuid,
     /// Human-readable name.
     pub name: String,

@@ -1,9 +1,9 @@
 //! Transactions on a hash slot. A transaction atomically reads and writes several keys of the slot. It needs a majority of the slot's
 //! replicas, but no particular one.
 //!
-//! Each slot is one `CASPaxos` register (Rystsov, "`CASPaxos`: Replicated State Machines without logs", 2018). The register holds
-//! only the last [batch](Proposal::items): the writes that one Paxos round decides. Each write is a whole *object*, which is a key's
-//! value with its version vector. Once a batch is decided, each replica merges its objects into the stored keys.
+//! Each slot is one `CASPaxos` register (Rystsov, "`CASPaxos`: Replicated State Machines without logs", 2018). The register holds only
+//! the last [batch](Proposal::items): the writes that one Paxos round decides. Each write is a whole object. Once a batch is decided,
+//! each replica merges its objects into the stored keys.
 //!
 //! 1. *Prepare.* Any replica can take over as the leader. It chooses an unused [`BallotNumber`], and has a quorum of replicas
 //!    promise to accept nothing from a lower ballot. It then re-proposes the latest batch that any of those replicas has accepted,

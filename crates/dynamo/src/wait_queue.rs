@@ -3,8 +3,6 @@
 //! One replica of the key maintains the queue. It wakes as many clients as the key has items, longest-waiting first. A woken client
 //! then has a short time to *arrive*: to submit its request to take an item. Woken clients must arrive in queue order. A client that
 //! finds nothing, because another client was faster, re-enters the queue at the same position.
-//!
-//! A key's *object* is its stored state.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,6 @@
 //! Tests objects (dotted version vector sets) against an oracle. Replicas and clients put, get, exchange and lose state in random
 //! order. Every object must hold exactly its *siblings*: the known writes that no other known write has replaced.
 //!
-//! An object identifies a write by a *dot*: an actor and a counter. An *actor* is a node's ID (`incarnation`) plus a `birth` number,
-//! which the node renews after it loses state. A *context* is the version vector that a client reads and passes to its next write.
-//!
 //! The oracle uses no dots, actors or contexts. For every write, it records the set of writes that the client had seen. For every
 //! replica, it records the set of known writes, whose maximal elements are the siblings.
 

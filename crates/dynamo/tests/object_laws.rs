@@ -1,7 +1,7 @@
 //! Property tests for `Object`, the state of one key: its concurrent values (*siblings*) and a version vector (its *context*).
 //!
 //! An *actor* is a writer's ID in version vectors. It consists of a node's ID (`incarnation`) and a number that the node never reuses
-//! (`birth`). A *dot* identifies one write, by its actor and a counter. A context *covers* a dot if it includes that write.
+//! (`birth`). A context *covers* a dot if it includes that write.
 
 use bytes::Bytes;
 use dynamo::hlc::Hlc;

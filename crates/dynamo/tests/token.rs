@@ -1,7 +1,6 @@
 //! Tests tokens against published test vectors and naive implementations.
 //!
 //! A *token* is a key's 64-bit position on the ring. Its top 14 bits are the key's hash slot, and its low 50 bits are a keyed hash.
-//! A *partition* is one of the equal ranges into which the tokens are divided.
 
 use dynamo::token::{
     HashKey, PartitionCount, PartitionCountError, SLOTS, Token, first_token, last_token, partition, slot,

@@ -1,8 +1,8 @@
 //! The actions that the planner can tell the operator to take.
 //!
-//! The *ring document* lists the members and the replicas of each partition, and is published in a `ConfigMap`. A member is
-//! identified by its *incarnation*, the ID of its data directory. It is removed only with a [`Proof`]: its own report that it is
-//! in no preference list, and has no data and no hints left.
+//! The *ring document* lists the members and the replicas of each partition, and is published in a `ConfigMap`. A member is identified
+//! by its incarnation. It is removed only with a [`Proof`]: its own report that it is in no preference list, and has no data and no
+//! hints left.
 
 use crate::proof::Proof;
 use dynamo::moves::Change;

@@ -1,10 +1,10 @@
 //! Adopts the retained volumes of an earlier `KeyValueCluster` with the same name, which was deleted or was lost together with
 //! its Kubernetes cluster.
 //!
-//! Each volume contains a node's data, its *incarnation* (the UUID of its data directory) and a copy of the ring. A node that
-//! cannot use its volume, for example because the data has another cluster's UID, is in *quarantine*: it serves no requests, and
-//! reports what the volume contains. The operator takes the reported ring with the highest epoch (version), and republishes it
-//! under this cluster's UID. Nodes that run elsewhere on copies of the volumes lack this UID, so they cannot join this cluster.
+//! Each volume contains a node's data, its incarnation and a copy of the ring. A node that cannot use its volume, for example because
+//! the data has another cluster's UID, is in *quarantine*: it serves no requests, and reports what the volume contains. The operator
+//! takes the reported ring with the highest epoch (version), and republishes it under this cluster's UID. Nodes that run elsewhere on
+//! copies of the volumes lack this UID, so they cannot join this cluster.
 
 use super::action::Recovery;
 use super::desired_ring::quarantine_reason;

@@ -1,8 +1,8 @@
 //! Computes the desired ring: the members that should store the data. Partitions move until the published ring matches it.
 //!
-//! A member is identified by its *incarnation*, the ID of its data directory: a pod that gets a new volume is a new member with the
-//! same name. A node is either *serving*, or in *quarantine* because it cannot use its data.
-//! `Desired` is the cluster's spec. Functions append to `waiting` the reasons why the cluster cannot reach that spec yet.
+//! A pod that gets a new volume is a new member with the same name. A node is either *serving*, or in *quarantine* because it cannot
+//! use its data. `Desired` is the cluster's spec. Functions append to `waiting` the reasons why the cluster cannot reach that spec
+//! yet.
 
 use super::{Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, Workload, deleted_claims};
 use annulus_proto::v1::quarantine;

@@ -1,8 +1,4 @@
 //! The planner's inputs: the desired state and the observed state. Plain data, without any API client.
-//!
-//! The planner decides the operator's next action. The *ring* is the document that lists a cluster's members and assigns partitions
-//! to them, and its *epoch* is its version number. An *incarnation* is the UUID of a node's data directory. A node that loses its
-//! volume therefore gets a new incarnation.
 
 use super::{LastBackup, Loss};
 use annulus_proto::v1::{NodeStatus, quarantine};

@@ -3,9 +3,7 @@
 //! it observes, so a restarted operator continues where the previous one stopped. The operator, `annulus-node dev`, the simulation
 //! and the fault injection tests all use it. `operator/tests/operator/decisions.md` lists its decisions; a test checks that table.
 //!
-//! The *ring* is the document that assigns partitions to members, and its *epoch* is its version. An *incarnation* is the identity
-//! of a node's data directory, and a member is *gone* once that directory no longer exists. The *workload* is the `StatefulSet`, and
-//! a *claim* is a PVC. A member is removed only with a [`Proof`] that it holds no data.
+//! The *workload* is the `StatefulSet`, and a *claim* is a PVC. A member is removed only with a [`Proof`] that it holds no data.
 //!
 //! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable volumes, and `loss`
 //! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes.

@@ -1,10 +1,9 @@
 //! Detects data loss: partitions without any remaining copy, and partitions whose only copy may be on a *released* volume, a
 //! `PersistentVolume` whose claim was deleted.
 //!
-//! A member is identified by its *incarnation*, the ID of its data directory, and is *gone* once its pod no longer has that
-//! directory. The `gone` parameters list the members that are observed to be gone; `member.gone` is set once the ring records it.
-//! Gone members are soon dropped from the ring, so a loss is recorded in the `KeyValueCluster` status before the ring changes. The
-//! loss is reported until an administrator confirms it. An *abandoned* member is one whose data an administrator has given up.
+//! The `gone` parameters list the members that are observed to be gone; `member.gone` is set once the ring records it. Gone members
+//! are soon dropped from the ring, so a loss is recorded in the `KeyValueCluster` status before the ring changes. The loss is reported
+//! until an administrator confirms it. An *abandoned* member is one whose data an administrator has given up.
 
 use super::{Desired, Observed, Plan, Reason, desired_ring};
 use dynamo::preference::MemberIndex;

@@ -1,9 +1,4 @@
 //! Reasons why the operator is waiting. Each is shown to the user in a condition, in `status.waiting` and in the log.
-//!
-//! The *ring* is the signed document that lists a cluster's members and assigns partitions to them. The operator keeps it in a
-//! `ConfigMap` and publishes it to the nodes. Its *epoch* is its version number. An *incarnation* is the UUID of a node's data
-//! directory, and identifies a member: a pod that gets a new volume becomes a new member. The *planner* is this crate, which
-//! chooses the operator's next action. A *standby* is a cluster that continuously restores (*follows*) the backups of a primary.
 
 mod text;
 

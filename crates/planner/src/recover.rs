@@ -1,5 +1,5 @@
-//! Determines the current ring. The operator stores the ring in a `ConfigMap`, and each node keeps a copy. A ring's *epoch* is its
-//! version number. `Observed::known_epoch` is the epoch that the cluster's status records, and 0 means that there is no ring.
+//! Determines the current ring. The operator stores the ring in a `ConfigMap`, and each node keeps a copy. `Observed::known_epoch` is
+//! the epoch that the cluster's status records, and 0 means that there is no ring.
 //!
 //! A lost `ConfigMap` is restored from the nodes' copy with the highest epoch. A new ring is created only after every node that
 //! might hold a ring has confirmed that it has none. `waiting` collects the reasons for waiting, which the status shows.
@@ -63,8 +63,8 @@ fn restore<'a>(
 ) -> Recovery<'a> {
     let mut unreported: BTreeSet<&str> =
         observed.pods.iter().filter(|pod| !has_reported_ring(pod)).map(|pod| pod.name.as_str()).collect();
-    // Match members to pods by name, not by incarnation (the ID of a data directory). If the pod reports another incarnation, the
-    // member's volume is gone, and so is any ring on it.
+    // Match members to pods by name, not by incarnation. If the pod reports another incarnation, the member's volume is gone, and so
+    // is any ring on it.
     let has_responded = |name: &str| {
         let is_conclusive = |pod: &Pod| pod.serving().is_some() || pod.quarantine().is_some_and(can_be_ignored);
         observed.pods.iter().any(|pod| pod.name == name && is_conclusive(pod))

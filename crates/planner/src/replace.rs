@@ -5,8 +5,7 @@
 //! replaced only when the other nodes are certain to have all its data. Any other unusable volume is kept until an administrator
 //! *abandons* its data, that is, accepts its loss.
 //!
-//! An *incarnation* is the ID of a node's data directory, and identifies a ring member. A member is *gone* if its data is known to
-//! be destroyed. A replaced node starts with an empty volume, so it joins as a new incarnation and is rebuilt from the other replicas.
+//! A replaced node starts with an empty volume, so it joins as a new incarnation and is rebuilt from the other replicas.
 
 use super::{Action, Desired, Observed, Pod, Quarantine, Reason, Volume};
 use annulus_proto::v1::quarantine;

@@ -1,9 +1,9 @@
 //! Decides the number of pods of the `StatefulSet` (the [`Workload`]). The number is raised as soon as more pods are needed.
 //! A ring member's pod is removed only with a [`Proof`]: the node's own report that it holds no data and no undelivered hints.
 //!
-//! Members are identified by their *incarnation*, the ID of their data directory. `Workload::decommissioned` lists the members whose
-//! pods were removed with a proof. The parameter `gone` lists the members whose removal is complete or whose data directory is lost.
-//! The parameter `waiting` collects the reasons why the operator cannot proceed, which are shown in the cluster's status.
+//! `Workload::decommissioned` lists the members whose pods were removed with a proof. The parameter `gone` lists the members whose
+//! removal is complete or whose data directory is lost. The parameter `waiting` collects the reasons why the operator cannot proceed,
+//! which are shown in the cluster's status.
 
 use super::{Action, Desired, Observed, Pod, Proof, Reason, Scaling, Workload, prove_removable};
 use dynamo::moves::RemovalBlocker;

@@ -58,8 +58,8 @@ pub fn report(status: &v1::NodeStatus) -> Report {
 /// counts the partitions that have the node as a replica. `leftover_partitions` counts the others whose data it must still hand off.
 ///
 /// # Errors
-/// Fails with [`FieldError`] if the status lacks a valid cluster ID or *incarnation* (the ID of the node's data directory). Such a
-/// status cannot be attributed to a node, so it must not permit a removal.
+/// Fails with [`FieldError`] if the status lacks a valid cluster ID or incarnation. Such a status cannot be attributed to a node, so
+/// it must not permit a removal.
 pub fn removal_report(status: &v1::NodeStatus) -> Result<RemovalReport, FieldError> {
     Ok(RemovalReport {
         cluster: uuid_from("cluster", &status.cluster)?,

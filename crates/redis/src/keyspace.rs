@@ -1,8 +1,5 @@
 //! A connection's view of the store. It applies the connection's database and consistency settings, and interprets stored objects
 //! as Redis data types.
-//!
-//! A *stored key* is a client's key with its database encoded in it. An [`Object`] is the replicated state of one key: its values,
-//! including concurrent ones and tombstones, with their timestamps.
 
 use crate::broker::events::KeyEvent;
 use crate::clients::memory::{Memory, MemoryReservation};

@@ -45,7 +45,6 @@ pub use dynamo::token::slot;
 pub use execution::legacy::across_slots::CrossSlotExecutor;
 pub use execution::legacy::backups::BackupRegistry;
 pub use execution::legacy::transfer::{is_transfer_mark, retained_for_backup, transfer_due_at_ms};
-// `runner` executes *programs*, which are encoded transactions.
 pub use execution::runner::Runner;
 // `sweep` deletes expired hash fields, and the unused pages of large collections.
 pub use execution::sweep::{expire_program, expiry_events, has_more_expired_fields, sweep_program};

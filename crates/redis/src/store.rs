@@ -1,10 +1,4 @@
 //! The interface between the *front ends* (the RESP and gRPC servers) and the replicated store.
-//!
-//! * An [`Object`] is all that is stored for a key: its concurrent values (*siblings*) and its version vector (*causal context*).
-//!   An [`Actor`](dynamo::object::Actor) is the ID under which a writer appears in version vectors.
-//! * A *program* is the encoded work of one transaction, such as a command, an `EXEC` or a script. The store treats it as opaque
-//!   bytes, and passes it to a [`ProgramRunner`].
-//! * The *stored form* of a key also encodes the number of its database.
 
 mod programs;
 mod sizes;

@@ -1,8 +1,5 @@
 //! Request retries, and the errors that cause them. Each *attempt* executes a request against the current ring. The request is
 //! retried if the preference lists of its keys change before the request takes effect.
-//!
-//! The leader of a hash slot executes transactions in *batches*, and proposes the writes of each batch in its Paxos ballot. A batch
-//! that also writes to other slots first *prepares* them: each stores its writes as an *intent*, which applies only on commit.
 
 use super::{Coordinator, RequestError};
 use crate::config::Limits;

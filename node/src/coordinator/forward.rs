@@ -1,7 +1,6 @@
 //! Forwards a write to a replica of its key, or a transaction to the leader of its hash slot.
 //!
-//! A *member* is a node in the ring. Requests carry the *placement epoch*: the version of the ring in which the key's replicas last
-//! changed. A member that knows of a later change replies with `StaleEpoch`.
+//! Requests carry the key's placement epoch. A member that knows of a later change replies with `StaleEpoch`.
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::timestamps::{TimestampFields, Timestamps};

@@ -1,12 +1,12 @@
-//! Quorum reads. The coordinator reads its local copy, if it has one, and queries other replicas until it has r responses. Each
-//! query contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads).
-//! Keys that are requested together and have the same replicas share these messages. An *object* is the stored state of one key.
+//! Quorum reads. The coordinator reads its local copy, if it has one, and queries other replicas until it has r responses. Each query
+//! contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads). Keys that
+//! are requested together and have the same replicas share these messages.
 //!
 //! `query` exchanges the messages. On a node that is not a replica, `leaseholder` saves one of them, and `pages` fetches parts of a
 //! large collection in advance.
 //!
-//! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few
-//! replicas are up. `large` fetches large objects a few at a time. `fault_injection` enables deliberate bugs, in tests only.
+//! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few replicas are
+//! up. `large` fetches large objects a few at a time.
 
 mod fallbacks;
 mod large;

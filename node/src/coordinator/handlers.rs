@@ -1,11 +1,8 @@
 //! Handles requests from peers: replica reads and writes, forwarded writes and transactions, and the messages of slot leaders.
 //!
-//! An *object* is a key's encoded values with their version vector. A *token* is a key's position on the ring, which is divided
-//! into *partitions*. Each partition's replicas are its *preference list*, and the *placement epoch* is the ring version in which
-//! they last changed. Requests carry the placement epoch, so that a replica can reject a sender that assumes other replicas.
+//! Requests carry the placement epoch, so that a replica can reject a sender that assumes other replicas.
 //!
 //! `reply::Result` is the protobuf body of a reply. A handler's `Err` is a reply too: it lets the handler return early with `?`.
-//! `installed` is this node's current ring, and `installed.me` is this node's index in it, or `None` if it is not a member.
 
 // Handles requests from nodes of version 0.2.0.
 mod legacy;
@@ -63,7 +60,7 @@ impl Coordinator {
         Ok(reply_when_durable(durable, Stored { lease_holders, future_timestamp, is_claimed }))
     }
 
-    /// Reads the hint that is stored for another member. Members are identified by *incarnation*, the UUID of their data directory.
+    /// Reads the hint that is stored for another member.
     pub(crate) async fn handle_read_hint(
         &self,
         token: Token,
@@ -185,7 +182,6 @@ impl Coordinator {
         if !installed.me.is_some_and(|me| placement.contains(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node is not a replica of the key"));
         }
-        // A *change* is a read-modify-write operation on one key, which runs as a transaction.
         if let Some(change) = message.change {
             return self.handle_change(key, change, message.required_acks).await;
         }
@@ -334,7 +330,6 @@ impl Coordinator {
         if !keys.first().is_some_and(is_replica_of) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node does not serve the slot"));
         }
-        // The transaction is either a single change or a *program*, an encoded list of commands.
         let body = match change {
             None => Body::Program(program),
             Some(change) => self.decode_change(change)?,

@@ -53,7 +53,7 @@ pub(crate) struct CoordinatorParts {
     /// This node's local copy of the data.
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    /// Executes *programs*: the encoded commands or script of a transaction.
+    /// Executes the programs of transactions.
     pub programs: Arc<dyn ProgramRunner>,
     /// Leader state for each hash slot.
     slots: Slots,

@@ -8,7 +8,7 @@
 //! replaces only those that its causal context covers, and the others remain as siblings.
 //!
 //! Once a transaction has written or claimed a key, an `Overwrite` of that key runs as a transaction (`claimed.rs`). Transactions are
-//! committed in *batches*. A batch is *undecided* while this node does not know the outcome of the batch's Paxos proposal.
+//! committed in *batches*.
 
 use super::attempt::AttemptError;
 use super::forward::unreachable_error;
@@ -108,7 +108,6 @@ impl Coordinator {
     ) -> Result<Written, AttemptError> {
         let installed = self.installed()?;
         let placement = installed.placement(installed.view.token(key));
-        // `installed.me` is this node's index in the ring, or `None` if this node is not a member.
         let has_partition = installed.me.is_some_and(|me| placement.serves(me));
         if !has_partition || !self.parts.replica.committer().has_disk_space() {
             let replicas = placement.replicas();

@@ -4,8 +4,7 @@
 //! checksums to verify that both have the same data in the slot. From then on, a write that the grantor has stored is not acknowledged
 //! until the holder has it too, or until the lease has ended.
 //!
-//! A *failed commit* is a local disk write that failed. It rolls back data, and so invalidates earlier comparisons. The *epoch* is
-//! the ring's version, and `installed.me` is this node's index in the ring, if it is a member.
+//! A *failed commit* is a local disk write that failed. It rolls back data, and so invalidates earlier comparisons.
 
 use super::Coordinator;
 use crate::fault_injection;
@@ -119,7 +118,6 @@ impl Coordinator {
     /// a quorum read would query.
     fn slots_to_lease_from(&self, installed: &InstalledRing, grantor: &Peer) -> Vec<u16> {
         let (ring, partition_count) = (installed.view.ring(), installed.view.count());
-        // An incarnation is the UUID that identifies a member.
         let Some(grantor) = ring.member_by_incarnation(grantor.incarnation()) else { return Vec::new() };
         let is_wanted = |partition: &&u32| {
             let list = &ring.partitions[**partition as usize].preference;

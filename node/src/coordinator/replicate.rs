@@ -1,11 +1,10 @@
-//! Replicates one *object*, the stored state of a key, to the key's replicas. Uses fallbacks for replicas that are unreachable.
+//! Replicates one object to its key's replicas. Uses fallbacks for replicas that are unreachable.
 //!
 //! Each response is passed to the [`Replication`], which counts it in the [`WriteQuorum`], immediately sends any follow-up
 //! messages, and wakes the client's task when the quorum is decided. No task has to wait for individual or late responses.
 //!
-//! A *member* is a node in the ring. While a partition moves, it has a current and a *pending* preference list of members, and a
-//! write needs a quorum in both. The *placement epoch* is the version of the ring in which these lists last changed. Requests carry
-//! it, so that a replica can detect an outdated ring. An *incarnation* is a member's unique ID.
+//! While a partition moves, it has a current and a *pending* preference list of members, and a write needs a quorum in both. These
+//! lists have a placement epoch. Requests carry it, so that a replica can detect an outdated ring.
 
 mod hints;
 

@@ -1,7 +1,7 @@
 //! Scans the keys of a partition (a range of the ring), one page of results at a time.
 //!
-//! Keys are ordered by *storage key*: the key's *token*, which is its position on the ring, followed by the key. The cursor `after`
-//! is the storage key at which the previous page ended. An *object* is a key's values with their version vector.
+//! Keys are ordered by *storage key*: the key's token, followed by the key. The cursor `after` is the storage key at which the
+//! previous page ended.
 
 use super::get::decode_error;
 use super::{Coordinator, RequestError, ScanPage};
@@ -51,7 +51,6 @@ impl Coordinator {
         items_max: usize,
         filter: &ScanFilter,
     ) -> Result<ScanPage, RequestError> {
-        // `installed` is the ring that this node currently uses. `installed.me` is this node's index among the members.
         let installed = self.installed()?;
         let Some(placement) = installed.view.placement(partition) else {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
@@ -131,7 +130,7 @@ impl Coordinator {
             after: after.unwrap_or_default(),
             items_max: u32::try_from(items_max).unwrap_or(u32::MAX),
             bytes_max: u32::try_from(PAGE_BYTES_MAX).unwrap_or(u32::MAX),
-            // `fetch_page` fills in the peer's incarnation, the ID of its data directory.
+            // `fetch_page` fills in the peer's incarnation.
             incarnation: Bytes::new(),
             database: filter.database.map(|database| database.number().into()),
             slots: filter.slots.iter().copied().map(u32::from).collect(),

@@ -84,8 +84,7 @@ pub(super) struct Transaction {
 /// The operation that a transaction executes.
 #[derive(Clone)]
 pub(super) enum Body {
-    /// Runs a *program*: an encoded request from the Redis layer, such as the commands of an `EXEC` or a script. The result is the
-    /// program's reply.
+    /// Runs a program. The result is the program's reply.
     Program(Bytes),
     /// Applies a read-modify-write, such as an increment, to a single key. The result is the encoded [`Outcome`].
     Change(Box<Change>),
@@ -151,7 +150,7 @@ impl Coordinator {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
-        // Client numbers are unique only within a node, so add this node's ID (its *incarnation*, the UUID of its data directory).
+        // Client numbers are unique only within a node, so add this node's incarnation.
         let to_queue_position =
             |WaitPosition { since_ms, number: client }| (since_ms, (self.parts.ring.incarnation(), client));
         let transaction = Transaction {

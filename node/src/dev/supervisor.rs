@@ -1,8 +1,7 @@
 //! The supervisor of `annulus-node dev`, which runs a cluster as local processes. It takes the role of the operator: in a loop, it
 //! queries the nodes, lets the operator's *planner* choose the next action, and executes that action.
 //!
-//! The *ring* is the signed document that assigns partitions to nodes, and its *epoch* is its version number. During a rebalance, the
-//! ring also has a *target*: the placement that the partitions are moving to.
+//! During a rebalance, the ring also has a *target*: the placement that the partitions are moving to.
 
 use super::certificate_authority::Authority;
 use super::files::{Directory, NodeSummary, RequestedSize, Settings, Status};

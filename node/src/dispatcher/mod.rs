@@ -2,8 +2,7 @@
 //! Other requests go to a *service*, such as Pub/Sub or client tracking. This file handles requests from clients, and `peer_requests`
 //! handles requests from other nodes.
 //!
-//! A `program` is an encoded list of commands, which may include scripts, that executes as one transaction. A [`Change`] is a
-//! read-modify-write operation on one key, such as an increment. The [`Policy`] has the cluster's read-only and eviction settings.
+//! The [`Policy`] has the cluster's read-only and eviction settings.
 
 mod peer_requests;
 

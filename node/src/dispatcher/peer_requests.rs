@@ -90,7 +90,7 @@ impl Dispatcher {
                 replica.wait_queues.wake_client(number);
                 Ok(reply::Result::Stored(Stored::default()))
             }
-            // The sender subscribes for `CLIENT TRACKING`. It identifies itself by its incarnation, the ID of its data directory.
+            // The sender subscribes for `CLIENT TRACKING`. It identifies itself by its incarnation.
             Some(Operation::SubscribeToChanges(node)) => {
                 Ok(self.tracking.handle_subscribe(uuid_from("incarnation", &node).map_err(invalid_request)?))
             }

@@ -2,8 +2,7 @@
 //! timeouts.
 //!
 //! The *stream* is a long-lived connection that carries requests, replies, heartbeats and ring updates in *frames*. Each end first
-//! sends a handshake (`Hello`). Bulk transfers use a separate gRPC connection. A peer is identified by its *incarnation*, the UUID of
-//! its data directory. The ring's *epoch* is its version number.
+//! sends a handshake (`Hello`). Bulk transfers use a separate gRPC connection.
 
 use super::Peers;
 use super::caller::PeerClock;

@@ -1,8 +1,7 @@
 //! The server side of a peer stream: it receives frames of requests, and sends frames of replies.
 //!
-//! The *sender* is the peer that opened the stream. A node is identified by its *incarnation*, a UUID that changes if the node
-//! loses its volume. An *epoch* is a version of the ring. A request's *placement epoch* is the epoch in which the replicas of its
-//! key last changed, so this node needs a ring at least that new to execute the request.
+//! The *sender* is the peer that opened the stream. To execute a request, this node needs a ring that is at least as new as the
+//! request's placement epoch.
 
 use super::caller::{Caller, Inbound};
 use super::client::BATCH_BYTES_MAX;

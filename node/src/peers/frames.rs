@@ -52,8 +52,8 @@ pub(super) enum FrameError {
     Decode(#[from] prost::DecodeError),
 }
 
-/// Returns the handshake, the first message in each direction. It identifies the sender and the intended `receiver` by
-/// their *incarnations*, the IDs of their data directories. The `supports_…` flags announce features that older releases lack.
+/// Returns the handshake, the first message in each direction. It identifies the sender and the intended `receiver` by their
+/// incarnations. The `supports_…` flags announce features that older releases lack.
 pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
     let hello = Hello {
         cluster: uuid_bytes(ring.cluster()),

@@ -1,9 +1,6 @@
 //! Communication with the other members: one long-lived stream to each, which carries batches of requests and batches of replies.
 //! *Bulk calls*, such as those that copy partitions, use gRPC on a separate connection.
 //!
-//! A member is identified by its *incarnation*, a UUID that changes if the node loses its volume. An *epoch* is a version of the
-//! ring.
-//!
 //! `client` is the side of a stream that sends requests, and `exchange` is the side that answers them. `outage` and `probe` confirm
 //! that a silent peer is really down. `caller` detects requests whose sender no longer waits.
 

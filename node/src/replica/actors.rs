@@ -1,11 +1,10 @@
-//! Chooses the *actor* for each write: the writer's ID in the key's version vector. The actor and its counter form a *dot*, which
-//! identifies the write. No dot may ever be issued twice (Riak's bug kv679).
+//! Chooses the actor for each write. No dot may ever be issued twice (Riak's bug kv679).
 //!
-//! An actor consists of the node's *incarnation*, which identifies its data directory, and a unique number, the *birth*. A node starts
-//! a new actor for a key whenever the local copy may lack the latest counter of the node's previous actor. That is the case if the key
-//! is missing, if the actor is from before a restart, or if the key may have been dropped and received again. For example, a node may
-//! crash after it has sent a write to peers, but before it has synced the write. If it kept its actor, its next write would get the
-//! same dot. The `fault_injection` branches plant such bugs, to check that tests detect them.
+//! An actor consists of the node's incarnation and a unique number, the *birth*. A node starts a new actor for a key whenever the
+//! local copy may lack the latest counter of the node's previous actor. That is the case if the key is missing, if the actor is from
+//! before a restart, or if the key may have been dropped and received again. For example, a node may crash after it has sent a write
+//! to peers, but before it has synced the write. If it kept its actor, its next write would get the same dot. The `fault_injection`
+//! branches plant such bugs, to check that tests detect them.
 
 use crate::fault_injection;
 use crate::storage::{ActorIds, Committer, EngineError};

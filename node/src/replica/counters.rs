@@ -2,9 +2,8 @@
 //!
 //! They are maintained per hash slot. A slot never spans partitions, so the counters remain correct when partitions are split.
 //!
-//! An *object* is everything that is stored for one key: its concurrent values or tombstones, and its version vector. A key is *live*
-//! if it has a value, even an expired one. Timestamps are those of a hybrid logical clock, [`Hlc`]. A *flush* is a `FLUSHDB`: it
-//! hides the keys that were written up to its timestamp, and garbage collection removes them later.
+//! A key is *live* if it has a value, even an expired one. Timestamps are those of a hybrid logical clock, [`Hlc`]. A *flush* is a
+//! `FLUSHDB`: it hides the keys that were written up to its timestamp, and garbage collection removes them later.
 
 use super::database_counters::{DatabaseCounters, decode_count};
 use super::index::Position;
@@ -94,8 +93,8 @@ pub struct ObjectStats {
     obsolete_entries: usize,
     /// The timestamp of the object's last write.
     written: Hlc,
-    /// The XOR of the IDs of the large collections that the object refers to, or zero if there are none. It shows whether a write
-    /// has changed these references. A large collection keeps its elements in *pages*, which are stored under separate keys.
+    /// The XOR of the IDs of the large collections that the object refers to, or zero if there are none. It shows whether a write has
+    /// changed these references.
     collections: u64,
 }
 

@@ -1,8 +1,8 @@
 //! Storage for hinted handoff: objects stored on behalf of unreachable members (Dynamo §4.6).
 //!
-//! The member for which a hint is stored is its *target*, identified by its *incarnation*: the UUID of its data directory. A hint's
-//! key consists of that UUID, the token of the object's key, and the object's key. A new object for the same key is merged into
-//! the existing hint, so there is at most one hint per target and key. Delivering a hint twice is harmless.
+//! The member for which a hint is stored is its *target*. A hint's key consists of that UUID, the token of the object's key, and the
+//! object's key. A new object for the same key is merged into the existing hint, so there is at most one hint per target and key.
+//! Delivering a hint twice is harmless.
 //!
 //! A hint is *optional* if its write reaches a quorum without it. Anti-entropy repairs the target without such a hint, only later.
 //! Optional hints may use half of the limit, which leaves the other half for the writes that depend on hints after a second failure.

@@ -1,9 +1,9 @@
-//! This node's local data: the *objects* (each key's values and version vector) of its partitions, and hints for other members.
+//! This node's local data: the objects of its partitions, and hints for other members.
 //!
 //! Every write of an object goes through [`Replica::merge`] (another replica's state), [`Replica::coordinate`] (a client's write) or
-//! [`Replica::handle_message`] (transactions). Under the key's lock, each method checks that the sender and this node agree on
-//! the partition's *placement epoch*: the ring epoch in which the partition's replicas last changed. The resulting *change* to the
-//! stored object is then queued for the *committer*, which syncs it to disk.
+//! [`Replica::handle_message`] (transactions). Under the key's lock, each method checks that the sender and this node agree on the
+//! partition's placement epoch. The resulting *change* to the stored object is then queued for the *committer*, which syncs it to
+//! disk.
 //!
 //! A change is readable before it is durable, and is rolled back if its commit fails. Code that must not depend on such a change
 //! saves [`Replica::failed_commits`] before it reads, and retries if that number has increased afterwards.
@@ -95,7 +95,7 @@ pub type WallClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
 /// The token (ring position) used when this node coordinates a write to a key that it does not store. The value does not matter,
-/// because such a write always gets a new *actor*: a writer ID in the key's version vector.
+/// because such a write always gets a new actor.
 const PLACEHOLDER_TOKEN: Token = Token(0);
 
 /// The replica store of a node.
@@ -256,7 +256,7 @@ impl Replica {
         recount::recount_on_rollback(&overlays.data, &engine, &counters, &leaves);
         // The ledger updates the counters and the checksums on every change of an object.
         let ledger = Ledger { counters: counters.clone(), leaves: leaves.clone(), flushed: flushed.clone() };
-        // Actors contain the low 64 bits of the incarnation, which is the UUID of this node's data directory.
+        // Actors contain the low 64 bits of the incarnation.
         let incarnation = ring.incarnation().as_u64_pair().1;
         let replica = Self {
             actors: Actors::new(incarnation, actor_ids, committer.clone()),

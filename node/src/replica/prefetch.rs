@@ -1,5 +1,5 @@
-//! Loads data into the caches on background threads, so that an async runtime thread does not block on the disk while it holds
-//! locks. The data is *objects* (the stored state of a key) and *transaction records* (the Paxos acceptor state of a hash slot).
+//! Loads data into the caches on background threads, so that an async runtime thread does not block on the disk while it holds locks.
+//! The data is objects and *transaction records* (the Paxos acceptor state of a hash slot).
 //!
 //! This is only an optimization: data that is evicted before its use is read on the runtime thread. Prefetching is skipped while
 //! reads are fast, which `Reader::is_slow` decides from recent latencies. A `Prefetch`, which most methods here return, is a
@@ -44,7 +44,7 @@ impl Replica {
 
     /// Prefetches the given keys, skipping those that this node does not replicate.
     pub fn prefetch<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Prefetch {
-        // `installed` is the current ring. If reads are fast or there is no ring, return a `Prefetch` that is already complete.
+        // If reads are fast or there is no ring, return a `Prefetch` that is already complete.
         let installed = self.reader().is_slow().then(|| self.ring.load()).flatten();
         let Some(installed) = installed else { return None.into() };
         let local_keys = keys.into_iter().filter_map(|key| {

@@ -37,7 +37,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before retrying a rejected renewal while the lease is still valid, since the rejection may be transient.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The low 64 bits of a node's incarnation, which is the UUID that identifies it in the ring.
+/// The low 64 bits of a node's incarnation.
 pub type NodeId = u64;
 
 /// The leases that a node has granted, and those that it holds.

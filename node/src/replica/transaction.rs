@@ -1,7 +1,5 @@
 //! The CASPaxos acceptor: stores each hash slot's *record* (its promised ballot and last accepted batch), and answers the slots'
-//! leaders. See `dynamo::transaction`. A *batch* is the Paxos value: the writes of a group of transactions, each an [`Item`] with a
-//! key and its whole *object* (the value with its version metadata). An *intent* is a batch that is prepared in two-phase commit. A
-//! slot's *placement epoch* is the version of the ring in which its preference lists last changed.
+//! leaders. See `dynamo::transaction`.
 //!
 //! A batch's objects are merged into the local data once the batch is decided. Until then, local reads of its keys wait. A record
 //! and the objects that change with it are written in one storage *commit*. Changes are visible before their commit is durable, and

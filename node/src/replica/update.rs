@@ -1,11 +1,4 @@
 //! Local writes: merges objects from other replicas, coordinates plain writes, and computes the results of transactions.
-//!
-//! * An *object* is a key's version vector together with its concurrent values, the *siblings*. Each value is identified by a
-//!   *dot*: an *actor* (the writer's ID in the version vector) and that actor's counter.
-//! * A slot's leader proposes transactions in *batches*. A batch is *undecided* until CASPaxos has chosen it.
-//! * A *token* is a key's position on the ring. A *placement epoch* is the version of a token's replica list. `admit` rejects a
-//!   request whose placement epoch differs from this node's.
-//! * A *flush* is `FLUSHDB` or `FLUSHALL`. It hides all earlier values until they are garbage-collected.
 
 use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, storage_key};
 use crate::fault_injection;

@@ -104,7 +104,6 @@ async fn readyz(State(store): State<Arc<dyn ClusterStatistics>>) -> Response {
     if overview.ready {
         return "ready\n".into_response();
     }
-    // A node's incarnation is its unique ID in the ring, and the epoch is the ring's version.
     let reason = match store.ring() {
         None => String::from("not ready: no ring has been received yet\n"),
         Some(view) if view.ring().member_by_incarnation(overview.incarnation).is_none() => {

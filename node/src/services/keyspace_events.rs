@@ -4,7 +4,7 @@
 //! events only to nodes with matching subscriptions. In each hash slot, the garbage collector of the first reachable replica finds
 //! the expired keys. That replica sends them to all nodes.
 //!
-//! *Event classes* are the letters of Redis's `notify-keyspace-events`. A node is identified by a UUID, its *incarnation*.
+//! *Event classes* are the letters of Redis's `notify-keyspace-events`.
 
 // Compatibility with nodes of version 0.5.0 or earlier.
 mod legacy;
@@ -35,8 +35,8 @@ const CHANNEL_PREFIX: &[u8] = b"__key";
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of expired keys in one request.
 const EXPIRED_MAX: usize = 1024;
-/// A request to a peer has a key and a *placement epoch*: the version of that key's replica list. Events are not routed by key, so
-/// they are sent with an empty key and this placeholder.
+/// A request to a peer has a key and its placement epoch. Events are not routed by key, so they are sent with an empty key and this
+/// placeholder.
 const NO_PLACEMENT_EPOCH: u64 = 0;
 
 /// Routes keyspace notifications to the nodes that have subscribers for them.

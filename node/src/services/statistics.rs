@@ -70,7 +70,6 @@ impl Statistics {
     fn local_statistics(&self) -> NodeStatistics {
         let Overview { incarnation, bytes, hints, moved_bytes, disk_bytes_free, disk_bytes_total, .. } =
             self.overview();
-        // The incarnation is the UUID of this node's data directory, and identifies the node in the ring.
         let (incarnation, keys) = (uuid_bytes(incarnation), self.key_counter.keys_owned());
         // Only `handle_request` fills in these fields.
         let (keys_including_unreachable, database) = (None, 0);

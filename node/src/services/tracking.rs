@@ -1,6 +1,5 @@
 //! Implements `CLIENT TRACKING ON BCAST` across nodes. A node with tracking clients subscribes to all nodes, including itself, and
-//! each node periodically sends its subscribers a *report* of the keys that have changed on it. Nodes are identified by their
-//! *incarnation*, the UUID of their data directory.
+//! each node periodically sends its subscribers a *report* of the keys that have changed on it.
 //!
 //! A write is stored on w replicas (the write quorum), so a subscriber can safely miss the reports of up to w − 1 of them. A *gap*
 //! means that a subscriber may have missed a change. The subscriber then invalidates its clients' entire caches. Gaps are detected in

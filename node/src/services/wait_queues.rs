@@ -2,8 +2,8 @@
 //! *owner* of the key's queue. The owner also leads the key's transactions, so it is the first to know when items are added or
 //! removed.
 //!
-//! Clients also queue here for a *slot lock*: an advisory lock on a hash slot. A client is identified by its number and by its
-//! node's *incarnation*, the UUID of that node's data directory.
+//! Clients also queue here for a *slot lock*: an advisory lock on a hash slot. A client is identified by its number and by its node's
+//! incarnation.
 //!
 //! The `condition` of an `AwaitedKey` encodes what the client waits for: any element, certain stream entries, or the slot lock.
 

@@ -1,6 +1,6 @@
-//! Allocates the IDs of *actors*, the writers in version vectors. A node starts a new actor whenever it cannot trust its local
-//! state of a key. An actor ID consists of the node's *incarnation*, which identifies its data directory, and a *birth*: a number
-//! that is unique within that directory. The high bits of a birth are its *series*, and the low bits are a counter.
+//! Allocates the IDs of actors. A node starts a new actor whenever it cannot trust its local state of a key. An actor ID consists of
+//! the node's incarnation and a *birth*: a number that is unique within its data directory. The high bits of a birth are its *series*,
+//! and the low bits are a counter.
 
 use annulus_engine::{Change, Engine, EngineError, Keyspace};
 use bytes::Bytes;

@@ -91,7 +91,7 @@ impl AntiEntropy {
     /// Pulls once from every neighbour whose data may differ. Returns whether any of them differed, but had nothing new. That is
     /// attributed to in-flight writes, although the neighbour may also lack data that this node has.
     ///
-    /// `last_matches` is keyed by the neighbour's *incarnation*, the UUID of its data directory.
+    /// `last_matches` is keyed by the neighbour's incarnation.
     async fn run_pass(&self, last_matches: &mut BTreeMap<Uuid, LastMatch>) -> bool {
         let Some(ring) = self.puller.ring.load() else { return false };
         // The neighbours whose own comparisons with this node have found a difference since the last pass.

@@ -1,9 +1,8 @@
 //! Point-in-time exports of a node's hash slots for backups: both the serving side and the reading side.
 //!
-//! The reader first fetches all keys and their *objects* (encoded values with their versions), in *pages* of about 1 MiB. It may
-//! then request specific keys from the same snapshot. Keys are stored in the order of their *tokens* (ring positions), and each
-//! hash slot is a contiguous range of tokens. A request names the *placement epoch* of its partition: the version of the ring in
-//! which the partition's replicas last changed.
+//! The reader first fetches all keys and their objects, in *pages* of about 1 MiB. It may then request specific keys from the same
+//! snapshot. Keys are stored in the order of their tokens, and each hash slot is a contiguous range of tokens. A request names the
+//! placement epoch of its partition.
 
 use super::handlers::ring_for_request;
 use super::packed::{Packer, unpack};

@@ -1,5 +1,5 @@
-//! Copies partitions to a new replica. While a partition moves from an old to a new preference list, it is *filling* until the
-//! members of the new list have copied it. The ring document assigns these moves. Its version number is the *epoch*.
+//! Copies partitions to a new replica. While a partition moves from an old to a new preference list, it is *filling* until the members
+//! of the new list have copied it. The ring document assigns these moves.
 //!
 //! A new replica pulls each partition from several members of the old list: enough that every write quorum (w) includes one of these
 //! *sources*. The new replica then reports the partition as synced. If the list shrinks, the members that remain in it also pull,
@@ -181,7 +181,6 @@ impl PartitionCopier {
         let placement = installed.view.placement(partition);
         let mut replicas = placement.map(|placement| placement.preference.clone()).unwrap_or_default();
         let (_, w) = installed.view.ring().quorums.for_list(replicas.len());
-        // A member is *gone* if its data has been destroyed.
         let gone = replicas.iter().filter(|&&source| installed.view.ring().is_gone(source)).count();
         // A plain write is stored on w replicas, and a transaction's write on a majority. The smaller number is what counts.
         let majority = replicas.len() / 2 + 1;

@@ -1,9 +1,7 @@
 //! Request handlers for anti-entropy and rebalancing. The *sender* of a request is a peer that compares its data with this node's,
 //! pulls data from this node, or hands data over to this node. The `Puller` provides this node's ring, data and bandwidth limits.
 //!
-//! A *span* is a range of Merkle tree leaves in one partition. A partition's *placement epoch* is the epoch (version) of the ring in
-//! which its preference lists last changed. An *incarnation* is the UUID of a node's data directory. A pull is answered in *pages*,
-//! one for each request.
+//! A *span* is a range of Merkle tree leaves in one partition. A pull is answered in *pages*, one for each request.
 
 use super::packed::Packer;
 use super::pull::Puller;

@@ -43,8 +43,8 @@ pub struct Handover {
     /// Used only for its handles to the ring, the peers and the local replica store.
     puller: Arc<Puller>,
     /// If this node is leaving, the partitions whose replicas have confirmed its data, as (partition count, partition, placement
-    /// epoch). The *placement epoch* is the ring epoch in which the partition's lists last changed. Until they change again, the
-    /// partition receives no writes here, so the confirmation stays valid, unless a replica loses its data.
+    /// epoch). Until its lists change, the partition receives no writes here, so the confirmation stays valid, unless a replica loses
+    /// its data.
     confirmed: BTreeSet<(u32, u32, u64)>,
     last_failure: LastFailure,
 }
@@ -234,7 +234,7 @@ impl Handover {
     ) -> Result<(), CallError> {
         let ring = &self.puller.ring;
         let (mut client, incarnation) = self.puller.peers.client(member).await?;
-        // An incarnation is the ID of a node's data directory. `incarnation` identifies the receiver.
+        // `incarnation` identifies the receiver.
         let [cluster, incarnation, sender] = [ring.cluster(), incarnation, ring.incarnation()].map(uuid_bytes);
         let placement_epoch = installed.view.placement_epoch_of(partition);
         let request = TakeRequest { cluster, incarnation, sender, partition, placement_epoch };

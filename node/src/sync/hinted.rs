@@ -2,7 +2,7 @@
 //! away from the target, the hint goes to the partition's current replicas instead. The members to which a hint goes are its
 //! *receivers*.
 //!
-//! A *pass* is one scan of all hints for one target. A target is identified by its *incarnation*, the UUID of its data directory.
+//! A *pass* is one scan of all hints for one target.
 
 mod backoff;
 

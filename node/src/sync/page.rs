@@ -1,8 +1,6 @@
-//! Fetches and serves the keys and objects of a token range, one page at a time, for client scans. An *object* is a key's encoded
-//! value with its version, and a *token* is a position on the ring.
+//! Fetches and serves the keys and objects of a token range, one page at a time, for client scans.
 //!
-//! A request names the *incarnation* (the UUID of the data directory) of the node that must serve it, and the minimum *epoch*
-//! (version) of the ring that the node must have.
+//! A request names the incarnation of the node that must serve it, and the minimum epoch of the ring that the node must have.
 
 use super::handlers::ring_for_request;
 use super::packed::{Packer, unpack};

@@ -6,7 +6,7 @@
 //! node sends the hashes of its *items* (keys with their objects). The peer returns the missing or different items in *pages*.
 //! A full copy works the same way, starting from empty leaves. An interrupted copy resumes by skipping the leaves that match.
 //!
-//! Requests carry a partition's *placement epoch*, the ring version in which its replicas last changed. Both nodes must agree on it.
+//! Requests carry a partition's placement epoch. Both nodes must agree on it.
 
 use super::limiter::CopyLimits;
 use super::packed::unpack;
@@ -266,7 +266,7 @@ struct Session<'a> {
     /// The ring whose preference lists this pull uses.
     view: &'a RingView,
     client: PeerClient<Channel>,
-    /// The cluster ID, the peer's incarnation, and this node's incarnation. An incarnation is the UUID of a node's data directory.
+    /// The cluster ID, the peer's incarnation, and this node's incarnation.
     ids: [Bytes; 3],
     /// The ranges for the next request.
     queued_ranges: Vec<ItemRange>,

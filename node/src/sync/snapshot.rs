@@ -3,8 +3,6 @@
 //! A backup sends three steps to each node: `Pause`, `Take` and `Confirm` (see `annulus_backup`). During the brief *pause*, the
 //! node rejects new *intents*, the prepared writes of cross-slot transactions, so that no such transaction is captured halfway.
 //! Later, the backup sends `Renew` to keep its snapshot, or `Release` to drop it.
-//!
-//! `fault_injection` enables deliberate bugs, which tests must detect.
 
 use super::handlers::ring_for_request;
 use crate::fault_injection;

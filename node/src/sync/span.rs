@@ -1,8 +1,7 @@
 //! Spans of Merkle tree leaves, whose checksums two nodes compare to find where their data differs.
 //!
-//! The token range is divided into [`LEAVES`] equal *leaves*, and the node's local store ([`Replica`]) keeps a checksum for each. A
-//! partition's *placement epoch* is the ring version in which its preference lists last changed. Two nodes that have the same
-//! placement epoch for a partition therefore agree about its replicas.
+//! The token range is divided into [`LEAVES`] equal *leaves*, and the node's local store ([`Replica`]) keeps a checksum for each. Two
+//! nodes that have the same placement epoch for a partition agree about its replicas.
 
 use crate::replica::Replica;
 use crate::ring_state::InstalledRing;

@@ -4,8 +4,8 @@
 //! Each slot has a *due time*, at which it needs its next scan. A scan finds two kinds of work for other loops:
 //!
 //! * *Removals* erase flushed keys and obsolete version-vector entries from all replicas.
-//! * *Sweeps* are transactions that delete expired hash fields, delete unused pages, or finish transfers. A *page* is a separately
-//!   stored part of a large collection. A *transfer* moves a value to another slot, for a command such as `RENAME`.
+//! * *Sweeps* are transactions that delete expired hash fields, delete unused pages, or finish transfers. A *transfer* moves a value
+//!   to another slot, for a command such as `RENAME`.
 //!
 //! A key is *flushed* if `FLUSHDB` or `FLUSHALL` has hidden it but it is still stored. A node *owns* the slots whose garbage it
 //! collects.

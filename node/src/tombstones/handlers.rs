@@ -39,9 +39,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// the request's objects. The future `accept_delegated` handles a `Lead` request, and is not awaited for any other stage.
 ///
 /// # Errors
-/// Fails with `FAILED_PRECONDITION` if the request has the wrong cluster, ring epoch or incarnation (the ID of this node's data
-/// directory). Fails with `INVALID_ARGUMENT` for a malformed request, and with `UNAVAILABLE` if work that it must wait for does not
-/// finish. A failed stage removes nothing, except that `Remove` may have removed some of the objects.
+/// Fails with `FAILED_PRECONDITION` if the request has the wrong cluster, ring epoch or incarnation. Fails with `INVALID_ARGUMENT` for
+/// a malformed request, and with `UNAVAILABLE` if work that it must wait for does not finish. A failed stage removes nothing, except
+/// that `Remove` may have removed some of the objects.
 pub(super) async fn handle_stage(
     ring: &RingState,
     replica: &Replica,

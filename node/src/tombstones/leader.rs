@@ -140,7 +140,6 @@ impl Leader {
 
     /// Fails if a member is unreachable, because nothing can be removed then.
     pub fn check_all_reachable(&self, installed: &InstalledRing) -> Result<(), CollectError> {
-        // `installed` is this node's current ring, and `me` is this node's index in it. An incarnation is the ID of a data directory.
         let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
         let is_up =
             |member: &&Member| self.peers.by_incarnation(member.incarnation).is_some_and(|peer| peer.is_up());

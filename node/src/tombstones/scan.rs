@@ -149,8 +149,7 @@ impl<'a> SlotReader<'a> {
         Ok(Some(items))
     }
 
-    /// Prefetches the collections to which the pages among `items` belong. A *page* is a B-tree node of a large collection, stored
-    /// under a hidden key of its own. Page 0 of each collection contains the collection's key.
+    /// Prefetches the collections to which the pages among `items` belong. Page 0 of each collection contains the collection's key.
     async fn prefetch_collections(&self, items: &[ScannedObject]) {
         let pages = items.iter().filter_map(|item| PageKey::from_stored(&item.key));
         let first_pages: BTreeSet<Bytes> = pages.map(|page| PageKey { number: 0, ..page }.stored_key()).collect();

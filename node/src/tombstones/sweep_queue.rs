@@ -1,6 +1,6 @@
 //! The kinds of [sweeps](super::sweep), and the queue in which they wait. A *sweep* is garbage collection that needs transactions.
 //!
-//! A large collection is stored as *pages*, each under its own hidden key. Page zero holds the name of the collection's key.
+//! A large collection is stored as pages. Page zero holds the name of the collection's key.
 //!
 //! Below data level 5, commands such as RENAME move a value between hash slots in several steps. A hidden *record* tracks each such
 //! *transfer*. If backups were running during a transfer, its record and a copy of the value are *retained* until those backups end.

@@ -24,7 +24,7 @@ use uuid::Uuid;
 #[tonic::async_trait]
 impl ClusterStatistics for MemoryStore {
     async fn node_statistics(&self) -> Vec<NodeStatistics> {
-        // Report a single node. Its incarnation, the UUID of its data directory, is arbitrary.
+        // Report a single node. Its incarnation is arbitrary.
         let incarnation = Bytes::copy_from_slice(Uuid::from_u128(1).as_bytes());
         vec![NodeStatistics { incarnation, keys: self.overview().keys, ..NodeStatistics::default() }]
     }

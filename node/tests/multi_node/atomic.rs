@@ -2,7 +2,7 @@
 //!
 //! The leader of one of the slots, the *home slot*, executes the transaction. Each of the other slots first stores its writes as an
 //! *intent*: a Paxos proposal that takes effect only if the transaction commits. The home slot then commits by writing its *commit
-//! record*, a hidden key. An *actor* identifies a writer in version vectors and ballots.
+//! record*, a hidden key.
 
 use super::cluster::with_value;
 use super::virtual_time::{VirtualRing, query};

@@ -1,8 +1,8 @@
 //! Anti-entropy makes divergent replicas converge, at a cost proportional to their differences.
 //!
-//! `Cluster::new(nodes, partitions)` runs nodes in this process. Each node stores all *partitions*, the ranges of the ring.
-//! `preload` writes directly to a node's storage, and `stored` reads from it. An `Object` is the state of one key, with its version
-//! vector. `with_value(object, writer, timestamp_ms, value)` returns the object with a new value.
+//! `Cluster::new(nodes, partitions)` runs nodes in this process. Each node stores all *partitions*, the ranges of the ring. `preload`
+//! writes directly to a node's storage, and `stored` reads from it. `with_value(object, writer, timestamp_ms, value)` returns the
+//! object with a new value.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
 use super::sender::Sender;

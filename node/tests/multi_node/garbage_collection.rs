@@ -1,6 +1,5 @@
 //! Deleted and expired keys are removed from disk, and are never resurrected.
 //!
-//! An `Object` is the stored form of a key: its value or tombstone, with version metadata.
 //! Garbage collection runs these stages on all members: `Confirm` (the node has exactly this dead object), `Settle` (wait for the
 //! writes in flight), `Check` (confirm again, and the node has no hint for the key), and `Remove`.
 //!

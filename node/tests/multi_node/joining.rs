@@ -1,7 +1,7 @@
 //! Tests that a joining node copies its data.
 //!
-//! The ring is divided into *partitions*. The `preference` list of a partition names its current replicas. While the partition is in
-//! the phase `Filling`, its `pending` list names the future replicas, and the nodes that are new in that list copy the data.
+//! The `preference` list of a partition names its current replicas. While the partition is in the phase `Filling`, its `pending` list
+//! names the future replicas, and the nodes that are new in that list copy the data.
 
 use super::cluster::{Cluster, wait_until, with_value};
 use annulus_node::config::Limits;

@@ -1,6 +1,5 @@
-//! Requests from a peer whose ring has a different epoch. Only requests for partitions that differ between the two rings are
-//! delayed or rejected. To show whether its partition differs, a request carries a *placement epoch*: the ring epoch in which the
-//! partition's replicas last changed.
+//! Requests from a peer whose ring has a different epoch. Only requests for partitions that differ between the two rings are delayed
+//! or rejected. To show whether its partition differs, a request carries a placement epoch.
 
 use super::cluster::{Cluster, incarnation};
 use super::sender::Sender;

@@ -1,6 +1,6 @@
 //! A minimal client for the protocol between nodes, with which tests send raw frames to a real node.
 //!
-//! A node is identified by its *incarnation*, the UUID of its data directory. `incarnation(n)` is that of the test cluster's node n.
+//! `incarnation(n)` is that of the test cluster's node n.
 
 use super::cluster::{Cluster, incarnation};
 use annulus_proto::v1::{Frame, Hello, Reply};

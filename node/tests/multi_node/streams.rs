@@ -16,8 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const NODES: usize = 3;
 const PARTITIONS: u32 = 16;
 
-/// A node that loses its volume rejoins at the same address with a new *incarnation* (the ID of its data directory). A stream
-/// that is meant for the old incarnation may therefore reach the new one.
+/// A node that loses its volume rejoins at the same address with a new incarnation. A stream that is meant for the old incarnation may
+/// therefore reach the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_for_another_incarnation_does_not_close_the_current_stream() {
     let mut cluster = Cluster::new(NODES, PARTITIONS);

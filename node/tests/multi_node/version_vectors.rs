@@ -1,7 +1,7 @@
 //! Tests the size of a key's version vector, across restarts and with writes through any node.
 //!
-//! A version vector has one entry for each *actor* that has written the key. An actor ID consists of a node's *incarnation*, which
-//! identifies its data directory, and a *birth*: a number that the node never issues twice.
+//! A version vector has one entry for each actor that has written the key. An actor ID consists of a node's incarnation and a *birth*:
+//! a number that the node never issues twice.
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms};
 use annulus_node::config::Limits;

@@ -75,7 +75,7 @@ impl VirtualRing {
 
     pub fn with_size(nodes: usize, partitions: u32) -> Self {
         let member = |node: usize| DesiredMember {
-            // An incarnation is the UUID of a node's data directory. `CLUSTER` is the UUID of the test cluster.
+            // `CLUSTER` is the UUID of the test cluster.
             incarnation: incarnation(node),
             name: format!("node-{node}"),
             peer_address: format!("peer:{node}"),

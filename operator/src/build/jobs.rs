@@ -1,8 +1,8 @@
 //! Builds the backup and restore Jobs: a `CronJob` for the schedule, a Job for the archiver, and one for each one-off operation.
 //!
-//! The *initial restore* (`spec.restore`) loads a new cluster from a backup, or from a running Redis server (*live migration*).
-//! With `spec.restore.follow`, the cluster is a *standby*: it keeps restoring the newest backup of another cluster.
-//! The Jobs' pods are *guests*: they use the peer protocol, but are not members of the ring.
+//! The *initial restore* (`spec.restore`) loads a new cluster from a backup, or from a running Redis server (*live migration*). With
+//! `spec.restore.follow`, the cluster is a *standby*: it keeps restoring the newest backup of another cluster. The Jobs' pods are
+//! guests.
 
 use super::guest::{TASK_LABEL, Task, guest_pod};
 use super::{

@@ -1,7 +1,6 @@
 //! Builds the `StatefulSet` whose pods run the Annulus nodes. To avoid confusion, Kubernetes nodes are called *hosts*.
 //!
-//! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`). The *planner*, the part of the operator that
-//! chooses the next action, decides when each pod may restart.
+//! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`). The planner decides when each pod may restart.
 
 use super::{
     CLUSTER_UID_LABEL, Defaults, client_certificate_secret, client_tls, label_selector, labels, metadata,
@@ -30,7 +29,7 @@ use uuid::Uuid;
 /// The annotation with the replica count that the operator last wrote.
 pub const REPLICAS_ANNOTATION: &str = "annulus.dev/replicas";
 /// The annotation that lists the decommissioned nodes. Such a node has proven that it handed off all its data, and its pod was then
-/// removed. Each node is identified by its *incarnation*, the ID of its data directory.
+/// removed.
 pub const PROVEN_ANNOTATION: &str = "annulus.dev/proven";
 /// The pod annotation that is set while the cluster blocks clients, because a standby cluster has been promoted to replace it.
 const FENCED_ANNOTATION: &str = "annulus.dev/closed";

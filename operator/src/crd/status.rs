@@ -1,7 +1,7 @@
 //! The status of a `KeyValueCluster`.
 //!
-//! An *incarnation* is the ID of a node's data directory. If all replicas of some data are lost, an administrator *confirms* the
-//! loss by listing the lost incarnations in the annotation `annulus.dev/give-up`.
+//! If all replicas of some data are lost, an administrator *confirms* the loss by listing the lost incarnations in the annotation
+//! `annulus.dev/give-up`.
 
 use super::{BackupStatus, JobStatus, KeyValueCluster, RequestStatus, RestoreStatus};
 use annulus_planner::GIVE_UP_ANNOTATION;

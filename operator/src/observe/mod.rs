@@ -1,9 +1,6 @@
-//! Observes a cluster: its objects, its pods, and the status of each node. The result is the input of the *planner*, which chooses
-//! the operator's next action. Objects are read from the API server, not from watch caches. Only the *stable objects*, which rarely
-//! change (Services, for example), may be reused for a few seconds.
-//!
-//! The *ring* is the signed document in a `ConfigMap` that assigns partitions to nodes, and its *epoch* is its version number. An
-//! *incarnation* is the ID of a node's data: a node that loses its volume gets a new one.
+//! Observes a cluster: its objects, its pods, and the status of each node. The result is the input of the planner. Objects are read
+//! from the API server, not from watch caches. Only the *stable objects*, which rarely change (Services, for example), may be reused
+//! for a few seconds.
 
 mod jobs;
 mod node_status;

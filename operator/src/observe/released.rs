@@ -1,7 +1,7 @@
 //! Finds `PersistentVolumes` without a PVC: those retained after their PVC was deleted, and those reserved for a future PVC.
 //!
-//! An *incarnation* is the ID of a node's data directory, and identifies a member of the ring. A pod that gets an empty volume
-//! reports a new incarnation. If the pod's previous volume still exists, binding that volume again avoids rebuilding the node.
+//! A pod that gets an empty volume reports a new incarnation. If the pod's previous volume still exists, binding that volume again
+//! avoids rebuilding the node.
 
 use super::{ObserveError, read_error};
 use crate::crd::KeyValueCluster;

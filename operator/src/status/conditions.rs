@@ -1,8 +1,7 @@
 //! Computes the status conditions of a `KeyValueCluster`.
 //!
 //! `input.plan` is this reconciliation's decision: at most one `action`, and the reasons why other work is `waiting`. `input.failed`
-//! is the error of that action, and `input.invalid` is the validation error of the spec. The *ring* is the document that assigns
-//! partitions to nodes. A *standby* is a cluster that *follows* another by restoring its backups, and accepts no clients.
+//! is the error of that action, and `input.invalid` is the validation error of the spec.
 
 use super::{Health, StatusInput, responding};
 use crate::build;

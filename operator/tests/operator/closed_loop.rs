@@ -6,8 +6,7 @@
 //! `KeyValueCluster`, so that only the volumes remain. The operator then *adopts* the volumes: it reuses the ring stored on them.
 //!
 //! `config_map` holds the published ring, whose `target` is set during a rebalance. `workload` is the `StatefulSet`. A `silent` pod
-//! does not respond. An *incarnation* is the ID of the data on one volume. `node.level` is the highest data level that a node
-//! supports.
+//! does not respond. `node.level` is the highest data level that a node supports.
 
 use crate::world::World;
 use annulus_planner::Reason;

@@ -2,9 +2,8 @@
 //! observed state. This file sets up the situation of each row.
 //!
 //! A `World` is a simulated Kubernetes cluster. Its `tick` runs one reconciliation, and then lets the pods and nodes make progress.
-//! Its `workload` is the `StatefulSet`, and its `ConfigMap` stores the ring. The ring's *epoch* is its version number, and its
-//! *partitions* are the key ranges that move between nodes. An *incarnation* is the UUID of a node's data directory, which identifies
-//! the node as a ring member. Pods and volumes are identified by their `StatefulSet` ordinal.
+//! Its `workload` is the `StatefulSet`, and its `ConfigMap` stores the ring. Pods and volumes are identified by their `StatefulSet`
+//! ordinal.
 
 use crate::world::World;
 use annulus_planner::{

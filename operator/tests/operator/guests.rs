@@ -1,5 +1,4 @@
-//! Tests the backup and restore Jobs that are built from a spec. Their pods are *guests*: peers of the nodes that are not members of
-//! the ring.
+//! Tests the backup and restore Jobs that are built from a spec. Their pods are guests.
 //!
 //! `cluster(spec)` returns a `KeyValueCluster` named `demo` in the namespace `shop`, and `defaults()` returns the operator's settings.
 //! `job` builds the cluster's Job for a purpose, and `arguments` returns the command line of a pod template.

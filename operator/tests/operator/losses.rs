@@ -4,9 +4,8 @@
 //! reasons for waiting. `converge` ticks until nothing is left to do, and panics if that takes too long. Pods and volumes are
 //! indexed by ordinal, and a `silent` pod does not respond.
 //!
-//! An *incarnation* is the ID of a node's data directory. `world.destroyed` holds the incarnations whose data no longer exists, and
-//! `world.abandoned_incarnations` holds the ones that an administrator has abandoned with `GIVE_UP_ANNOTATION`. `world.loss` is the
-//! data loss that the cluster's status reports, if any.
+//! `world.destroyed` holds the incarnations whose data no longer exists, and `world.abandoned_incarnations` holds the ones that an
+//! administrator has abandoned with `GIVE_UP_ANNOTATION`. `world.loss` is the data loss that the cluster's status reports, if any.
 
 use crate::world::node::PARTS;
 use crate::world::{PARTITIONS, World};

@@ -351,8 +351,7 @@ fn member_volume_stays_in_the_status_until_the_member_is_replaced() {
         world.tick();
         assert_eq!(update_status(&world, &mut cluster, now_seconds).volumes, before);
     }
-    // An administrator abandons the original volumes, so the operator replaces their members. An incarnation is the ID of the data
-    // on a volume.
+    // An administrator abandons the original volumes, so the operator replaces their members.
     world.abandoned_incarnations = world.released.values().map(|volume| volume.node.incarnation).collect();
     world.destroyed = world.abandoned_incarnations.clone();
     world.converge();

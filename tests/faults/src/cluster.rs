@@ -1,7 +1,7 @@
 //! A cluster of real node processes for the fault tests. In the [sandbox], each node has its own network namespace and disk.
 //!
 //! The test scenarios start and stop the nodes. [`Cluster`] replaces the Kubernetes operator: it runs the operator's planner, and
-//! publishes each new *ring*, the document that lists the members and their partitions. A ring's version is its *epoch*.
+//! publishes each new *ring*, the document that lists the members and their partitions.
 
 use crate::process;
 use crate::sandbox::{self, Disk, Family, Net};

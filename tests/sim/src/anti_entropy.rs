@@ -50,8 +50,7 @@ pub async fn check_object_spreads(shared: &Arc<Shared>) {
 /// Sends a node an object to merge, as a peer would.
 async fn send_object(shared: &Arc<Shared>, node: usize) -> std::io::Result<()> {
     let Some(view) = shared.view() else { return Ok(()) };
-    // Pose as a peer with a random *incarnation*, a node's unique ID. It identifies the sender in the handshake, and the writer
-    // (`Actor`) of the value.
+    // Pose as a peer with a random incarnation. It identifies the sender in the handshake, and the writer (`Actor`) of the value.
     let fake_incarnation = shared.random();
     let value = Value {
         timestamp: Hlc::from_wall(shared.wall_ms(node)),

@@ -1,10 +1,9 @@
 //! The invariants that the simulation checks: for each reply to a client, for the nodes' disks, and at the end of a run.
 //!
-//! A *dot* identifies one write of a key, as an actor (the writer) and its counter. A *context* is a version vector, which *covers*
-//! the dots that it has seen. The *oracle* is the reference model: it knows the dots of each operation, which dots were replaced,
-//! and which were garbage-collected. A *strict* operation does not count fallbacks towards its quorum. An `Overwrite` replaces all
-//! siblings that its coordinator has, and a `Put` only those that the client's context covers; `writes_value` is true for both.
-//! An *incarnation* is the UUID that identifies a node's volume, and thereby a member of the ring.
+//! A *context* is a version vector, which *covers* the dots that it has seen. The *oracle* is the reference model: it knows the dots
+//! of each operation, which dots were replaced, and which were garbage-collected. A *strict* operation does not count fallbacks
+//! towards its quorum. An `Overwrite` replaces all siblings that its coordinator has, and a `Put` only those that the client's context
+//! covers; `writes_value` is true for both.
 
 use crate::copies::is_deleted;
 use crate::freshness;

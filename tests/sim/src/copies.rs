@@ -2,7 +2,7 @@
 //! disk has it. Also tracks what each disk has ever stored, to verify that hints were delivered.
 //!
 //! An *object* is a key's stored state, and its `Context` is its version vector. An *event*, or `Dot`, is one write: the ID of the
-//! writer (the *actor*) and a counter. A disk's number is the low 64 bits of its node's ID, the *incarnation*.
+//! writer (the *actor*) and a counter. A disk's number is the low 64 bits of its node's incarnation.
 
 use crate::expiry::is_expiring_key;
 use crate::freshness::is_in_flushed_database;

@@ -5,11 +5,7 @@
 //! Terms in the names:
 //!
 //! * A *list* is the preference list of a partition (a range of hash slots). A moving partition also has a second, *pending* list.
-//! * An *epoch* is a version of the ring.
 //! * *Leftovers* are data of partitions that have moved away.
-//! * A *dot* identifies a write in a version vector, and an *actor* is the writer.
-//! * A *batch* is the group of transactions in one Paxos proposal.
-//! * An *intent* is a prepared write in a two-phase commit.
 //! * A *transfer* moves a value between hash slots. It is used only below data level 5.
 
 use crate::scripted::ScriptedScenario;

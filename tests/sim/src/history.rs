@@ -1,7 +1,7 @@
 //! The history of the simulated clients' operations and their outcomes.
 //!
-//! As in Dynamo, concurrent values of a key are *siblings*. A read over gRPC also returns a *context*, the version vector of the
-//! siblings. A client sends the context with a later write, and that write replaces only the siblings that the client has read.
+//! A read over gRPC also returns a *context*, the version vector of the siblings. A client sends the context with a later write, and
+//! that write replaces only the siblings that the client has read.
 
 use bytes::Bytes;
 use dynamo::object::Context;

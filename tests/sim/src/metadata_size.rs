@@ -1,6 +1,4 @@
 //! Checks that an object's metadata stays bounded, however often nodes restart, slot leaders change and keys are written.
-//!
-//! An *object* is the stored form of a key: its values, plus metadata such as a version vector.
 
 use crate::check;
 use crate::host::VECTOR_ENTRIES_MAX;

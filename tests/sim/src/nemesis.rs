@@ -115,7 +115,7 @@ impl Nemesis {
         }
         self.inject_pending_power_losses();
         self.apply_scripted_crashes()?;
-        // An *intent* is the prepare record of a two-phase commit across hash slots. Some scenarios wait for one before each fault.
+        // A two-phase commit across hash slots stores intents. Some scenarios wait for one before each fault.
         let intent = self.shared.new_intent.lock().take();
         if phase == Phase::Chaos && now >= self.next_fault_at {
             if self.shared.scenario.targets_intents && self.target.is_none() {

@@ -1,12 +1,12 @@
 //! The simulation's oracle: computes the expected state of a key from sets of events, without the production merge logic.
 //!
-//! An *event* is one write, identified by its key and its *dot*: a writer ID (`Actor`) and a counter. A *context* is a version
-//! vector, which covers a set of dots. An *object* is a key's stored state: a context and the concurrent values (*siblings*). A
-//! value should be present unless another event has seen it, and has therefore replaced it. The oracle learns what an event had
-//! seen from the context that the client sent, or from the object that the write's coordinator first committed.
+//! An *event* is one write, identified by its key and its *dot*: a writer ID (`Actor`) and a counter. A *context* is a version vector,
+//! which covers a set of dots. A value should be present unless another event has seen it, and has therefore replaced it. The oracle
+//! learns what an event had seen from the context that the client sent, or from the object that the write's coordinator first
+//! committed.
 //!
-//! A *put* replaces the siblings that its context covers. An *overwrite* has no context, and replaces all siblings that its coordinator
-//! has. Each disk is identified by its node's *incarnation*, which changes when the disk is replaced.
+//! A *put* replaces the siblings that its context covers. An *overwrite* has no context, and replaces all siblings that its
+//! coordinator has. Each disk is identified by its node's incarnation, which changes when the disk is replaced.
 
 use crate::copies::{CopyTracker, is_deleted};
 use crate::history::{Kind, Op, OpId};

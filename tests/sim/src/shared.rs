@@ -1,7 +1,5 @@
 //! The state that all parts of a simulation run share: disks, the history, the operator's decisions and the violations found.
 //!
-//! An *incarnation* is the UUID of a volume, and identifies the ring member that uses the volume. A *dot* is the unique ID of a write.
-//! An *intent* holds the writes of a cross-slot transaction in one slot, until the transaction's home slot commits or aborts.
 //! `fault_injection::is_enabled` selects a deliberate bug that the simulation must detect.
 
 use crate::disk::{Disk, SyncPolicy};

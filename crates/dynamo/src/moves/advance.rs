@@ -4,9 +4,8 @@
 //! owners. A *report* is the status of a node that has responded. A `Change` summarises a step.
 //!
 //! A moving partition has two lists, and both receive writes: the *serving* list (`preference`), which also serves reads, and a
-//! *pending* list. First the new list is pending and *filling*: its members copy the data. Then reads switch to the new list, and
-//! the old list is pending and *retiring* until no node reads from it. A partition's *placement epoch* is the ring epoch (version)
-//! in which its lists last changed.
+//! *pending* list. First the new list is pending and *filling*: its members copy the data. Then reads switch to the new list, and the
+//! old list is pending and *retiring* until no node reads from it.
 
 use super::{Change, DesiredRing, MoveError, Reason, Reports, Step, membership, report_of};
 use crate::preference::MemberIndex;

@@ -1,8 +1,7 @@
 //! Ring membership: creates a ring, adds and removes members, and computes the resulting target.
 //!
-//! The `Ring` is a document that lists the members and each partition's preference list (its replicas). Its version number is the
-//! *epoch*. A member is identified by its *incarnation*, the UUID of its data directory. The *claim* algorithm chooses each
-//! partition's *owner*, the first member of its list. The ring's *target* holds the owners that a rebalance works towards.
+//! The `Ring` is a document that lists the members and each partition's preference list (its replicas). The *claim* algorithm chooses
+//! each partition's *owner*, the first member of its list. The ring's *target* holds the owners that a rebalance works towards.
 
 use super::{Change, DesiredMember, DesiredRing, MoveError};
 use crate::claim::{self, Candidate};

@@ -42,7 +42,7 @@ use bytes::Bytes;
 /// The issuer of dots for one key: an entry in that key's version vector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
-    /// The low 64 bits of the node's *incarnation*, the UUID of its data directory. A transaction actor has their complement.
+    /// The low 64 bits of the node's incarnation. A transaction actor has their complement.
     pub incarnation: u64,
     /// A number that the incarnation never reuses, like Riak's per-key actor epoch. An actor's counter must never restart, so a
     /// node takes a new number whenever it cannot trust its counter for a key: at its first write to the key, at its first write

@@ -1,8 +1,8 @@
 //! Reads, writes and merges of an [`Object`], the stored state of one key, which is a dotted version vector set.
 //!
 //! Each write is an *event*, identified by a *dot*: an *actor* (the writer) and that actor's counter. An actor consists of a node's
-//! *incarnation* (the ID of its data directory) and a *birth* number, which the node renews if it may have lost its state for the
-//! key. A *context* is a version vector: it *covers* the events that a reader has seen. *Siblings* are concurrent values.
+//! incarnation and a *birth* number, which the node renews if it may have lost its state for the key. A *context* is a version vector:
+//! it *covers* the events that a reader has seen. *Siblings* are concurrent values.
 //!
 //! Old data levels store counters, sets and hashes outside the siblings, as CRDTs: *tallies* are a counter's increments, and *cells*
 //! are set members and hash fields.

@@ -1,7 +1,7 @@
 //! The binary format of an object's *structure*: all its state except the entries, which `codec.rs` encodes.
 //!
-//! An *actor* is a writing node. Its *entry* holds its version vector counter and the siblings that it wrote. A *dot* identifies
-//! one write, by its actor and that actor's counter. `replaced_at` is the time of the newest write that replaced the whole key.
+//! An *actor* is a writing node. Its *entry* holds its version vector counter and the siblings that it wrote. `replaced_at` is the
+//! time of the newest write that replaced the whole key.
 //!
 //! Old data levels store numbers (`INCR`), sets and hashes as CRDTs. A *cell* is a set member or a hash field. A *mark* is the sum of
 //! one actor's increments, with a timestamp. A *tally* is an actor's pair of marks: the `latest` sum, and the sum that was `cleared`

@@ -1,8 +1,8 @@
 //! A node's view of the ring: the ring *document* that the operator publishes, and lookup tables that are derived from it.
 //!
-//! Each version of the document has a number, its *epoch*. A *partition* is a range of hash slots. The document gives each partition
-//! up to two *lists* of replicas: the serving list (`preference`), and a pending list while the partition moves. The first member of
-//! the serving list *owns* the partition.
+//! Each version of the document has a number, its *epoch*. The document gives each partition up to two *lists* of replicas: the
+//! serving list (`preference`), and a pending list while the partition moves. The first member of the serving list *owns* the
+//! partition.
 
 use super::{Member, Placement, Ring};
 use crate::preference::{self, MemberIndex};

@@ -1,9 +1,9 @@
 //! The `CASPaxos` proposer: the leader of a slot's transactions, for the duration of one ballot.
 //!
-//! The leader first *takes over* the slot (Paxos phase 1), and then proposes one *batch* at a time: the *objects* (versioned values)
-//! that some transactions have written. An *intent* is a batch that holds this slot's part of a cross-slot transaction. It has a
-//! commit `condition`, and acceptance by a quorum does not decide it: the transaction's home slot does. A *list* is a preference
-//! list of replicas. A slot normally has one list, but has two while its partition (a range of slots) moves to other nodes.
+//! The leader first *takes over* the slot (Paxos phase 1), and then proposes one *batch* at a time: the objects that some transactions
+//! have written. An *intent* is a batch that holds this slot's part of a cross-slot transaction. It has a commit `condition`, and
+//! acceptance by a quorum does not decide it: the transaction's home slot does. A *list* is a preference list of replicas. A slot
+//! normally has one list, but has two while its partition (a range of slots) moves to other nodes.
 
 use super::{AcceptQuorum, Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, ReplicaLists};
 use crate::object::Object;

@@ -1,9 +1,9 @@
 //! The `CASPaxos` acceptor: a replica's state for the transactions of one slot, and its responses to a leader.
 //!
-//! A leader proposes *batches* of writes, one at a time. Each write is an [`Item`]: a key and its whole encoded value, the *object*.
-//! An accepted batch is kept apart from the replica's key-value data, and is merged into that data once it is known to be decided.
-//! A replica remembers only its last accepted batch, so accepting a proposal *displaces* the batch before it.
-//! An *intent* is this slot's part of a cross-slot transaction: a batch that is decided only if that transaction commits.
+//! A leader proposes *batches* of writes, one at a time. Each write is an [`Item`]: a key and its whole encoded object. An accepted
+//! batch is kept apart from the replica's key-value data, and is merged into that data once it is known to be decided. A replica
+//! remembers only its last accepted batch, so accepting a proposal *displaces* the batch before it. An *intent* is this slot's part of
+//! a cross-slot transaction: a batch that is decided only if that transaction commits.
 //!
 //! A proposal's `previous_writes` let a lagging replica catch up. They are the keys of the previous decided batch, with their current
 //! objects if the replica may lack them. Before accepting, a replica adds the keys of a displaced batch whose outcome it does not know.

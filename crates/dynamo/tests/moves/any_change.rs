@@ -1,7 +1,6 @@
 //! A property test in which the desired ring changes at any time, and nodes lag behind or skip ring *documents* (versions of the ring).
 //!
-//! In a document, each partition has a serving list of replicas (`preference`), and also a `pending` list while it moves. Its
-//! *placement epoch* is the ring epoch in which either list last changed. A node is identified by a UUID, its *incarnation*.
+//! In a document, each partition has a serving list of replicas (`preference`), and also a `pending` list while it moves.
 //!
 //! Two models check the effect on clients. `Complete` tracks which members hold every acknowledged write. `Published` tracks the
 //! outdated placements from which lagging members may still serve.

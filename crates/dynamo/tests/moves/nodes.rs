@@ -1,8 +1,8 @@
 //! Simulated nodes that report their progress in any order, and helpers that use these reports to decide the ring's next change.
 //!
-//! The ring is published as a series of *documents*, numbered by *epoch*. Each partition has a serving list of replicas (`preference`).
-//! While the partition *moves*, it also has a `pending` list, whose new members first copy the data (`Phase::Filling`). A partition's
-//! *placement epoch* is the epoch in which either list last changed.
+//! The ring is published as a series of *documents*, numbered by *epoch*. Each partition has a serving list of replicas
+//! (`preference`). While the partition *moves*, it also has a `pending` list, whose new members first copy the data
+//! (`Phase::Filling`).
 
 use dynamo::moves::{self, DesiredMember, DesiredRing, Report, Reports, Step};
 use dynamo::preference::MemberIndex;
@@ -12,7 +12,7 @@ use dynamo::token::{HashKey, PartitionCount};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Returns the *incarnation* of the node with this number: the UUID of its data directory. The ring identifies members by it.
+/// Returns the incarnation of the node with this number. The ring identifies members by it.
 pub fn incarnation(number: u32) -> Uuid {
     Uuid::from_u128(u128::from(number) + 1)
 }

@@ -54,7 +54,7 @@ fn joining_members_enter_lists_and_leaving_members_exit_them() {
 }
 
 /// A partition's *owner*, the first member of its list, executes the operations that need a single coordinator. To reject requests
-/// from a previous owner, the *placement epoch* (the ring epoch in which the lists last changed) must increase with any reordering.
+/// from a previous owner, the placement epoch must increase with any reordering.
 #[test]
 fn owner_change_within_same_members_bumps_placement_epoch() {
     let mut ring = new_ring(3);

@@ -2,9 +2,8 @@
 //! A random history fails if its transactions are not serialisable, or if a plain read sees an undecided transaction or misses an
 //! acknowledged transaction.
 //!
-//! A `World` is the simulated ring and network, created from a seed and an optional deliberate `Bug`. A *batch* is the value of one
-//! Paxos round: the writes of one or more transactions. An *actor* identifies a writer in version vectors: `incarnation` is its node,
-//! and `birth` distinguishes the node's actors.
+//! A `World` is the simulated ring and network, created from a seed and an optional deliberate `Bug`. An *actor* identifies a writer
+//! in version vectors: `incarnation` is its node, and `birth` distinguishes the node's actors.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

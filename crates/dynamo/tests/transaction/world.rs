@@ -4,8 +4,8 @@
 //! *round* is one set of requests to the replicas, with the replies. Replicas apply a batch to their data only once it is decided.
 //!
 //! The slot's *lists* are its preference lists. Normally there is only the *serving* list. While the slot moves to other nodes, there
-//! is a second list, and writes go to both. Each change of the lists starts a new *epoch*.
-//! Nodes are numbered by `u16`, and keys by `usize`. An `Object` is the versioned value of a key, and an `Actor` identifies a writer.
+//! is a second list, and writes go to both. Each change of the lists starts a new *epoch*. Nodes are numbered by `u16`, and keys by
+//! `usize`.
 
 mod coordinator;
 mod operator;

@@ -1,9 +1,5 @@
 //! The user-facing message for each [`Reason`]. It says why the operator is waiting, and what to do about it.
 //!
-//! A *ring* is the versioned document that lists the members and assigns the partitions; its version is the *epoch*. An
-//! *incarnation* is the UUID of a member's data: a node that gets an empty volume is a new incarnation. A *standby* is a cluster
-//! that keeps restoring the backups of another cluster.
-//!
 //! Each formatting function handles one group of reasons, and passes all other reasons to the next function.
 
 use super::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION};

@@ -1,6 +1,6 @@
 //! Derives the keyspace events of a command, with the event names that Redis uses.
 //!
-//! A *stored key* is a client's key with its database number encoded in it. A `Spec` is a command's entry in the command table.
+//! A `Spec` is a command's entry in the command table.
 
 use super::changed_keys::{ChangedKeys, changed_keys};
 use super::table::{Id, Spec};

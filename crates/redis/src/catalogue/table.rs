@@ -26,7 +26,7 @@ pub enum Plan {
     Local,
     /// One call to the store for each key. The call may be a transaction, as for INCR.
     PerKey,
-    /// The command is encoded as a *program* and sent to the leader of a hash slot, which executes it atomically on all its keys.
+    /// The command is encoded as a program and sent to the leader of a hash slot, which executes it atomically on all its keys.
     Program,
     /// The command blocks until there is data to pop or read.
     Blocking,

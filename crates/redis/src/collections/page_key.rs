@@ -1,7 +1,7 @@
 //! The hidden keys under which the pages of collections are stored. Clients cannot access them.
 //!
 //! A large collection is stored as a tree of *pages*. Each page has its own key in the internal database `Database::PAGES`, in the
-//! same hash slot as the collection. A *stored key* is the form of a key that also encodes its database.
+//! same hash slot as the collection.
 
 use crate::database::Database;
 use bytes::{Buf, BufMut, Bytes, BytesMut};

@@ -3,8 +3,7 @@
 //! They execute in a transaction, so no other transaction changes the values that they read before they write.
 //!
 //! A [`Store`] accesses one database, so a command that may involve two databases takes each key together with its store. A key's
-//! *visible* value is the one that clients see: `None` if the key is missing, deleted or expired. A large collection is stored as a
-//! tree of *pages*, each under its own hidden key.
+//! *visible* value is the one that clients see: `None` if the key is missing, deleted or expired.
 
 use super::arguments::parse_database;
 use super::sets::{self, SetOperation, combine};

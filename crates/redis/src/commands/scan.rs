@@ -5,7 +5,7 @@
 //! have moved. A cursor is below 2^53, so clients that parse numbers as floating point preserve it exactly. Every key that exists
 //! throughout the scan is returned at least once, if the user may read it.
 //!
-//! The *stored form* of a key also encodes its database. A key is *live* if it is neither deleted nor expired.
+//! A key is *live* if it is neither deleted nor expired.
 
 use crate::database::{Database, ScanFilter};
 use crate::glob;

@@ -1,8 +1,8 @@
 //! `SET`, its older variants (`SETNX`, `SETEX`, `PSETEX`, `GETSET`), `MSETEX` and `GETDEL`.
 //!
-//! `Store::overwrite` is a plain write. A `Change` is a read-modify-write operation on one key, which runs as a transaction. In
-//! `Change::Replace`, `only` is the precondition, and `read` requests the previous value. In `Outcome::Replaced`, `done` means
-//! that the write was applied, and `before` is the previous value. `Expiry::At(None)` means no expiry.
+//! `Store::overwrite` is a plain write. In `Change::Replace`, `only` is the precondition, and `read` requests the previous value. In
+//! `Outcome::Replaced`, `done` means that the write was applied, and `before` is the previous value. `Expiry::At(None)` means no
+//! expiry.
 
 use super::arguments::parse_positive;
 use super::digest::{WriteCondition, replace_if};

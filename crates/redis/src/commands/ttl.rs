@@ -1,7 +1,7 @@
 //! `EXPIRE`, `TTL`, their variants, `PERSIST` and `GETEX`.
 //!
-//! A `Change` is an atomic read-modify-write operation on one key. In `Change::Expire`, `at_ms` is the new expiry time (`None` removes
-//! the expiry), `only` is the precondition, and `read` requests the key's value.
+//! In `Change::Expire`, `at_ms` is the new expiry time (`None` removes the expiry), `only` is the precondition, and `read` requests
+//! the key's value.
 //!
 //! Changing the expiry time does not change the value's write timestamp. A concurrent write through another replica therefore wins,
 //! as if the expiry time had been changed just before that write.

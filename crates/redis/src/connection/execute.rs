@@ -1,5 +1,4 @@
-//! Executes commands, either key by key or as a *program*: a list of commands that is sent to a hash slot's leader, and executes there
-//! as one transaction on all their keys ([`program`]).
+//! Executes commands, either key by key or as one [`program`].
 
 mod blocking;
 mod bloom;

@@ -1,7 +1,7 @@
 //! Reads, lists and deletes the current keys of a store, for tools that synchronize the store with another server.
 //!
-//! A *stored key* is a key's name combined with its database number. Below data level 5, a command such as `RENAME` moves a value
-//! between hash slots in several steps. Between those steps, the value is *in transit*: it is stored under an internal key.
+//! Below data level 5, a command such as `RENAME` moves a value between hash slots in several steps. Between those steps, the value is
+//! *in transit*: it is stored under an internal key.
 
 use crate::commands::scan::{self, COUNT_MAX};
 use crate::database::Database;

@@ -1,5 +1,5 @@
-//! Executes *programs*. A program is the body of a transaction: usually a sequence of Redis commands, which runs against a snapshot
-//! of the keys that it needs. If the snapshot lacks a key, the program returns `NeedsKeys` and is run again with that key.
+//! Executes programs. A program is the body of a transaction: usually a sequence of Redis commands, which runs against a snapshot of
+//! the keys that it needs. If the snapshot lacks a key, the program returns `NeedsKeys` and is run again with that key.
 //!
 //! The *sender* is the node that received the client's request and built the program.
 //!
@@ -186,7 +186,7 @@ fn protocol_of(options: &RunOptions) -> Protocol {
     if options.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
 }
 
-/// Stores a value at `write.key`: the value that a read of `write.object` would return. An *object* is the replicated state of a key.
+/// Stores a value at `write.key`: the value that a read of `write.object` would return.
 fn apply_write(store: &SnapshotStore, write: &ObjectWrite) -> Result<(), CommandError> {
     let object =
         write.object().map_err(|error| CommandError::Other(format!("ERR an object cannot be read: {error}")))?;

@@ -1,8 +1,8 @@
 //! Transactions for garbage collection. They delete the expired fields of hashes, and the pages that are no longer needed.
 //!
 //! A large collection is a tree of *pages*, each stored under its own key. Page zero contains the name of the collection's key. A
-//! *free list* is a page that lists the numbers of pages that the tree no longer uses. A *program* is the encoded body of a
-//! transaction. If a program needs a key that is not in its snapshot, it returns `NeedsKeys` and is run again with that key.
+//! *free list* is a page that lists the numbers of pages that the tree no longer uses. If a program needs a key that is not in its
+//! snapshot, it returns `NeedsKeys` and is run again with that key.
 
 use crate::broker::events::KeyEvent;
 use crate::collections::{PageKey, referenced_collections};

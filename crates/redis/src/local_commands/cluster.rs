@@ -5,7 +5,7 @@
 //! replicas. A cluster client therefore sends each key directly to a node that stores it. Any node still serves any key, so a client
 //! with a stale topology gets correct results, and never receives a `MOVED`.
 //!
-//! A member's Redis node ID is derived from its *incarnation*, the UUID that identifies its data directory.
+//! A member's Redis node ID is derived from its incarnation.
 
 use crate::catalogue::help;
 use crate::config::ClientTls;

@@ -83,7 +83,6 @@ fn identity(server: &Server, overview: &Overview) -> Fields {
         ("os", std::env::consts::OS.to_owned()),
         ("arch_bits", usize::BITS.to_string()),
         ("process_id", std::process::id().to_string()),
-        // The incarnation is the UUID of the node's data directory.
         ("run_id", node_id(overview.incarnation)),
         ("tcp_port", port(server, overview).to_string()),
         ("server_time_usec", (server.store.now_ms() * 1000).to_string()),

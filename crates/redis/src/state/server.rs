@@ -1,6 +1,4 @@
 //! State that all connections of a server share.
-//!
-//! A *program* is a sequence of commands, such as an `EXEC` or a script, that the store executes as a transaction.
 
 use super::clients::{Client, Clients};
 use super::error_counts::ErrorCounts;

@@ -76,8 +76,7 @@ fn slots_reply(view: &RingView, unreachable: &[String]) -> Reply {
     Reply::Array(slot_ranges(view, unreachable).into_iter().map(range).collect())
 }
 
-/// Returns a member's Redis node ID. It is the incarnation (the UUID of the member's data directory), padded from 32 to 40
-/// hexadecimal digits.
+/// Returns a member's Redis node ID. It is the incarnation, padded from 32 to 40 hexadecimal digits.
 pub(crate) fn node_id(incarnation: Uuid) -> String {
     format!("{}00000000", incarnation.simple())
 }

@@ -1,8 +1,6 @@
 //! The messages that nodes exchange for a transaction: the parts of its [program](super::program), and the program's result.
 //!
-//! A *stored key* is a client's key with its database number encoded in it. An *object* is the replicated state of a key: its
-//! versions and their timestamps. The object's *visible value* is the value that a read returns. A large collection is a tree of
-//! *pages*, each of which is stored under a hidden key in the collection's hash slot.
+//! The object's *visible value* is the value that a read returns.
 
 use crate::broker;
 use crate::broker::events::KeyEvent;

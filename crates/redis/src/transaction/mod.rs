@@ -1,5 +1,4 @@
-//! The building blocks of a transaction. Its *program* is what it executes: a list of commands, or a script. The modules `scripting`
-//! and `execution` build on these modules:
+//! The building blocks of a transaction. The modules `scripting` and `execution` build on these modules:
 //!
 //! * `command` executes one command of a program.
 //! * `messages` defines the parts of a program, and its result.

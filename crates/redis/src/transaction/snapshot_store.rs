@@ -5,9 +5,6 @@
 //! A transaction may access a key that is not in the snapshot. The key then appears to be missing, and execution continues
 //! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction runs again once
 //! those keys have been read. The same applies to a *listing*: the result of a `KEYS` or `SCAN`.
-//!
-//! A *stored key* is a key in the form that also encodes its database. A *page*
-//! is a part of a large collection, which is stored under its own hidden key.
 
 mod listings;
 
@@ -77,7 +74,7 @@ struct State {
     spent_steps: usize,
     /// The undo log of the current command: the object that each write replaced.
     undo_log: Vec<(Bytes, Object)>,
-    /// The timestamp for the next write, and its *actor*: the writer's ID in version vectors.
+    /// The timestamp and the actor for the next write.
     write_context: WriteContext,
     /// The listings that earlier runs of the transaction requested, with their keys.
     listings: Vec<Listing>,

@@ -1,10 +1,7 @@
 //! An in-memory store for tests, and functions that serve it over RESP and connect to it. The store has a single replica of each
 //! key, but real objects, real tokens and a ring of three members.
 //!
-//! An *object* is the replicated state of a key: its concurrent values (*siblings*) and their version vector. An *actor* is the
-//! identity of a writer in that vector. A *program* is an encoded transaction. A *change* is a read-modify-write operation on one
-//! key, such as `INCR`, that runs without a program. Keys reach the store in their *stored form*, which
-//! also encodes their database. A *storage key* is such a key prefixed with its token.
+//! Keys reach the store in their stored form.
 
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};

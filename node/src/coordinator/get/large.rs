@@ -1,4 +1,4 @@
-//! Flow control for quorum reads of large objects. An *object* is the stored state of a key: its values and their versions.
+//! Flow control for quorum reads of large objects.
 //!
 //! All replies from a peer share one stream, so a burst of large ones would delay every other request to that peer. A replica
 //! therefore responds to the first request for a large object with only its size. The coordinator requests the object again

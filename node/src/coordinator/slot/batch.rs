@@ -1,6 +1,5 @@
-//! Executes a batch of transactions on the leader of a hash slot, from reading their keys until Paxos has decided their writes. A
-//! transaction is a *program* (encoded commands or a script) or a *change* (an operation on one key). A key's replicated state is
-//! an *object*, which has a version vector. Each ballot writes under its own ID in these vectors, its *actor*.
+//! Executes a batch of transactions on the leader of a hash slot, from reading their keys until Paxos has decided their writes. Each
+//! ballot writes under its own actor.
 //!
 //! The leader normally runs the transactions on its local copies of the keys. It reads from a quorum instead if the copies turn out
 //! to differ, no other replica has responded recently, there are not exactly three replicas, or the partition is moving.

@@ -1,12 +1,11 @@
-//! The in-memory copies of the keys that a *batch* uses. A batch is a group of transactions that the leader of one hash slot, the
-//! *home slot*, executes and commits together. A *program* is the body of a transaction, such as a script.
+//! The in-memory copies of the keys that a batch uses.
 //!
 //! Keys are read in advance, from a quorum or locally. A large collection is stored as *pages*, each under its own key. There may be
 //! thousands of pages, so they are read on demand. A page is read from local storage, or from a quorum if it is missing locally.
 //!
-//! Pages in other slots are always read by the leaders of those slots. Each slot writes as its own *actor*, which has a counter in
-//! the page's version vector. This node's copy of such a page could have the right content but an old counter. A write that was
-//! based on that copy would reuse a version.
+//! Pages in other slots are always read by the leaders of those slots. Each slot writes as its own actor, which has a counter in the
+//! page's version vector. This node's copy of such a page could have the right content but an old counter. A write that was based on
+//! that copy would reuse a version.
 
 use crate::coordinator::get::decode_object;
 use crate::fault_injection;

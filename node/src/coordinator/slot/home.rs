@@ -34,8 +34,8 @@ use tokio::time::{Instant, timeout_at};
 /// with the number of slots by [`extra_timeout`].
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 const LOCK_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
-/// A peer request normally names a key, and the version of that key's replica list (the *placement epoch*). The requests of an
-/// attempt span several slots, so they carry an empty key and this epoch.
+/// A peer request normally names a key and its placement epoch. The requests of an attempt span several slots, so they carry an empty
+/// key and this epoch.
 const NO_PLACEMENT_EPOCH: u64 = 0;
 /// In a `Prepare` request, selects the usual quorum for transactions.
 const DEFAULT_REQUIRED_ACKS: u8 = 0;
@@ -67,8 +67,8 @@ pub(super) struct Locks<'a> {
 #[derive(Default)]
 pub(super) struct LockedReads {
     pub(super) objects: Vec<(Bytes, Object)>,
-    /// For each slot, the *actor* under which its keys must be written: the writer's ID in version vectors. Each ballot has its
-    /// own actor, and this is the actor of the slot's current ballot.
+    /// For each slot, the actor under which its keys must be written. Each ballot has its own actor, and this is the actor of the
+    /// slot's current ballot.
     pub(super) actors: Vec<(u16, Actor)>,
     /// The latest time on any participant's clock before the reads. The batch's writes need later timestamps, because other home
     /// slots may have written under the same actors. An actor's counter for a new key starts at the write's timestamp. With an older

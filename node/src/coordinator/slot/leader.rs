@@ -6,9 +6,6 @@
 //!
 //! In a two-phase commit across slots, a slot's part is an *intent*: a batch that is decided only if the transaction commits in its
 //! home slot. Until the leader knows that outcome, the intent is *in doubt*.
-//!
-//! `placement.installed` is the ring that the leader uses, and `me` is this node's index in it. Each `fault_injection` check guards a
-//! deliberate bug, which tests enable to prove that they detect it.
 
 use super::replicas::SlotPlacement;
 use super::unavailable;
@@ -194,7 +191,7 @@ impl<'a> Leader<'a> {
         self.proposer.ballot()
     }
 
-    /// Returns the *actor* of all writes in the ballot: the ID under which version vectors record them.
+    /// Returns the actor of all writes in the ballot.
     pub(super) fn actor(&self) -> Actor {
         self.ballot().actor
     }

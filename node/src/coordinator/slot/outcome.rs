@@ -1,7 +1,6 @@
-//! Determines whether a cross-slot transaction has committed, for a slot leader that has found one of its *intents*: writes that
-//! were prepared in two-phase commit. Each intent has a [`CommitCondition`], which identifies one *attempt* to commit the
-//! transaction. The condition names the home slot, and the Paxos ballot that the attempt uses in that slot. The home slot commits by
-//! writing its *commit record*, a hidden key.
+//! Determines whether a cross-slot transaction has committed, for a slot leader that has found one of its *intents*: writes that were
+//! prepared in two-phase commit. Each intent has a [`CommitCondition`], which identifies one *attempt* to commit the transaction. The
+//! condition names the home slot, and the Paxos ballot that the attempt uses in that slot.
 //!
 //! Any copy of the commit record can prove a commit. Only the leader of the home slot can prove an abort. It first fences the
 //! attempt's ballot with a higher one, so that the attempt can no longer commit, and then reads the commit record from a quorum.

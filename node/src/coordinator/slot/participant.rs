@@ -356,7 +356,7 @@ impl HeldSlot<'_> {
             false => Leader::begin(coordinator, placement, leadership, ballot_to_fence).await?,
             true => Leader::resume(coordinator, placement, leadership)?,
         };
-        // The *actor* is the ballot's writer ID in version vectors. The home node needs it to compute this slot's writes.
+        // The home node needs the actor to compute this slot's writes.
         let (actor, bytes) = (leader.actor(), coordinator.stored_bytes(keys.iter())?);
         let found = if bytes > bytes_max {
             Found::WithheldBytes(bytes as u64)

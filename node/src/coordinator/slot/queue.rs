@@ -1,5 +1,4 @@
-//! The queue of transactions at a hash slot's leader, and the task that executes them. A *batch* is a group of queued transactions
-//! that execute together and share one Paxos proposal.
+//! The queue of transactions at a hash slot's leader, and the task that executes them.
 //!
 //! A transaction is queued in its home slot, and locks any other slots that it needs. Those slots store its writes as *intents*, which
 //! take effect only if the home slot commits.

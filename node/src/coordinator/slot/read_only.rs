@@ -1,9 +1,9 @@
-//! Lock-free execution of read-only *programs* (encoded transactions or scripts) across hash slots. The client's node reads the
-//! keys in two passes, each time from a majority.
+//! Lock-free execution of read-only programs across hash slots. The client's node reads the keys in two passes, each time from a
+//! majority.
 //!
-//! Each read is linearizable, and waits for the outcome of any transaction that is committing a write to its key. A key's *object*
-//! (its value with its version vector) can return to an earlier state only if a tombstone is collected, and collection is delayed
-//! while the passes run. So if both passes find the same objects, all keys had those values at one moment between the passes.
+//! Each read is linearizable, and waits for the outcome of any transaction that is committing a write to its key. A key's object can
+//! return to an earlier state only if a tombstone is collected, and collection is delayed while the passes run. So if both passes find
+//! the same objects, all keys had those values at one moment between the passes.
 
 use crate::coordinator::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;

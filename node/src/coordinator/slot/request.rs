@@ -1,7 +1,6 @@
 //! A transaction at the leader of its home slot, from its arrival until its reply.
 //!
-//! The leader executes queued transactions in *batches*, and commits each batch in one Paxos round. The *home slot* is the hash
-//! slot of a transaction's first key. A batch that needs keys outside the home slot must lock their slots, the *other slots*.
+//! A batch that needs keys outside the home slot must lock their slots, the *other slots*.
 
 use super::Transaction;
 use crate::coordinator::attempt::AttemptError;

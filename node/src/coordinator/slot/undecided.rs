@@ -1,9 +1,7 @@
-//! Recovers undecided batches. A *batch* is a group of transactions on one hash slot, which the slot's leader proposes as one Paxos
-//! value. A leader that crashes or is partitioned may leave its last batch undecided. Rebalancing also uses recovery, to decide a
-//! slot's last batch again before the slot's preference lists change.
+//! Recovers undecided batches. A leader that crashes or is partitioned may leave its last batch undecided. Rebalancing also uses
+//! recovery, to decide a slot's last batch again before the slot's preference lists change.
 //!
-//! A slot has one preference list, and a second one while it moves to other nodes. The slot's *placement epoch* is the version of
-//! the ring in which these lists last changed.
+//! A slot has one preference list, and a second one while it moves to other nodes.
 
 use super::exactly_once::reply_retention;
 use super::leader::Leader;

@@ -1,9 +1,6 @@
 //! A replica's part in garbage collection: pruning version vector entries, finishing transfers, and finding unused pages.
 //!
-//! * A *batch* is the group of transactions in one Paxos proposal. An *intent* is a batch that takes effect only if its cross-slot
-//!   transaction commits. The transaction commits by writing the *commit record*, a hidden key in its home slot.
 //! * A *transfer* moves a value between hash slots in several steps, below data level 5. A hidden record tracks its progress.
-//! * A *page* is a separately stored part of a large collection.
 //!
 //! `object(values)` builds the encoded state of a key to which successive transactions have written `values`. Each of these
 //! transactions has its own version vector entry.

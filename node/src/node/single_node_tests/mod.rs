@@ -1,7 +1,4 @@
 //! Fixtures for tests of a single replica, on a storage engine that the test can block. The other replicas are mocks.
-//!
-//! A *batch* is the set of writes in one Paxos proposal for a hash slot. An *object* is the stored state of a key, and an *actor*
-//! identifies the writer of a value in it. A partition's *placement epoch* is the ring version in which its replicas last changed.
 
 mod batch;
 mod collect;

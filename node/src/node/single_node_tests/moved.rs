@@ -1,8 +1,6 @@
 //! Tests a hash slot that moves away from its leader during a Paxos proposal. The real node under test is the leader, and the other
 //! two replicas are mocks. They answer the proposal with an error, whether or not they have accepted it. The leader must determine
 //! the outcome, so that no increment is applied twice and no client gets an uncertain result.
-//!
-//! A *batch* is the proposed value: the writes of a group of transactions.
 
 use super::TIMEOUT;
 use super::in_flight::{Responder, with_responder};

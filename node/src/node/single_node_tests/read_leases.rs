@@ -5,8 +5,7 @@
 //! waits for them too. `RevokeLeases` asks a grantor to end its leases on a slot, and `DropLease` asks a holder to stop using its
 //! lease on a slot. The reply `Stored` also serves as the general acknowledgement of other requests.
 //!
-//! A *batch* is the Paxos proposal of a transaction. `led_key` returns a key whose first replica is node 1, which may therefore
-//! hold a lease for it.
+//! `led_key` returns a key whose first replica is node 1, which may therefore hold a lease for it.
 
 use super::in_flight::{Responder, connect_to_peers, default_response, mock_peers};
 use super::{TIMEOUT, TestNode, is_stored, object, paxos_request, wait_until};

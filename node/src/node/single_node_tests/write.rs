@@ -1,8 +1,8 @@
 //! Tests plain writes to a key that a transaction has written, or may have written. The last acknowledged write must win, regardless
 //! of the clocks.
 //!
-//! A `TestNode` is one real node with fake peers, and its clock shows `NOW_MS`. A *batch* is one Paxos proposal of transaction
-//! writes. A replica first *accepts* a batch, and applies it after learning that the batch is *decided*.
+//! A `TestNode` is one real node with fake peers, and its clock shows `NOW_MS`. A replica first *accepts* a batch, and applies it
+//! after learning that the batch is *decided*.
 
 use super::in_flight::with_gated_peers;
 use super::{NOW_MS, TIMEOUT, TestNode, ballot_number, is_stored, paxos_request, value, with_value};

@@ -260,8 +260,8 @@ impl Service {
     }
 }
 
-/// Returns the *stored form* of a key, which also encodes its Redis database. Every gRPC key is in database 0, even if it looks like
-/// the stored form of a key in another database.
+/// Returns the stored form of a key. Every gRPC key is in database 0, even if it looks like the stored form of a key in another
+/// database.
 fn to_stored_key(key: &Bytes) -> Bytes {
     Database::default().stored_key(key)
 }

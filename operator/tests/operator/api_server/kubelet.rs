@@ -1,8 +1,7 @@
 //! Simulates the kubelets and the Annulus nodes: each pod gets an IP address and becomes ready, and a fake node serves there.
 //!
-//! A fake node stores no keys. It only tracks which *parts* of the ring it has data for; a part is 1/256 of the ring. A node is
-//! identified by its *incarnation*, a UUID that lasts as long as its volume. Unsafe actions of the operator are recorded as
-//! *violations*, for example deleting a volume that still has data.
+//! A fake node stores no keys. It only tracks which *parts* of the ring it has data for; a part is 1/256 of the ring. Unsafe actions
+//! of the operator are recorded as *violations*, for example deleting a volume that still has data.
 
 use super::fixture::{NAME, NAMESPACE};
 use crate::world::node::{FakeNode, has_partition};

@@ -1,9 +1,8 @@
 //! The invariants that every planner action and every state of [`World`], an in-memory model of a cluster, must satisfy.
 //!
-//! An *incarnation* is the ID of a node's data directory, and identifies its ring member. The *workload* is the `StatefulSet`.
-//! A volume is *stranded* if its host is permanently lost, and *released* if it was retained after its PVC was deleted.
-//! A member is *gone* if the ring records that its data is destroyed, and *abandoned* if an administrator has declared its data lost.
-//! A node's `stored_parts` are the key ranges for which it has every acknowledged write.
+//! The *workload* is the `StatefulSet`. A volume is *stranded* if its host is permanently lost, and *released* if it was retained
+//! after its PVC was deleted. A member is *gone* if the ring records that its data is destroyed, and *abandoned* if an administrator
+//! has declared its data lost. A node's `stored_parts` are the key ranges for which it has every acknowledged write.
 
 use super::{World, node};
 use annulus_planner::{Action, Scaling};

@@ -1,8 +1,6 @@
 //! An in-memory cluster, the [`World`], for testing the *planner*: the pure function that chooses the operator's next action. The
 //! world has a `StatefulSet` controller, volumes, and nodes that install rings and copy and drop partitions as real ones do.
 //! Invariants are checked at each action. Pods and volumes are keyed by their `StatefulSet` ordinal.
-//!
-//! An *incarnation* is the UUID of a node's data directory, so a node with a new volume has a new incarnation.
 #![allow(dead_code)]
 
 mod invariants;

@@ -65,9 +65,9 @@ impl FakeNode {
             assigned_partitions(first, self.incarnation).flat_map(|partition| parts(first, partition)).collect();
     }
 
-    /// Installs `ring` if it is newer than the node's ring. Returns the node's *epoch* (ring version) afterwards, or 0 if the node
-    /// rejects `ring`. A node with another cluster's data accepts `ring` only if both clusters hash keys alike (`hash_key`). The node
-    /// then joins the new cluster.
+    /// Installs `ring` if it is newer than the node's ring. Returns the node's epoch afterwards, or 0 if the node rejects `ring`. A
+    /// node with another cluster's data accepts `ring` only if both clusters hash keys alike (`hash_key`). The node then joins the new
+    /// cluster.
     pub fn install(&mut self, ring: &Ring) -> u64 {
         if self.corrupt {
             return 0;
@@ -148,8 +148,7 @@ impl FakeNode {
             .collect()
     }
 
-    /// Returns the partitions that this node has to fill, each with its *placement epoch*: the ring epoch in which the
-    /// partition's lists last changed.
+    /// Returns the partitions that this node has to fill, each with its placement epoch.
     fn filling(&self) -> impl Iterator<Item = (u32, u64)> {
         let me = self.ring.as_ref().and_then(|r| r.member_by_incarnation(self.incarnation)).map(|m| m.index);
         let partitions = self.ring.iter().flat_map(|ring| (0..).zip(&ring.partitions));

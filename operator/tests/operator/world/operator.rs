@@ -2,9 +2,9 @@
 //! decision logic: given what was `Observed`, it chooses the next `Action`.
 //!
 //! The *workload* is the `StatefulSet`. The *ring* says which nodes store which partitions; the operator stores it in a `ConfigMap`,
-//! and records its version, the *epoch*, in the resource's status. An *incarnation* is the ID of a node's data on one volume.
-//! A `silent` pod does not respond. An administrator *abandons* an incarnation to declare its data lost. An incarnation is
-//! *decommissioned* if its pod was removed after its node had reported that it stores no data.
+//! and records its version, the *epoch*, in the resource's status. A `silent` pod does not respond. An administrator *abandons* an
+//! incarnation to declare its data lost. An incarnation is *decommissioned* if its pod was removed after its node had reported that it
+//! stores no data.
 
 use super::{FakePod, World};
 use annulus_planner::{Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, Workload};

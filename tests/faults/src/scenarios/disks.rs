@@ -1,8 +1,7 @@
 //! Disks that lose power, fail, fill up, are replaced, or are rolled back.
 //!
-//! Nodes are numbered by *ordinal*, 0 to 2. `Load::start` runs clients against the nodes that it is given, and `stop_and_verify`
-//! reads their writes back. `settle` waits until the ring has recovered, and publishes new rings as the operator would.
-//! A node's *incarnation* is the ID of its data directory: a node that has lost its data rejoins with a new one.
+//! Nodes are numbered by *ordinal*, 0 to 2. `Load::start` runs clients against the nodes that it is given, and `stop_and_verify` reads
+//! their writes back. `settle` waits until the ring has recovered, and publishes new rings as the operator would.
 
 use super::{Report, Scenario, connection, sleep_seconds};
 use crate::appender;

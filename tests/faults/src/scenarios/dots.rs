@@ -1,5 +1,5 @@
-//! Checks that a node that loses its own writes never issues the same dot twice (Riak's issue kv679). A *dot* identifies a write
-//! in a version vector. If a new write reused a dot, the other replicas would treat that write as already seen, and silently drop it.
+//! Checks that a node that loses its own writes never issues the same dot twice (Riak's issue kv679). If a new write reused a dot, the
+//! other replicas would treat that write as already seen, and silently drop it.
 //!
 //! The clients use gRPC, which exposes *siblings*: the concurrent values of a key. A write replaces the siblings that its causal
 //! context covers. A *blind* write has no context, so it adds a sibling.

@@ -1,8 +1,8 @@
 //! Scripted scenarios in which a transaction over several hash slots is interrupted at one exact step.
 //!
-//! The transactions are Lua scripts that append to and read Redis lists. A slot's leader proposes writes in a Paxos *batch*. The
-//! *home slot* decides the transaction. The leaders of the other slots are *participants*. Each prepares by proposing an *intent*: a
-//! batch that stays undecided until the outcome is known. A *cut* is a backup's consistent set of snapshots, one on each node.
+//! The transactions are Lua scripts that append to and read Redis lists. The *home slot* decides the transaction. The leaders of the
+//! other slots are *participants*. Each prepares by proposing an *intent*: a batch that stays undecided until the outcome is known. A
+//! *cut* is a backup's consistent set of snapshots, one on each node.
 //!
 //! A scenario watches the disks to track a transaction's progress. It first delays the leader's messages, so that they are still in
 //! flight when the leader's own disk has the batch. The scenario can then drop those messages.

@@ -1,9 +1,9 @@
 //! Cells: the members of a set or the fields of a hash, as a CRDT. Clients see a cell as long as it has a value or live increments.
 //! An increment (`HINCRBY`) is *live* until its field is set or removed, or the whole key is overwritten.
 //!
-//! Each value of a cell is identified by the *dot* of its write: the writer's ID and counter. The object's version vector (`Context`)
-//! records the dots that the replica has seen, for all cells. A merge drops a value only if the other replica has seen the value's dot
-//! and no longer has the value. Removal therefore needs no tombstone, and an add wins over a concurrent remove.
+//! Each value of a cell is identified by the dot of its write. The object's version vector (`Context`) records the dots that the
+//! replica has seen, for all cells. A merge drops a value only if the other replica has seen the value's dot and no longer has the
+//! value. Removal therefore needs no tombstone, and an add wins over a concurrent remove.
 //!
 //! See Bieniusa, Zawirski, Preguiça, Shapiro, Baquero, Balegas and Duarte, "An Optimized Conflict-free Replicated Set" (2012). The map
 //! of cells follows Almeida, Shoker and Baquero, "Delta State Replicated Data Types" (2018).

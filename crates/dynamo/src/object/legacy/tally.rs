@@ -1,5 +1,5 @@
-//! A resettable counter CRDT, the format of counters at data levels 1 to 3. An *actor* is the identity under which a node writes a
-//! key. Each actor has a *tally*: the sum of its increments, and how much of that sum has been replaced by a write such as `SET`.
+//! A resettable counter CRDT, the format of counters at data levels 1 to 3. Each actor has a *tally*: the sum of its increments, and
+//! how much of that sum has been replaced by a write such as `SET`.
 //!
 //! The usual CRDT counter (Shapiro et al., "A comprehensive study of Convergent and Commutative Replicated Data Types", 2011) cannot
 //! be reset (Baquero et al., "The problem with embedded CRDT counters and a solution", 2016). Here, sums are never rolled back.

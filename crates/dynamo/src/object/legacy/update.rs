@@ -1,7 +1,7 @@
 //! Updates of sets and hashes in the CRDT format of data level 1, which stores each member or field in a *cell*.
 //!
-//! A cell holds concurrent values. Each value is identified by the *dot* of its write: the writer (*actor*) and that writer's counter
-//! in the object's version vector. The cell of a hash field also has *tallies*, the sums of each actor's increments.
+//! A cell holds concurrent values. Each value is identified by the dot of its write. The cell of a hash field also has *tallies*, the
+//! sums of each actor's increments.
 //!
 //! Each function returns the updated object (`None` if nothing changes) and the number for the command's reply.
 

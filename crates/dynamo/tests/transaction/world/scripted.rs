@@ -1,8 +1,7 @@
 //! Helpers for scripted histories, which cover scenarios that random search takes too long to find.
 //!
-//! `World` simulates the replicas of one hash slot and the network between them. Nodes and keys are small numbers. A *batch* is the
-//! value of one Paxos proposal: a set of writes. A *plain read* is a quorum read outside any transaction. An `Err` describes a
-//! violation that the checker has found.
+//! `World` simulates the replicas of one hash slot and the network between them. Nodes and keys are small numbers. A *plain read* is a
+//! quorum read outside any transaction. An `Err` describes a violation that the checker has found.
 
 use super::{Packet, PlainRead, World};
 use crate::transaction::check::Transaction;

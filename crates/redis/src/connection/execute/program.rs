@@ -1,7 +1,7 @@
-//! Executes commands atomically. The commands and their watched keys are encoded as a *program*, which is sent to the leader of one
-//! of their hash slots. The leader executes the program as one transaction.
+//! Executes commands atomically. The commands and their watched keys are encoded as a program, which is sent to the leader of one of
+//! their hash slots. The leader executes the program as one transaction.
 //!
-//! Keys are in their *stored form* here, which also encodes their database. A command is *unanswered* while its `outcome` is `None`.
+//! Keys are in their stored form here. A command is *unanswered* while its `outcome` is `None`.
 
 use super::run_per_key;
 use crate::catalogue::table::{Access, Id, Plan};

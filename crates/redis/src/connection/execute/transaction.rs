@@ -3,8 +3,6 @@
 //! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, [`CrossSlotTransactions`] decides
 //! whether it is atomic. An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form
 //! one transaction.
-//!
-//! A *stored key* is a key's name together with its database, in the encoding that the store uses.
 
 use super::program::{
     Origin, are_in_same_slot, are_unchanged, declared_stored_keys, fail_all, run_atomically, run_commands,

@@ -1,4 +1,4 @@
-//! Executes a *program* (a command, an `EXEC` or a script) whose keys are in several hash slots, without atomicity across them.
+//! Executes a program whose keys are in several hash slots, without atomicity across them.
 //!
 //! The program runs on the node that received it, against the current values of its keys. Its writes are then stored one slot at
 //! a time, each in a transaction that succeeds only if that slot's keys are unchanged. On a conflict, the program runs again with
