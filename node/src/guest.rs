@@ -24,7 +24,7 @@ use annulus_proto::v1::{
     SnapshotRequest, StatusRequest,
 };
 use annulus_redis::BackupRegistry;
-use annulus_redis::store::KeyValue;
+use annulus_redis::store::{CommandStore, KeyValue};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DocumentError, RingView, from_json};

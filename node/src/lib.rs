@@ -35,4 +35,4 @@ pub mod tls;
 pub mod tombstones;
 pub mod volume;
 
-pub use annulus_redis::config;
+pub use annulus_store::config;

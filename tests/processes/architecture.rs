@@ -64,6 +64,7 @@ fn dependencies_point_one_way() -> anyhow::Result<()> {
                 "kube",
             ],
         ),
+        ("annulus-store", &["annulus-proto", "annulus-redis", "annulus-node", "tokio"]),
         ("annulus-backup", &["annulus-proto", "annulus-node", "annulus-operator", "fjall", "tonic", "kube"]),
         ("annulus-copy", &["annulus-proto", "annulus-node", "annulus-operator", "fjall", "tonic", "kube"]),
         (
@@ -128,13 +129,10 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
         (
             "../crates/redis/src",
             &[
-                "config",
                 "glob",
-                "database",
                 "collections",
                 "broker",
                 "json",
-                "watchers",
                 "store",
                 "protocol",
                 "catalogue",
@@ -171,6 +169,17 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
             {
                 assert!(!text.contains(&format!("crate::{higher}::")), "{} uses {higher}", path.display());
             }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_store_does_not_use_the_redis_front_end() -> anyhow::Result<()> {
+    for module in ["storage", "replica", "peers", "sync", "coordinator"] {
+        for (path, text) in sources(&format!("../node/src/{module}"))? {
+            let code = text.split("\nmod tests {").next().unwrap_or_default();
+            assert!(!code.contains("annulus_redis"), "{} uses the Redis front end", path.display());
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 const REGENERATE_HINT: &str = "run: make reference";
-const LIMITS_SOURCE: &str = include_str!("../../crates/redis/src/config.rs");
+const LIMITS_SOURCE: &str = include_str!("../../crates/store/src/config.rs");
 const REASONS_SOURCE: &str = include_str!("../../crates/planner/src/reason.rs");
 const ERRORS_SOURCE: &str = include_str!("../../operator/src/apply.rs");
 const CONDITIONS_SOURCE: &str = include_str!("../../operator/src/status/conditions.rs");

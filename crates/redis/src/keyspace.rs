@@ -6,7 +6,7 @@ use crate::clients::memory::{Memory, MemoryReservation};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Protocol;
-use crate::store::{Causality, Consistency, KeyValue, ReadAhead, RequestError, Write, Written};
+use crate::store::{Causality, CommandStore, Consistency, KeyValue, ReadAhead, RequestError, Write, Written};
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::object::{
@@ -25,7 +25,7 @@ pub(crate) const UNCOUNTED_BYTES_MAX: usize = 256 << 10;
 /// The store, combined with one connection's settings for reads and writes.
 pub(crate) struct Store<'a> {
     /// The underlying store, which takes stored keys.
-    pub(crate) inner: &'a dyn KeyValue,
+    pub(crate) inner: &'a dyn CommandStore,
     /// The connection's settings.
     pub(crate) scope: Scope,
     /// If set, listings of keys and channels include only those that this user may read.
@@ -57,28 +57,39 @@ pub(crate) struct ReadResult {
 }
 
 /// Reads a stored key from a majority of its replicas, as a transaction does.
-pub(crate) async fn read_majority(store: &dyn KeyValue, key: &Bytes) -> Result<Object, RequestError> {
-    let quorums = store.ring().map(|view| view.ring().quorums).unwrap_or_default();
+pub(crate) async fn read_majority(store: &dyn CommandStore, key: &Bytes) -> Result<Object, RequestError> {
+    let ring = store.cluster().and_then(KeyValue::ring);
+    let quorums = ring.map(|view| view.ring().quorums).unwrap_or_default();
     store.get(key.clone(), Consistency::majority(quorums)).await
 }
 
 impl Deref for Store<'_> {
-    type Target = dyn KeyValue;
+    type Target = dyn CommandStore;
 
-    fn deref(&self) -> &dyn KeyValue {
+    fn deref(&self) -> &dyn CommandStore {
         self.inner
     }
 }
 
 impl<'a> Store<'a> {
     /// Creates a view with a connection's settings, whose listings are not filtered by user.
-    pub(crate) fn new(inner: &'a dyn KeyValue, scope: Scope) -> Self {
+    pub(crate) fn new(inner: &'a dyn CommandStore, scope: Scope) -> Self {
         Self { inner, scope, user: None, read_ahead: None, memory: None }
     }
 
     /// Creates a view of a database with the cluster's default consistency.
-    pub(crate) fn for_database(inner: &'a dyn KeyValue, database: Database) -> Self {
+    pub(crate) fn for_database(inner: &'a dyn CommandStore, database: Database) -> Self {
         Self::new(inner, Scope { database, ..Scope::default() })
+    }
+
+    /// Returns the whole cluster, for a command that accesses keys which it does not name. Fails inside a program.
+    pub(crate) fn cluster(&self) -> Result<&'a dyn KeyValue, RequestError> {
+        self.inner.cluster().ok_or_else(|| RequestError::Invalid("a transaction cannot scan or count keys".into()))
+    }
+
+    /// Whether the command runs in a program, in which several calls are atomic.
+    pub(crate) fn is_program(&self) -> bool {
+        self.inner.cluster().is_none()
     }
 
     /// Returns the stored form of a key, which encodes its database.
@@ -111,12 +122,6 @@ impl<'a> Store<'a> {
             None => self.inner.get(key, consistency).await?,
         };
         Ok(ReadResult { object, now_ms: self.inner.now_ms() })
-    }
-
-    /// Reads a key without waiting. Returns `None` if other replicas must be queried.
-    pub(crate) fn try_read(&self, key: &Bytes) -> Option<ReadResult> {
-        let object = self.inner.try_get(&self.stored_key(key), self.scope.consistency)?;
-        Some(ReadResult { object, now_ms: self.inner.now_ms() })
     }
 
     /// Reads several keys concurrently, and returns a result for each.

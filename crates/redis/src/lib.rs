@@ -10,9 +10,7 @@ mod catalogue;
 pub mod clients;
 pub mod collections;
 mod commands;
-pub mod config;
 mod connection;
-pub mod database;
 pub mod dataset;
 pub mod eviction;
 mod execution;
@@ -30,9 +28,9 @@ pub mod store;
 mod transaction;
 mod types;
 mod users;
-pub mod watchers;
 
 pub use accept::serve;
+pub use annulus_store::{config, database, watchers};
 pub use catalogue::changed_keys::{ChangedKeys, changed_keys};
 pub use catalogue::table::{Access, Id, Plan, Spec};
 // How many blocked clients can be served from a key.
@@ -44,7 +42,6 @@ pub use dynamo::token::slot;
 // `legacy` executes commands across hash slots below data level 5, without atomicity.
 pub use execution::legacy::across_slots::CrossSlotExecutor;
 pub use execution::legacy::backups::BackupRegistry;
-pub use execution::legacy::transfer::{is_transfer_mark, retained_for_backup, transfer_due_at_ms};
 pub use execution::runner::Runner;
 // `sweep` deletes expired hash fields, and the unused pages of large collections.
 pub use execution::sweep::{expire_program, expiry_events, has_more_expired_fields, sweep_program};

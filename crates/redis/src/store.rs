@@ -1,28 +1,16 @@
 //! The interface between the *front ends* (the RESP and gRPC servers) and the replicated store.
 
-mod programs;
-mod sizes;
-
-pub use programs::{
-    Objects, ProgramOutcome, ProgramRunner, Snapshot, commit_record, is_commit_record, placeholder_actor,
-};
-pub(crate) use sizes::writes_too_large;
-pub use sizes::{
-    ObjectBounds, READ_SET_BYTES_MAX, SLOT_WRITTEN_BYTES_MAX, WRITTEN_BYTES_MAX, check_written_bytes,
-    read_set_too_large,
-};
+pub use annulus_store::*;
 
 use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, NameFilter, Subscription};
-use crate::collections::PageKey;
 use crate::config::Limits;
 use crate::database::{Database, ScanFilter};
 use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
-use dynamo::object::{Change, Context, Object, Outcome, Payload};
-use dynamo::ring::{DATA_LEVEL_1, Policy, Quorums, RingView};
+use dynamo::object::{Change, Object, Outcome};
+use dynamo::ring::{Policy, RingView};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
 use std::collections::BTreeMap;
@@ -30,14 +18,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The operations that front ends use. Any node serves any key. A node's `Dispatcher` implements this trait on the cluster.
-/// `SnapshotStore` implements it for the commands inside a program, on the objects that were read for that program.
+/// The operations that command handlers use, both on the cluster and on the snapshot of a program.
 #[async_trait]
-pub trait KeyValue: Send + Sync + 'static {
+pub trait CommandStore: Send + Sync + 'static {
     /// Returns all concurrent values of a key, merged from r replicas. A missing key is an empty object.
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError>;
 
-    /// Like [`get`](KeyValue::get). If the key is a large collection on other nodes, the store may also fetch pages for `read_ahead`.
+    /// Like [`get`](CommandStore::get). If the key is a large collection on other nodes, the store may also fetch pages for `read_ahead`.
     async fn get_with_pages(
         &self,
         key: Bytes,
@@ -47,18 +34,12 @@ pub trait KeyValue: Send + Sync + 'static {
         self.get(key, options).await
     }
 
-    /// Reads a key without waiting, if this node may serve it from its local copy. Otherwise returns `None`, and the caller
-    /// must use [`get`](KeyValue::get).
-    fn try_get(&self, _key: &Bytes, _options: Consistency) -> Option<Object> {
-        None
-    }
-
     /// Reads several keys concurrently, and returns a result for each, in order. Other nodes are queried for all keys together.
     async fn get_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
         futures::future::join_all(keys.into_iter().map(|key| self.get(key, options))).await
     }
 
-    /// Writes a value, or deletes the key if the payload is [`Payload::Tombstone`].
+    /// Writes a value, or deletes the key if the payload is a tombstone.
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError>;
 
     /// Writes distinct keys, and returns a result for each, in order. If concurrent calls write the same keys, then within
@@ -72,15 +53,62 @@ pub trait KeyValue: Send + Sync + 'static {
         stream::iter(puts).buffered(OPERATIONS_MAX).collect().await
     }
 
+    /// Applies a read-modify-write operation, such as an increment, as a [transaction](KeyValue::transact) on one key.
+    /// With [`Outcome::Refused`], nothing was written.
+    async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError>;
+
+    /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries.
+    async fn publish(&self, message: Message) -> u64;
+
+    /// Publishes keyspace events to the [subscribed](crate::broker::events::EventRegistry) clients of all nodes, at most once. It
+    /// does not wait for delivery.
+    fn publish_keyspace_events(&self, _events: &[KeyEvent]) {}
+
+    /// Returns the ring's data level, which limits writes to formats that every member can read.
+    fn level(&self) -> u32;
+
+    /// Returns a number that is unique among everything written in the same hash slot.
+    fn unique_number(&self) -> u64 {
+        rand::random()
+    }
+
+    /// Returns a random number. A transaction that is re-executed gets the same sequence.
+    fn random_number(&self) -> u64 {
+        rand::random()
+    }
+
+    /// Records that the current command of a program changes a field of a hash, for its keyspace event.
+    fn record_changed_field(&self, _entry_key: &Bytes) {}
+
+    /// Records work on a JSON document or a Bloom filter. Inside a program, aborts the program if the total is too high.
+    fn spend_steps(&self, _steps: usize) -> Result<(), RequestError> {
+        Ok(())
+    }
+
+    /// Returns the configured limits.
+    fn limits(&self) -> &Limits;
+
+    /// Returns this node's wall clock, in milliseconds since 1970.
+    fn now_ms(&self) -> u64;
+
+    /// Returns the whole cluster, or `None` inside a program.
+    fn cluster(&self) -> Option<&dyn KeyValue>;
+}
+
+/// The operations on the whole cluster, which a node's `Dispatcher` implements. Any node serves any key.
+#[async_trait]
+pub trait KeyValue: CommandStore {
+    /// Reads a key without waiting, if this node may serve it from its local copy. Otherwise returns `None`, and the caller
+    /// must use [`get`](CommandStore::get).
+    fn try_get(&self, _key: &Bytes, _options: Consistency) -> Option<Object> {
+        None
+    }
+
     /// Makes all nodes hide the current contents of one database, or of all databases for `None`. Returns `false` if keys
     /// may remain. The caller then has to delete them one by one.
     async fn flush(&self, _database: Option<Database>) -> Result<bool, RequestError> {
         Ok(false)
     }
-
-    /// Applies a read-modify-write operation, such as an increment, as a [transaction](KeyValue::transact) on one key.
-    /// With [`Outcome::Refused`], nothing was written.
-    async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError>;
 
     /// Reads keys, runs a program over them and stores its writes, atomically and in isolation from other transactions. It needs a majority
     /// of the replicas of each hash slot. Returns the program's reply.
@@ -119,13 +147,6 @@ pub trait KeyValue: Send + Sync + 'static {
 
     /// Removes a client from the wait queues.
     fn leave_wait_queues(&self, _awaited: &[AwaitedKey], _position: WaitPosition) {}
-
-    /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries.
-    async fn publish(&self, message: Message) -> u64;
-
-    /// Publishes keyspace events to the [subscribed](crate::broker::events::EventRegistry) clients of all nodes, at most once. It
-    /// does not wait for delivery.
-    fn publish_keyspace_events(&self, _events: &[KeyEvent]) {}
 
     /// Tells all reachable nodes which keyspace events this node's clients subscribe to, whether any client uses
     /// `CLIENT TRACKING … BCAST`, and which event classes are enabled. Returns once those nodes have received the announcement.
@@ -200,11 +221,6 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Returns this node's current ring, or `None` until it has received one.
     fn ring(&self) -> Option<Arc<RingView>>;
 
-    /// Returns the ring's data level, which limits writes to formats that every member can read.
-    fn level(&self) -> u32 {
-        self.ring().map_or(DATA_LEVEL_1, |view| view.ring().level)
-    }
-
     /// Returns the ring's policy for client writes, such as read-only mode and eviction. Front ends enforce it.
     fn policy(&self) -> Policy {
         self.ring().map(|view| view.ring().policy).unwrap_or_default()
@@ -215,130 +231,8 @@ pub trait KeyValue: Send + Sync + 'static {
         None
     }
 
-    /// Returns a number that is unique among everything written in the same hash slot.
-    fn unique_number(&self) -> u64 {
-        rand::random()
-    }
-
-    /// Returns a random number. A transaction that is re-executed gets the same sequence.
-    fn random_number(&self) -> u64 {
-        rand::random()
-    }
-
-    /// Whether this is the store of a program, in which several calls are atomic.
-    fn is_program(&self) -> bool {
-        false
-    }
-
-    /// Records that the current command of a program changes a field of a hash, for its keyspace event.
-    fn record_changed_field(&self, _entry_key: &Bytes) {}
-
-    /// Records work on a JSON document or a Bloom filter. Inside a program, aborts the program if the total is too high.
-    fn spend_steps(&self, _steps: usize) -> Result<(), RequestError> {
-        Ok(())
-    }
-
-    /// Returns the configured limits.
-    fn limits(&self) -> &Limits;
-
-    /// Returns this node's wall clock, in milliseconds since 1970.
-    fn now_ms(&self) -> u64;
-
     /// Returns the node status that `INFO` and `CLUSTER` report.
     fn overview(&self) -> Overview;
-}
-
-/// A command that is about to read pages of a collection.
-pub trait ReadAhead: Sync {
-    /// Returns the command as a program, from which a replica can tell the pages.
-    fn program(&self) -> Bytes;
-
-    /// Stores a copy of a page, which may be stale.
-    fn supply(&self, key: Bytes, page: Object);
-
-    /// Removes and returns a page that was supplied.
-    fn take(&self, key: &Bytes) -> Option<Object>;
-}
-
-/// The key and condition that a blocked client waits for.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AwaitedKey {
-    /// The key in its stored form.
-    pub key: Bytes,
-    /// Empty if the client waits for any element of a list or sorted set. Otherwise it encodes either which stream entries the
-    /// client waits for (see [`available_items`](crate::available_items)), or a [slot lock](AwaitedKey::is_slot_lock).
-    pub condition: Bytes,
-}
-
-/// The value of `AwaitedKey::condition` for a slot lock. The conditions of clients that wait for stream entries start with a
-/// different byte.
-const SLOT_LOCK: &[u8] = &[3];
-
-impl AwaitedKey {
-    /// Returns the `AwaitedKey` with which a client waits for the lock of a hash slot.
-    pub(crate) fn slot_lock(slot: u16) -> Self {
-        // The key only names the queue. `PageKey` provides a key in this slot that is invisible to clients.
-        Self {
-            key: PageKey { slot, collection_id: 0, number: 0 }.stored_key(),
-            condition: Bytes::from_static(SLOT_LOCK),
-        }
-    }
-
-    /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory: it does not stop
-    /// commands that do not ask for it.
-    #[must_use]
-    pub fn is_slot_lock(&self) -> bool {
-        self.condition == SLOT_LOCK
-    }
-}
-
-/// A client's position in a wait queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WaitPosition {
-    /// When the client started waiting, in milliseconds since 1970.
-    pub since_ms: u64,
-    /// Identifies the client among those of this node.
-    pub number: u64,
-}
-
-/// Consistency options for reads and writes. The default uses the cluster's settings.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Consistency {
-    /// Number of replicas that a read queries, capped at the length of the preference list. `None` uses the cluster's r.
-    pub read: Option<u8>,
-    /// Number of replicas on which a write must be durable, capped at the length of the preference list. `None` uses the
-    /// cluster's w. While a partition moves, the number applies to both its old and its new list.
-    pub write: Option<u8>,
-    /// Forbids fallbacks for unreachable replicas (a strict quorum). `false` uses the cluster's setting.
-    pub strict: bool,
-    /// The queue position of a blocked client that was [woken](KeyValue::join_wait_queues), if this transaction retries that client's
-    /// command. Among woken clients, the one with the earliest position pops first.
-    pub wait_position: Option<WaitPosition>,
-}
-
-impl Consistency {
-    /// Returns options for reads that see every committed transaction: from a majority, without fallbacks or leases.
-    #[must_use]
-    pub fn majority(quorums: Quorums) -> Self {
-        Self { read: Some(quorums.n / 2 + 1), strict: true, ..Self::default() }
-    }
-
-    /// Returns options for reads that see every copy of a key, and fail if a replica is down.
-    #[must_use]
-    pub fn all_replicas() -> Self {
-        Self { read: Some(u8::MAX), strict: true, ..Self::default() }
-    }
-}
-
-/// One write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
-    /// A value or a tombstone.
-    pub payload: Payload,
-    /// When the value expires, in milliseconds since 1970, or `None` for never.
-    pub expires_at_ms: Option<u64>,
-    /// Which existing values it replaces.
-    pub causality: Causality,
 }
 
 /// The error for a client's write while the [policy](KeyValue::policy) is read-only.
@@ -352,39 +246,6 @@ pub(crate) fn write_quorum(store: &dyn KeyValue) -> u32 {
 /// The value of `maxmemory-policy`.
 pub(crate) fn eviction_policy(store: &dyn KeyValue) -> &'static str {
     store.policy().eviction.map_or("noeviction", |eviction| eviction.order.name())
-}
-
-/// Maximum number of concurrent store operations for one command.
-pub const OPERATIONS_MAX: usize = 256;
-
-/// Which existing values a write replaces.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Causality {
-    /// All values that the coordinating replica knows of: the last write wins.
-    Overwrite,
-    /// The values that this causal context covers. An empty context replaces nothing.
-    Context(Context),
-}
-
-/// A write that is durable on w replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
-    /// Timestamp the write was given.
-    pub timestamp: Hlc,
-    /// The causal context after the write, at the coordinating replica. If the write ran as a transaction, the context is empty
-    /// and the timestamp is zero. The caller then has to read the object to get both.
-    pub context: Context,
-    /// Whether the coordinating replica had a live value before the write.
-    pub existed: bool,
-}
-
-/// One page of a partition.
-#[derive(Clone, Debug, Default)]
-pub struct ScanPage {
-    /// Keys and their objects in token order.
-    pub items: Vec<(Bytes, Object)>,
-    /// The cursor for the next page, or `None` at the end of the partition.
-    pub next: Option<Bytes>,
 }
 
 /// The status that a node reports to its clients. Values that are only exported as metrics do not belong here.
@@ -422,60 +283,4 @@ pub struct Overview {
     pub disk_bytes_free: u64,
     /// Total bytes of that file system.
     pub disk_bytes_total: u64,
-}
-
-/// Why a request failed, and whether it may have written anything.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RequestError {
-    /// The node has received no ring yet. Nothing was read or written.
-    #[error("this node has no ring yet; it will serve requests once it receives one")]
-    NoRing,
-    /// Too few replicas responded. A write may have been stored on some of them, and may still become visible.
-    #[error("{got} of {need} required replicas responded; missing: {missing}")]
-    Unavailable {
-        /// Number of replicas that responded.
-        got: usize,
-        /// Number of replicas needed.
-        need: usize,
-        /// Names of the replicas that did not respond, with reasons.
-        missing: String,
-    },
-    /// The outcome of a transaction, or of a write with a context, is unknown. Retrying could apply it twice.
-    #[error("{0}")]
-    Uncertain(String),
-    /// Queues are full. Nothing was written.
-    #[error("overloaded: {0}; try again later")]
-    Overloaded(&'static str),
-    /// The key is longer than allowed. Nothing was written.
-    #[error("the key has {bytes} bytes; the limit is {bytes_max}")]
-    KeyTooLong {
-        /// Its length.
-        bytes: usize,
-        /// The limit.
-        bytes_max: usize,
-    },
-    /// The value is longer than allowed. Nothing was written.
-    #[error("the value has {bytes} bytes; the limit is {bytes_max}")]
-    ValueTooLong {
-        /// Its length.
-        bytes: usize,
-        /// The limit.
-        bytes_max: usize,
-    },
-    /// The key has the maximum number of concurrent values. Nothing was written. The client must read and merge the values, and
-    /// write the result with the causal context of that read.
-    #[error("{0}")]
-    TooManySiblings(String),
-    /// The disk is full. Nothing was written on this node, and reads still work.
-    #[error("{0}")]
-    DiskFull(String),
-    /// The storage engine failed. A write may have been stored.
-    #[error("storage failed: {0}")]
-    Storage(String),
-    /// The request is invalid. Nothing was written.
-    #[error("invalid request: {0}")]
-    Invalid(String),
-    /// The request timed out. A write may have been stored.
-    #[error("timed out after {0:?}")]
-    TimedOut(std::time::Duration),
 }

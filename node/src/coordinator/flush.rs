@@ -15,7 +15,7 @@ use crate::peers::{Peer, PeerError, failure_reply};
 use crate::replica::READ_LEASE_TERM;
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply, request::Operation};
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::preference::MemberIndex;

@@ -24,7 +24,7 @@ use crate::peers::Peer;
 use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{KeyObject, found};
-use annulus_redis::store::ReadAhead;
+use annulus_store::ReadAhead;
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;

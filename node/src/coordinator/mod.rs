@@ -34,7 +34,7 @@ use crate::peers::Peers;
 use crate::replica::{Replica, ReplicaError};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::StorageError;
-use annulus_redis::store::{Causality, Consistency, ProgramRunner, RequestError, ScanPage, Write, Written};
+use annulus_store::{Causality, Consistency, ProgramRunner, RequestError, ScanPage, Write, Written};
 use get::LeasePredictor;
 use slot::Slots;
 use std::future::Future;

@@ -3,7 +3,7 @@
 use super::Coordinator;
 use crate::peers::Peer;
 use annulus_proto::v1::{OccupiedSlots, reply, request::Operation};
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::token::{SLOTS, slots};
 use futures::future::join_all;

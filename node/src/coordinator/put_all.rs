@@ -7,7 +7,7 @@
 
 use super::timestamps::SharedTimestamp;
 use super::{Consistency, Coordinator, RequestError, Write, Written};
-use annulus_redis::store::OPERATIONS_MAX;
+use annulus_store::OPERATIONS_MAX;
 use bytes::Bytes;
 use dynamo::token::slot;
 use futures::stream::{self, StreamExt};

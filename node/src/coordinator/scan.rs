@@ -11,7 +11,7 @@ use crate::storage::{Page, ScanRange};
 use crate::sync;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::PageRequest;
-use annulus_redis::database::ScanFilter;
+use annulus_store::database::ScanFilter;
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;

@@ -41,7 +41,7 @@ use crate::replica::{QueuePosition, ReplicaError, slot_token};
 use crate::ring_state::InstalledRing;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
-use annulus_redis::store::{READ_SET_BYTES_MAX, WaitPosition, read_set_too_large};
+use annulus_store::{READ_SET_BYTES_MAX, WaitPosition, read_set_too_large};
 use bytes::Bytes;
 use dynamo::object::{Change, Outcome};
 use dynamo::preference::MemberIndex;

@@ -17,12 +17,13 @@ use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::store::{
-    AwaitedKey, Consistency, KeyValue, Overview, ReadAhead, RequestError, ScanPage, WaitPosition, Write, Written,
+    AwaitedKey, CommandStore, Consistency, KeyValue, Overview, ReadAhead, RequestError, ScanPage, WaitPosition,
+    Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome};
-use dynamo::ring::{Policy, RingView};
+use dynamo::ring::{DATA_LEVEL_1, Policy, RingView};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -64,7 +65,7 @@ impl Dispatcher {
 }
 
 #[tonic::async_trait]
-impl KeyValue for Dispatcher {
+impl CommandStore for Dispatcher {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         self.coordinator.read(key, options).await
     }
@@ -78,17 +79,8 @@ impl KeyValue for Dispatcher {
         self.coordinator.read_with_pages(key, options, read_ahead).await
     }
 
-    fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {
-        self.coordinator.try_read(key, options)
-    }
-
     async fn get_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
         self.coordinator.read_all(keys, options).await
-    }
-
-    /// Implements `FLUSHDB`, or `FLUSHALL` if `database` is `None`. Returns `false` if keys may remain, which the caller must delete.
-    async fn flush(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        self.coordinator.flush_cluster(database).await
     }
 
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError> {
@@ -107,6 +99,42 @@ impl KeyValue for Dispatcher {
 
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError> {
         self.coordinator.change(key, change, options).await
+    }
+
+    async fn publish(&self, message: Message) -> u64 {
+        self.pubsub.publish_to_cluster(message).await
+    }
+
+    fn publish_keyspace_events(&self, events: &[KeyEvent]) {
+        self.keyspace_events.send_events(events);
+    }
+
+    fn limits(&self) -> &Limits {
+        &self.parts.limits
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.parts.replica.now_ms()
+    }
+
+    fn level(&self) -> u32 {
+        self.ring().map_or(DATA_LEVEL_1, |view| view.ring().level)
+    }
+
+    fn cluster(&self) -> Option<&dyn KeyValue> {
+        Some(self)
+    }
+}
+
+#[tonic::async_trait]
+impl KeyValue for Dispatcher {
+    fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {
+        self.coordinator.try_read(key, options)
+    }
+
+    /// Implements `FLUSHDB`, or `FLUSHALL` if `database` is `None`. Returns `false` if keys may remain, which the caller must delete.
+    async fn flush(&self, database: Option<Database>) -> Result<bool, RequestError> {
+        self.coordinator.flush_cluster(database).await
     }
 
     async fn transact(
@@ -137,14 +165,6 @@ impl KeyValue for Dispatcher {
 
     fn leave_wait_queues(&self, awaited: &[AwaitedKey], position: WaitPosition) {
         self.wait_queues.leave(awaited, position);
-    }
-
-    async fn publish(&self, message: Message) -> u64 {
-        self.pubsub.publish_to_cluster(message).await
-    }
-
-    fn publish_keyspace_events(&self, events: &[KeyEvent]) {
-        self.keyspace_events.send_events(events);
     }
 
     async fn announce_listeners(&self) {
@@ -219,14 +239,6 @@ impl KeyValue for Dispatcher {
 
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
         self.parts.evictor.backpressure().write_delay()
-    }
-
-    fn limits(&self) -> &Limits {
-        &self.parts.limits
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.parts.replica.now_ms()
     }
 
     fn overview(&self) -> Overview {

@@ -3,7 +3,7 @@
 //! A node that has such clients subscribes here. At a fixed interval, the tracking service calls [`ChangeTracker::rotate`] and sends
 //! each subscriber a *report* of the changed keys. The subscriber then sends invalidations to its clients.
 
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};

@@ -15,7 +15,7 @@
 use super::flushed::FlushTimes;
 use super::{Counters, Leaves, Replica, ReplicaError, counters_codec, index, ledger, recount};
 use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, ScanRange, SummaryLog, Work};
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::hlc::Hlc;
 use std::ops::ControlFlow;

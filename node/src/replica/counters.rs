@@ -7,9 +7,9 @@
 
 use super::database_counters::{DatabaseCounters, decode_count};
 use super::index::Position;
-use annulus_redis::collections::{PageKey, is_page, referenced_collections};
-use annulus_redis::database::Database;
-use annulus_redis::transfer_due_at_ms;
+use annulus_store::database::Database;
+use annulus_store::hidden_keys::transfer_due_at_ms;
+use annulus_store::{PageKey, is_page, referenced_collections};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;

@@ -3,7 +3,7 @@
 //! Version 0.5.0 has no checkpoints, but saves its counters at a clean shutdown.
 
 use super::{Counters, Leaves};
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The current format.

@@ -5,7 +5,7 @@
 
 use super::{Replica, ReplicaError};
 use crate::storage::{LiveData, LiveDataReport, Purpose};
-use annulus_redis::store::is_commit_record;
+use annulus_store::is_commit_record;
 use dynamo::object::Object;
 use dynamo::ring::DATA_LEVEL_5;
 use dynamo::token::Token;

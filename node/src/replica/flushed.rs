@@ -13,7 +13,7 @@ use super::{Counters, ObjectStats, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
 use crate::storage::{Change, Engine, EngineError, FLUSH_TIMES_KEY, Keyspace, ScanRange, Submitted, Work};
 use announced::AnnouncedFlushes;
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;

@@ -17,7 +17,7 @@ use super::counters::Delta;
 use super::flushed::FlushTimes;
 use super::{Counters, Digest, Leaves, index, token_and_key};
 use crate::storage::Change;
-use annulus_redis::collections::is_page;
+use annulus_store::is_page;
 use bytes::{Buf, BufMut};
 use dynamo::anti_entropy::{leaf, leaf_tokens};
 use dynamo::token::Token;

@@ -6,7 +6,7 @@
 
 use super::{Counters, Leaves, ObjectStats, Overlay, token_and_key};
 use crate::storage::{Engine, EngineError, Keyspace, ScanRange};
-use annulus_redis::collections::is_page;
+use annulus_store::is_page;
 use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use crate::replica::counters_codec;
     use crate::storage::{FjallEngine, FjallOptions, MemoryEngine};
-    use annulus_redis::database::Database;
+    use annulus_store::database::Database;
     use dynamo::hlc::Hlc;
     use dynamo::object::{Actor, Object, Payload, Value};
     use dynamo::token::SLOTS;

@@ -9,7 +9,7 @@
 
 use super::{Replica, ReplicaError};
 use crate::fault_injection;
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::Object;
 use dynamo::ring::DATA_LEVEL_SINGLE_TIMESTAMP;

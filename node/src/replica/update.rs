@@ -3,8 +3,7 @@
 use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, storage_key};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
-use annulus_redis::collections::is_page;
-use annulus_redis::store::{Causality, Write};
+use annulus_store::{Causality, Write, is_page};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Actor, Change, CodecError, Object, Outcome, Payload, Value, WriteContext};

@@ -8,7 +8,7 @@
 //! The same queues implement advisory locks on hash slots: the woken client holds the lock. Cross-slot transactions take these
 //! locks when they conflict.
 
-use annulus_redis::store::AwaitedKey;
+use annulus_store::AwaitedKey;
 use bytes::Bytes;
 use dynamo::wait_queue::{ENTRY_TTL_MS, WAKEUP_TIMEOUT_MS, WaitQueue};
 use parking_lot::Mutex;

@@ -15,7 +15,7 @@
 use crate::fault_injection;
 use annulus_engine::{Change, Engine, EngineError, Keyspace, ScanRange};
 use annulus_proto::v1::KeyLogMark;
-use annulus_redis::dataset::is_archived;
+use annulus_store::hidden_keys::is_archived;
 use bytes::{Buf, BufMut, Bytes};
 use dynamo::ring::Ring;
 use dynamo::token::Token;

@@ -15,7 +15,7 @@ use crate::ring_state::InstalledRing;
 use crate::storage::{Engine, EngineError, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{ExportRequest, PageReply, SlotRange};
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;

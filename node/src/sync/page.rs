@@ -11,7 +11,7 @@ use crate::ring_state::RingState;
 use crate::storage::{Engine, EngineError, Keyspace, Page, ScanRange, Work};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{PageReply, PageRequest};
-use annulus_redis::database::{Database, ScanFilter};
+use annulus_store::database::{Database, ScanFilter};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, Token, slot_tokens};

@@ -23,7 +23,7 @@ use crate::replica::{PRUNE_INTERVAL_MS, slot_token};
 use crate::ring_state::InstalledRing;
 use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
-use annulus_redis::{retained_for_backup, transfer_due_at_ms};
+use annulus_store::hidden_keys::{retained_for_backup, transfer_due_at_ms};
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::ring::DATA_LEVEL_4;

@@ -18,7 +18,7 @@ const REMOVAL_EVENTS: &str =
 const DELETION_EVENTS: &str = "del rename_from move_from json.del";
 
 /// Returns the keyspace events of an executed command, in the same order as Redis. Some events can be detected only by the
-/// command's handler. They are excluded, because the handler [publishes them](crate::store::KeyValue::publish_keyspace_events).
+/// command's handler. They are excluded, because the handler [publishes them](crate::store::CommandStore::publish_keyspace_events).
 ///
 /// `exists_after` takes a stored key and returns whether the key exists after the command, or `None` if the command did not write
 /// the key. An unwritten key has no event.

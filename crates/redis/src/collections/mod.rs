@@ -8,15 +8,10 @@
 //! This module does no I/O: a tree reports which pages it needs, and the caller supplies them.
 
 mod hash_prefixed;
-mod head;
 mod node;
-mod page_key;
 mod tree;
 
+pub use annulus_store::{Head, PageKey, is_page, key_in_slot, referenced_collections};
 pub(crate) use hash_prefixed::{cursor_of, first_key_at_cursor, hash_prefixed, name_of};
-pub(crate) use head::Head;
-pub use head::referenced_collections;
 pub(crate) use node::{Entry, MissingPages, PageRef};
-pub(crate) use page_key::key_in_slot;
-pub use page_key::{PageKey, is_page};
 pub(crate) use tree::Tree;

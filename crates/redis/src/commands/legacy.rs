@@ -11,14 +11,14 @@ use crate::catalogue::events::is_plain_write;
 use crate::catalogue::table::{Id, Spec};
 use crate::protocol::error::CommandError;
 use crate::protocol::unsupported;
-use crate::store::KeyValue;
+use crate::store::CommandStore;
 use bytes::Bytes;
 use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_6};
 
 /// Rejects a command that needs a higher data level than the ring has. Some nodes might not know the
 /// command or one of its options, or might be unable to read the data that it writes. Its arity must have been checked.
 pub(crate) fn check_level(
-    store: &dyn KeyValue,
+    store: &dyn CommandStore,
     spec: &'static Spec,
     arguments: &[Bytes],
 ) -> Result<(), CommandError> {

@@ -11,6 +11,7 @@ use crate::protocol::reply::Reply;
 use crate::store::{KeyValue, RequestError};
 use crate::users::user::tenant_name;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// The key that stores the enabled classes of keyspace events, as Redis's flag letters, such as `KEA`. The key is in
 /// `Database::SCRIPTS`, a database that clients cannot see.
@@ -41,9 +42,11 @@ pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
     let sharded = subcommand.starts_with(b"shard");
     let subscription = if sharded { Subscription::ShardChannel } else { Subscription::Channel };
     let subscribers = async |subscription, names| {
+        // A script sees no subscribers.
+        let Ok(cluster) = store.cluster() else { return BTreeMap::new() };
         // The store recognizes a cluster-aware client by its IP address.
         let client_ip = store.scope.client;
-        let mut found = store.inner.subscribers(subscription, names, client_ip, tenant_name(store.user)).await;
+        let mut found = cluster.subscribers(subscription, names, client_ip, tenant_name(store.user)).await;
         found.retain(|name, _| store.user.is_none_or(|user| user.may_list_channel(name)));
         found
     };
@@ -55,7 +58,7 @@ pub(crate) async fn pubsub(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         }
         (b"numsub" | b"shardnumsub", names) => {
             let found = match names {
-                [] => std::collections::BTreeMap::new(),
+                [] => BTreeMap::new(),
                 names => subscribers(subscription, NameFilter::Exact(names.to_vec())).await,
             };
             let count = |name| Reply::number(found.get(name).copied().unwrap_or(0));

@@ -65,11 +65,11 @@ pub(crate) async fn scan_page(
     cursor: u64,
     options: &ScanOptions<'_>,
 ) -> Result<(Vec<Bytes>, u64), CommandError> {
-    let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
+    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let (mut found, mut examined) = (Vec::new(), 0);
     let (mut next, mut count) = (Some(cursor), options.count);
     while let Some(from) = next {
-        let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
+        let page = walk(store.cluster()?, database, &view, from, count, PARTITIONS_MAX).await?;
         let keys = page.matching_readable_keys(store.user, options.pattern, options.kind);
         examined += page.items.len();
         next = page.next;
@@ -98,11 +98,11 @@ pub(crate) async fn matching_keys(
     pattern: &Bytes,
     cursor: u64,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
+    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(cursor));
     while let Some(from) = block {
-        let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
+        let page = walk(store.cluster()?, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
         let any_kind = None;
         let keys = page.matching_readable_keys(store.user, Some(pattern), any_kind);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
@@ -117,10 +117,10 @@ pub(crate) async fn matching_keys(
 
 /// Counts the keys of the selected database with a full scan.
 pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
-    let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
+    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let (mut found, mut block) = (0, Some(0));
     while let Some(from) = block {
-        let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
+        let page = walk(store.cluster()?, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
         found += page.live_encoded_keys().count();
         block = page.next;
     }
@@ -129,13 +129,13 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
 
 /// `RANDOMKEY`: returns the first key after a random position on the ring, so keys that follow a large gap are more likely.
 pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError> {
-    let (view, database) = (store.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
+    let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let (start, mut count) = (rand::random_range(0..BLOCK_COUNT), 1);
     // Scan from that position to the end of the ring, then wrap around.
     for first in [start, 0] {
         let mut block = Some(first);
         while let Some(from) = block {
-            let page = walk(store.inner, database, &view, from, count, PARTITIONS_MAX).await?;
+            let page = walk(store.cluster()?, database, &view, from, count, PARTITIONS_MAX).await?;
             let (any_pattern, any_kind) = (None, None);
             if let Some(key) = page.matching_readable_keys(store.user, any_pattern, any_kind).into_iter().next() {
                 return Ok(Reply::Bulk(key));
@@ -162,13 +162,13 @@ pub(crate) async fn flush(
         [mode] if mode.eq_ignore_ascii_case(b"async") || mode.eq_ignore_ascii_case(b"sync") => {}
         _ => return Err(CommandError::Syntax),
     }
-    if store.flush(database).await? {
+    if store.cluster()?.flush(database).await? {
         return Ok(Reply::OK);
     }
-    let view = store.ring().ok_or(RequestError::NoRing)?;
+    let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
     let mut block = Some(0);
     while let Some(from) = block {
-        let page = walk(store.inner, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
+        let page = walk(store.cluster()?, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
         let live = page.items.into_iter().filter(|item| item.kind.is_some());
         let keys = live.map(|item| item.key);
         let mut deletes = stream::iter(keys).map(|key| store.delete_stored(key)).buffer_unordered(OPERATIONS_MAX);

@@ -68,11 +68,11 @@ async fn list_keys(store: &Store<'_>, slot: u16, limit: usize) -> Result<Reply, 
 
 /// Returns about `count` keys of a slot, starting at block `from`. The page's `next` is `None` at the end of the slot.
 async fn scan_slot(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Result<Page, RequestError> {
-    let view = store.ring().ok_or(RequestError::NoRing)?;
+    let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
     // The ring is divided into partitions, each made of whole slots. Scan the partition that contains this slot, and drop the keys of
     // its other slots.
     let partitions_max = 1;
-    let mut page = walk(store.inner, Some(store.scope.database), &view, from, count, partitions_max).await?;
+    let mut page = walk(store.cluster()?, Some(store.scope.database), &view, from, count, partitions_max).await?;
     page.items.retain(|item| view.token(&item.key).slot() == slot);
     page.next = page.next.filter(|&next| next < first_block_of_slot(slot + 1));
     Ok(page)

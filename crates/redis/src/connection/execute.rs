@@ -95,8 +95,9 @@ async fn run_without_blocking(server: &Server, command: &mut Command) {
 /// to [`run`].
 pub(super) fn try_get(server: &Server, Command { spec, arguments, scope, .. }: &Command) -> Option<Reply> {
     let key = arguments.get(1).filter(|_| spec.id == Id::Get)?;
-    let found = Store::new(&*server.store, *scope).try_read(key).filter(|found| !found.is_chunked_string())?;
-    Some(string_reply(&found).unwrap_or_else(Reply::from))
+    let object = server.store.try_get(&scope.database.stored_key(key), scope.consistency)?;
+    let found = ReadResult::new(object, server.store.now_ms());
+    (!found.is_chunked_string()).then(|| string_reply(&found).unwrap_or_else(Reply::from))
 }
 
 fn string_reply(found: &ReadResult) -> Result<Reply, CommandError> {

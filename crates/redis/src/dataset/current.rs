@@ -5,11 +5,11 @@
 
 use crate::commands::scan::{self, COUNT_MAX};
 use crate::database::Database;
-use crate::execution::legacy::transfer::is_moved_value;
 use crate::keyspace::{ReadResult, Store};
-use crate::store::{Consistency, KeyValue, RequestError};
+use crate::store::{CommandStore, Consistency, KeyValue, RequestError};
 use crate::types::load_value;
 use crate::types::value::Value;
+use annulus_store::hidden_keys::is_moved_value;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::token::slot;
@@ -60,7 +60,7 @@ pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<
 
 /// Returns the value that clients see, and its expiry time in milliseconds since 1970. `object` is the replicated state of `key`.
 pub(super) async fn visible_value(
-    store: &dyn KeyValue,
+    store: &dyn CommandStore,
     database: Database,
     key: &Bytes,
     object: Object,

@@ -6,7 +6,6 @@ use super::keys::PutError;
 use crate::commands::scan::flush;
 use crate::database::Database;
 use crate::keyspace::{Scope, Store};
-use crate::scripting::functions;
 use crate::store::{Causality, Consistency, KeyValue, RequestError, Write};
 use crate::transaction::messages::{ObjectWrite, ProgramResult};
 use crate::transaction::program::{Program, Writes};
@@ -22,16 +21,6 @@ const GROUP_ENTRIES_MAX: usize = 256;
 
 /// A stored key and its object. An object without a visible value deletes the key.
 pub type Entry = (Bytes, Object);
-
-/// Whether a stored key belongs in an archive. Other internal keys, such as commit records, must not reach another cluster.
-#[must_use]
-pub fn is_archived(stored: &[u8]) -> bool {
-    match Database::of_key(stored) {
-        Database::PAGES => true,
-        Database::SCRIPTS => functions::is_library_or_index(stored),
-        database => database.is_client_database(),
-    }
-}
 
 /// Divides entries with distinct keys into groups for [`put_entries`].
 #[must_use]

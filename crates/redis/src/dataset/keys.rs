@@ -9,12 +9,11 @@ use crate::clients::memory::Memory;
 use crate::collections::{is_page, referenced_collections};
 use crate::commands::scan::flush;
 use crate::database::Database;
-use crate::execution::legacy::transfer::is_moved_value;
 use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::unsupported::NEEDS_LEVEL_6;
 use crate::rdb::{Item, restore_command};
-use crate::scripting::functions::{self, Functions};
+use crate::scripting::functions::Functions;
 use crate::scripting::scripts::scripts_database;
 use crate::store::{Consistency, KeyValue, RequestError, placeholder_actor};
 use crate::transaction::command::block_on;
@@ -24,6 +23,7 @@ use crate::transaction::snapshot_store::SnapshotStore;
 use crate::types::expanded_bytes;
 use crate::types::string::{self, needs_chunks};
 use crate::types::value::Value;
+use annulus_store::hidden_keys::{is_library, is_moved_value};
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
 use dynamo::ring::DATA_LEVEL_MODULE_TYPES;
@@ -101,7 +101,7 @@ impl ItemConverter {
                 return to_item(&self.empty_store, &stored, object);
             }
             self.deferred.push((stored, object));
-        } else if functions::is_library(&stored) {
+        } else if is_library(&stored) {
             self.libraries.extend(object.visible(self.now_ms).map(|code| code.string()));
         }
         Ok(None)

@@ -8,9 +8,10 @@
 //! Transfers start only at data level 4 and below, the levels that versions up to 0.5.0 support.
 
 use crate::database::Database;
-use crate::execution::legacy::transfer::{Origin, Part, is_moved_value, rescue_key};
+use crate::execution::legacy::transfer::{Origin, Part, rescue_key};
 use crate::rdb::Item;
 use crate::types::value::Value;
+use annulus_store::hidden_keys::is_moved_value;
 use bytes::Bytes;
 use dynamo::object::{Kind, Object};
 use std::collections::{BTreeMap, BTreeSet, HashMap};

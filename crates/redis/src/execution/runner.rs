@@ -17,7 +17,7 @@ use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
 use crate::protocol::reply::{Protocol, Reply};
 use crate::scripting::lua;
-use crate::store::{KeyValue, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes};
+use crate::store::{CommandStore, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes};
 use crate::transaction::command::{block_on, execute_command, lookup_command};
 use crate::transaction::messages::{Command, KeyTimestamp, ObjectWrite, ProgramResult, Transfer, WatchedKey};
 use crate::transaction::program::{Commands, Program, RunOptions, Writes};

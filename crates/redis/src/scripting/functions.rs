@@ -19,10 +19,11 @@ use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::rdb::{RdbError, dump_libraries, restore_libraries};
-use crate::store::{Consistency, KeyValue, RequestError};
+use crate::store::{CommandStore, Consistency, KeyValue, RequestError};
 use crate::transaction::messages::{ObjectWrite, ProgramResult, WatchedKey};
 use crate::transaction::program::{Program, Writes};
 use crate::transaction::watch::state_hash;
+use annulus_store::hidden_keys::INDEX_KEY;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value, pack_string};
@@ -30,9 +31,6 @@ use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::sync::Mutex;
-
-/// The key of the index. It is also the hash tag in the keys of the libraries' code: `{functions}<SHA-1>`.
-const INDEX_KEY: &str = "functions";
 
 /// How long other nodes treat a repeated command as already executed, in milliseconds.
 const DUPLICATE_WINDOW_MS: u64 = 10_000;
@@ -93,27 +91,14 @@ fn string_write(key: Bytes, text: Option<Bytes>, now_ms: u64, expires_at_ms: Opt
     ObjectWrite { key, object: Object::default().overwrite(actor, value).encode() }
 }
 
-/// Whether a stored key holds the code of a library.
-pub(crate) fn is_library(stored: &Bytes) -> bool {
-    let (database, key) = Database::decode_key(stored);
-    database == Database::SCRIPTS && key.starts_with(format!("{{{INDEX_KEY}}}").as_bytes())
-}
-
-/// Whether a stored key is a library, or the index of the libraries.
-pub(crate) fn is_library_or_index(stored: &[u8]) -> bool {
-    // Comparing the tag first avoids allocations for commit records, which are frequent.
-    dynamo::token::hash_tag(stored) == Some(INDEX_KEY.as_bytes())
-        && (stored_key(INDEX_KEY) == stored || is_library(&Bytes::copy_from_slice(stored)))
-}
-
 /// Reads a key from a majority.
-async fn read(store: &dyn KeyValue, key: Bytes) -> Result<ReadResult, RequestError> {
+async fn read(store: &dyn CommandStore, key: Bytes) -> Result<ReadResult, RequestError> {
     Ok(ReadResult::new(read_majority(store, &key).await?, store.now_ms()))
 }
 
 impl Libraries {
     /// Reads the current libraries. Returns `None` if they changed during the read.
-    async fn read(store: &dyn KeyValue, cached: &Arc<Self>) -> Result<Option<Arc<Self>>, CommandError> {
+    async fn read(store: &dyn CommandStore, cached: &Arc<Self>) -> Result<Option<Arc<Self>>, CommandError> {
         let index = read(store, stored_key(INDEX_KEY)).await?;
         let index_hash = state_hash(index.object(), index.now_ms());
         // A library that failed to load on this node is read and loaded again.
@@ -128,7 +113,7 @@ impl Libraries {
     }
 
     /// Returns the library with this SHA-1, or `None` if it has been deleted. It is read from the store unless `self` has it.
-    async fn library(&self, store: &dyn KeyValue, sha: &str) -> Result<Option<Arc<Library>>, CommandError> {
+    async fn library(&self, store: &dyn CommandStore, sha: &str) -> Result<Option<Arc<Library>>, CommandError> {
         if let Some(library) = self.all.iter().find(|library| library.sha == sha && library.is_loaded()) {
             return Ok(Some(library.clone()));
         }
@@ -167,7 +152,7 @@ impl Libraries {
 
 impl Functions {
     /// Returns the current libraries. One read serves all requests that arrived before it started.
-    async fn libraries(&self, store: &dyn KeyValue) -> Result<Arc<Libraries>, CommandError> {
+    async fn libraries(&self, store: &dyn CommandStore) -> Result<Arc<Libraries>, CommandError> {
         let number = self.requests.fetch_add(1, SeqCst);
         let mut cached = self.cached.lock().await;
         if cached.valid_below <= number {
@@ -230,7 +215,7 @@ impl Functions {
     /// Translates an FCALL to the equivalent EVAL.
     pub(crate) async fn translate_fcall(
         &self,
-        store: &dyn KeyValue,
+        store: &dyn CommandStore,
         id: Id,
         mut arguments: Vec<Bytes>,
     ) -> Result<Vec<Bytes>, CommandError> {
@@ -435,6 +420,7 @@ mod tests {
     use super::*;
     use crate::transaction::command::block_on;
     use crate::transaction::snapshot_store::SnapshotStore;
+    use annulus_store::hidden_keys::is_library;
     use std::collections::HashMap;
 
     /// The translation is needed because a node of an earlier release, which does not support FCALL, may execute the call.

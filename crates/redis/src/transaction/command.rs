@@ -12,7 +12,7 @@ use crate::commands::{annulus, dispatch};
 use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::store::KeyValue;
+use crate::store::CommandStore;
 use bytes::Bytes;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};

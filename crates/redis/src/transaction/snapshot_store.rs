@@ -1,6 +1,6 @@
 //! A transaction's in-memory view of the store: a snapshot of its keys, overlaid with its own writes.
 //!
-//! It implements [`KeyValue`], so commands use the same code inside and outside a transaction. No operation waits for I/O.
+//! It implements [`CommandStore`], so commands use the same code inside and outside a transaction. No operation waits for I/O.
 //!
 //! A transaction may access a key that is not in the snapshot. The key then appears to be missing, and execution continues
 //! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction runs again once
@@ -10,26 +10,25 @@ mod listings;
 
 use super::messages::{Listing, ObjectWrite, Published};
 use super::program::RunOptions;
+use crate::broker::Message;
 use crate::broker::events::{KeyEvent, class_of};
-use crate::broker::{Broker, Message, NameFilter, Subscription};
 use crate::clients::memory::Memory;
 use crate::collections::{is_page, name_of};
 use crate::config::Limits;
-use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::store::{
-    Causality, Consistency, KeyValue, ObjectBounds, Objects, Overview, RequestError, ScanPage, Snapshot,
+    Causality, CommandStore, Consistency, KeyValue, ObjectBounds, Objects, RequestError, Snapshot,
     WRITTEN_BYTES_MAX, Write, Written, writes_too_large,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Context, Object, Outcome, Payload, Value, WriteContext};
-use dynamo::ring::{DATA_LEVEL_MAX, RingView};
+use dynamo::ring::DATA_LEVEL_MAX;
 use dynamo::token::slot;
 use parking_lot::Mutex;
 use prost::Message as _;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::take;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -344,7 +343,7 @@ impl State {
 }
 
 #[async_trait]
-impl KeyValue for SnapshotStore {
+impl CommandStore for SnapshotStore {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         let mut state = self.0.state.lock();
         // If a page does not have the expected hash, the collection code reads the page again with `strict` set. Record such a page
@@ -385,7 +384,6 @@ impl KeyValue for SnapshotStore {
         Ok(Written { timestamp, context, existed })
     }
 
-    /// Applies a *change*: a read-modify-write operation on one key, such as `INCR`.
     async fn change(&self, key: Bytes, change: Change, _: Consistency) -> Result<Outcome, RequestError> {
         let (bytes, bytes_max) = (change.bytes(), self.0.limits.value_bytes_max);
         if bytes > bytes_max {
@@ -402,10 +400,6 @@ impl KeyValue for SnapshotStore {
         Ok(outcome)
     }
 
-    async fn transact(&self, _: Vec<Bytes>, _: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
-        Err(RequestError::Invalid(String::from("transactions cannot be nested")))
-    }
-
     /// Buffers the message until the transaction commits. Returns 1 as the number of subscribers: the real number is not known
     /// yet, and some scripts stop if they get 0.
     async fn publish(&self, message: Message) -> u64 {
@@ -420,32 +414,6 @@ impl KeyValue for SnapshotStore {
         if state.returns_events {
             state.handler_events.extend_from_slice(events);
         }
-    }
-
-    async fn subscribers(
-        &self,
-        _: Subscription,
-        _: NameFilter,
-        _: Option<std::net::IpAddr>,
-        _: Bytes,
-    ) -> BTreeMap<Bytes, u64> {
-        BTreeMap::new()
-    }
-
-    fn broker(&self) -> Arc<Broker> {
-        Arc::default()
-    }
-
-    async fn scan(&self, _: u32, _: Option<Bytes>, _: usize) -> Result<ScanPage, RequestError> {
-        Err(RequestError::Invalid(String::from("a transaction cannot scan or count keys")))
-    }
-
-    async fn key_count(&self, _: Database) -> Result<Option<u64>, RequestError> {
-        Err(RequestError::Invalid(String::from("a transaction cannot scan or count keys")))
-    }
-
-    fn ring(&self) -> Option<Arc<RingView>> {
-        None
     }
 
     fn level(&self) -> u32 {
@@ -467,8 +435,8 @@ impl KeyValue for SnapshotStore {
         xxh3_64(parts.as_flattened())
     }
 
-    fn is_program(&self) -> bool {
-        true
+    fn cluster(&self) -> Option<&dyn KeyValue> {
+        None
     }
 
     fn record_changed_field(&self, entry_key: &Bytes) {
@@ -495,9 +463,5 @@ impl KeyValue for SnapshotStore {
 
     fn now_ms(&self) -> u64 {
         self.0.state.lock().write_context.now_ms
-    }
-
-    fn overview(&self) -> Overview {
-        Overview::default()
     }
 }

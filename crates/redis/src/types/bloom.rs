@@ -19,7 +19,7 @@ const FIRST_PROBES: usize = 2;
 const BATCH_PROBES: usize = 2048;
 /// Maximum number of bits that a command tests or sets, because it occupies a runtime thread.
 const PROBES_MAX: usize = 1 << 22;
-/// Testing or setting a bit counts as this many [steps](crate::store::KeyValue::spend_steps) of a transaction.
+/// Testing or setting a bit counts as this many [steps](crate::store::CommandStore::spend_steps) of a transaction.
 const PROBE_STEPS: usize = 16;
 
 const FULL: CommandError = CommandError::Fixed("ERR non scaling filter is full");

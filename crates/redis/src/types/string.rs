@@ -7,7 +7,7 @@ use super::collection::{CORRUPT, Collection};
 use super::encoding::CHUNKED_BYTES_MAX;
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
-use crate::store::KeyValue;
+use crate::store::CommandStore;
 use bytes::{Bytes, BytesMut};
 use dynamo::object::{Change, Condition, Kind, Outcome, Refusal, pack_string};
 use dynamo::ring::DATA_LEVEL_CHUNKS;
@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 const WHOLE_BYTES_MAX: usize = 16 * CHUNK_BYTES;
 /// A chunked string stores the number of set bits in each *region* of this size, which is part of the stored format.
 const REGION_BYTES: usize = 4 << 20;
-/// Hashing this many bytes counts as one [step](KeyValue::spend_steps) of a transaction.
+/// Hashing this many bytes counts as one [step](CommandStore::spend_steps) of a transaction.
 const DIGEST_STEP_BYTES: usize = 64;
 
 pub(crate) const TOO_LONG: CommandError =
@@ -59,7 +59,7 @@ pub(crate) struct StoredString<'a> {
 }
 
 /// Returns the length to which a string can be extended.
-pub(crate) fn length_max(store: &dyn KeyValue) -> usize {
+pub(crate) fn length_max(store: &dyn CommandStore) -> usize {
     if store.level() >= DATA_LEVEL_CHUNKS { CHUNKED_BYTES_MAX } else { store.limits().value_bytes_max }
 }
 
@@ -69,7 +69,7 @@ pub(super) fn chunked_length(metadata: Bytes) -> Option<usize> {
 }
 
 /// Whether a string is too long for one value, but can be stored in chunks.
-pub(crate) fn needs_chunks(store: &dyn KeyValue, string: &Bytes) -> bool {
+pub(crate) fn needs_chunks(store: &dyn CommandStore, string: &Bytes) -> bool {
     string.len() <= length_max(store) && pack_string(string.clone()).len() > store.limits().value_bytes_max
 }
 

@@ -8,7 +8,7 @@ use annulus_redis::collections::is_page;
 use annulus_redis::config::Limits;
 use annulus_redis::dataset::{ItemConverter, put, put_if_absent};
 use annulus_redis::rdb::{Consumer, Entry, EntryId, Group, Item, Pending, Stream, Value as FileValue};
-use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
+use annulus_redis::store::{Causality, CommandStore, Consistency, Write};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Kind, Payload, Value, packed};

@@ -8,7 +8,7 @@
 use crate::memory::{MemoryStore, TestServer, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::rdb::{FileWriter, Piece, Value};
-use annulus_redis::store::KeyValue;
+use annulus_redis::store::CommandStore;
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_1;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@
 use crate::memory::{MemoryStore, connect, exchange};
 use annulus_redis::config::Limits;
 use annulus_redis::eviction::{Version, evict};
-use annulus_redis::store::KeyValue;
+use annulus_redis::store::CommandStore;
 use bytes::Bytes;
 
 /// Returns the key's current version, which changes with every write.

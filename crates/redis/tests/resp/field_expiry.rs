@@ -3,7 +3,7 @@
 
 use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
-use annulus_redis::store::{Consistency, KeyValue};
+use annulus_redis::store::{CommandStore, Consistency, KeyValue};
 use annulus_redis::{expire_program, has_more_expired_fields};
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_3;

@@ -10,8 +10,8 @@ use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::config::Limits;
 use annulus_redis::database::Database;
 use annulus_redis::store::{
-    Causality, Consistency, KeyValue, ObjectBounds, Overview, ProgramOutcome, ProgramRunner, RequestError,
-    ScanPage, Snapshot, Write, Written,
+    Causality, CommandStore, Consistency, KeyValue, ObjectBounds, Overview, ProgramOutcome, ProgramRunner,
+    RequestError, ScanPage, Snapshot, Write, Written,
 };
 use annulus_redis::{Acl, Runner, stored_classes};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -239,14 +239,9 @@ impl MemoryStore {
 }
 
 #[async_trait::async_trait]
-impl KeyValue for MemoryStore {
+impl CommandStore for MemoryStore {
     async fn get(&self, key: Bytes, _: Consistency) -> Result<Object, RequestError> {
         self.simulate(|| self.object(&key)).await
-    }
-
-    fn try_get(&self, key: &Bytes, _: Consistency) -> Option<Object> {
-        let is_slow = self.delay_ms.load(SeqCst) > 0 && !self.immediate_reads.load(SeqCst);
-        (!is_slow && self.failure.lock().unwrap().is_none()).then(|| self.object(key))
     }
 
     async fn put(&self, key: Bytes, write: Write, _: Consistency) -> Result<Written, RequestError> {
@@ -278,6 +273,42 @@ impl KeyValue for MemoryStore {
             outcome
         })
         .await
+    }
+
+    async fn publish(&self, message: Message) -> u64 {
+        self.broker.deliver(&message)
+    }
+
+    fn publish_keyspace_events(&self, events: &[KeyEvent]) {
+        for (_, message) in self.broker.events.messages(events) {
+            self.broker.deliver(&message);
+        }
+    }
+
+    fn limits(&self) -> &Limits {
+        &self.0.limits
+    }
+
+    fn now_ms(&self) -> u64 {
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+        let frozen_at_ms = Some(self.frozen_at_ms.load(SeqCst)).filter(|&at_ms| at_ms > 0);
+        frozen_at_ms.unwrap_or(now.as_millis() as u64) + self.clock_offset_ms.load(SeqCst)
+    }
+
+    fn level(&self) -> u32 {
+        self.ring().map_or(DATA_LEVEL_1, |view| view.ring().level)
+    }
+
+    fn cluster(&self) -> Option<&dyn KeyValue> {
+        Some(self)
+    }
+}
+
+#[async_trait::async_trait]
+impl KeyValue for MemoryStore {
+    fn try_get(&self, key: &Bytes, _: Consistency) -> Option<Object> {
+        let is_slow = self.delay_ms.load(SeqCst) > 0 && !self.immediate_reads.load(SeqCst);
+        (!is_slow && self.failure.lock().unwrap().is_none()).then(|| self.object(key))
     }
 
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
@@ -324,16 +355,6 @@ impl KeyValue for MemoryStore {
             }
         })
         .await?
-    }
-
-    async fn publish(&self, message: Message) -> u64 {
-        self.broker.deliver(&message)
-    }
-
-    fn publish_keyspace_events(&self, events: &[KeyEvent]) {
-        for (_, message) in self.broker.events.messages(events) {
-            self.broker.deliver(&message);
-        }
     }
 
     async fn announce_listeners(&self) {
@@ -400,16 +421,6 @@ impl KeyValue for MemoryStore {
 
     fn ring(&self) -> Option<Arc<RingView>> {
         (!self.ring_missing.load(SeqCst)).then(|| self.view.clone())
-    }
-
-    fn limits(&self) -> &Limits {
-        &self.0.limits
-    }
-
-    fn now_ms(&self) -> u64 {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-        let frozen_at_ms = Some(self.frozen_at_ms.load(SeqCst)).filter(|&at_ms| at_ms > 0);
-        frozen_at_ms.unwrap_or(now.as_millis() as u64) + self.clock_offset_ms.load(SeqCst)
     }
 
     fn policy(&self) -> Policy {

@@ -6,7 +6,7 @@
 
 use crate::memory::{acl_file, connect, exchange, is_closed};
 use annulus_redis::config::Limits;
-use annulus_redis::store::{KeyValue, RequestError};
+use annulus_redis::store::{CommandStore, RequestError};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Payload, Value};
 use std::sync::atomic::Ordering::SeqCst;

@@ -4,7 +4,7 @@ use crate::memory::{MemoryStore, TestServer, open_connection, serve};
 use annulus_redis::config::Limits;
 use annulus_redis::dataset::{ItemConverter, put};
 use annulus_redis::rdb::{File, FileWriter, Piece};
-use annulus_redis::store::KeyValue;
+use annulus_redis::store::CommandStore;
 use redis::Value;
 use redis::aio::MultiplexedConnection;
 

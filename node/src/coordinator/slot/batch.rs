@@ -22,7 +22,7 @@ use crate::fault_injection;
 use crate::replica::ReplicaError;
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
-use annulus_redis::store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large};
+use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object, WriteContext};

@@ -10,10 +10,9 @@
 use crate::coordinator::get::decode_object;
 use crate::fault_injection;
 use crate::replica::{Replica, ReplicaError};
-use annulus_redis::collections::PageKey;
-use annulus_redis::database::Database;
-use annulus_redis::is_transfer_mark;
-use annulus_redis::store::{Objects, READ_SET_BYTES_MAX};
+use annulus_store::database::Database;
+use annulus_store::hidden_keys::is_transfer_mark;
+use annulus_store::{Objects, PageKey, READ_SET_BYTES_MAX};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object};
@@ -160,8 +159,8 @@ mod tests {
     use crate::replica::{Overlay, Overlays, ReplicaParts};
     use crate::ring_state::RingState;
     use crate::storage::{ActorIds, Committer, Engine, Keyspace, MemoryEngine};
-    use annulus_redis::store::{ProgramOutcome, ProgramRunner, Snapshot};
     use annulus_redis::{Runner, sweep_program};
+    use annulus_store::{ProgramOutcome, ProgramRunner, Snapshot};
     use dynamo::object::WriteContext;
     use dynamo::ring::DATA_LEVEL_MAX;
     use std::time::Duration;

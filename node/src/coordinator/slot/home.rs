@@ -17,7 +17,7 @@ use crate::peers::{Caller, PeerError};
 use annulus_proto::v1::attempt::{Confirm, Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::{Refusal, slot::Found};
 use annulus_proto::v1::{Attempt, AttemptReply, KeyObject, reply, request::Operation};
-use annulus_redis::store::READ_SET_BYTES_MAX;
+use annulus_store::READ_SET_BYTES_MAX;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object};

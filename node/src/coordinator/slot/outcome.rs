@@ -13,7 +13,7 @@ use crate::coordinator::get::decode_object;
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use annulus_proto::v1::{failure, reply, request::Operation};
-use annulus_redis::store::commit_record;
+use annulus_store::commit_record;
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::CommitCondition;
 use parking_lot::Mutex;

@@ -26,7 +26,7 @@ use crate::replica::{NodeId, Replica, ReplicaError};
 use annulus_proto::v1::attempt::{Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::slot::{Found, Objects};
 use annulus_proto::v1::{Attempt, AttemptReply, Failure, KeyObject, attempt_reply};
-use annulus_redis::store::{RequestError, read_set_too_large};
+use annulus_store::{RequestError, read_set_too_large};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::token::slot;

@@ -13,7 +13,7 @@ use super::{Transaction, back_off, extra_timeout, unavailable, uncertain};
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked, RETRY_DELAY};
 use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
-use annulus_redis::store::read_set_too_large;
+use annulus_store::read_set_too_large;
 use bytes::Bytes;
 use dynamo::token::slot;
 use dynamo::transaction::Receipts;

@@ -7,7 +7,7 @@
 
 use crate::coordinator::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
-use annulus_redis::store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot, placeholder_actor};
+use annulus_store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot, placeholder_actor};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::BTreeMap;

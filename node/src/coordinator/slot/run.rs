@@ -8,7 +8,7 @@ use super::request::Reply;
 use super::{Delivery, unavailable};
 use crate::coordinator::attempt::BallotError;
 use crate::replica::Replica;
-use annulus_redis::store::{Objects, RequestError, check_written_bytes, commit_record};
+use annulus_store::{Objects, RequestError, check_written_bytes, commit_record};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Object, Payload, Value};

@@ -8,7 +8,7 @@
 use super::{TIMEOUT, TestNode, is_stored, paxos_request, value};
 use crate::net;
 use crate::replica::storage_key;
-use annulus_redis::store::{Consistency, KeyValue};
+use annulus_redis::store::{CommandStore, Consistency};
 use bytes::Bytes;
 use dynamo::transaction::Message;
 use futures::FutureExt;

@@ -14,7 +14,7 @@ use annulus_proto::v1::{
     AnnounceFlush, Failure, Flush, Found, PaxosMessage, Request, Stored, found, reply, request::Operation,
 };
 use annulus_redis::database::Database;
-use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
+use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object, Outcome, Payload};

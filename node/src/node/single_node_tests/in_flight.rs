@@ -13,7 +13,7 @@ use annulus_proto::v1::{
 };
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Mailbox, Subscription};
-use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
+use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
 use bytes::Bytes;
 use dynamo::object::Payload;
 use dynamo::preference::MemberIndex;

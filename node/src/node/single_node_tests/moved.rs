@@ -5,7 +5,7 @@
 use super::TIMEOUT;
 use super::in_flight::{Responder, with_responder};
 use annulus_proto::v1::{Coordinated, Failure, Request, Stored, failure, reply, request::Operation};
-use annulus_redis::store::{Consistency, KeyValue};
+use annulus_redis::store::{CommandStore, Consistency};
 use bytes::Bytes;
 use dynamo::object::{Change, Outcome};
 use dynamo::transaction::{Answer, Message, Proposal};

@@ -17,7 +17,7 @@ use annulus_proto::v1::control_server::Control;
 use annulus_proto::v1::{
     Found, GrantLease, Hello, ReadLease, Request, RevokeLeases, StatusRequest, Stored, reply, request::Operation,
 };
-use annulus_redis::store::{Causality, Consistency, KeyValue, Write};
+use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
 use bytes::Bytes;
 use dynamo::object::Payload;
 use dynamo::token::slot;

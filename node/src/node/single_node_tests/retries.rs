@@ -11,7 +11,7 @@ use super::{NOW_MS, TIMEOUT, ballot_number, with_value};
 use annulus_proto::v1::{
     Coordinate, Coordinated, Failure, Request, Stored, coordinate, failure, reply, request::Operation,
 };
-use annulus_redis::store::{Causality, Consistency, KeyValue, RequestError, Write, Written};
+use annulus_redis::store::{Causality, CommandStore, Consistency, RequestError, Write, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Context, Object, Payload};

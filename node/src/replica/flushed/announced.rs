@@ -5,7 +5,7 @@
 //! the flush: an `INCR` would read the old value, and write the result with a timestamp after the flush time.
 
 use crate::fault_injection;
-use annulus_redis::database::Database;
+use annulus_store::database::Database;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;

@@ -44,7 +44,7 @@ pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, C
     let read = |key: Bytes| async move {
         // Copy the key, so that it does not keep the read buffer allocated.
         let stored_key = Bytes::copy_from_slice(&database.stored_key(&key));
-        let _watcher = store.watchers().map(|watchers| watchers.add(stored_key.clone()));
+        let _watcher = store.watchers().map(|watchers| watchers.watch(stored_key.clone()));
         read_watched(store, stored_key).await.map(|state| (key, Watch { state, _watcher }))
     };
     let mut keys = command.arguments[1..].to_vec();

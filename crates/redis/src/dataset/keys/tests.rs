@@ -8,14 +8,15 @@ use crate::broker::{self, Broker, NameFilter, Subscription};
 use crate::config::Limits;
 use crate::execution::runner::Runner;
 use crate::store::{
-    Consistency, Objects, Overview, ProgramOutcome, ProgramRunner, ScanPage, Snapshot, Write, Written,
+    CommandStore, Consistency, Objects, Overview, ProgramOutcome, ProgramRunner, ScanPage, Snapshot, Write,
+    Written,
 };
 use crate::types::entry_id::EntryId;
 use crate::types::value::{Consumer, Entry, Group, Pending, Stream};
 use async_trait::async_trait;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, WriteContext};
-use dynamo::ring::{DATA_LEVEL_MAX, RingView};
+use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, RingView};
 use dynamo::token::slot;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -63,6 +64,41 @@ impl TransactionStore {
 }
 
 #[async_trait]
+impl CommandStore for TransactionStore {
+    async fn get(&self, _: Bytes, _: Consistency) -> Result<Object, RequestError> {
+        unimplemented!()
+    }
+
+    async fn put(&self, _: Bytes, _: Write, _: Consistency) -> Result<Written, RequestError> {
+        unimplemented!()
+    }
+
+    async fn change(&self, _: Bytes, _: Change, _: Consistency) -> Result<Outcome, RequestError> {
+        unimplemented!()
+    }
+
+    async fn publish(&self, _: broker::Message) -> u64 {
+        unimplemented!()
+    }
+
+    fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    fn now_ms(&self) -> u64 {
+        NOW_MS
+    }
+
+    fn level(&self) -> u32 {
+        DATA_LEVEL_1
+    }
+
+    fn cluster(&self) -> Option<&dyn KeyValue> {
+        Some(self)
+    }
+}
+
+#[async_trait]
 impl KeyValue for TransactionStore {
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
         let number = {
@@ -93,22 +129,6 @@ impl KeyValue for TransactionStore {
         Ok(reply)
     }
 
-    async fn get(&self, _: Bytes, _: Consistency) -> Result<Object, RequestError> {
-        unimplemented!()
-    }
-
-    async fn put(&self, _: Bytes, _: Write, _: Consistency) -> Result<Written, RequestError> {
-        unimplemented!()
-    }
-
-    async fn change(&self, _: Bytes, _: Change, _: Consistency) -> Result<Outcome, RequestError> {
-        unimplemented!()
-    }
-
-    async fn publish(&self, _: broker::Message) -> u64 {
-        unimplemented!()
-    }
-
     async fn subscribers(
         &self,
         _: Subscription,
@@ -133,14 +153,6 @@ impl KeyValue for TransactionStore {
 
     fn ring(&self) -> Option<Arc<RingView>> {
         None
-    }
-
-    fn limits(&self) -> &Limits {
-        &self.limits
-    }
-
-    fn now_ms(&self) -> u64 {
-        NOW_MS
     }
 
     fn overview(&self) -> Overview {

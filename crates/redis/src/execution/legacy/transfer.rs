@@ -30,10 +30,11 @@ use crate::database::Database;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
-use crate::store::{KeyValue, RequestError};
+use crate::store::{CommandStore, RequestError};
 use crate::transaction::command::{block_on, lookup_command};
 use crate::transaction::messages::{Command, Step, Transfer};
 use crate::transaction::snapshot_store::SnapshotStore;
+use annulus_store::hidden_keys::{HiddenKey, retained_for_backup};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::Object;
@@ -42,8 +43,6 @@ use prost::Message;
 use std::fmt::Display;
 use std::sync::LazyLock;
 
-/// The age of an intent, in milliseconds, after which the node that started the transfer is presumed to have failed.
-const RECOVERY_DELAY_MS: u64 = 10_000;
 /// The time to live of a mark, in case the node that runs the transfer crashes just before deleting the mark.
 const MARK_TTL_MS: u64 = 30 * 24 * 3_600_000;
 /// Every slot has a hash tag among the numbers `0..HASH_TAG_LIMIT`, written in decimal.
@@ -55,40 +54,6 @@ pub(super) const LATE_AFTER_MS: u64 = 1000;
 const TARGET_OVERWRITTEN: CommandError =
     CommandError::Fixed("ERR the destination key was written concurrently; the source key keeps its old name");
 pub(super) const UNREADABLE: CommandError = CommandError::Fixed("ERR the transfer cannot be read");
-
-/// Returns when an intent is due for recovery: its transfer must then be [completed](crate::CrossSlotExecutor::complete_transfer).
-/// For a [retained](retained_for_backup) intent, returns when to check whether a backup still needs it. Returns `None` if the object
-/// is not an intent. Here and below, `stored` is a key in its stored form, which also identifies the database.
-#[must_use]
-pub fn transfer_due_at_ms(stored: &[u8], object: &Object) -> Option<u64> {
-    let is_intent = HiddenKey::Intent.is(stored) || HiddenKey::Retained.is(stored);
-    let written = object.max_timestamp().filter(|_| is_intent && object.visible_ignoring_expiry().is_some())?;
-    Some(written.millis() + RECOVERY_DELAY_MS)
-}
-
-/// Whether this key is a mark, which records that a transfer has reached its destination slot.
-#[must_use]
-pub fn is_transfer_mark(stored: &[u8]) -> bool {
-    HiddenKey::Mark.is(stored)
-}
-
-/// If this key is a retained intent, returns the number of the newest backup for which it is retained. Backups are numbered in order.
-#[must_use]
-pub fn retained_for_backup(stored: &[u8]) -> Option<u64> {
-    parse_retained_key(stored).map(|(backup, _)| backup)
-}
-
-/// Parses the key of a retained intent into the number of the newest backup and the transfer's ID.
-pub(super) fn parse_retained_key(stored: &[u8]) -> Option<(u64, u64)> {
-    let (_, name) = stored.split_last().filter(|_| HiddenKey::Retained.is(stored))?;
-    let (name, id) = name.split_last_chunk()?;
-    Some((u64::from_be_bytes(*name.last_chunk()?), u64::from_be_bytes(*id)))
-}
-
-/// Whether this key is a content key, which holds a value that a transfer has taken from its source.
-pub(crate) fn is_moved_value(stored: &[u8]) -> bool {
-    HiddenKey::Content.is(stored)
-}
 
 /// The origin of a value that a transfer has taken.
 pub(crate) struct Origin {
@@ -126,23 +91,6 @@ impl Origin {
         // Copy the key, because the intent is a slice of a larger buffer.
         let (source, id, started_ms) = (Bytes::copy_from_slice(&moved.source()), transfer.id, transfer.started_ms);
         Some((transfer.stored_key(&source, HiddenKey::Content), Self { source, part, id, started_ms }))
-    }
-}
-
-/// The kinds of a transfer's internal keys, which are invisible to clients.
-#[derive(Clone, Copy)]
-#[repr(u8)]
-pub(super) enum HiddenKey {
-    Intent = b'n',
-    Content = b'c',
-    Mark = b'm',
-    /// The intent of a completed transfer, retained under a name that starts with a backup number.
-    Retained = b'k',
-}
-
-impl HiddenKey {
-    fn is(self, stored: &[u8]) -> bool {
-        Database::of_key(stored) == Database::TRANSFERS && stored.last() == Some(&(self as u8))
     }
 }
 

@@ -13,15 +13,14 @@ use crate::catalogue::table::Id;
 use crate::collections::{is_page, key_in_slot};
 use crate::database::Database;
 use crate::execution::legacy::backups::BackupRegistry;
-use crate::execution::legacy::transfer::{
-    HiddenKey, LATE_AFTER_MS, UNREADABLE, is_success, parse_retained_key, uncertain,
-};
+use crate::execution::legacy::transfer::{LATE_AFTER_MS, UNREADABLE, is_success, uncertain};
 use crate::keyspace::{ATTEMPTS_MAX, read_majority};
 use crate::protocol::error::{CommandError, ProgramFailure};
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::{Consistency, KeyValue, READ_SET_BYTES_MAX, placeholder_actor};
 use crate::transaction::messages::{ObjectWrite, ProgramResult, Step, Transfer};
 use crate::transaction::program::{Program, RunOptions, Writes};
+use annulus_store::hidden_keys::{HiddenKey, parse_retained_key};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Payload, Value, pack_string};
@@ -124,7 +123,7 @@ impl CrossSlotExecutor {
         complete.await.map_err(|error: CommandError| error.to_string())
     }
 
-    /// Deletes the intents and content keys that completed transfers have [retained for backups](crate::retained_for_backup).
+    /// Deletes the intents and content keys that completed transfers have retained for backups.
     /// `intents` are the keys of those intents, all in one slot. The backups must have ended.
     ///
     /// # Errors

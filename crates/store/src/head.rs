@@ -9,19 +9,19 @@ use prost::Message;
 
 /// The head of a collection.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Head {
+pub struct Head {
     /// The collection's ID, which is part of the keys of its pages. Zero if the collection has only root pages.
     #[prost(fixed64, tag = "1")]
-    pub(crate) id: u64,
+    pub id: u64,
     /// The number to assign to the next new page.
     #[prost(uint64, tag = "2")]
-    pub(crate) next_number: u64,
+    pub next_number: u64,
     /// The root page of each tree.
     #[prost(bytes = "bytes", repeated, tag = "3")]
-    pub(crate) roots: Vec<Bytes>,
+    pub roots: Vec<Bytes>,
     /// Additional metadata, specific to the data type.
     #[prost(bytes = "bytes", tag = "4")]
-    pub(crate) metadata: Bytes,
+    pub metadata: Bytes,
 }
 
 /// Returns the IDs of the collections whose pages an object references. There may be several, because each of the object's

@@ -34,7 +34,7 @@ pub fn check_written_bytes(writes: &[(Bytes, Object)]) -> Result<usize, RequestE
 }
 
 /// Returns the error for a transaction that writes too much.
-pub(crate) fn writes_too_large(bytes: usize, bytes_max: usize) -> RequestError {
+pub fn writes_too_large(bytes: usize, bytes_max: usize) -> RequestError {
     RequestError::Invalid(format!("the transaction writes {bytes} bytes; the limit is {bytes_max}"))
 }
 

@@ -14,7 +14,7 @@ pub struct Watchers(Mutex<HashMap<Bytes, usize>>);
 
 /// Counts one client as a watcher of a key, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Watcher {
+pub struct Watcher {
     watchers: Arc<Watchers>,
     key: Bytes,
 }
@@ -26,7 +26,8 @@ impl Watchers {
         self.0.lock().contains_key(key)
     }
 
-    pub(crate) fn add(self: Arc<Self>, key: Bytes) -> Watcher {
+    /// Adds a watcher of a stored key.
+    pub fn watch(self: Arc<Self>, key: Bytes) -> Watcher {
         *self.0.lock().entry(key.clone()).or_default() += 1;
         Watcher { watchers: self, key }
     }
@@ -49,7 +50,7 @@ mod tests {
     #[test]
     fn key_is_watched_until_its_last_watcher_leaves() {
         let watchers = Arc::<Watchers>::default();
-        let [first, second] = [(); 2].map(|()| watchers.clone().add(Bytes::from_static(b"key")));
+        let [first, second] = [(); 2].map(|()| watchers.clone().watch(Bytes::from_static(b"key")));
         drop(first);
         assert!(watchers.contains(b"key") && !watchers.contains(b"other"));
         drop(second);

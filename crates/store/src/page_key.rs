@@ -48,7 +48,7 @@ impl PageKey {
     /// Returns this key with `FREE_LIST_BIT` set. The page under that key lists the numbers of unused pages, eight bytes each. The
     /// listed pages are deleted later.
     #[must_use]
-    pub(crate) fn to_free_list(self) -> Self {
+    pub fn to_free_list(self) -> Self {
         Self { number: self.number | FREE_LIST_BIT, ..self }
     }
 
@@ -66,7 +66,7 @@ impl PageKey {
     }
 
     /// Returns the lowest number for a new page of a collection in this database.
-    pub(crate) fn number_min(database: Database) -> u64 {
+    pub fn number_min(database: Database) -> u64 {
         if database.is_client_database() { u64::from(database.number()) << DATABASE_SHIFT } else { 0 }
     }
 
@@ -91,7 +91,7 @@ impl PageKey {
 
 /// Prefixes `name` with a hash tag that maps to `slot`.
 #[must_use]
-pub(crate) fn key_in_slot(slot: u16, name: &[u8]) -> Bytes {
+pub fn key_in_slot(slot: u16, name: &[u8]) -> Bytes {
     let [first, second] = TAGS[usize::from(slot % SLOTS)];
     let mut key = BytesMut::with_capacity(TAG_BYTES + name.len());
     key.put_slice(&[b'{', first, second, b'}']);

@@ -1,7 +1,7 @@
 //! The interface through which the store runs a program: the snapshot that the program reads, and its outcome.
 
-use crate::collections::key_in_slot;
 use crate::database::Database;
+use crate::page_key::key_in_slot;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, WriteContext};
@@ -80,7 +80,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Returns a transaction's writes, [backdated](Object::backdated) for each key that has an `earliest_timestamp`.
-    pub(crate) fn backdated(&self, mut writes: Vec<(Bytes, Object)>) -> Vec<(Bytes, Object)> {
+    pub fn backdated(&self, mut writes: Vec<(Bytes, Object)>) -> Vec<(Bytes, Object)> {
         for (key, object) in &mut writes {
             if let Some(earliest) = self.objects.earliest_timestamp(key) {
                 let before = self.objects.get(key).unwrap_or_default();
@@ -95,7 +95,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// Fails with the keys that have to be read first, if any are missing from the snapshot.
-    pub(crate) fn read<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>) -> Result<Vec<Object>, Vec<Bytes>> {
+    pub fn read<'k>(&self, keys: impl IntoIterator<Item = &'k Bytes>) -> Result<Vec<Object>, Vec<Bytes>> {
         let (mut objects, mut missing) = (Vec::new(), Vec::new());
         for key in keys {
             match self.objects.get(key) {

@@ -1,0 +1,13 @@
+//! The types that the replicated store shares with its front ends, so that it depends on none of them.
+
+pub mod config;
+pub mod database;
+mod head;
+pub mod hidden_keys;
+mod page_key;
+mod programs;
+mod requests;
+mod sizes;
+pub mod watchers;
+
+pub use {head::*, page_key::*, programs::*, requests::*, sizes::*};

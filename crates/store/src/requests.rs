@@ -1,0 +1,189 @@
+//! The arguments, results and errors of requests to the store.
+
+use crate::page_key::PageKey;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Context, Object, Payload};
+use dynamo::ring::Quorums;
+
+/// A command that is about to read pages of a collection.
+pub trait ReadAhead: Sync {
+    /// Returns the command as a program, from which a replica can tell the pages.
+    fn program(&self) -> Bytes;
+
+    /// Stores a copy of a page, which may be stale.
+    fn supply(&self, key: Bytes, page: Object);
+
+    /// Removes and returns a page that was supplied.
+    fn take(&self, key: &Bytes) -> Option<Object>;
+}
+
+/// The key and condition that a blocked client waits for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AwaitedKey {
+    /// The key in its stored form.
+    pub key: Bytes,
+    /// Empty if the client waits for any element of a list or sorted set. Otherwise it encodes either which stream entries the
+    /// client waits for (see the front end's `available_items`), or a [slot lock](AwaitedKey::is_slot_lock).
+    pub condition: Bytes,
+}
+
+/// The value of `AwaitedKey::condition` for a slot lock. The conditions of clients that wait for stream entries start with a
+/// different byte.
+const SLOT_LOCK: &[u8] = &[3];
+
+impl AwaitedKey {
+    /// Returns the `AwaitedKey` with which a client waits for the lock of a hash slot.
+    pub fn slot_lock(slot: u16) -> Self {
+        // The key only names the queue. `PageKey` provides a key in this slot that is invisible to clients.
+        Self {
+            key: PageKey { slot, collection_id: 0, number: 0 }.stored_key(),
+            condition: Bytes::from_static(SLOT_LOCK),
+        }
+    }
+
+    /// Whether this is a wait for a slot lock: temporary exclusive use of a hash slot. The lock is advisory: it does not stop
+    /// commands that do not ask for it.
+    #[must_use]
+    pub fn is_slot_lock(&self) -> bool {
+        self.condition == SLOT_LOCK
+    }
+}
+
+/// A client's position in a wait queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WaitPosition {
+    /// When the client started waiting, in milliseconds since 1970.
+    pub since_ms: u64,
+    /// Identifies the client among those of this node.
+    pub number: u64,
+}
+
+/// Consistency options for reads and writes. The default uses the cluster's settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Consistency {
+    /// Number of replicas that a read queries, capped at the length of the preference list. `None` uses the cluster's r.
+    pub read: Option<u8>,
+    /// Number of replicas on which a write must be durable, capped at the length of the preference list. `None` uses the
+    /// cluster's w. While a partition moves, the number applies to both its old and its new list.
+    pub write: Option<u8>,
+    /// Forbids fallbacks for unreachable replicas (a strict quorum). `false` uses the cluster's setting.
+    pub strict: bool,
+    /// The queue position of a blocked client that was woken, if this transaction retries that client's
+    /// command. Among woken clients, the one with the earliest position pops first.
+    pub wait_position: Option<WaitPosition>,
+}
+
+impl Consistency {
+    /// Returns options for reads that see every committed transaction: from a majority, without fallbacks or leases.
+    #[must_use]
+    pub fn majority(quorums: Quorums) -> Self {
+        Self { read: Some(quorums.n / 2 + 1), strict: true, ..Self::default() }
+    }
+
+    /// Returns options for reads that see every copy of a key, and fail if a replica is down.
+    #[must_use]
+    pub fn all_replicas() -> Self {
+        Self { read: Some(u8::MAX), strict: true, ..Self::default() }
+    }
+}
+
+/// One write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Write {
+    /// A value or a tombstone.
+    pub payload: Payload,
+    /// When the value expires, in milliseconds since 1970, or `None` for never.
+    pub expires_at_ms: Option<u64>,
+    /// Which existing values it replaces.
+    pub causality: Causality,
+}
+
+/// Maximum number of concurrent store operations for one command.
+pub const OPERATIONS_MAX: usize = 256;
+
+/// Which existing values a write replaces.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Causality {
+    /// All values that the coordinating replica knows of: the last write wins.
+    Overwrite,
+    /// The values that this causal context covers. An empty context replaces nothing.
+    Context(Context),
+}
+
+/// A write that is durable on w replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
+    /// Timestamp the write was given.
+    pub timestamp: Hlc,
+    /// The causal context after the write, at the coordinating replica. If the write ran as a transaction, the context is empty
+    /// and the timestamp is zero. The caller then has to read the object to get both.
+    pub context: Context,
+    /// Whether the coordinating replica had a live value before the write.
+    pub existed: bool,
+}
+
+/// One page of a partition.
+#[derive(Clone, Debug, Default)]
+pub struct ScanPage {
+    /// Keys and their objects in token order.
+    pub items: Vec<(Bytes, Object)>,
+    /// The cursor for the next page, or `None` at the end of the partition.
+    pub next: Option<Bytes>,
+}
+
+/// Why a request failed, and whether it may have written anything.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The node has received no ring yet. Nothing was read or written.
+    #[error("this node has no ring yet; it will serve requests once it receives one")]
+    NoRing,
+    /// Too few replicas responded. A write may have been stored on some of them, and may still become visible.
+    #[error("{got} of {need} required replicas responded; missing: {missing}")]
+    Unavailable {
+        /// Number of replicas that responded.
+        got: usize,
+        /// Number of replicas needed.
+        need: usize,
+        /// Names of the replicas that did not respond, with reasons.
+        missing: String,
+    },
+    /// The outcome of a transaction, or of a write with a context, is unknown. Retrying could apply it twice.
+    #[error("{0}")]
+    Uncertain(String),
+    /// Queues are full. Nothing was written.
+    #[error("overloaded: {0}; try again later")]
+    Overloaded(&'static str),
+    /// The key is longer than allowed. Nothing was written.
+    #[error("the key has {bytes} bytes; the limit is {bytes_max}")]
+    KeyTooLong {
+        /// Its length.
+        bytes: usize,
+        /// The limit.
+        bytes_max: usize,
+    },
+    /// The value is longer than allowed. Nothing was written.
+    #[error("the value has {bytes} bytes; the limit is {bytes_max}")]
+    ValueTooLong {
+        /// Its length.
+        bytes: usize,
+        /// The limit.
+        bytes_max: usize,
+    },
+    /// The key has the maximum number of concurrent values. Nothing was written. The client must read and merge the values, and
+    /// write the result with the causal context of that read.
+    #[error("{0}")]
+    TooManySiblings(String),
+    /// The disk is full. Nothing was written on this node, and reads still work.
+    #[error("{0}")]
+    DiskFull(String),
+    /// The storage engine failed. A write may have been stored.
+    #[error("storage failed: {0}")]
+    Storage(String),
+    /// The request is invalid. Nothing was written.
+    #[error("invalid request: {0}")]
+    Invalid(String),
+    /// The request timed out. A write may have been stored.
+    #[error("timed out after {0:?}")]
+    TimedOut(std::time::Duration),
+}
