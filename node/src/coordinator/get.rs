@@ -21,7 +21,7 @@ use super::attempt::AttemptError;
 use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
 use crate::peers::Peer;
-use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard};
+use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReadPermit};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{KeyObject, found};
 use annulus_store::ReadAhead;
@@ -53,13 +53,6 @@ struct KeyRead {
     program: Bytes,
     /// `None` if this node is not a replica, or if it has not learned in time whether a transaction on the key has committed.
     read_permit: Option<ReadPermit>,
-}
-
-/// Permission to return the local copy of a key. It is valid only while this node's count of failed disk commits equals
-/// `failed_commits`, because a failed disk commit may have rolled back the local copy of an acknowledged transaction.
-#[derive(Clone, Copy)]
-struct ReadPermit {
-    failed_commits: u64,
 }
 
 /// A read of keys that have the same replicas, almost always a single key. It lives until the last replica has responded.
@@ -139,7 +132,7 @@ impl Coordinator {
         read_ahead: Option<&dyn ReadAhead>,
     ) -> Result<Object, AttemptError> {
         self.parts.replica.prefetch([key]).await;
-        let read_permit = self.wait_for_read_permit(key).await;
+        let read_permit = self.parts.replica.wait_until_readable(key).await.ok();
         self.check_key(key)?;
         let installed = self.installed()?;
         let mut key_read = self.key_read(&installed, key, options, read_permit);
@@ -159,7 +152,7 @@ impl Coordinator {
 
     /// Reads a key locally, if that needs no quorum and no waiting.
     pub(crate) fn try_read(&self, key: &Bytes, options: Consistency) -> Option<Object> {
-        let read_permit = self.wait_for_read_permit(key).now_or_never()?;
+        let read_permit = self.parts.replica.wait_until_readable(key).now_or_never()?.ok();
         self.check_key(key).ok()?;
         let read = |installed: &_| {
             let key_read = self.key_read(installed, key, options, read_permit);
@@ -185,7 +178,7 @@ impl Coordinator {
         self.parts.replica.prefetch(&keys).await;
         let mut read_permits = Vec::with_capacity(keys.len());
         for key in &keys {
-            read_permits.push(self.wait_for_read_permit(key).await);
+            read_permits.push(self.parts.replica.wait_until_readable(key).await.ok());
         }
         let mut results: Vec<_> = keys.iter().map(|_| None).collect();
         let mut merged = Vec::new();
@@ -249,12 +242,6 @@ impl Coordinator {
         groups.into_values().map(start).collect()
     }
 
-    /// Waits until no transaction on the key is undecided. Returns `None` after a timeout or a storage error.
-    async fn wait_for_read_permit(&self, key: &Bytes) -> Option<ReadPermit> {
-        let failed_commits = self.parts.replica.wait_until_readable(key).await.ok()?;
-        Some(ReadPermit { failed_commits })
-    }
-
     fn key_read(
         &self,
         installed: &InstalledRing,
@@ -286,20 +273,21 @@ impl Coordinator {
 
     /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.
     fn read_locally(&self, installed: &InstalledRing, key_read: &KeyRead) -> Option<Object> {
-        let ReadPermit { failed_commits } = key_read.read_permit?;
-        let lease_state = HolderState { epoch: installed.view.epoch(), failed_commits };
+        let (replica, permit) = (&self.parts.replica, key_read.read_permit?);
+        let lease_state = HolderState { epoch: installed.view.epoch(), mark: permit.mark() };
         if key_read.needed > 1
             && !(key_read.is_lease_eligible && self.has_lease(key_read.token.slot(), lease_state))
         {
             return None;
         }
-        let object = self.parts.replica.read(key_read.token, &key_read.key, key_read.placement_epoch).ok()?;
-        let object = decode_object(object.unwrap_or_default()).ok()?;
-        // Check after the read, because an unreplicated write or a failed commit may have changed the local copy meanwhile.
-        let is_replicated = key_read.needed == 1 || !self.parts.replica.may_be_unreplicated(key_read.token);
-        let is_valid = is_replicated && self.parts.replica.failed_commits() == failed_commits;
-        // `without_flushed` hides the values that `FLUSHDB` or `FLUSHALL` has deleted.
-        is_valid.then(|| self.parts.replica.without_flushed(&key_read.key, object))
+        let read = replica.read(permit, |local| {
+            let object =
+                decode_object(local.object(key_read.token, &key_read.key, key_read.placement_epoch)?.value)?;
+            // Check after the read, because an unreplicated write may have changed the local copy meanwhile.
+            Ok((object, key_read.needed == 1 || !replica.may_be_unreplicated(key_read.token)))
+        });
+        let (object, is_replicated) = read.ok()??;
+        is_replicated.then(|| replica.without_flushed(&key_read.key, object))
     }
 }
 

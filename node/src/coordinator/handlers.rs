@@ -14,7 +14,7 @@ use super::timestamps::{TimestampFields, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
 use crate::fault_injection;
 use crate::peers::{Caller, Handled, failure_reply, invalid_request};
-use crate::replica::ReplicaError;
+use crate::replica::{LocalRead, ReadPermit, ReplicaError};
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
 use annulus_proto::uuid_from;
@@ -106,16 +106,10 @@ impl Coordinator {
     ) -> Result<reply::Result, ReplicaError> {
         self.parts.replica.prefetch(read.items.iter().map(|item| &item.key)).await;
         for _ in 0..READ_ATTEMPTS_MAX {
-            let failed_commits = self.parts.replica.wait_for_rollbacks().await;
-            for read::Item { key, .. } in &read.items {
-                self.parts.replica.wait_until_readable(key).await?;
-            }
-            let mut reply = self.read_differing(installed, read, failed_commits)?;
-            // Use the result only if no commit failed during the read. The rollback of a failed commit can remove the local
-            // writes of an acknowledged transaction.
-            if self.parts.replica.failed_commits() != failed_commits {
-                continue;
-            }
+            let permit = self.parts.replica.wait_until_all_readable(&read.items, |item| &item.key).await?;
+            let reply =
+                self.parts.replica.read(permit, |local| self.read_differing(installed, read, permit, local))?;
+            let Some(mut reply) = reply else { continue };
             if let (reply::Result::Found(found), [item]) = (&mut reply, &read.items[..])
                 && let Some(head) = found.objects.first().filter(|_| !read.program.is_empty())
             {
@@ -131,11 +125,12 @@ impl Coordinator {
         &self,
         installed: &InstalledRing,
         read: &Read,
-        failed_commits: u64,
+        permit: ReadPermit,
+        local: LocalRead<'_>,
     ) -> Result<reply::Result, ReplicaError> {
         let leased_key = match &read.items[..] {
             [read::Item { key, .. }] if read.accepts_lease => {
-                self.has_lease_for_peer(installed, key, failed_commits).then_some(key)
+                self.has_lease_for_peer(installed, key, permit).then_some(key)
             }
             _ => None,
         };
@@ -145,14 +140,13 @@ impl Coordinator {
                 return Ok(invalid_request(error));
             }
             let token = installed.view.token(key);
-            // The hash 0 stands for a missing object.
             if let Some(requester_hash) = *requester_hash
-                && (replica.read_hash(token, key, *placement_epoch)?.unwrap_or(0) == requester_hash
+                && (local.hash(token, key, *placement_epoch)? == requester_hash
                     || fault_injection::is_enabled("digest-not-compared"))
             {
                 continue;
             }
-            let object = replica.read(token, key, *placement_epoch)?.unwrap_or_default();
+            let object = local.object(token, key, *placement_epoch)?.value;
             bytes += object.len();
             if bytes > REPLY_BYTES_MAX && index > 0 {
                 return Ok(failure_reply(

@@ -17,7 +17,9 @@ use super::replicate::Replication;
 use super::timestamps::{BACKDATING_MS, SharedTimestamp, Timestamps};
 use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
-use crate::replica::{CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, UnreplicatedWrite};
+use crate::replica::{
+    CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, RollbackMark, UnreplicatedWrite,
+};
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
 use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
@@ -49,8 +51,8 @@ pub(super) struct StoredWrite<'a> {
     grace_guard: OperationGuard,
     /// Until this ends, this node does not serve the key under its read lease, because a quorum may lack the write.
     unreplicated: UnreplicatedWrite<'a>,
-    /// The number of failed disk commits before the write.
-    failed_commits: u64,
+    /// Taken before the write.
+    mark: RollbackMark,
     on_claim: OnClaim,
 }
 
@@ -235,11 +237,11 @@ impl Coordinator {
             Causality::Overwrite if on_claim == OnClaim::Bypass => OnTransactionalKey::Overwrite,
             // A value that a transaction has written, or may have written, must be overwritten in a transaction.
             Causality::Overwrite => {
-                let failed_commits = replica.wait_for_rollbacks().await;
+                let mark = replica.wait_for_rollbacks().await;
                 if replica.is_written_by_undecided(token, key) {
                     return Ok(None);
                 }
-                OnTransactionalKey::Reject { failed_commits }
+                OnTransactionalKey::Reject { mark }
             }
             // Wait for any undecided batch that writes the key, but ignore a timeout: too few replicas may be up to decide the
             // batch. The write then becomes a sibling of the batch's value.
@@ -248,7 +250,7 @@ impl Coordinator {
                 OnTransactionalKey::Overwrite
             }
         };
-        let (grace_guard, failed_commits) = (replica.grace_period_guard(), replica.failed_commits());
+        let (grace_guard, mark) = (replica.grace_period_guard(), replica.mark_before_write());
         let unreplicated = replica.begin_unreplicated(token);
         // This waits only if the commit queue is full.
         let coordinated = self.with_timeout(async {
@@ -263,7 +265,7 @@ impl Coordinator {
         });
         match coordinated.await {
             Ok(Some((coordinated, durable))) => {
-                Ok(Some(StoredWrite { coordinated, durable, grace_guard, unreplicated, failed_commits, on_claim }))
+                Ok(Some(StoredWrite { coordinated, durable, grace_guard, unreplicated, mark, on_claim }))
             }
             not_stored => {
                 unreplicated.end();
@@ -282,7 +284,7 @@ impl Coordinator {
         timestamp_mode: TimestampMode,
         stored: StoredWrite<'_>,
     ) -> Result<LocalWrite, AttemptError> {
-        let StoredWrite { coordinated, durable, grace_guard, unreplicated, failed_commits, on_claim } = stored;
+        let StoredWrite { coordinated, durable, grace_guard, unreplicated, mark, on_claim } = stored;
         let (CoordinatedWrite { encoded, object, timestamp, existed }, replica) =
             (coordinated, &self.parts.replica);
         let written = Written { timestamp, context: object.context(), existed };
@@ -290,9 +292,7 @@ impl Coordinator {
             Replication::start(self, installed.clone(), key.clone(), encoded, options, Some(durable), grace_guard);
         replication.wait_for_quorum().await?;
         unreplicated.end();
-        if replica.failed_commits() != failed_commits
-            && !fault_injection::is_enabled("lease-kept-after-failed-local-write")
-        {
+        if replica.has_failed_since(mark) && !fault_injection::is_enabled("lease-kept-after-failed-local-write") {
             // A local disk write has failed, so this write may exist only on other replicas. Stop serving reads under leases.
             replica.read_leases.drop_all_slots();
         }

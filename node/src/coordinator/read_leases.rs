@@ -77,11 +77,11 @@ impl Coordinator {
         let coordinator = self.clone();
         tokio::spawn(async move {
             let replica = &coordinator.parts.replica;
-            // Read the number of failed commits before the checksums, so that any later failure invalidates the lease.
-            let failed_commits = replica.wait_for_rollbacks().await;
+            // Take the mark before the checksums, so that any commit that fails later invalidates the lease.
+            let mark = replica.wait_for_rollbacks().await;
             let Some(installed) = coordinator.parts.ring.load() else { return };
             let (now, leases, grantor_id) = (Instant::now(), &replica.read_leases, grantor.node_id());
-            let holder_state = HolderState { epoch: installed.view.epoch(), failed_commits };
+            let holder_state = HolderState { epoch: installed.view.epoch(), mark };
             let mut wanted_slots = Vec::new();
             if leases.needs_comparison(grantor_id, holder_state, peers_up, now) {
                 wanted_slots = coordinator.slots_to_lease_from(&installed, &grantor);
@@ -144,10 +144,10 @@ impl Coordinator {
     /// differs on this node. If the request is refused, the reply has no lease ID.
     pub(crate) async fn grant_lease(&self, request: &GrantLease) -> ReadLease {
         let replica = &self.parts.replica;
-        let failed_commits = replica.wait_for_rollbacks().await;
+        let mark = replica.wait_for_rollbacks().await;
         let granted = self.try_grant_lease(request);
         // A failed commit may have rolled back data that the comparison found equal.
-        granted.filter(|_| replica.failed_commits() == failed_commits).unwrap_or_default()
+        granted.filter(|_| !replica.has_failed_since(mark)).unwrap_or_default()
     }
 
     fn try_grant_lease(&self, request: &GrantLease) -> Option<ReadLease> {

@@ -182,7 +182,7 @@ impl Replica {
         let (engine, counts) = (self.engine().as_ref(), counters_codec::encode(&self.counters, &self.leaves));
         // The overlay holds the writes that are not committed yet. A write is counted and added to the overlay under one lock. So
         // if no write is pending there and no commit has failed, the counters match the engine's contents.
-        if self.failed_commits() > 0 || self.objects.overlay.has_pending() {
+        if self.committer().failed_batches() > 0 || self.objects.overlay.has_pending() {
             return Ok(false);
         }
         let folded = record_keys_from(engine, Header::load(engine)?.map_or(0, |header| header.first_record))?;

@@ -6,7 +6,7 @@
 //!
 //! A value that is newer than the write, but has no future timestamp, need not be reported. It was written concurrently, so either may win.
 
-use super::Replica;
+use super::{LocalRead, Replica};
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::Object;
 use dynamo::token::Token;
@@ -42,7 +42,7 @@ impl Replica {
         if latest_future_ms == 0 || latest_future_ms + IN_FLIGHT_MS_MAX < self.now_ms() {
             return None;
         }
-        let object = Object::decode(self.read(token, key, placement_epoch).ok()??).ok()?;
+        let object = Object::decode(LocalRead(self).object(token, key, placement_epoch).ok()?.value).ok()?;
         // `record` ignores a timestamp that leads the wall clock by less than `SKEW_TOLERANCE_MS`. Such a timestamp may be higher than
         // the recorded one, so allow that margin.
         object.max_timestamp().filter(|newest| newest.millis() <= latest_future_ms + SKEW_TOLERANCE_MS)

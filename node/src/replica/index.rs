@@ -236,7 +236,7 @@ impl Replica {
         range: ScanRange,
         latest_ms: u64,
     ) -> Result<Option<ScanRange>, ReplicaError> {
-        let failed_commits = self.wait_for_rollbacks().await;
+        let mark = self.wait_for_rollbacks().await;
         let page = self.reader().scan(space, range.clone(), REBUILD_ITEMS_MAX, REBUILD_BYTES_MAX).await?;
         let to_check = |(key, value): &(Bytes, Bytes)| match space {
             Keyspace::Index => IndexEntry::decode(key).map(|entry| (entry.storage_key, Some(entry.position))),
@@ -254,7 +254,7 @@ impl Replica {
             commit.await?;
         }
         // The page may have been checked against writes that were then rolled back.
-        if self.failed_commits() != failed_commits {
+        if self.has_failed_since(mark) {
             return Ok(Some(range));
         }
         let last = page.items.last().filter(|_| page.more);

@@ -4,9 +4,6 @@
 //! [`Replica::handle_message`] (transactions). Under the key's lock, each method checks that the sender and this node agree on the
 //! partition's placement epoch. The resulting *change* to the stored object is then queued for the *committer*, which syncs it to
 //! disk.
-//!
-//! A change is readable before it is durable, and is rolled back if its commit fails. Code that must not depend on such a change
-//! saves [`Replica::failed_commits`] before it reads, and retries if that number has increased afterwards.
 
 mod actors;
 mod changes;
@@ -30,6 +27,7 @@ mod objects;
 mod pause;
 mod prefetch;
 mod pruning;
+mod read;
 mod read_leases;
 mod recount;
 mod removal;
@@ -52,6 +50,7 @@ pub use last_reads::LastReads;
 pub use leaves::Leaves;
 pub use objects::{Digest, HashedValue, Objects, Overlay, Prefetch, RecordChange};
 pub use pause::Pauses;
+pub use read::{LocalRead, ReadPermit, RollbackMark};
 pub use read_leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases};
 pub use storage_key::{split_storage_key, storage_key, token_and_key};
 pub use timestamps::PROPOSAL_AGE_MAX_MS;
@@ -84,7 +83,6 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use storage_key::with_storage_key;
 use transaction::Records;
 use unreplicated::Unreplicated;
 
@@ -363,18 +361,6 @@ impl Replica {
         self.siblings_refused.load(Relaxed)
     }
 
-    /// Returns the number of failed commits.
-    #[must_use]
-    pub fn failed_commits(&self) -> u64 {
-        self.committer().failed_batches()
-    }
-
-    /// Waits until all failed commits have been rolled back, and returns their number. Call it before a read, and `failed_commits`
-    /// after the read. If the number has grown, the read may have missed an acknowledged transaction.
-    pub async fn wait_for_rollbacks(&self) -> u64 {
-        self.committer().wait_for_rollbacks().await
-    }
-
     /// Registers an in-flight operation that copies objects. Garbage collection of tombstones waits until the guard is dropped,
     /// because the operation may have read an older value. This wait is the *grace period*.
     #[must_use]
@@ -392,41 +378,6 @@ impl Replica {
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         millis((self.wall)())
-    }
-
-    /// Returns a key's encoded object. The sender's [placement epoch](dynamo::ring::RingView::placement_epoch) must match this
-    /// node's, so that both use the same preference lists. The caller must first [wait](Replica::wait_until_readable) for any
-    /// undecided transaction on the key.
-    ///
-    /// # Errors
-    /// [`ReplicaError::RingChanged`], [`ReplicaError::RingBehind`], or an engine error.
-    pub fn read(&self, token: Token, key: &[u8], placement_epoch: u64) -> Result<Option<Bytes>, ReplicaError> {
-        Ok(self.read_hashed(token, key, placement_epoch)?.map(|hashed| hashed.value))
-    }
-
-    /// Like `read`, but also returns the object's hash.
-    ///
-    /// # Errors
-    /// See [`Replica::read`].
-    pub fn read_hashed(
-        &self,
-        token: Token,
-        key: &[u8],
-        placement_epoch: u64,
-    ) -> Result<Option<HashedValue>, ReplicaError> {
-        self.admit(token, placement_epoch)?;
-        self.last_reads.record(token);
-        Ok(with_storage_key(token, key, |key| self.objects.read(key))?)
-    }
-
-    /// Like `read`, but returns only the object's hash.
-    ///
-    /// # Errors
-    /// See [`Replica::read`].
-    pub fn read_hash(&self, token: Token, key: &[u8], placement_epoch: u64) -> Result<Option<u64>, ReplicaError> {
-        self.admit(token, placement_epoch)?;
-        self.last_reads.record(token);
-        Ok(with_storage_key(token, key, |key| self.objects.hash(key))?)
     }
 
     /// Returns the newest object under a storage key (the token followed by the key), including a pending write. Does not check

@@ -19,6 +19,7 @@
 //! A node waits 360 ms after it starts before it serves requests, and 360 ms after it installs a ring before it reports that ring to
 //! the operator. As a result, no lease outlives the preference lists under which it was granted.
 
+use super::RollbackMark;
 use crate::fault_injection;
 use dynamo::token::SLOTS;
 use parking_lot::Mutex;
@@ -93,9 +94,8 @@ struct LeaseRequest {
 pub struct HolderState {
     /// The epoch (version) of the current ring.
     pub epoch: u64,
-    /// The number of commits that have failed in the storage engine. If this number grows, data that was part of the comparison may
-    /// have been rolled back.
-    pub failed_commits: u64,
+    /// Changes when a commit fails, which may roll back data that was part of the comparison.
+    pub mark: RollbackMark,
 }
 
 /// The lease status of a hash slot: whether this node may serve reads locally.
@@ -302,8 +302,7 @@ impl HeldLease {
     fn is_valid(&self, state: HolderState, now: Instant) -> bool {
         now < self.until
             && self.state.epoch == state.epoch
-            && (self.state.failed_commits == state.failed_commits
-                || fault_injection::is_enabled("lease-ignores-failed-commits"))
+            && (self.state.mark == state.mark || fault_injection::is_enabled("lease-ignores-failed-commits"))
     }
 
     /// Suppresses further requests until the grantor replies, or until its reply would be too late to use.
@@ -362,7 +361,7 @@ mod tests {
     const HOLDER: NodeId = 1;
     const GRANTOR: NodeId = 2;
     const PEERS_UP: usize = 2;
-    const STATE: HolderState = HolderState { epoch: 1, failed_commits: 0 };
+    const STATE: HolderState = HolderState { epoch: 1, mark: RollbackMark(0) };
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -391,7 +390,7 @@ mod tests {
         obtain_lease(&holder, &grantor, &[7, 9], start).unwrap();
         assert_eq!(holder.status(7, STATE, start), LeaseStatus::Valid);
         assert_eq!(holder.status(8, STATE, start), LeaseStatus::Missing);
-        assert_eq!(holder.status(7, HolderState { failed_commits: 1, ..STATE }, start), LeaseStatus::Missing);
+        assert_eq!(holder.status(7, HolderState { mark: RollbackMark(1), ..STATE }, start), LeaseStatus::Missing);
         assert_eq!(holder.status(7, HolderState { epoch: 2, ..STATE }, start), LeaseStatus::Missing);
         assert_eq!(holder.status(7, STATE, start + ms(199)), LeaseStatus::Valid);
         assert_eq!(holder.status(7, STATE, start + ms(200)), LeaseStatus::RenewalDue(GRANTOR));

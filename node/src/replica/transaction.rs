@@ -465,11 +465,11 @@ impl Replica {
         deadline: Instant,
     ) -> Result<(), ReplicaError> {
         loop {
-            let failed_commits = self.wait_for_rollbacks().await;
+            let mark = self.wait_for_rollbacks().await;
             self.wait_until_decided(slots.clone(), deadline).await?;
             self.committer().barrier().await?;
             // Retry if a commit has failed, because the merged writes may have been rolled back.
-            if self.failed_commits() == failed_commits {
+            if !self.has_failed_since(mark) {
                 return Ok(());
             }
         }
@@ -487,24 +487,16 @@ impl Replica {
         try_join_all(decided).await.map(drop)
     }
 
-    /// Waits until the local copy of a key may be served: if an undecided batch writes the key, until that batch is decided or
-    /// replaced. Call this before every read for a client or another node.
-    ///
-    /// Returns the number of failed commits so far. Compare it with `failed_commits` after the read: if the number has grown, the
-    /// value that was read may have been rolled back.
-    ///
-    /// # Errors
-    /// Fails with [`ReplicaError::Undecided`] after a timeout. Also fails if the engine fails. The caller must then query other
-    /// replicas.
-    pub async fn wait_until_readable(&self, key: &[u8]) -> Result<u64, ReplicaError> {
-        let (failed_commits, slot) = (self.wait_for_rollbacks().await, slot(key));
+    /// If an undecided batch writes a key, waits until that batch is decided or replaced.
+    pub(super) async fn wait_until_key_is_decided(&self, key: &[u8]) -> Result<(), ReplicaError> {
+        let slot = slot(key);
         let skips_wait = fault_injection::is_enabled("reads-ignore-intents")
             && self.records.inspect(slot, Record::condition)?.is_some();
         if self.records.may_be_undecided(slot) && !skips_wait {
             let undecided = || Ok(self.undecided_item(slot, key)?.map(|(id, _)| id));
             self.wait_while_undecided(slot, Instant::now() + self.undecided_timeout, undecided).await?;
         }
-        Ok(failed_commits)
+        Ok(())
     }
 
     /// If `find_batch` returns an undecided batch, waits until that batch is decided or replaced.
@@ -515,11 +507,11 @@ impl Replica {
         find_batch: impl Fn() -> Result<Option<BatchId>, ReplicaError>,
     ) -> Result<(), ReplicaError> {
         loop {
-            let failed_commits = self.wait_for_rollbacks().await;
+            let mark = self.wait_for_rollbacks().await;
             let Some(batch) = find_batch()? else { return Ok(()) };
             self.records.wait_for(slot, batch, deadline).await?;
             // Retry if a commit has failed, because the merged writes may have been rolled back.
-            if self.failed_commits() == failed_commits {
+            if !self.has_failed_since(mark) {
                 return Ok(());
             }
         }

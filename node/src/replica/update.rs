@@ -1,6 +1,6 @@
 //! Local writes: merges objects from other replicas, coordinates plain writes, and computes the results of transactions.
 
-use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, storage_key};
+use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, RollbackMark, storage_key};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
 use annulus_store::{Causality, Write, is_page};
@@ -42,9 +42,8 @@ pub enum OnTransactionalKey {
     Overwrite,
     /// Reject the write.
     Reject {
-        /// The number of local disk commits that had failed when the caller checked that no undecided batch writes the key. A
-        /// further failure rolls back local data, and so invalidates that check.
-        failed_commits: u64,
+        /// Taken before the caller checked that no undecided batch writes the key. A rollback invalidates that check.
+        mark: RollbackMark,
     },
 }
 
@@ -197,11 +196,11 @@ impl Replica {
         let (written, durable) = self.objects.update(storage_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
             let before = current.map(Object::decode).transpose()?;
-            if let OnTransactionalKey::Reject { failed_commits } = on_transactional {
+            if let OnTransactionalKey::Reject { mark } = on_transactional {
                 if before.as_ref().is_some_and(Object::is_transactional) {
                     return Err(ReplicaError::TransactionalKey);
                 }
-                if failed_commits != self.failed_commits() {
+                if self.has_failed_since(mark) {
                     return Err(ReplicaError::Undecided);
                 }
             }

@@ -209,7 +209,7 @@ impl Puller {
     ) -> Result<(), PullError> {
         // A commit that fails during the pull may roll back data that compared as equal. To detect that, count the failed commits
         // both here and at the end.
-        let failed_commits_before = self.replica.wait_for_rollbacks().await;
+        let mark = self.replica.wait_for_rollbacks().await;
         let mut session = Session::new(self, view, peer, purpose).await?;
         let differing = session.differing_leaves(spans).await?;
         for (index, leaves) in differing.chunks(LEAVES_PER_COMPARISON).map(<[Span]>::to_vec).enumerate() {
@@ -230,7 +230,7 @@ impl Puller {
         }
         // Data that compared as equal may come from a client write or a hint that is not durable yet. Wait until it is.
         self.replica.committer().barrier().await?;
-        if self.replica.failed_commits() == failed_commits_before { Ok(()) } else { Err(PullError::CommitFailed) }
+        if self.replica.has_failed_since(mark) { Err(PullError::CommitFailed) } else { Ok(()) }
     }
 
     /// Hashes the local items in a token range, and stops after about `READ_BYTES_MAX`. Returns the part of the range that was

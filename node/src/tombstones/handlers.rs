@@ -102,7 +102,7 @@ async fn refused_positions(
 ) -> Result<Vec<u32>, Status> {
     let checks_hints = request.stage() == Stage::Check && !fault_injection::is_enabled("gc-ignores-hints");
     // Waits until earlier failed commits are rolled back, and returns their count.
-    let failed_commits_before = replica.wait_for_rollbacks().await;
+    let mark = replica.wait_for_rollbacks().await;
     let mut refused = Vec::new();
     for (position, object) in (0u32..).zip(&request.objects) {
         yield_periodically(position).await;
@@ -113,7 +113,7 @@ async fn refused_positions(
     }
     // The checks above may have read writes that were still queued. The barrier makes those writes durable, unless a commit fails.
     replica.committer().barrier().await?;
-    if replica.failed_commits() != failed_commits_before {
+    if replica.has_failed_since(mark) {
         return Err(Status::unavailable("a commit failed while the objects were checked"));
     }
     if fault_injection::is_enabled("gc-ignores-refusals") {

@@ -4,9 +4,8 @@
 //! that one only then would cost a second round trip, so both are queried at once unless recent responses predict a lease. The
 //! prediction affects only speed.
 
-use super::ReadPermit;
 use crate::coordinator::{Consistency, Coordinator};
-use crate::replica::HolderState;
+use crate::replica::{HolderState, ReadPermit};
 use crate::ring_state::InstalledRing;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
@@ -45,19 +44,20 @@ impl LeasePredictor {
 impl Coordinator {
     /// Whether this node may read a key for a peer under a lease. If it is eligible but has none, it requests one after repeated calls.
     ///
-    /// As for a client of this node, the read is valid only if the key has no unreplicated write afterwards, and `failed_commits` is
-    /// still current.
+    /// As for a client of this node, the read is valid only if the key has no unreplicated write afterwards.
     pub(in crate::coordinator) fn has_lease_for_peer(
         &self,
         installed: &InstalledRing,
         key: &Bytes,
-        failed_commits: u64,
+        permit: ReadPermit,
     ) -> bool {
-        let key_read = self.key_read(installed, key, Consistency::default(), Some(ReadPermit { failed_commits }));
+        let key_read = self.key_read(installed, key, Consistency::default(), Some(permit));
         if !key_read.is_lease_eligible {
             return false;
         }
-        if self.has_lease(key_read.token.slot(), HolderState { epoch: installed.view.epoch(), failed_commits }) {
+        if self
+            .has_lease(key_read.token.slot(), HolderState { epoch: installed.view.epoch(), mark: permit.mark() })
+        {
             return true;
         }
         let replicas = installed.placement(key_read.token).preference.iter();

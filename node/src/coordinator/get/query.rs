@@ -1,7 +1,7 @@
 //! Sends the queries of a quorum read, and collects the responses. It queries as few replicas as it needs, and another one whenever
 //! a replica fails or stalls.
 
-use super::{KeyRead, QuorumRead, ReadPermit, State, large};
+use super::{KeyRead, QuorumRead, State, large};
 use crate::coordinator::attempt::AttemptError;
 use crate::coordinator::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
@@ -53,23 +53,19 @@ impl QuorumRead {
             newer_epoch: None,
             waker: None,
         };
-        let local_objects = installed.me.zip(read_permit).and_then(|(me, ReadPermit { failed_commits })| {
-            let read_hashed = |KeyRead { key, token, placement_epoch, .. }: &KeyRead| {
-                let hashed = coordinator.parts.replica.read_hashed(*token, key, *placement_epoch);
-                hashed.map(Option::unwrap_or_default)
-            };
-            match keys.iter().map(read_hashed).collect::<Result<Vec<_>, _>>() {
-                // A disk commit has failed since the permit was issued. Restart the read, as after a ring change.
-                Ok(_) if coordinator.parts.replica.failed_commits() != failed_commits => {
-                    state.newer_epoch = Some(coordinator.parts.ring.epoch());
-                }
-                Ok(local_objects) => {
+        let local_objects = installed.me.zip(read_permit).and_then(|(me, permit)| {
+            let read = coordinator.parts.replica.read(permit, |local| {
+                keys.iter().map(|read| local.object(read.token, &read.key, read.placement_epoch)).collect()
+            });
+            match read {
+                Ok(Some(local_objects)) => {
                     state.lease_holders = coordinator.lease_holders(keys.iter().map(|key_read| &key_read.key));
                     state.responses.push((me, Vec::new()));
                     state.quorum.add_response(me);
                     return Some(local_objects);
                 }
-                Err(ReplicaError::RingChanged | ReplicaError::RingBehind) => {
+                // After a failed commit, restart the read as after a ring change.
+                Ok(None) | Err(ReplicaError::RingChanged | ReplicaError::RingBehind) => {
                     state.newer_epoch = Some(coordinator.parts.ring.epoch());
                 }
                 Err(error) => {

@@ -15,7 +15,7 @@ use crate::coordinator::get::decode_error;
 use crate::coordinator::replicate::Replication;
 use crate::fault_injection;
 use crate::peers::Peer;
-use crate::replica::ReplicaError;
+use crate::replica::{ReplicaError, RollbackMark};
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::ring::DATA_LEVEL_1;
@@ -39,8 +39,8 @@ const LAST_CONTACT_MAX: Duration = Duration::from_millis(200);
 pub(super) struct Leadership {
     /// The current ballot, or `None` if the leader must take over first.
     pub(super) proposer: Option<Box<Proposer>>,
-    /// Number of failed disk commits when the ballot started. A later failure may have rolled back the ballot's writes.
-    failed_commits: u64,
+    /// Taken when the ballot started. A commit that fails later may have rolled back the ballot's writes.
+    mark: RollbackMark,
     /// The highest ballot seen.
     highest: BallotNumber,
 }
@@ -119,11 +119,11 @@ impl<'a> Leader<'a> {
         let replica = &coordinator.parts.replica;
         // Load the slot's Paxos state into the cache.
         replica.prefetch_record(placement.slot).await;
-        let failed_commits = replica.wait_for_rollbacks().await;
+        let mark = replica.wait_for_rollbacks().await;
         let promised = replica.promised(placement.slot)?;
         if let Some(proposer) = leadership.proposer.take()
             && *proposer.lists() == placement.lists()
-            && leadership.failed_commits == failed_commits
+            && leadership.mark == mark
             // A higher promise means that another leader has taken over, so proposals in this ballot would fail.
             && promised <= proposer.ballot()
             && fence.is_none_or(|fence| proposer.has_fenced(fence))
@@ -132,7 +132,7 @@ impl<'a> Leader<'a> {
             leader.expire_receipts();
             return Ok((leader, None));
         }
-        leadership.failed_commits = failed_commits;
+        leadership.mark = mark;
         let highest = leadership.highest.max(promised).max(fence.unwrap_or_default());
         leadership.highest = BallotNumber::above(highest, replica.transaction_actor());
         let must_fence = fence.is_some();
@@ -324,11 +324,7 @@ impl<'a> Leader<'a> {
         let writes = self.proposer.previous_keys().iter().map(|key| Ok(replica.local_copy(key)?.item));
         let writes = writes.collect::<Result<Vec<_>, ReplicaError>>()?;
         // After a failed disk commit, the objects that were read may lack the previous batch.
-        if replica.failed_commits() == self.leadership.failed_commits {
-            Ok(writes)
-        } else {
-            Err(BallotError::Preempted)
-        }
+        if replica.has_failed_since(self.leadership.mark) { Err(BallotError::Preempted) } else { Ok(writes) }
     }
 
     async fn run_proposer(&mut self) -> Result<Step, BallotError> {
