@@ -5,6 +5,7 @@
 //! [`quorum`] counts responses, [`object`] keeps concurrent values as siblings, and [`transaction`] implements `CASPaxos`.
 //! [`collect`] removes tombstones, [`detector`] detects failed nodes, and [`limiter`] throttles the copying of data between nodes.
 //! [`hlc`] is a hybrid logical clock, and [`timestamping`] uses it to order plain writes. [`wait_queue`] orders blocked clients.
+//! [`mod@write`] chooses the steps of a plain write.
 //!
 //! The crate performs no I/O and uses no clock, environment variable or entropy source. The caller passes in time and
 //! randomness, and carries out the actions that the functions return.
@@ -25,3 +26,4 @@ pub mod timestamping;
 pub mod token;
 pub mod transaction;
 pub mod wait_queue;
+pub mod write;

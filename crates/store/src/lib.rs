@@ -10,4 +10,5 @@ mod requests;
 mod sizes;
 pub mod watchers;
 
+pub use dynamo::write::{Causality, Write, Written};
 pub use {head::*, page_key::*, programs::*, requests::*, sizes::*};

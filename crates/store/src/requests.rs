@@ -2,8 +2,7 @@
 
 use crate::page_key::PageKey;
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
-use dynamo::object::{Context, Object, Payload};
+use dynamo::object::Object;
 use dynamo::ring::Quorums;
 
 /// A command that is about to read pages of a collection.
@@ -88,40 +87,8 @@ impl Consistency {
     }
 }
 
-/// One write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
-    /// A value or a tombstone.
-    pub payload: Payload,
-    /// When the value expires, in milliseconds since 1970, or `None` for never.
-    pub expires_at_ms: Option<u64>,
-    /// Which existing values it replaces.
-    pub causality: Causality,
-}
-
 /// Maximum number of concurrent store operations for one command.
 pub const OPERATIONS_MAX: usize = 256;
-
-/// Which existing values a write replaces.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Causality {
-    /// All values that the coordinating replica knows of: the last write wins.
-    Overwrite,
-    /// The values that this causal context covers. An empty context replaces nothing.
-    Context(Context),
-}
-
-/// A write that is durable on w replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
-    /// Timestamp the write was given.
-    pub timestamp: Hlc,
-    /// The causal context after the write, at the coordinating replica. If the write ran as a transaction, the context is empty
-    /// and the timestamp is zero. The caller then has to read the object to get both.
-    pub context: Context,
-    /// Whether the coordinating replica had a live value before the write.
-    pub existed: bool,
-}
 
 /// One page of a partition.
 #[derive(Clone, Debug, Default)]

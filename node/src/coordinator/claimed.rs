@@ -8,32 +8,24 @@
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::get::decode_error;
-use super::put::OnClaim;
+use super::put::WriteAttempt;
 use super::slot::Transaction;
-use super::timestamps::Timestamps;
-use super::{Consistency, Coordinator, RequestError, Write, Written};
-use crate::ring_state::InstalledRing;
+use super::{Consistency, RequestError, Written};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Change, Condition, Context, Expiry, Outcome, Payload, strip_marker};
 use dynamo::preference::MemberIndex;
-use std::sync::Arc;
+use dynamo::write::StepResult;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// Interval at which a write that waits for the slot's leader checks that a majority of the replicas is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Coordinator {
+impl WriteAttempt<'_> {
     /// Overwrites a claimed key.
-    pub(super) async fn overwrite_in_transaction(
-        &self,
-        installed: &Arc<InstalledRing>,
-        key: &Bytes,
-        write: &Write,
-        options: Consistency,
-        timestamps: &Timestamps,
-    ) -> Result<Written, AttemptError> {
+    pub(super) async fn overwrite_in_transaction(&self) -> Result<StepResult, AttemptError> {
+        let Self { coordinator, key, write, options, timestamps, .. } = *self;
         // `Change::Replace` takes the value without the type prefix of the stored format. With `read: false`, it does not return
         // the old value.
         let bytes = match &write.payload {
@@ -43,8 +35,8 @@ impl Coordinator {
         let expiry = Expiry::At(write.expires_at_ms);
         let change = Change::Replace { bytes, expiry, only: Condition::Always, read: false };
         let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
-        let transaction = self.retry_on_new_ring(|| async {
-            match self.try_transaction(&keys, &transaction, Some(timestamps)).await {
+        let transaction = coordinator.retry_on_new_ring(|| async {
+            match coordinator.try_transaction(&keys, &transaction, Some(timestamps)).await {
                 // Leave this retry loop, so that the whole write restarts.
                 Err(AttemptError::TimestampRejected(latest)) => Ok(Err(latest)),
                 // The write keeps its timestamp, so it takes effect only once.
@@ -52,74 +44,62 @@ impl Coordinator {
                 outcome => outcome.map(Ok),
             }
         });
-        match self.unless_majority_is_down(installed, key, options, transaction).await? {
+        match self.unless_majority_is_down(transaction).await? {
             Some(Ok(outcome)) => {
                 let outcome = Outcome::decode(outcome).map_err(decode_error)?;
                 if let Outcome::Refused(refusal) = outcome {
                     return Err(RequestError::Invalid(refusal.to_string()).into());
                 }
                 let existed = matches!(outcome, Outcome::Replaced { existed: true, .. });
-                Ok(Written { timestamp: Hlc::default(), context: Context::default(), existed })
+                let written = Written { timestamp: Hlc::default(), context: Context::default(), existed };
+                Ok(StepResult::Written(written))
             }
             Some(Err(latest)) => Err(AttemptError::TimestampRejected(latest)),
-            None => {
-                let mode = timestamps.local_mode();
-                let written = self.coordinate_locally(installed, key, write, options, mode, OnClaim::Bypass).await;
-                written.map_err(AttemptError::after_unknown_outcome)?.ok_or(AttemptError::Retry)
-            }
+            None => Ok(StepResult::Declined),
         }
     }
 
     /// Waits until the transactions that are running on a key's slot have finished. Later ones see all writes that a quorum has stored.
-    pub(super) async fn wait_for_transactions(
-        &self,
-        installed: &InstalledRing,
-        key: &Bytes,
-        options: Consistency,
-    ) -> Result<(), AttemptError> {
+    pub(super) async fn wait_for_transactions(&self) -> Result<(), AttemptError> {
+        let Self { coordinator, key, .. } = *self;
         let empty = Transaction::program(Bytes::new(), Consistency::default());
-        let finished = self.retry_on_new_ring(|| async {
-            match self.run_transaction(vec![key.clone()], empty.clone()).await {
+        let finished = coordinator.retry_on_new_ring(|| async {
+            match coordinator.run_transaction(vec![key.clone()], empty.clone()).await {
                 Err(RequestError::Uncertain(_)) => Err(AttemptError::Retry),
                 finished => Ok(finished?),
             }
         });
-        let finished = self.unless_majority_is_down(installed, key, options, finished).await;
+        let finished = self.unless_majority_is_down(finished).await;
         finished.map(drop).map_err(|error| AttemptError::from(error).after_unknown_outcome())
     }
 
     /// Returns the replicas of a key that appear to be up, in the order of the preference list.
-    pub(super) fn replicas_up<'a>(
-        &'a self,
-        installed: &'a InstalledRing,
-        key: &Bytes,
-    ) -> impl Iterator<Item = MemberIndex> + use<'a> {
+    pub(super) fn replicas_up(&self) -> impl Iterator<Item = MemberIndex> {
         let is_up = |member: &MemberIndex| {
-            installed.me == Some(*member) || self.parts.peers.by_index(*member).is_some_and(|peer| peer.is_up())
+            self.installed.me == Some(*member)
+                || self.coordinator.parts.peers.by_index(*member).is_some_and(|peer| peer.is_up())
         };
-        installed.placement(installed.view.token(key)).preference.iter().copied().filter(is_up)
+        self.installed.placement(self.token).preference.iter().copied().filter(is_up)
     }
 
     /// Awaits a transaction on a key for the request timeout. Returns `None` if too few replicas are up, and the quorum may be sloppy.
     async fn unless_majority_is_down<T>(
         &self,
-        installed: &InstalledRing,
-        key: &Bytes,
-        options: Consistency,
         transaction: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<Option<T>, RequestError> {
+        let Self { coordinator, installed, token, options, .. } = *self;
         let is_sloppy = installed.view.ring().quorums.sloppy && !options.strict;
         let majority_is_down = async {
-            let majority = installed.placement(installed.view.token(key)).preference.len() / 2 + 1;
+            let majority = installed.placement(token).preference.len() / 2 + 1;
             // Give replicas time to reconnect, but finish before a node that has forwarded the write tries another replica.
-            sleep(forward_timeout(&self.parts.limits) * 3 / 4).await;
-            while self.replicas_up(installed, key).count() >= majority {
+            sleep(forward_timeout(&coordinator.parts.limits) * 3 / 4).await;
+            while self.replicas_up().count() >= majority {
                 sleep(CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            result = self.with_timeout(transaction) => match result {
+            result = coordinator.with_timeout(transaction) => match result {
                 // The leader has found too few replicas.
                 Err(RequestError::Unavailable { .. }) if is_sloppy => Ok(None),
                 result => result.map(Some),

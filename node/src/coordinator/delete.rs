@@ -11,19 +11,15 @@
 
 use super::attempt::AttemptError;
 use super::get::decode_object;
-use super::put::{LocalWrite, OnClaim};
-use super::timestamps::{BACKDATING_MS, Timestamps};
-use super::{Causality, Consistency, Coordinator, Write, Written};
+use super::put::WriteAttempt;
+use super::timestamps::BACKDATING_MS;
+use super::{Consistency, Written};
 use crate::replica::{PROPOSAL_AGE_MAX_MS, ReplicaError};
-use crate::ring_state::InstalledRing;
-use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Context, Object, Payload};
-use dynamo::preference::MemberIndex;
-use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
+use dynamo::object::{Context, Object};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
-use std::sync::Arc;
+use dynamo::write::{OnClaim, StepResult};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -48,77 +44,52 @@ enum Lookup {
     Unknown,
 }
 
-impl Coordinator {
-    /// Whether a write is a deletion that this module coordinates.
-    pub(super) fn is_counted_deletion(installed: &InstalledRing, write: &Write) -> bool {
-        write.payload == Payload::Tombstone
-            && write.causality == Causality::Overwrite
-            && installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE
-    }
-
-    /// Returns the replica that coordinates the deletions of a key, unless that is this node.
-    pub(super) fn other_deleting_replica(&self, installed: &InstalledRing, key: &Bytes) -> Option<MemberIndex> {
-        let first = self.replicas_up(installed, key).next();
-        first.filter(|&first| installed.me != Some(first))
-    }
-
-    /// Coordinates a deletion as the first reachable replica of its key. Returns `None`, without writing, if it must be coordinated like
-    /// any other write.
-    pub(super) async fn coordinate_deletion(
-        &self,
-        installed: &Arc<InstalledRing>,
-        key: &Bytes,
-        write: &Write,
-        options: Consistency,
-        timestamps: &Timestamps,
-    ) -> Result<Option<Written>, AttemptError> {
-        let (replica, mode) = (&self.parts.replica, timestamps.local_mode());
-        let not_found = |timestamp: Hlc| Written { timestamp, context: Context::default(), existed: false };
+impl WriteAttempt<'_> {
+    /// Coordinates a deletion as the first reachable replica of its key. If it declines, nothing was written.
+    pub(super) async fn delete(&self) -> Result<StepResult, AttemptError> {
+        let Self { coordinator, key, timestamps, .. } = *self;
+        let (replica, mode) = (&coordinator.parts.replica, timestamps.local_mode());
+        let not_found =
+            |timestamp| StepResult::Written(Written { timestamp, context: Context::default(), existed: false });
         for _ in 0..ATTEMPTS_MAX {
-            let lookup = self.look_up(installed, key, mode).await?;
+            let lookup = self.look_up(mode).await?;
             let backdated = match lookup {
                 // After a recent flush, the tombstone would hide nothing more.
                 Lookup::Missing(timestamp) if replica.is_timestamp_flushed(key, timestamp) => {
-                    return Ok(Some(not_found(timestamp)));
+                    return Ok(not_found(timestamp));
                 }
                 Lookup::Missing(timestamp) => Some(timestamp),
                 Lookup::Exists | Lookup::Unknown => None,
                 Lookup::Claimed => break,
             };
             // The lock excludes other deletions, and a first transaction on the key, such as `GETDEL` or `SET NX`.
-            let lock = timeout(LOCK_TIMEOUT, self.lock_slot(slot(key))).await;
-            if lock.is_err() && self.are_all_replicas_up(installed, key) {
-                let transaction = self.overwrite_in_transaction(installed, key, write, options, timestamps);
-                return Box::pin(transaction).await.map(Some);
+            let lock = timeout(LOCK_TIMEOUT, coordinator.lock_slot(slot(key))).await;
+            if lock.is_err() && self.are_all_replicas_up() {
+                return Ok(StepResult::Locked);
             }
-            if lookup == Lookup::Exists && self.local_object(key)?.visible(replica.now_ms()).is_none() {
+            if lookup == Lookup::Exists && self.local_object()?.visible(replica.now_ms()).is_none() {
                 continue;
             }
             let mode = backdated.map_or(mode, TimestampMode::Final);
-            let stored = self.store_write(installed, key, write, mode, OnClaim::Reject).await?;
+            let stored = self.store_write(mode, OnClaim::Reject).await?;
             drop(lock);
-            let Some(stored) = stored else { return Ok(backdated.map(not_found)) };
-            return match self.replicate_write(installed, key, write, options, mode, stored).await? {
-                LocalWrite { future_timestamp: Some(future), .. } => Err(AttemptError::TimestampRejected(future)),
-                LocalWrite { written, .. } => {
-                    Ok(Some(Written { existed: written.existed && backdated.is_none(), ..written }))
-                }
-            };
+            let Some(stored) = stored else { return Ok(backdated.map_or(StepResult::Declined, not_found)) };
+            let mut result = self.replicate_write(mode, stored).await?;
+            if let StepResult::Written(written) = &mut result {
+                written.existed &= backdated.is_none();
+            }
+            return Ok(result);
         }
-        Ok(None)
+        Ok(StepResult::Declined)
     }
 
     /// Finds out whether a key exists. If only other replicas have its value, stores that value locally.
-    async fn look_up(
-        &self,
-        installed: &InstalledRing,
-        key: &Bytes,
-        mode: TimestampMode,
-    ) -> Result<Lookup, AttemptError> {
-        let replica = &self.parts.replica;
-        let (token, now) = (installed.view.token(key), replica.now());
+    async fn look_up(&self, mode: TimestampMode) -> Result<Lookup, AttemptError> {
+        let Self { coordinator, installed, key, token, .. } = *self;
+        let replica = &coordinator.parts.replica;
+        let now = replica.now();
         replica.prefetch([key]).await;
-        match self.local_object(key)? {
+        match self.local_object()? {
             local if local.is_transactional() => return Ok(Lookup::Claimed),
             local if local.visible(replica.now_ms()).is_some() => return Ok(Lookup::Exists),
             _ => {}
@@ -131,7 +102,7 @@ impl Coordinator {
         };
         // Delays the removal of tombstones until the value that is read has been stored.
         let _operation = replica.grace_period_guard();
-        let Some(found) = self.read_all_replicas(installed, key).await else { return Ok(Lookup::Unknown) };
+        let Some(found) = self.read_all_replicas().await else { return Ok(Lookup::Unknown) };
         if found.visible(replica.now_ms()).is_some() {
             replica.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
             return Ok(Lookup::Exists);
@@ -146,21 +117,21 @@ impl Coordinator {
         Ok(Lookup::Missing(timestamp))
     }
 
-    fn local_object(&self, key: &Bytes) -> Result<Object, ReplicaError> {
-        let replica = &self.parts.replica;
-        Ok(replica.without_flushed(key, decode_object(replica.local_copy(key)?.item.object)?))
+    fn local_object(&self) -> Result<Object, ReplicaError> {
+        let replica = &self.coordinator.parts.replica;
+        Ok(replica.without_flushed(self.key, decode_object(replica.local_copy(self.key)?.item.object)?))
     }
 
-    fn are_all_replicas_up(&self, installed: &InstalledRing, key: &Bytes) -> bool {
-        self.replicas_up(installed, key).count() == installed.placement(installed.view.token(key)).preference.len()
+    fn are_all_replicas_up(&self) -> bool {
+        self.replicas_up().count() == self.installed.placement(self.token).preference.len()
     }
 
     /// Returns the merged copies of all replicas, or `None` if one of them does not respond in time.
-    async fn read_all_replicas(&self, installed: &InstalledRing, key: &Bytes) -> Option<Object> {
-        if !self.are_all_replicas_up(installed, key) {
+    async fn read_all_replicas(&self) -> Option<Object> {
+        if !self.are_all_replicas_up() {
             return None;
         }
-        let all = Consistency::all_replicas();
-        timeout(self.parts.limits.replica_timeout / TIMEOUT_DIVISOR, self.read(key.clone(), all)).await.ok()?.ok()
+        let read = self.coordinator.read(self.key.clone(), Consistency::all_replicas());
+        timeout(self.coordinator.parts.limits.replica_timeout / TIMEOUT_DIVISOR, read).await.ok()?.ok()
     }
 }

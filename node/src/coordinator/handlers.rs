@@ -9,6 +9,7 @@ mod legacy;
 
 use super::attempt::AttemptError;
 use super::forward::failure_code;
+use super::put::WriteAttempt;
 use super::slot::{Body, Delivery, RECOVERY_CONCURRENCY, Transaction, id_from_message, preference_list};
 use super::timestamps::{TimestampFields, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, RequestError, Write};
@@ -172,8 +173,8 @@ impl Coordinator {
         key: &Bytes,
         message: Coordinate,
     ) -> Result<reply::Result, reply::Result> {
-        let placement = installed.placement(installed.view.token(key));
-        if !installed.me.is_some_and(|me| placement.contains(me)) {
+        let token = installed.view.token(key);
+        if !installed.me.is_some_and(|me| installed.placement(token).contains(me)) {
             return Err(failure_reply(failure::Code::NotAReplica, "this node is not a replica of the key"));
         }
         if let Some(change) = message.change {
@@ -182,9 +183,10 @@ impl Coordinator {
         let Coordinate { after, until, timestamp, is_final, .. } = message;
         let timestamp_mode = TimestampMode::from(TimestampFields { after, until, timestamp, is_final });
         let (write, options) = write_from_message(message).map_err(invalid_request)?;
-        let timestamps = Timestamps::received(timestamp_mode);
+        let (write, timestamps) = (&write, &Timestamps::received(timestamp_mode));
         let written = async {
-            let written = self.coordinate(installed, key, &write, options, &timestamps).await;
+            let attempt = WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
+            let written = attempt.run(|route| route.coordinate()).await;
             let written = written.map_err(|error| match (error, timestamps.local_mode()) {
                 // The write may have been passed to a transaction that timed out but can still commit. The reply must then not
                 // claim that nothing was written.

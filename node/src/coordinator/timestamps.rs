@@ -1,10 +1,6 @@
 //! Tracks the timestamp of one plain write across its *attempts*: the first try and each retry, locally or on another replica.
 //!
-//! Each attempt has a [`TimestampMode`], whose rules are in `dynamo::timestamping`:
-//!
-//! * `Within`: the replica takes a timestamp from its own clock, within a *span* (a range of timestamps).
-//! * `Proposed`: a tentative timestamp. A replica that has a later value rejects the write, which then gets a new timestamp.
-//! * `Final`: a replica that has a later value keeps that value, and acknowledges the write as *superseded*.
+//! Each attempt has a [`TimestampMode`], whose rules are in `dynamo::timestamping`.
 
 mod legacy;
 
