@@ -25,14 +25,14 @@ pub enum Change {
     AddMembers(Vec<Bytes>),
     /// Removes members from a set. Returns the number removed.
     RemoveMembers(Vec<Bytes>),
-    /// Removes members from a set, only if all of them exist. Returns the number removed.
+    /// Removes members from a set, only if all of them exist. Returns the number removed. Only version 0.2.0 sends this.
     TakeMembers(Vec<Bytes>),
     /// Sets fields of a hash. Returns the number of new fields.
     SetFields(Vec<(Bytes, Bytes)>),
     /// Removes fields from a hash. Returns the number removed.
     RemoveFields(Vec<Bytes>),
     /// Removes fields from a hash, only if all of them have the given values. `None` expects a missing field. Returns 1 if all
-    /// matched.
+    /// matched. Only version 0.2.0 sends this.
     TakeFields(Vec<(Bytes, Option<Bytes>)>),
     /// Increments a field of a hash; a missing field counts as zero. Returns the new value.
     IncrementField {
@@ -41,7 +41,7 @@ pub enum Change {
         /// The increment.
         by: i64,
     },
-    /// Sets a field, only if it has the expected value. Returns 1 if it was set.
+    /// Sets a field, only if it has the expected value. Returns 1 if it was set. Only version 0.2.0 sends this.
     ReplaceField {
         /// Name of the field.
         field: Bytes,
