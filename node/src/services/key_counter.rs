@@ -142,11 +142,9 @@ impl KeyCounter {
         let partitions = partitions_counted_locally(&installed_ring, down);
         let partition_count = installed_ring.view.count();
         let slots = partitions.iter().flat_map(|&partition| token::slots(partition, partition_count));
-        let visible = self.replica.count_visible_keys(database, slots).await?;
+        let visible = self.replica.count_visible_keys(database, slots);
         let is_counted = |slot| partitions.contains(&token::partition(slot_token(slot), partition_count));
-        // `visible` still includes the expired keys that have not been removed. Count them second, so that a key that is removed
-        // in between is not subtracted twice.
-        Ok(visible.saturating_sub(self.tombstone_collector.expired_keys(database, is_counted).await?))
+        self.tombstone_collector.without_expired(database, is_counted, visible).await
     }
 }
 

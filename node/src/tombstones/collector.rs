@@ -129,17 +129,23 @@ impl Collector {
         self.delivered_expiries.advance(Expiry { at_ms, token }, self.replica.now_ms())
     }
 
-    /// Returns how many keys have expired but still have their values. Counts only one database, and only the slots that
-    /// `is_selected` accepts. While many keys expire, the result is too low, because the cost of a call is bounded.
+    /// Awaits `stored`, which counts a database's keys in the slots that `is_selected` accepts, and subtracts the keys that have
+    /// expired but still have their values. While many keys expire, it misses some, because the cost of a call is bounded.
     ///
     /// # Errors
-    /// Fails if the engine cannot be read.
-    pub async fn expired_keys(
+    /// Fails if `stored` fails, or the engine cannot be read.
+    pub async fn without_expired<E: From<EngineError>>(
         &self,
         database: Database,
         is_selected: impl Fn(u16) -> bool,
-    ) -> Result<u64, EngineError> {
-        self.removals.expired_keys(&self.replica, database, is_selected).await
+        stored: impl Future<Output = Result<u64, E>>,
+    ) -> Result<u64, E> {
+        // A key is certain to be part of the count only if it has its entry both before and after it.
+        let mut entries = self.removals.next_expired(&self.replica).await?;
+        entries.retain(|entry| Database::of_key(entry.key()) == database && is_selected(entry.token.slot()));
+        self.replica.prefetch_digests(entries.iter().map(|entry| entry.storage_key.clone())).await;
+        let stored = stored.await?;
+        Ok(stored.saturating_sub(self.removals.expired_keys(&self.replica, database, is_selected, &entries)?))
     }
 
     /// Returns the statistics since the node started.

@@ -3,7 +3,7 @@
 use super::cursor::read_batch;
 use super::leader::object_bytes;
 use super::scan::SlotSet;
-use crate::replica::{Replica, Section};
+use crate::replica::{IndexEntry, Replica, Section};
 use crate::storage::EngineError;
 use annulus_proto::v1::DeadObject;
 use annulus_redis::database::Database;
@@ -54,18 +54,20 @@ impl Removals {
         self.next_pass.notify_one();
     }
 
-    /// Counts a database's expired keys in the slots that `is_selected` accepts: those that the removal loop has found in blocked
-    /// slots, and those in the next batch of the index.
-    pub async fn expired_keys(
+    /// Returns one batch of the entries of expired keys that the removal loop has yet to process.
+    pub async fn next_expired(&self, replica: &Replica) -> Result<Vec<IndexEntry>, EngineError> {
+        let (from_ms, until_ms) = (self.expired.lock().unvisited_from_ms, replica.now_ms() + 1);
+        Ok(read_batch(replica, Section::Expiring.range(from_ms, until_ms)).await?.0)
+    }
+
+    /// Counts the `entries` that are still valid, and a database's expired keys in the blocked slots that `is_selected` accepts.
+    pub fn expired_keys(
         &self,
         replica: &Replica,
         database: Database,
         is_selected: impl Fn(u16) -> bool,
+        entries: &[IndexEntry],
     ) -> Result<u64, EngineError> {
-        let (from_ms, until_ms) = (self.expired.lock().unvisited_from_ms, replica.now_ms() + 1);
-        let (mut entries, _) = read_batch(replica, Section::Expiring.range(from_ms, until_ms)).await?;
-        entries.retain(|entry| Database::of_key(entry.key()) == database && is_selected(entry.token.slot()));
-        replica.prefetch_digests(entries.iter().map(|entry| entry.storage_key.clone())).await;
         let mut by_slot = BTreeMap::<u16, u64>::new();
         for entry in entries {
             if entry.digest(replica)?.is_some_and(|digest| !replica.are_stats_flushed(entry.key(), digest.stats)) {
