@@ -133,15 +133,11 @@ impl Timestamps {
     /// Checks a successful attempt against the clock of the node that responded.
     ///
     /// # Errors
-    /// Fails if a proposed timestamp was retried as final, and this node's clock is more than `SKEW_TOLERANCE_MS` behind
+    /// Fails if a proposed timestamp was retried as final, and the clock that chose it was more than `SKEW_TOLERANCE_MS` behind
     /// `peer_clock`. No replica is known to have checked that timestamp, so it may be too early. This write may then have been
     /// wrongly superseded by an older write: one that was already acknowledged when this write started.
     pub(super) fn check_skew(&self, replica: &Replica, peer_clock: Hlc) -> Result<(), RequestError> {
-        let is_unchecked = matches!(
-            &*self.0.lock(),
-            State::Single(Single { mode: TimestampMode::Proposed(_), may_be_applied: true, .. })
-        );
-        if is_unchecked && replica.now().plus_ms(SKEW_TOLERANCE_MS) < peer_clock {
+        if matches!(&*self.0.lock(), State::Single(single) if single.may_be_too_early(peer_clock)) {
             replica.observe(peer_clock);
             return Err(outcome_unknown());
         }
@@ -179,6 +175,14 @@ impl Timestamps {
 impl Single {
     fn new(mode: TimestampMode, proposals_left: u8) -> Self {
         Self { mode, chosen_at: Instant::now(), proposals_left, is_in_flight: false, may_be_applied: false }
+    }
+
+    /// Whether no replica has checked the timestamp, and it lags a peer's clock by more than its age explains. The current time of
+    /// the local clock says nothing about that, because any message since then may have advanced it.
+    fn may_be_too_early(&self, peer_clock: Hlc) -> bool {
+        let TimestampMode::Proposed(timestamp) = self.mode else { return false };
+        let age_ms = self.chosen_at.elapsed().as_millis() as u64;
+        self.may_be_applied && timestamp.plus_ms(age_ms + SKEW_TOLERANCE_MS) < peer_clock
     }
 
     /// Returns the mode for the next attempt. A proposed timestamp is sent as final if an earlier attempt may have applied it.
@@ -229,5 +233,22 @@ impl From<TimestampFields> for TimestampMode {
             (_, false) => Self::Proposed(Hlc(timestamp)),
             (_, true) => Self::Final(Hlc(timestamp)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retried_timestamp_may_lag_a_peer_only_by_its_age() {
+        let timestamp = Hlc::from_wall(1_000_000);
+        let first = Single::new(TimestampMode::Proposed(timestamp), 1);
+        tokio::time::sleep(Duration::from_millis(750)).await;
+        let limit = timestamp.plus_ms(750 + SKEW_TOLERANCE_MS);
+        assert!(!first.may_be_too_early(limit.plus_ms(10)), "the replica checks a first attempt");
+        let retried = Single { may_be_applied: true, ..first };
+        assert!(!retried.may_be_too_early(limit));
+        assert!(retried.may_be_too_early(limit.plus_ms(10)));
     }
 }

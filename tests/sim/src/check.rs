@@ -57,6 +57,13 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
             return shared.oracle.lock().supersede(op.id, later);
         }
     }
+    for other in shared.history.lock().iter().filter(|other| other.key == op.key && other.kind != Kind::Get) {
+        shared.trace.log(|| format!("{}: {:?}", describe(other), other.outcome));
+    }
+    for (dot, event) in shared.oracle.lock().events_of(&op.key) {
+        shared.trace.log(|| format!("{dot:?} is {:?} at {:?}", event.op, event.value.timestamp));
+    }
+    shared.trace.log(|| format!("the disks have {disks:?}"));
     let message = format!("{} is acknowledged and on {copies} disks, not on {w}", describe(op));
     shared.report_violation("durable-when-acknowledged", message);
 }
