@@ -1,8 +1,9 @@
 //! Finds the keys that have just expired, and queues one `expired` event for each.
 
-use super::collector::{Collector, OwnedSlots};
+use super::collector::Collector;
 use super::cursor::Cursor;
 use super::expiry::{DeadKey, EVENT_AGE_MAX_MS, Expiry, Watermarks};
+use super::scan::OwnedSlots;
 use crate::replica::{Follower, Section};
 use crate::storage::EngineError;
 use bytes::Bytes;

@@ -7,7 +7,7 @@
 use super::expiry::{DeadKey, DeadKeyQueue, Expiry, Watermarks};
 use super::leader::Leader;
 use super::removals::Removals;
-use super::scan::SlotSet;
+use super::scan::{OwnedSlots, SlotSet};
 use super::sweep_queue::{Sweep, SweepQueue};
 use crate::config::Limits;
 use crate::peers::Peers;
@@ -20,7 +20,6 @@ use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, Token, slots};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -243,17 +242,6 @@ impl Collector {
             first.is_some() && first == installed.me
         });
         OwnedSlots(owned.map(|(partition, _)| slots(partition, installed.view.count())).collect())
-    }
-}
-
-/// The slots whose garbage a node collects, as ascending ranges.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(super) struct OwnedSlots(pub Vec<Range<usize>>);
-
-impl OwnedSlots {
-    pub fn contains(&self, slot: u16) -> bool {
-        let slot = usize::from(slot);
-        self.0.get(self.0.partition_point(|range| range.end <= slot)).is_some_and(|range| range.contains(&slot))
     }
 }
 

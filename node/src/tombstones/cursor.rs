@@ -2,7 +2,7 @@
 //! cycle continues from there. It starts earlier if an entry was added behind the cursor, or must be visited again. Starting at the
 //! beginning each time would be slow, because a scan passes over all removed entries that have not been compacted yet.
 
-use super::collector::OwnedSlots;
+use super::scan::OwnedSlots;
 use crate::replica::{Follower, IndexEntry, Replica, Section};
 use crate::storage::{EngineError, Keyspace, ScanRange};
 

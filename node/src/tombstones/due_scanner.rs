@@ -14,9 +14,9 @@
 //! more budget (`credit`).
 
 use super::announce::Announcer;
-use super::collector::{Collector, OwnedSlots, is_moving};
+use super::collector::{Collector, is_moving};
 use super::pages::{Pages, RetainedTransfers};
-use super::scan::{Budget, ScannedObject, SlotReader, scan_cost};
+use super::scan::{Budget, OwnedSlots, ScannedObject, SlotReader, scan_cost};
 use super::sweep_queue::Sweep;
 use crate::fault_injection;
 use crate::replica::{PRUNE_INTERVAL_MS, slot_token};

@@ -8,12 +8,12 @@
 //! *blocked*. Expired keys that stay are shrunk to tombstones. If that is not possible either, this loop counts them, so that
 //! `DBSIZE` can exclude them.
 
-use super::collector::{Collector, OwnedSlots, is_moving};
+use super::collector::{Collector, is_moving};
 use super::cursor::Cursor;
 use super::expiry::Expiry;
 use super::handlers::is_removable;
 use super::removals::ExpiredCounts;
-use super::scan::{Budget, SlotReader, scan_cost};
+use super::scan::{Budget, OwnedSlots, SlotReader, scan_cost};
 use super::wave::{Source, Wave};
 use crate::replica::{Digest, Follower, IndexEntry, Section};
 use crate::ring_state::InstalledRing;

@@ -12,6 +12,7 @@ use dynamo::object::Object;
 use dynamo::token::{Token, slot_tokens};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 const BATCH_ITEMS_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 2 << 20;
@@ -160,6 +161,17 @@ impl<'a> SlotReader<'a> {
         };
         let collection_keys: Vec<Bytes> = first_pages.iter().filter_map(collection_key).collect();
         self.replica.prefetch(collection_keys).await;
+    }
+}
+
+/// The slots whose garbage a node collects, as ascending ranges.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct OwnedSlots(pub Vec<Range<usize>>);
+
+impl OwnedSlots {
+    pub fn contains(&self, slot: u16) -> bool {
+        let slot = usize::from(slot);
+        self.0.get(self.0.partition_point(|range| range.end <= slot)).is_some_and(|range| range.contains(&slot))
     }
 }
 
