@@ -289,7 +289,7 @@ crds: ## Generate the chart's CRDs, which crds/ links to, from the operator's ty
 		{ print > ("charts/annulus/files/" kind ".annulus.dev.yaml") }'
 
 .PHONY: bench
-bench: ## All figures of docs/performance.md, in one run of about an hour. Needs root
+bench: ## All figures of docs/performance.md, in one run of over an hour. Needs root
 	$(BENCH_TOOLS)
 	$(BUILD) --profile fast --bin annulus-node --bin annulus-bench
 	bench/run.sh '$(CARGO_TARGET_DIR)/fast/annulus-bench'

@@ -29,6 +29,7 @@ run sessions --svg docs/sessions.svg
 run expiry
 run expiry --persistent-keys 6000000
 run eviction
+run archive
 run large --keep "$data/large"
 run large --keep "$data/large" --scale
 
