@@ -106,8 +106,6 @@ fn standby_applies_successive_backups_and_is_promoted() -> anyhow::Result<()> {
     let url = format!("file://{}", directory.path().display());
     let (mut primary_client, mut standby_client) = (connect(&primary, 0)?, connect(&standby, 1)?);
     let backup = |name: &str| -> anyhow::Result<()> {
-        // Backup times have a resolution of one second.
-        std::thread::sleep(Duration::from_secs(1));
         let output = run_tool(&primary, &["backup", "--to", &url, "--name", name])?;
         ensure!(output.status.success(), "{output:?}");
         Ok(())

@@ -41,6 +41,20 @@ fn standby_skips_a_backup_without_a_consistent_cut() -> anyhow::Result<()> {
 }
 
 #[test]
+fn backups_in_quick_succession_are_ordered_by_time_not_by_name() -> anyhow::Result<()> {
+    let (primary, standby, directory) = (Ring::start(&ONE_NODE)?, Ring::start(&ONE_NODE)?, tempfile::tempdir()?);
+    let url = format!("file://{}", directory.path().display());
+    for name in ["c", "b", "a"] {
+        let _: () = connect(&primary, 0)?.set("key", name)?;
+        ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", name])?.status.success());
+    }
+    BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "a")?;
+    ensure!(run_tool_with_env(&standby, &["restore", "--from", &url], &ALLOW_DISCARD)?.status.success());
+    ensure!(connect(&standby, 0)?.get::<_, String>("key")? == "a");
+    Ok(())
+}
+
+#[test]
 fn standby_continues_after_the_encryption_key_is_rotated() -> anyhow::Result<()> {
     let (primary, standby, directory) = (Ring::start(&ONE_NODE)?, Ring::start(&ONE_NODE)?, tempfile::tempdir()?);
     let url = format!("file://{}", directory.path().display());
@@ -58,8 +72,6 @@ fn standby_continues_after_the_encryption_key_is_rotated() -> anyhow::Result<()>
     back_up("old", PUBLIC_KEY)?;
     let mut follower = follow(SECRET_KEY)?;
     follower.wait_until_applied(&url, "old")?;
-    // Backup times have a resolution of one second.
-    std::thread::sleep(Duration::from_secs(1));
     back_up("new", NEW_PUBLIC_KEY)?;
     // After a retryable error, Kubernetes starts another pod, which reads the Secret again.
     let exit_status = eventually(Duration::from_secs(60), || {

@@ -252,6 +252,11 @@ async fn write_all(
     let work = cut::renew_during(reader, write_slots_with_retries(reader, &mut writer, cluster_bytes, progress));
     writer.manifest.registration = registration::renew_during(&*reader.cluster, registration_id, work).await?;
     writer.manifest.lacks_cut = writer.manifest.cut.is_none() && cut::is_needed(&*reader.cluster);
+    // Standbys and retention order backups by their start times, in whole seconds, so the next one must start in a later second.
+    let now_ms = reader.cluster.now_ms();
+    if writer.manifest.started_at == rfc3339(now_ms) {
+        tokio::time::sleep(Duration::from_millis(1000 - now_ms % 1000)).await;
+    }
     writer.finish(reader.cluster.now_ms()).await
 }
 
