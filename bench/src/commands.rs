@@ -111,7 +111,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     for workload in workloads().into_iter().filter(is_selected) {
         workload.set_up(&systems[0])?;
         let is_supported = |system: &&System| {
-            let report = |error: &_| eprintln!("{} is not measured on {}: {error}", workload.name, system.name);
+            // The error of a pipeline lists each of its commands.
+            let report = |error: &_| {
+                eprintln!("{} is not measured on {}: {:.200}", workload.name, system.name, format!("{error}"))
+            };
             workload.set_up(system).inspect_err(report).is_ok()
         };
         let measured: Vec<_> = systems[..1].iter().chain(systems[1..].iter().filter(is_supported)).collect();
