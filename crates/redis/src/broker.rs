@@ -8,12 +8,14 @@
 //! cluster topology. Such a client sends `PUBSUB` and `CLIENT LIST` to every node and combines the results, so each node must
 //! report only its own subscribers and connections to that client.
 
+pub(crate) mod cached_keys;
 pub mod events;
 pub(crate) mod tenant;
 
 use crate::database::Database;
 use crate::glob;
 use bytes::Bytes;
+use cached_keys::TrackingTable;
 use events::{EventRegistry, EventSubscriptions, LocalSubscriptions, matches_command_events};
 use futures::task::AtomicWaker;
 use parking_lot::{Mutex, RwLock};
@@ -201,6 +203,8 @@ pub struct Broker {
     cluster_clients: Mutex<HashMap<IpAddr, Instant>>,
     tracking_clients: RwLock<Vec<TrackingClient>>,
     tracking_client_added: Notify,
+    /// The keys that clients cache, in the tracking modes other than broadcast.
+    pub(crate) tracking_table: Arc<TrackingTable>,
     /// Set once the node serves clients.
     pub(crate) client_lister: OnceLock<Box<dyn ClientLister>>,
     channels: RwLock<Listeners>,

@@ -6,6 +6,7 @@
 
 use super::Connection;
 use super::client_timeout::Stall;
+use crate::broker::cached_keys::CachedKeys;
 use crate::catalogue::table::{Access, Spec};
 use crate::clients::ClientIo;
 use crate::protocol::reply::{Protocol, Reply};
@@ -27,20 +28,38 @@ impl<IO: ClientIo> Connection<'_, IO> {
         if tracking.options.mode.is_none() {
             return;
         }
+        let (table, client_id) = (&self.server.broker.tracking_table, self.client.id);
+        tracking.cached.get_or_insert_with(|| CachedKeys::new(table.clone(), client_id));
         // The command itself and, for `EXEC`, the queued commands that access the store.
         let executed = || {
             let queued = command.transaction.iter().flat_map(|transaction| transaction.unanswered());
-            queued.chain([command]).map(|command| (command.spec, &command.arguments))
+            queued.chain([command]).map(|command| (command.spec, command.scope.database, &command.arguments))
         };
         let reads = |spec: &Spec| spec.access == Access::Read || spec.group == "scripting";
-        for (spec, arguments) in executed().filter(|(spec, _)| caches_reply && reads(spec)) {
-            spec.keys_of(arguments).for_each(|key| tracking.record_access(command.number, Access::Read, key));
+        for (spec, database, arguments) in executed().filter(|(spec, ..)| caches_reply && reads(spec)) {
+            spec.keys_of(arguments)
+                .for_each(|key| tracking.record_access(command.number, Access::Read, database, key));
         }
-        for (spec, arguments) in executed().filter(|(spec, _)| spec.access == Access::Write) {
-            spec.keys_of(arguments).for_each(|key| tracking.record_access(command.number, Access::Write, key));
+        for (spec, database, arguments) in executed().filter(|(spec, ..)| spec.access == Access::Write) {
+            spec.keys_of(arguments)
+                .for_each(|key| tracking.record_access(command.number, Access::Write, database, key));
         }
-        if executed().any(|(spec, _)| spec.is_flush()) {
-            tracking.record_flush(command.number);
+        if executed().any(|(spec, ..)| spec.is_flush()) {
+            tracking.record_flush(command.number, command.scope.database);
+        }
+    }
+
+    /// Invalidates the keys of a finished write on the other connections of this node that cache them.
+    pub(super) fn invalidate_written_keys(&self, command: &Command) {
+        let table = &self.server.broker.tracking_table;
+        if !table.has_keys() {
+            return;
+        }
+        let queued = command.transaction.iter().flat_map(|transaction| &transaction.commands);
+        for write in queued.chain([command]).filter(|command| command.spec.access == Access::Write) {
+            for key in write.spec.keys_of(&write.arguments) {
+                table.record_write(self.client.id, write.scope.database, key);
+            }
         }
     }
 

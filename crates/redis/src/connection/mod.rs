@@ -309,6 +309,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Stores the reply of a finished command, and releases its keys.
     fn complete(&mut self, mut command: Command, started: Instant) {
         self.scheduler.release(&command);
+        self.invalidate_written_keys(&command);
         let is_abandoned = self.replies.is_discarding && command.plan == Plan::Blocking;
         if is_abandoned || matches!(command.outcome, Some(Err(CommandError::Unanswered))) {
             // The client has disconnected during this blocking command, or the node is shutting down. No other command is in flight.

@@ -1,17 +1,19 @@
 //! `CLIENT TRACKING`, for clients that cache what they read.
 //!
 //! No node sees every change of a key, so a key is invalidated at most [`CACHE_TTL`] after it was read, even if it has not changed.
-//! Clients must tolerate this, because Redis also invalidates unchanged keys when its tracking table is full. A key that the client
-//! writes is invalidated immediately.
+//! Clients must tolerate this, because Redis also invalidates unchanged keys when its tracking table is full. A cached key that any
+//! client writes through this node is invalidated immediately.
 //!
 //! With `BCAST`, this node does not know which keys the client caches, so replicas report all changed keys to this node. Nodes of
 //! older versions do not report changes. While an older node is up, the client's whole cache is invalidated every [`CACHE_TTL`].
 
+use crate::broker::cached_keys::CachedKeys;
 use crate::broker::{Delivery, Mailbox};
 use crate::catalogue::table::Access;
+use crate::database::Database;
 use crate::protocol::reply::Reply;
 use bytes::Bytes;
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
@@ -70,9 +72,10 @@ pub(crate) struct Tracking {
     pub(crate) caching_choice: Option<bool>,
     /// Keys of the commands in flight, in order, each with its command's sequence number on this connection. A flush has
     /// `Access::All`, and no key.
-    in_flight: VecDeque<(u64, Access, Bytes)>,
-    /// Keys that the client caches. A key is added once the command that read it has been answered.
-    cached: HashSet<Bytes>,
+    in_flight: VecDeque<(u64, Access, Database, Bytes)>,
+    /// Keys that the client caches. A key is added once the command that read it has been answered. `None` until the
+    /// first command with tracking.
+    pub(crate) cached: Option<CachedKeys>,
     /// Fires when the cached keys are due for invalidation.
     timer: Option<Pin<Box<Sleep>>>,
     /// The queue of changed keys, in broadcast mode.
@@ -92,16 +95,16 @@ impl Tracking {
     }
 
     /// Records that a command writes `key`, or that it reads `key` and the client will cache the value.
-    pub(crate) fn record_access(&mut self, command_number: u64, access: Access, key: &Bytes) {
+    pub(crate) fn record_access(&mut self, command_number: u64, access: Access, database: Database, key: &Bytes) {
         if access == Access::Read || !self.options.no_loop {
             // Copy the key, because a clone would keep the connection's whole read buffer alive.
-            self.in_flight.push_back((command_number, access, Bytes::copy_from_slice(key)));
+            self.in_flight.push_back((command_number, access, database, Bytes::copy_from_slice(key)));
         }
     }
 
     /// Records that a command flushes a database. As in Redis, that invalidates all keys, even with `NOLOOP`.
-    pub(crate) fn record_flush(&mut self, command_number: u64) {
-        self.in_flight.push_back((command_number, Access::All, Bytes::new()));
+    pub(crate) fn record_flush(&mut self, command_number: u64, database: Database) {
+        self.in_flight.push_back((command_number, Access::All, database, Bytes::new()));
     }
 
     /// Returns the next invalidation. If none is due, returns `None` and arranges for the task to be woken when one is.
@@ -115,46 +118,60 @@ impl Tracking {
         all_nodes_report: bool,
     ) -> Option<Invalidation> {
         let mut answered = self.in_flight.iter().take_while(|(number, ..)| *number < first_unanswered);
-        let has_flushed = answered.any(|(_, access, _)| *access == Access::All);
-        let written = self.finish_commands(first_unanswered);
+        let has_flushed = answered.any(|(_, access, ..)| *access == Access::All);
+        let mut written = self.finish_commands(first_unanswered);
         if has_flushed {
-            self.cached.clear();
+            self.take_cached();
             return Some(Invalidation::All);
+        }
+        if let Some(cached) = &mut self.cached {
+            written.extend(cached.take_written(cx.waker()));
         }
         if !written.is_empty() {
             return Some(Invalidation::Keys(written));
         }
         let is_broadcast = self.options.mode == Some(TrackingMode::Broadcast);
-        while is_broadcast || !self.cached.is_empty() {
+        while is_broadcast || self.cached_count() > 0 {
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(CACHE_TTL)));
-            if timer.as_mut().poll(cx).is_pending() && self.cached.len() < KEYS_MAX {
+            if timer.as_mut().poll(cx).is_pending() && self.cached_count() < KEYS_MAX {
                 break;
             }
             self.timer = None;
             if is_broadcast && !all_nodes_report {
                 return Some(Invalidation::All);
             }
-            if !self.cached.is_empty() {
-                return Some(Invalidation::Keys(std::mem::take(&mut self.cached).into_iter().collect()));
+            if self.cached_count() > 0 {
+                return Some(Invalidation::Keys(self.take_cached()));
             }
         }
         self.changed_keys.as_ref().and_then(|changed_keys| poll_changed_keys(changed_keys, cx))
     }
 
+    fn cached_count(&self) -> usize {
+        self.cached.as_ref().map_or(0, CachedKeys::count)
+    }
+
+    fn take_cached(&mut self) -> Vec<Bytes> {
+        self.cached.as_mut().map(CachedKeys::take_all).unwrap_or_default()
+    }
+
     /// Processes the accesses of the answered commands: adds the keys that they read to `cached`, and returns the keys that they
     /// wrote and that the client may have cached. Does not wait for unanswered commands, because those may block indefinitely.
     fn finish_commands(&mut self, first_unanswered: u64) -> Vec<Bytes> {
+        let Some(cached) = &mut self.cached else { return Vec::new() };
         let (TrackingOptions { mode, prefixes, .. }, mut written) = (&self.options, Vec::new());
-        while let Some((_, access, key)) = self.in_flight.pop_front_if(|(number, ..)| *number < first_unanswered) {
+        while let Some((_, access, database, key)) =
+            self.in_flight.pop_front_if(|(number, ..)| *number < first_unanswered)
+        {
             if access == Access::Read {
-                self.cached.insert(key);
+                cached.insert(database, key);
                 continue;
             }
             let may_be_cached = match mode {
                 Some(TrackingMode::Broadcast) => {
                     prefixes.is_empty() || prefixes.iter().any(|prefix| key.starts_with(prefix))
                 }
-                _ => self.cached.remove(&key),
+                _ => cached.remove(&key),
             };
             written.extend(may_be_cached.then_some(key));
         }

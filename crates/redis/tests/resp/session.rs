@@ -65,6 +65,21 @@ async fn enabling_tracking_again_still_invalidates_earlier_reads() {
     exchange(&mut connection, request, &format!("+OK\r\n_\r\n+OK\r\n{INVALIDATE_A}")).await;
 }
 
+/// The periodic invalidation would name both keys.
+#[tokio::test]
+async fn write_invalidates_the_key_on_other_connections() {
+    let (server, mut reader) = connect(Limits::default()).await;
+    switch_to_resp3(&mut reader).await;
+    let mut writer = TcpStream::connect(server.address).await.unwrap();
+    exchange(&mut reader, b"CLIENT TRACKING ON\r\nGET a\r\nGET b\r\n", "+OK\r\n_\r\n_\r\n").await;
+    exchange(&mut writer, b"SELECT 1\r\nSET b 1\r\nSELECT 0\r\n", "+OK\r\n+OK\r\n+OK\r\n").await;
+    exchange(&mut writer, b"SET a 1\r\n", "+OK\r\n").await;
+    exchange(&mut reader, b"", INVALIDATE_A).await;
+    exchange(&mut reader, b"GET a\r\n", "$1\r\n1\r\n").await;
+    exchange(&mut writer, b"MULTI\r\nINCR a\r\nEXEC\r\n", "+OK\r\n+QUEUED\r\n*1\r\n:2\r\n").await;
+    exchange(&mut reader, b"", INVALIDATE_A).await;
+}
+
 /// A slow `GET` delays the reply to `SUBSCRIBE`, and a published message waits behind that reply. The client unsubscribes in the
 /// meantime, so it must not receive the message.
 #[tokio::test]
