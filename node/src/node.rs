@@ -23,6 +23,7 @@ use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_server::ControlServer;
 use annulus_proto::v1::peer_server::PeerServer;
 use annulus_redis::Acl;
+use annulus_redis::broker::Broker;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
@@ -216,7 +217,8 @@ pub(crate) fn assemble(
     let puller = Puller::new(ring.clone(), replica.clone(), peers.clone());
     let copier = PartitionCopier::open(puller.clone())?;
     let anti_entropy = AntiEntropy::new(puller.clone(), limits.anti_entropy_interval);
-    let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), &limits);
+    let broker = Arc::new(Broker::default());
+    let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), broker.clone(), &limits);
     let clock_skew = Arc::<ClockSkew>::default();
     let client_metrics = Arc::new(FrontEndMetrics::new(&limits));
     Ok(NodeParts {
@@ -229,7 +231,7 @@ pub(crate) fn assemble(
             clock_skew.clone(),
             &limits,
         ),
-        broker: Arc::default(),
+        broker,
         clock_skew,
         coordinator: Coordinator::new(
             limits.clone(),

@@ -44,7 +44,9 @@ pub use execution::legacy::across_slots::CrossSlotExecutor;
 pub use execution::legacy::backups::BackupRegistry;
 pub use execution::runner::Runner;
 // `sweep` deletes expired hash fields, and the unused pages of large collections.
-pub use execution::sweep::{expire_program, expiry_events, has_more_expired_fields, sweep_program};
+pub use execution::sweep::{
+    expire_program, expiry_events, has_more_expired_fields, last_fields_event, sweep_program,
+};
 pub use state::subscriptions::changes_subscriptions;
 pub use users::acl::{Acl, Login};
 pub use users::acl_file::{AclError, check as check_acl_file};

@@ -130,6 +130,14 @@ impl IndexEntry {
         Ok(replica.digest(&self.storage_key)?.filter(|digest| digest.stats.position() == Some(self.position)))
     }
 
+    /// Returns the key's current object, or `None` if it is missing or cannot be decoded.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot be read.
+    pub fn object(&self, replica: &Replica) -> Result<Option<Object>, EngineError> {
+        Ok(replica.objects.read(&self.storage_key)?.and_then(|stored| Object::decode(stored.value).ok()))
+    }
+
     /// The object's key.
     #[must_use]
     pub fn key(&self) -> &[u8] {

@@ -71,11 +71,14 @@ impl KeyspaceEvents {
         loop {
             let mut removed = self.collector.next_dead_keys().await;
             removed.retain(|removed| Database::of_key(&removed.key).is_client_database());
+            for event in removed.iter_mut().filter_map(|removed| removed.fields_event.take()) {
+                self.send_events(&[*event]);
+            }
             if removed.is_empty() || !self.has_any_subscriber().await {
                 continue;
             }
             let mut expired = Vec::new();
-            for DeadKey { key, expired_at_ms } in removed {
+            for DeadKey { key, expired_at_ms, .. } in removed {
                 match expired_at_ms {
                     Some(at_ms) => expired.push(expired::Key { key, at_ms }),
                     // The key was deleted. The collector reports deletions only while some node runs version 0.4.0 or earlier,

@@ -6,6 +6,7 @@ use super::expiry::{DeadKey, EVENT_AGE_MAX_MS, Expiry, Watermarks};
 use super::scan::OwnedSlots;
 use crate::replica::{Follower, Section};
 use crate::storage::EngineError;
+use annulus_redis::last_fields_event;
 use bytes::Bytes;
 
 /// Follows the index as the clock advances, and queues the events.
@@ -42,7 +43,7 @@ impl<'a> Announcer<'a> {
     }
 
     async fn follow(&mut self, section: Section, owned: &OwnedSlots, now_ms: u64) -> Result<(), EngineError> {
-        let Collector { replica, announced_expiries, dead_keys, stats, .. } = self.collector;
+        let Collector { replica, broker, announced_expiries, dead_keys, stats, .. } = self.collector;
         let (cursor, is_expiry) = (&mut self.cursors[section as usize], section == Section::Expiring);
         let watermarks = if is_expiry { announced_expiries } else { &self.announced_deletions };
         cursor.start_cycle(replica, owned, now_ms.saturating_sub(EVENT_AGE_MAX_MS), now_ms);
@@ -59,12 +60,24 @@ impl<'a> Announcer<'a> {
                         continue;
                     }
                 }
+                // Read the object first, because it may be removed once the watermark has advanced.
+                let mut fields_event = None;
+                if is_expiry && broker.events.has_hash_subscribers() && watermarks.is_new(expiry, now_ms) {
+                    replica.prefetch_stored([entry.storage_key.clone()]).await;
+                    if let Some(object) = entry.object(replica)? {
+                        fields_event = last_fields_event(entry.key(), &object, expiry.at_ms).map(Box::new);
+                    }
+                }
                 if watermarks.advance(expiry, now_ms) {
                     stats.lock().expired += u64::from(is_expiry);
                     // Invalidate client-side caches.
                     replica.change_tracker.record(entry.key());
                     let key = Bytes::copy_from_slice(entry.key());
-                    dead_keys.push(DeadKey { key, expired_at_ms: is_expiry.then_some(expiry.at_ms) });
+                    dead_keys.push(DeadKey {
+                        key,
+                        expired_at_ms: is_expiry.then_some(expiry.at_ms),
+                        fields_event,
+                    });
                 }
             }
             tokio::task::yield_now().await;

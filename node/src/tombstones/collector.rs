@@ -15,6 +15,7 @@ use crate::replica::{Replica, slot_token};
 use crate::ring_state::{InstalledRing, RingState};
 use annulus_engine::{DiskSpace, EngineError};
 use annulus_proto::v1::{CollectReply, CollectRequest};
+use annulus_redis::broker::Broker;
 use annulus_redis::database::Database;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, Token, slots};
@@ -35,6 +36,8 @@ const TOMBSTONE_BYTES: u64 = 150;
 pub struct Collector {
     pub(super) ring: Arc<RingState>,
     pub(super) replica: Arc<Replica>,
+    /// Knows which keyspace events have subscribers.
+    pub(super) broker: Arc<Broker>,
     /// Runs the protocol that removes objects from all replicas. It is unrelated to the Paxos leader of a slot.
     pub(super) leader: Leader,
     pub(super) stats: Mutex<CollectorStats>,
@@ -87,7 +90,13 @@ pub struct Blockage {
 impl Collector {
     /// Creates a collector, which does nothing until it is [run](Collector::run).
     #[must_use]
-    pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>, limits: &Limits) -> Arc<Self> {
+    pub fn new(
+        ring: Arc<RingState>,
+        replica: Arc<Replica>,
+        peers: Arc<Peers>,
+        broker: Arc<Broker>,
+        limits: &Limits,
+    ) -> Arc<Self> {
         Arc::new(Self {
             leader: Leader::new(ring.clone(), replica.clone(), peers),
             stats: Mutex::default(),
@@ -106,6 +115,7 @@ impl Collector {
             disk_reserve_bytes: limits.disk_reserve_bytes,
             ring,
             replica,
+            broker,
         })
     }
 

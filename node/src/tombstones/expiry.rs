@@ -1,5 +1,6 @@
 //! The queue of `expired` events, and the watermarks that prevent duplicate events, even around a failover.
 
+use annulus_redis::broker::events::KeyEvent;
 use bytes::Bytes;
 use dynamo::token::Token;
 use parking_lot::Mutex;
@@ -65,6 +66,8 @@ pub struct DeadKey {
     pub key: Bytes,
     /// When the key expired, in milliseconds since 1970, or `None` if it was deleted.
     pub expired_at_ms: Option<u64>,
+    /// The `hexpired` event, if the key is a hash whose last fields have expired.
+    pub fields_event: Option<Box<KeyEvent>>,
 }
 
 /// A queue of keys whose events wait to be published. Events are dropped while it is full.
@@ -80,6 +83,8 @@ impl DeadKeyQueue {
         let (keys, bytes) = &mut *self.queue.lock();
         if *bytes < DEAD_KEYS_BYTES_MAX {
             *bytes += dead_key.key.len() + KEY_OVERHEAD_BYTES;
+            let names = dead_key.fields_event.iter().flat_map(|event| event.fields.iter().chain([&event.key]));
+            *bytes += names.map(|name| name.len() + KEY_OVERHEAD_BYTES).sum::<usize>();
             keys.push(dead_key);
             self.has_work.notify_one();
         }

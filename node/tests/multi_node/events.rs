@@ -81,7 +81,14 @@ async fn subscribers_receive_events_of_commands_on_other_nodes() {
         "expire end",
     ];
     assert_eq!(receive_until(&mut listener, "expire end").await, expected);
-    drop(listener);
+
+    // The last fields of a hash cause an event too, although no transaction deletes them.
+    send(&mut client, "CONFIG SET notify-keyspace-events Th").await;
+    let mut fields_listener = client_for(0).get_async_pubsub().await.unwrap();
+    fields_listener.subscribe("__subkeyevent@0__:hexpired").await.unwrap();
+    send(&mut client, "HPEXPIRE h 500 FIELDS 1 f").await;
+    assert_eq!(receive_until(&mut fields_listener, "hexpired 1:h|1:f").await, ["hexpired 1:h|1:f"]);
+    drop((listener, fields_listener));
     cluster.stop().await;
 }
 

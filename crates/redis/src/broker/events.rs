@@ -283,6 +283,12 @@ struct Announcements {
 }
 
 impl EventRegistry {
+    /// Whether the events of hashes are enabled, and some client may be listening to them.
+    #[must_use]
+    pub fn has_hash_subscribers(&self) -> bool {
+        self.has_subscribers() && self.classes().0.has('h')
+    }
+
     /// Whether any client is subscribed to events that are caused by commands.
     #[must_use]
     pub fn has_subscribers(&self) -> bool {

@@ -15,7 +15,7 @@ use crate::transaction::command::block_on;
 use crate::transaction::messages::ProgramResult;
 use crate::transaction::program::{Program, RunOptions};
 use crate::transaction::snapshot_store::SnapshotStore;
-use crate::types::hash::remove_expired;
+use crate::types::hash::{names_in_root, remove_expired};
 use bytes::Bytes;
 use dynamo::object::{Object, Payload, WriteContext};
 use prost::Message;
@@ -119,6 +119,17 @@ pub fn expire_program(key: Bytes, returns_events: bool) -> Bytes {
 #[must_use]
 pub fn expiry_events(reply: Bytes) -> Vec<KeyEvent> {
     ProgramResult::parse(reply).map(|result| result.events).unwrap_or_default()
+}
+
+/// Returns the `hexpired` event of a key that expired at `at_ms`, if it is a hash whose last fields expired then. No `expire_program`
+/// runs for those fields. The event names them only if they fit in one page.
+#[must_use]
+pub fn last_fields_event(key: &[u8], object: &Object, at_ms: u64) -> Option<KeyEvent> {
+    let hash = object.visible_ignoring_expiry()?;
+    (hash.field_expiry()?.last_ms == Some(at_ms)).then(|| KeyEvent {
+        fields: names_in_root(hash).unwrap_or_default(),
+        ..KeyEvent::new(Bytes::copy_from_slice(key), "hexpired")
+    })
 }
 
 /// Whether expired fields remain, according to the reply of an `expire_program`.

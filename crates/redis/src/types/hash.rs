@@ -5,14 +5,14 @@
 //!
 //! An expired field is immediately invisible to all commands. It is deleted later, in batches in the background.
 
-use super::collection::{Collection, hash_prefixed_keys};
+use super::collection::{Collection, decode, hash_prefixed_keys};
 use super::encoding::field_order::FieldOrder;
 use super::value;
 use crate::collections::{Entry, Tree, hash_prefixed, name_of};
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use bytes::{BufMut, Bytes, BytesMut};
-use dynamo::object::{FieldExpiry, Kind};
+use dynamo::object::{FieldExpiry, Kind, Visible};
 use dynamo::ring::DATA_LEVEL_FIELD_ORDER;
 use std::collections::HashMap;
 
@@ -433,6 +433,14 @@ pub(crate) async fn remove_expired(store: &Store<'_>, key: &Bytes) -> Result<u64
     let remaining = hash.remove_expired_batch().await?;
     hash.save().await?;
     Ok(remaining)
+}
+
+/// Returns copies of the names of all stored fields, or `None` if some are in pages other than the root.
+pub(crate) fn names_in_root(hash: Visible<'_>) -> Option<Vec<Bytes>> {
+    let (mut trees, _) = decode(hash).ok()?;
+    let count = trees[FIELDS].len();
+    let entries = trees[FIELDS].range(0..count).ok()?;
+    Some(entries.iter().map(|entry| Bytes::copy_from_slice(&name_of(&entry.key))).collect())
 }
 
 /// A field with its value.
