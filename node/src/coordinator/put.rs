@@ -7,7 +7,7 @@ use super::attempt::AttemptError;
 use super::forward::unreachable_error;
 use super::get::decode_error;
 use super::replicate::Replication;
-use super::timestamps::{BACKDATING_MS, SharedTimestamp, Timestamps};
+use super::timestamps::{BACKDATING_MS, SharedTimestamp, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
 use crate::replica::{
@@ -230,6 +230,13 @@ impl WriteAttempt<'_> {
         }
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
         if replica.is_timestamp_flushed(key, timestamp) {
+            // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
+            // either: if this node's clock is behind, the flush may have come first.
+            if replication.started.elapsed() >= coordinator.parts.limits.replica_timeout / 2
+                && !fault_injection::is_enabled("slow-write-repeated-after-flush")
+            {
+                return Err(outcome_unknown().into());
+            }
             return Err(match timestamp_mode {
                 TimestampMode::Within(_) => AttemptError::Retry,
                 TimestampMode::Proposed(_) | TimestampMode::Final(_) => {

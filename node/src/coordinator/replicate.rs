@@ -40,7 +40,7 @@ pub(super) struct Replication {
     consistency: Consistency,
     /// This node's index in the ring at the start of the write. Set only if the caller has already submitted a local copy.
     local_copy_member: Option<MemberIndex>,
-    started: Instant,
+    pub(super) started: Instant,
     state: Mutex<State>,
     /// Keeps garbage collection from removing a tombstone while this possibly older object is in flight.
     _operation: OperationGuard,

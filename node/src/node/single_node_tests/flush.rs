@@ -69,10 +69,14 @@ async fn key_exists(node: &TestNode) -> bool {
 
 /// Writes the key `other`, and returns the timestamp of the write.
 async fn write_other_key(node: &TestNode) -> Hlc {
+    try_write_other_key(node).await.unwrap()
+}
+
+async fn try_write_other_key(node: &TestNode) -> Result<Hlc, String> {
     let payload = Payload::Bytes(Bytes::from_static(b"new"));
     let write = Write { payload, expires_at_ms: None, causality: Causality::Overwrite };
     let written = node.dispatcher.put(Bytes::from_static(b"other"), write, Consistency::default()).await;
-    written.unwrap().timestamp
+    written.map(|written| written.timestamp).map_err(|error| error.to_string())
 }
 
 #[tokio::test]
@@ -150,12 +154,27 @@ async fn node_that_missed_the_announcement_flushes_but_does_not_acknowledge() {
 /// node learns of the flush while it waits for its peers to store a write.
 #[tokio::test]
 async fn write_is_timestamped_after_a_flush_that_other_replicas_report() {
+    let node = node_that_learns_of_a_flush_after(Duration::ZERO).await;
+    assert!(write_other_key(&node).await > ahead_by(AHEAD_MS));
+}
+
+/// The peers' replies are late, so clients may have read the value there before they flushed it.
+#[tokio::test]
+async fn slow_write_is_not_repeated_after_a_flush() {
+    let node = node_that_learns_of_a_flush_after(Duration::from_millis(600)).await;
+    let error = try_write_other_key(&node).await.unwrap_err();
+    assert!(error.contains("it may have taken effect"), "{error}");
+}
+
+/// Returns a node whose peers reply after `delay`, and report a flush that is later than the node's clock.
+async fn node_that_learns_of_a_flush_after(delay: Duration) -> TestNode {
     let parts: Arc<OnceLock<Arc<NodeParts>>> = Arc::default();
     let shared_parts = parts.clone();
     let responder: Responder = Arc::new(move |_, _| {
         let shared_parts = shared_parts.clone();
         Box::pin(async move {
             if let Some(parts) = shared_parts.get() {
+                tokio::time::sleep(delay).await;
                 parts.replica.flush(&[ahead_by(AHEAD_MS).0]).await.unwrap();
             }
             reply::Result::Stored(Stored::default())
@@ -163,7 +182,7 @@ async fn write_is_timestamped_after_a_flush_that_other_replicas_report() {
     });
     let node = with_responder(responder).await;
     assert!(parts.set(node.parts.clone()).is_ok());
-    assert!(write_other_key(&node).await > ahead_by(AHEAD_MS));
+    node
 }
 
 /// A flush happens between the transaction's read and its write, and the leader is the only node that does not know of it.
