@@ -177,7 +177,8 @@ soak: ## Fuzz all decoders for a fifth of MINUTES, then simulate for MINUTES: MI
 
 .PHONY: planted
 planted: ## Inject known bugs one at a time, and report which checker finds each after how many seeds
-	cargo build --locked -q -p annulus-sim --features planted --target-dir "$(CARGO_TARGET_DIR)/planted"
+	CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)/planted" tests/sim/planted.sh
+	cargo build --workspace --locked -q --bin annulus-sim --features annulus-sim/planted --target-dir "$(CARGO_TARGET_DIR)/planted"
 	"$(CARGO_TARGET_DIR)/planted/debug/annulus-sim" planted
 
 .PHONY: faults

@@ -80,13 +80,11 @@ pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> an
             scope.spawn(|| {
                 while let Some(bug) = bugs.get(next_bug.fetch_add(1, Ordering::Relaxed)) {
                     // `bug.seeds()` yields the seeds whose runs check the guarantee that this bug violates.
-                    let found = bug.seeds().take(seeds_max).find_map(|seed| {
-                        match run_one(seed, bug.scripted, Some(bug)) {
-                            Ok(run) => Some((seed, run.findings.first()?.0.clone())),
-                            Err(error) => {
-                                missed.lock().unwrap_or_else(PoisonError::into_inner).push(bug.name);
-                                Some((seed, format!("could not be run: {error:#}")))
-                            }
+                    let found = bug.seeds().take(seeds_max).find_map(|seed| match detecting_checker(seed, bug) {
+                        Ok(checker) => Some((seed, checker?)),
+                        Err(error) => {
+                            missed.lock().unwrap_or_else(PoisonError::into_inner).push(bug.name);
+                            Some((seed, format!("error: {error:#}")))
                         }
                     });
                     let (first_seed, checker) = match found {
@@ -104,6 +102,17 @@ pub fn find_planted_bugs(seeds_max: usize, name_filter: &str, jobs: usize) -> an
     let missed = missed.into_inner().unwrap_or_else(PoisonError::into_inner);
     anyhow::ensure!(missed.is_empty(), "not found: {}", missed.join(", "));
     Ok(())
+}
+
+/// Returns the checker that detects a bug with this seed, if any does. Fails if the seed has a violation even without the bug.
+fn detecting_checker(seed: u64, bug: &Bug) -> anyhow::Result<Option<String>> {
+    let findings = run_one(seed, bug.scripted, Some(bug))?.findings;
+    let Some((checker, _)) = findings.into_iter().next() else { return Ok(None) };
+    anyhow::ensure!(
+        run_one(seed, bug.scripted, NO_BUG)?.findings.is_empty(),
+        "the seed also fails without the bug"
+    );
+    Ok(Some(checker))
 }
 
 /// The output of one run.
