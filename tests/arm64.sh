@@ -21,7 +21,8 @@ emulated() {
 tests/packages.sh qemu-aarch64=qemu-user
 need_toolchain arm64
 compile amd64 dev annulus-node
-compile arm64 dev annulus-node
+# An emulated development build is too slow for the time limit of scripts.
+RUSTC_WORKSPACE_WRAPPER='' compile arm64 release annulus-node
 run=(cargo test --workspace --locked --test processes -- --test-threads=1)
 ANNULUS_FOREIGN_NODE=$binaries/annulus-node emulated "${run[@]}" --ignored released::architectures::
 ANNULUS_NODE=$binaries/annulus-node emulated "${run[@]}" released::data::
