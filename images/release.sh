@@ -10,11 +10,14 @@
 #   release.sh [DIRECTORY]    default: dist/VERSION
 #
 #   ARCHITECTURES      default: "amd64 arm64"
-#   ANNULUS_PROFILE    the Cargo profile (default: fast, which takes about 20 minutes for amd64 on two cores)
+#   ANNULUS_PROFILE    the Cargo profile (default: fast, which takes about 20 minutes for each compilation on two cores)
+#   PGO                "no" skips profile-guided optimization, which compiles the node twice. It applies only to the profile
+#                      `fast`, on the machine's own architecture.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 source tests/cluster/parts/settings.sh
 source images/toolchain.sh
+source images/pgo.sh
 profile=${ANNULUS_PROFILE:-fast}
 # The test targets of the Makefile set this wrapper, which compiles with Clippy. Do not use it here: it skips some optimisations.
 [[ $profile == dev ]] || unset RUSTC_WORKSPACE_WRAPPER
@@ -37,7 +40,11 @@ main() {
   output=$work/output
   mkdir -p "$output" "$release_dir"
   for arch in "${architectures[@]}"; do
-    compile "$arch" "$profile" "${programs[@]}"
+    if [[ $arch == "$host_arch" && $profile == fast && ${PGO-} != no ]]; then
+      compile_with_pgo "$profile" "${programs[@]}"
+    else
+      compile "$arch" "$profile" "${programs[@]}"
+    fi
     package "$arch"
   done
   write_index node

@@ -22,14 +22,17 @@ need_toolchain() {
   (cd "$checkout" && { [[ -d $(rustc --print sysroot)/lib/rustlib/$cpu-unknown-linux-gnu ]] || rustup target add "$cpu-unknown-linux-gnu"; })
 }
 
-# compile ARCH PROFILE BINARY...: builds binaries, and sets $binaries to their directory.
+# compile ARCH PROFILE BINARY...: builds binaries, and sets $binaries to their directory. $rust_flag is an optional compiler flag.
 compile() {
   local arch=$1 profile=$2 target_dir=${CARGO_TARGET_DIR:-$cache/target} cpu flags=()
   shift 2
   binaries=$target_dir
-  if [[ $arch != "$host_arch" ]]; then
+  # With an explicit target, the flag does not apply to build scripts and macros.
+  if [[ $arch != "$host_arch" || -n ${rust_flag-} ]]; then
     cpu=$(cpu_of "$arch")
-    flags=(--target "$cpu-unknown-linux-gnu" --config "target.$cpu-unknown-linux-gnu.linker='$cpu-linux-gnu-gcc'")
+    flags=(--target "$cpu-unknown-linux-gnu")
+    [[ $arch == "$host_arch" ]] || flags+=(--config "target.$cpu-unknown-linux-gnu.linker='$cpu-linux-gnu-gcc'")
+    [[ -z ${rust_flag-} ]] || flags+=(--config "target.$cpu-unknown-linux-gnu.rustflags=['$rust_flag']")
     binaries+=/$cpu-unknown-linux-gnu
   fi
   binaries+=/${profile/#dev/debug}

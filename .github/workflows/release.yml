@@ -21,7 +21,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.12"
-      - run: sudo apt-get update && sudo apt-get install --yes buildah gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+      - run: sudo apt-get update && sudo apt-get install --yes buildah gcc-aarch64-linux-gnu libc6-dev-arm64-cross redis-tools
       - run: make release RELEASE=dist
       - uses: actions/upload-artifact@v4
         with:
