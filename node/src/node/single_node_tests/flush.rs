@@ -202,9 +202,9 @@ async fn transaction_that_read_before_a_flush_is_timestamped_before_it() {
             }
             Some((Message::Read { .. }, now)) => {
                 shared_leader_clock.store(now, SeqCst);
-                // Simulate a slow response by advancing the leader's clock.
+                // Simulate a slow response by advancing the leader's clock, further than a transaction can be backdated.
                 let replica = &shared_parts.get().unwrap().replica;
-                replica.observe(replica.now().plus_ms(AHEAD_MS));
+                replica.observe(replica.now().plus_ms(replica.write_lifetime().as_millis() as u64 + AHEAD_MS));
                 default_response(&request, peer)
             }
             _ => default_response(&request, peer),
