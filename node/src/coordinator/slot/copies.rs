@@ -143,6 +143,9 @@ impl Objects for WorkingCopies {
     }
 
     fn earliest_timestamp(&self, key: &Bytes) -> Option<Hlc> {
+        if fault_injection::is_enabled("timestamp-chosen-after-read") {
+            return self.replica.earliest_timestamp(key, self.replica.now());
+        }
         self.replica.earliest_timestamp(key, self.started)
     }
 
