@@ -117,6 +117,11 @@ impl Tracking {
         first_unanswered: u64,
         all_nodes_report: bool,
     ) -> Option<Invalidation> {
+        let is_broadcast = self.options.mode == Some(TrackingMode::Broadcast);
+        if !is_broadcast && self.cached_count() == 0 {
+            // Writes may have invalidated all keys. Their timer would invalidate the next key too early.
+            self.timer = None;
+        }
         let mut answered = self.in_flight.iter().take_while(|(number, ..)| *number < first_unanswered);
         let has_flushed = answered.any(|(_, access, ..)| *access == Access::All);
         let mut written = self.finish_commands(first_unanswered);
@@ -130,7 +135,6 @@ impl Tracking {
         if !written.is_empty() {
             return Some(Invalidation::Keys(written));
         }
-        let is_broadcast = self.options.mode == Some(TrackingMode::Broadcast);
         while is_broadcast || self.cached_count() > 0 {
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(CACHE_TTL)));
             if timer.as_mut().poll(cx).is_pending() && self.cached_count() < KEYS_MAX {
