@@ -44,9 +44,14 @@ fn standby_skips_a_backup_without_a_consistent_cut() -> anyhow::Result<()> {
 fn backups_in_quick_succession_are_ordered_by_time_not_by_name() -> anyhow::Result<()> {
     let (primary, standby, directory) = (Ring::start(&ONE_NODE)?, Ring::start(&ONE_NODE)?, tempfile::tempdir()?);
     let url = format!("file://{}", directory.path().display());
-    for name in ["c", "b", "a"] {
+    let mut previous_start = serde_json::Value::Null;
+    for name in ["f", "e", "d", "c", "b", "a"] {
         let _: () = connect(&primary, 0)?.set("key", name)?;
         ensure!(run_tool(&primary, &["backup", "--to", &url, "--name", name])?.status.success());
+        let manifest = std::fs::read(directory.path().join(name).join("manifest.json"))?;
+        let start = serde_json::from_slice::<serde_json::Value>(&manifest)?["beganAt"].take();
+        ensure!(start != previous_start, "two backups started at {start}");
+        previous_start = start;
     }
     BackgroundTool::follow(&standby, &url)?.wait_until_applied(&url, "a")?;
     ensure!(run_tool_with_env(&standby, &["restore", "--from", &url], &ALLOW_DISCARD)?.status.success());
