@@ -23,6 +23,8 @@ need_toolchain arm64
 compile amd64 dev annulus-node
 # An emulated development build is too slow for the time limit of scripts.
 RUSTC_WORKSPACE_WRAPPER='' compile arm64 release annulus-node
+# With one thread, a slow emulated script delays the heartbeats of its node, and its peers disconnect.
+export TOKIO_WORKER_THREADS=2
 run=(cargo test --workspace --locked --test processes -- --test-threads=1)
 ANNULUS_FOREIGN_NODE=$binaries/annulus-node emulated "${run[@]}" --ignored released::architectures::
 ANNULUS_NODE=$binaries/annulus-node emulated "${run[@]}" released::data::
