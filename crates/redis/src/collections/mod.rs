@@ -8,10 +8,12 @@
 //! This module does no I/O: a tree reports which pages it needs, and the caller supplies them.
 
 mod hash_prefixed;
+mod items;
 mod node;
 mod tree;
 
 pub use annulus_store::{Head, PageKey, is_page, key_in_slot, referenced_collections};
 pub(crate) use hash_prefixed::{cursor_of, first_key_at_cursor, hash_prefixed, name_of};
-pub(crate) use node::{Entry, MissingPages, PageRef};
+pub(crate) use items::Entry;
+pub(crate) use node::{MissingPages, PageRef};
 pub(crate) use tree::Tree;

@@ -4,8 +4,8 @@
 //! The *items* of a page are its entries or its children, and a *position* is an offset among those items. An *index* is an offset
 //! among all entries of a subtree.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use prost::{decode_length_delimiter, encode_length_delimiter, length_delimiter_len};
+use super::items::{Entry, LeafItem, Separator, delimited_at, put_delimited};
+use bytes::{Buf, Bytes};
 use std::collections::HashMap;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,20 +20,13 @@ pub(super) const SMALL_PAGE_BYTES_MAX: usize = 2 << 10;
 /// child each, the tree would gain levels without bound.
 const CHILDREN_MIN: usize = 4;
 /// Estimated size of an entry, for preallocation.
-const ENTRY_BYTES: usize = 32;
+const ENTRY_BYTES: usize = 16;
+/// Encoded size of a child's page number, hash and count.
+const CHILD_NUMBERS_BYTES: usize = 3 * size_of::<u64>();
 /// The page number of a new page, until [`Node::collect_dirty`] assigns one.
 const UNNUMBERED: u64 = 0;
 /// The first byte of an encoded page is the number of levels below the page, which for a leaf is zero.
 const LEAF_LEVEL: u8 = 0;
-
-/// An element of a collection.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Entry {
-    /// The sort key, unique within the tree. Empty in lists, whose entries are ordered only by index.
-    pub(crate) key: Bytes,
-    /// The value associated with the key.
-    pub(crate) value: Bytes,
-}
 
 /// A parent's reference to a child page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,30 +50,31 @@ pub(super) struct Node {
     /// Total encoded size of the items.
     bytes: usize,
     items: Items,
+    /// The encoded page from which the items were read. Empty if all of them are new.
+    stored: Bytes,
 }
 
 #[derive(Clone, Debug)]
 enum Items {
     /// Entries in ascending order.
-    Leaf(Vec<Entry>),
+    Leaf(Vec<LeafItem>),
     /// The number of levels below this page, and its children in ascending order.
     Inner(u8, Vec<Child>),
+}
+
+impl Items {
+    /// Returns the encoded size of each item, in bytes.
+    fn sizes(&self) -> Vec<usize> {
+        match self {
+            Self::Leaf(entries) => entries.iter().map(LeafItem::size).collect(),
+            Self::Inner(_, children) => children.iter().map(Child::size).collect(),
+        }
+    }
 }
 
 impl Default for Items {
     fn default() -> Self {
         Self::Leaf(Vec::new())
-    }
-}
-
-fn delimited_len(bytes: &Bytes) -> usize {
-    length_delimiter_len(bytes.len()) + bytes.len()
-}
-
-impl Entry {
-    /// Returns the entry's encoded size in bytes.
-    fn size(&self) -> usize {
-        delimited_len(&self.key) + delimited_len(&self.value)
     }
 }
 
@@ -92,7 +86,7 @@ pub(super) struct Child {
     pub(super) count: u64,
     /// The separator key: keys in this subtree are greater than or equal to it, and keys in earlier subtrees are lower. Meaningless
     /// for the first child.
-    separator: Bytes,
+    separator: Separator,
     /// The child's content, if it has been loaded or modified.
     node: Option<Box<Node>>,
     /// Whether the child has been modified and must be written.
@@ -102,12 +96,11 @@ pub(super) struct Child {
 impl Child {
     /// Returns the encoded size of this reference in the parent page, in bytes.
     fn size(&self) -> usize {
-        // The page number, the hash and the count take eight bytes each.
-        24 + delimited_len(&self.separator)
+        CHILD_NUMBERS_BYTES + self.separator.size()
     }
 
-    fn new(node: Node, separator: Bytes) -> Self {
-        let page = PageRef { number: UNNUMBERED, hash: 0 };
+    fn new(node: Node, separator: Box<[u8]>) -> Self {
+        let (page, separator) = (PageRef { number: UNNUMBERED, hash: 0 }, Separator::Added(separator));
         Self { page, count: node.count(), separator, node: Some(Box::new(node)), is_dirty: true }
     }
 
@@ -121,23 +114,24 @@ impl Child {
 }
 
 /// Returns the position of the child whose subtree has or would have a key.
-fn child_position(children: &[Child], key: &[u8]) -> usize {
-    children.partition_point(|child| child.separator <= key).max(1) - 1
+fn child_position(children: &[Child], stored: &[u8], key: &[u8]) -> usize {
+    children.partition_point(|child| child.separator.key(stored) <= key).max(1) - 1
 }
 
 impl Node {
     /// Creates a leaf from entries in ascending order.
     pub(super) fn leaf(entries: Vec<Entry>) -> Self {
-        Self { bytes: entries.iter().map(Entry::size).sum(), items: Items::Leaf(entries) }
+        Self::new(Items::Leaf(entries.into_iter().map(LeafItem::new).collect()), Bytes::new())
     }
 
-    fn inner(level: u8, children: Vec<Child>) -> Self {
-        Self { bytes: children.iter().map(Child::size).sum(), items: Items::Inner(level, children) }
+    fn new(items: Items, stored: Bytes) -> Self {
+        Self { bytes: items.sizes().iter().sum(), items, stored }
     }
 
     /// Returns the entries of a leaf, or `None` for an inner page.
     pub(super) fn entries(self) -> Option<Vec<Entry>> {
-        if let Items::Leaf(entries) = self.items { Some(entries) } else { None }
+        let Items::Leaf(entries) = self.items else { return None };
+        Some(entries.iter().map(|item| item.entry(&self.stored)).collect())
     }
 
     pub(super) fn is_leaf(&self) -> bool {
@@ -156,11 +150,11 @@ impl Node {
     pub(super) fn rank(&mut self, key: &[u8], pages: &mut SuppliedPages) -> Result<(u64, bool), MissingPages> {
         match &mut self.items {
             Items::Leaf(entries) => {
-                let search = entries.binary_search_by(|entry| entry.key[..].cmp(key));
+                let search = entries.binary_search_by(|item| item.key(&self.stored).cmp(key));
                 Ok((search.unwrap_or_else(|rank| rank) as u64, search.is_ok()))
             }
             Items::Inner(_, children) => {
-                let position = child_position(children, key);
+                let position = child_position(children, &self.stored, key);
                 let before: u64 = children[..position].iter().map(|child| child.count).sum();
                 let (rank, exists) = children[position].load(pages)?.rank(key, pages)?;
                 Ok((before + rank, exists))
@@ -169,14 +163,14 @@ impl Node {
     }
 
     /// Returns the entry with this key.
-    pub(super) fn find(&mut self, key: &[u8], pages: &mut SuppliedPages) -> Result<Option<&Entry>, MissingPages> {
+    pub(super) fn find(&mut self, key: &[u8], pages: &mut SuppliedPages) -> Result<Option<Entry>, MissingPages> {
         match &mut self.items {
             Items::Leaf(entries) => Ok(entries
-                .binary_search_by(|entry| entry.key[..].cmp(key))
+                .binary_search_by(|item| item.key(&self.stored).cmp(key))
                 .ok()
-                .map(|position| &entries[position])),
+                .map(|position| entries[position].entry(&self.stored))),
             Items::Inner(_, children) => {
-                let position = child_position(children, key);
+                let position = child_position(children, &self.stored, key);
                 children[position].load(pages)?.find(key, pages)
             }
         }
@@ -208,7 +202,8 @@ impl Node {
     pub(super) fn read(&self, mut range: Range<u64>, entries: &mut Vec<Entry>) {
         match &self.items {
             Items::Leaf(leaf) => {
-                entries.extend_from_slice(&leaf[clamp_index(range.start, leaf)..clamp_index(range.end, leaf)]);
+                let items = &leaf[clamp_index(range.start, leaf)..clamp_index(range.end, leaf)];
+                entries.extend(items.iter().map(|item| item.entry(&self.stored)));
             }
             Items::Inner(_, children) => {
                 for child in children {
@@ -234,12 +229,12 @@ impl Node {
     ) -> Result<usize, MissingPages> {
         match &mut self.items {
             Items::Leaf(entries) => {
-                let position = clamp_index(index, entries);
+                let (position, item) = (clamp_index(index, entries), LeafItem::new(entry.clone()));
+                self.bytes += item.size();
                 match entries.get_mut(position).filter(|_| replaces) {
-                    Some(existing) => self.bytes -= std::mem::replace(existing, entry.clone()).size(),
-                    None => entries.insert(position, entry.clone()),
+                    Some(existing) => self.bytes -= std::mem::replace(existing, item).size(),
+                    None => entries.insert(position, item),
                 }
-                self.bytes += entry.size();
                 Ok(position)
             }
             Items::Inner(_, children) => {
@@ -247,7 +242,7 @@ impl Node {
                 // On the boundary between two children, the separator key decides which one receives the entry.
                 while let Some(next) = children.get(position + 1)
                     && (index > children[position].count
-                        || (index == children[position].count && entry.key >= next.separator))
+                        || (index == children[position].count && entry.key >= next.separator.key(&self.stored)))
                 {
                     index -= children[position].count;
                     position += 1;
@@ -283,14 +278,11 @@ impl Node {
     /// If the page exceeds `bytes_max`, splits off and returns its right part, with the separator key. `grown_position` is the
     /// item that was added or grew. If that is the first or last item, the page is split next to it, so that sequential insertions
     /// leave full pages.
-    fn split(&mut self, grown_position: usize, bytes_max: usize) -> Option<(Bytes, Self)> {
+    fn split(&mut self, grown_position: usize, bytes_max: usize) -> Option<(Box<[u8]>, Self)> {
         if self.bytes <= bytes_max {
             return None;
         }
-        let sizes: Vec<usize> = match &self.items {
-            Items::Leaf(entries) => entries.iter().map(Entry::size).collect(),
-            Items::Inner(_, children) => children.iter().map(Child::size).collect(),
-        };
+        let sizes = self.items.sizes();
         if sizes.len() < if self.is_leaf() { 2 } else { CHILDREN_MIN } {
             return None;
         }
@@ -310,13 +302,15 @@ impl Node {
         let (separator, right) = match &mut self.items {
             Items::Leaf(entries) => {
                 let right = entries.split_off(position);
-                (shortest_separator(&entries[position - 1].key, &right[0].key), Self::leaf(right))
+                let last_left = entries[position - 1].key(&self.stored);
+                (shortest_separator(last_left, right[0].key(&self.stored)).into(), Items::Leaf(right))
             }
             Items::Inner(level, children) => {
                 let right = children.split_off(position);
-                (right[0].separator.clone(), Self::inner(*level, right))
+                (right[0].separator.key(&self.stored).into(), Items::Inner(*level, right))
             }
         };
+        let right = Self::new(right, self.stored.clone());
         self.bytes -= right.bytes;
         Some((separator, right))
     }
@@ -326,7 +320,8 @@ impl Node {
         if let Some((separator, right)) = self.split(grown_position, bytes_max) {
             let level = if let Items::Inner(level, _) = self.items { level + 1 } else { 1 };
             let left = std::mem::take(self);
-            *self = Self::inner(level, vec![Child::new(left, Bytes::new()), Child::new(right, separator)]);
+            let children = vec![Child::new(left, Box::default()), Child::new(right, separator)];
+            *self = Self::new(Items::Inner(level, children), Bytes::new());
         }
     }
 
@@ -404,55 +399,48 @@ impl Node {
 
     /// Encodes the page for storage.
     pub(super) fn encode(&self) -> Bytes {
-        let mut content = BytesMut::with_capacity(1 + self.bytes);
-        let put = |content: &mut BytesMut, bytes: &Bytes| {
-            // The buffer grows as needed, so this cannot fail.
-            let _ = encode_length_delimiter(bytes.len(), content);
-            content.put_slice(bytes);
-        };
+        let mut content = Vec::with_capacity(1 + self.bytes);
         match &self.items {
             Items::Leaf(entries) => {
-                content.put_u8(LEAF_LEVEL);
-                for entry in entries {
-                    put(&mut content, &entry.key);
-                    put(&mut content, &entry.value);
-                }
+                content.push(LEAF_LEVEL);
+                LeafItem::encode_all(entries, &self.stored, &mut content);
             }
             Items::Inner(level, children) => {
-                content.put_u8(*level);
-                for child in children {
-                    content.put_u64(child.page.number);
-                    content.put_u64(child.page.hash);
-                    content.put_u64(child.count);
-                    put(&mut content, &child.separator);
+                content.push(*level);
+                for Child { page, count, separator, .. } in children {
+                    content.extend([page.number, page.hash, *count].map(u64::to_be_bytes).as_flattened());
+                    put_delimited(&mut content, separator.key(&self.stored));
                 }
             }
         }
-        content.freeze()
+        content.into()
     }
 
     /// Decodes the output of [`encode`](Node::encode). Returns `None` if it is corrupt.
-    pub(super) fn decode(mut content: Bytes) -> Option<Self> {
-        let take = |content: &mut Bytes| {
-            let length = decode_length_delimiter(&mut *content).ok().filter(|&length| length <= content.len())?;
-            Some(content.split_to(length))
-        };
-        let level = content.try_get_u8().ok()?;
-        let bytes = content.len();
+    pub(super) fn decode(stored: Bytes) -> Option<Self> {
+        let content = &stored[..];
+        let (level, bytes, mut offset) = (*content.first()?, content.len() - 1, 1);
+        // A larger page consists mostly of a few long items.
+        let capacity = |item_bytes: usize| bytes.min(PAGE_BYTES_MAX) / item_bytes + 1;
         if level == LEAF_LEVEL {
-            let mut entries = Vec::with_capacity(bytes / ENTRY_BYTES);
-            while !content.is_empty() {
-                entries.push(Entry { key: take(&mut content)?, value: take(&mut content)? });
+            let mut entries = Vec::with_capacity(capacity(ENTRY_BYTES));
+            while offset < content.len() {
+                let item = LeafItem::at(content, offset)?;
+                offset += item.size();
+                entries.push(item);
             }
-            return Some(Self { bytes, items: Items::Leaf(entries) });
+            return Some(Self { bytes, items: Items::Leaf(entries), stored });
         }
-        let mut children = Vec::new();
-        while !content.is_empty() {
-            let mut number = || content.try_get_u64().ok();
-            let (page, count) = (PageRef { number: number()?, hash: number()? }, number()?);
-            children.push(Child { page, count, separator: take(&mut content)?, node: None, is_dirty: false });
+        let mut children = Vec::with_capacity(capacity(CHILD_NUMBERS_BYTES));
+        while offset < content.len() {
+            let mut numbers = content.get(offset..offset + CHILD_NUMBERS_BYTES)?;
+            let (page, count) =
+                (PageRef { number: numbers.get_u64(), hash: numbers.get_u64() }, numbers.get_u64());
+            let key = delimited_at(content, offset + CHILD_NUMBERS_BYTES)?;
+            offset = key.end;
+            children.push(Child { page, count, separator: Separator::Stored(key), node: None, is_dirty: false });
         }
-        (!children.is_empty()).then_some(Self { bytes, items: Items::Inner(level, children) })
+        (!children.is_empty()).then_some(Self { bytes, items: Items::Inner(level, children), stored })
     }
 }
 
@@ -462,7 +450,7 @@ pub(super) fn hash(content: &[u8]) -> u64 {
 }
 
 /// Converts an index to `usize`, clamped to the number of entries.
-fn clamp_index(index: u64, entries: &[Entry]) -> usize {
+fn clamp_index(index: u64, entries: &[LeafItem]) -> usize {
     usize::try_from(index).unwrap_or(usize::MAX).min(entries.len())
 }
 
@@ -475,8 +463,7 @@ fn take_overlap(range: &mut Range<u64>, count: u64) -> Range<u64> {
 }
 
 /// Returns the shortest key that is greater than `last_left` and not greater than `first_right`.
-fn shortest_separator(last_left: &Bytes, first_right: &Bytes) -> Bytes {
+fn shortest_separator<'a>(last_left: &[u8], first_right: &'a [u8]) -> &'a [u8] {
     let common = last_left.iter().zip(first_right).take_while(|(a, b)| a == b).count();
-    // Copy the key, because a slice would retain the whole page.
-    Bytes::copy_from_slice(&first_right[..(common + 1).min(first_right.len())])
+    &first_right[..(common + 1).min(first_right.len())]
 }

@@ -6,7 +6,8 @@
 //! when full and deleted when empty, but never merged or rebalanced. (Bayer and McCreight, "Organization and Maintenance of Large
 //! Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
 
-use super::node::{Entry, MissingPages, Node, PageRef, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash};
+use super::items::Entry;
+use super::node::{MissingPages, Node, PageRef, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -104,7 +105,7 @@ impl Tree {
 
     /// Returns the entry with this key.
     pub(crate) fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, MissingPages> {
-        Ok(self.root.find(key, &mut self.supplied)?.cloned())
+        self.root.find(key, &mut self.supplied)
     }
 
     /// Returns the entry at an index.
