@@ -1,9 +1,9 @@
-//! Tests `SET` and `DEL` of keys whose hash slots a transaction has locked for seconds. `ANNULUS_RUNS` sets how often each test repeats
+//! Tests commands that arrive while a transaction computes, or holds its locks, for long. `ANNULUS_RUNS` sets how often each test repeats
 //! its race. The transactions saturate the CPU, so `make unit` runs the tests one at a time.
 
 use crate::backup::connect;
-use crate::pipelines::{race, start};
-use annulus_tests::ring::runs;
+use crate::pipelines::{connect_all, race, start};
+use annulus_tests::ring::{Ring, runs};
 use anyhow::{anyhow, ensure};
 use redis::{Commands, cmd, pipe};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -120,4 +120,34 @@ fn deletion_that_races_with_a_first_transaction_either_counts_its_write_or_leave
         ensure!(deleted + remaining == 1, "run {run}: {deleted} deleted, {remaining} remaining");
         Ok(())
     })
+}
+
+#[test]
+fn node_with_one_thread_serves_clients_while_a_script_computes() -> anyhow::Result<()> {
+    // `TIME` is the start of the script, which executes for 900 ms.
+    const SCRIPT: &str = "while os.clock() < 0.9 do end
+        for _, key in ipairs(KEYS) do redis.call('INCR', key) end
+        return redis.call('TIME')";
+    let ring = Ring::start_with_env(&[("TOKIO_WORKER_THREADS", "1")], &["--nodes", "4", "--partitions", "64"])?;
+    let (mut client, mut observers) = (connect(&ring, 0)?, connect_all(&ring)?);
+    let to_ms = |(seconds, microseconds): (u64, u64)| seconds * 1000 + microseconds / 1000;
+    for keys in [&[][..], &["a"], &["a", "b"]] {
+        let mut served_ms = Vec::new();
+        let started_ms = std::thread::scope(|scope| {
+            let script = scope.spawn(|| cmd("EVAL").arg(SCRIPT).arg(keys.len()).arg(keys).query(&mut client));
+            while !script.is_finished() {
+                for observer in &mut observers {
+                    served_ms.push(to_ms(cmd("TIME").query(observer)?));
+                }
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            anyhow::Ok(to_ms(script.join().map_err(|_| anyhow!("the client panicked"))??))
+        })?;
+        // The nodes are queried in turn, so this many replies include one from the node that executes the script.
+        let overlapping = served_ms.iter().filter(|&ms| (started_ms + 100..started_ms + 900).contains(ms)).count();
+        ensure!(overlapping >= observers.len(), "{overlapping} replies during a script on {keys:?}");
+    }
+    let counts: [u8; 2] = client.mget(&["a", "b"])?;
+    ensure!(counts == [2, 1], "{counts:?}");
+    Ok(())
 }

@@ -5,7 +5,6 @@ use crate::clients::{ClientIo, Endpoints};
 use crate::connection;
 use crate::connection::client_timeout::Stall;
 use crate::execution::legacy::across_slots::CrossSlotExecutor;
-use crate::execution::runner::Runner;
 use crate::local_commands::client::ServerClientLister;
 use crate::protocol::KILLED;
 use crate::scripting::scripts::Scripts;
@@ -63,7 +62,6 @@ pub async fn serve<I, IO>(
         started_ms: store.now_ms(),
         acl,
         scripts: Scripts::default(),
-        runner: Runner::new(Arc::new(store.limits().clone())),
         slow_log: SlowLog::default(),
         monitors: Monitors::default(),
         errors: ErrorCounts::default(),

@@ -135,6 +135,9 @@ pub trait KeyValue: CommandStore {
         self.transact(keys, program, options).await
     }
 
+    /// Runs a program on this node, and stores nothing.
+    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome;
+
     /// Adds a blocked client, as in `BLPOP`, to the wait queue of each awaited key. Returns a future that completes when the client
     /// is woken. Returns `None` if no node maintains a queue, so that the client has to poll.
     fn join_wait_queues(

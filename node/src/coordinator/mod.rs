@@ -19,6 +19,7 @@ mod forward;
 mod get;
 mod handlers;
 mod occupied;
+mod programs;
 mod put;
 mod put_all;
 mod read_leases;

@@ -17,8 +17,8 @@ use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::store::{
-    AwaitedKey, CommandStore, Consistency, KeyValue, Overview, ReadAhead, RequestError, ScanPage, WaitPosition,
-    Write, Written,
+    AwaitedKey, CommandStore, Consistency, KeyValue, Overview, ProgramOutcome, ReadAhead, RequestError, ScanPage,
+    Snapshot, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use bytes::Bytes;
@@ -135,6 +135,10 @@ impl KeyValue for Dispatcher {
     /// Implements `FLUSHDB`, or `FLUSHALL` if `database` is `None`. Returns `false` if keys may remain, which the caller must delete.
     async fn flush(&self, database: Option<Database>) -> Result<bool, RequestError> {
         self.coordinator.flush_cluster(database).await
+    }
+
+    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome {
+        self.coordinator.run_on_snapshot(program, snapshot).await
     }
 
     async fn transact(

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
 /// A read that takes longer than this is assumed to have waited for the disk.
@@ -23,7 +23,7 @@ const SLOW_READ_SCORE: u32 = 32;
 const PREFETCH_SCORE: u32 = 48;
 const SCORE_MAX: u32 = 512;
 
-/// The kinds of work that read the disk. Each kind has its own thread pool, so that it cannot delay the others.
+/// The kinds of blocking work. Each kind has its own thread pool, so that it cannot delay the others.
 #[derive(Clone, Copy, Debug)]
 pub enum Work {
     /// Reads of single keys.
@@ -32,13 +32,15 @@ pub enum Work {
     Transaction,
     /// Reads of key ranges.
     Scan,
+    /// Programs that compute for too long to run on a runtime thread. This pool has as many threads as the runtime.
+    LongProgram,
 }
 
 /// Minimum size of the lookup thread pool. Each thread uses up to 2 MiB, so the pool scales with the node's memory: it has one
 /// thread per MiB of the cache for stored values (`object_cache_bytes`), up to `LOOKUP_THREADS_MAX`.
 const LOOKUP_THREADS_MIN: usize = 8;
 const LOOKUP_THREADS_MAX: usize = 64;
-/// Maximum number of threads for each other kind of [`Work`].
+/// Maximum number of threads for transactions, and for scans.
 const OTHER_THREADS_MAX: usize = 4;
 
 /// Reads from an engine. Clones share the thread pools.
@@ -67,7 +69,8 @@ impl Reader {
     /// Fails if a thread pool cannot be created.
     pub fn new(engine: Arc<dyn Engine>, object_cache_bytes: usize) -> Result<Self, EngineError> {
         let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS_MIN, LOOKUP_THREADS_MAX);
-        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX];
+        let runtime_threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX, runtime_threads];
         let pool =
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
         let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());

@@ -29,7 +29,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Object, WriteContext};
 use prost::Message;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Runs programs.
 pub struct Runner {
@@ -57,19 +57,12 @@ impl Runner {
 
 impl ProgramRunner for Runner {
     fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome {
-        let outcome = match Program::decode(program.clone()) {
-            Ok(Program::Commands(commands)) => self.run_commands(commands, snapshot),
-            Ok(Program::Writes(writes)) => self.store_writes(&writes, snapshot),
-            Ok(Program::Transfer(transfer, options)) => self.run_transfer_step(&transfer, options, snapshot),
-            Ok(Program::SweepPages(pages)) => return sweep::run(&pages, snapshot),
-            Ok(Program::ExpireFields(key, options)) => self.expire_fields(&key, options, snapshot),
-            Ok(Program::Claim(key)) => claim(key, snapshot),
-            Err(error) => Err(failure(format!("ERR the transaction cannot be read: {error}"))),
-        };
-        match outcome {
-            Ok((result, writes)) => ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes },
-            Err(outcome) => outcome,
-        }
+        let interrupt_at = None;
+        self.run_until(interrupt_at, program, snapshot).unwrap_or_else(|| failure(TIME_LIMIT_ERROR.to_owned()))
+    }
+
+    fn run_within(&self, time: Duration, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
+        self.run_until(Some(tokio::time::Instant::now() + time), program, snapshot)
     }
 }
 
@@ -77,15 +70,47 @@ impl ProgramRunner for Runner {
 type Run = Result<(ProgramResult, Vec<(Bytes, Object)>), ProgramOutcome>;
 
 impl Runner {
-    fn run_commands(&self, program: Commands, snapshot: &Snapshot) -> Run {
+    /// Returns `None` if the run was interrupted. `interrupt_at` is on Tokio's clock, which stands still during a simulated run.
+    fn run_until(
+        &self,
+        interrupt_at: Option<tokio::time::Instant>,
+        program: &Bytes,
+        snapshot: &Snapshot,
+    ) -> Option<ProgramOutcome> {
+        let outcome = match Program::decode(program.clone()) {
+            Ok(Program::Commands(commands)) => self.run_commands(interrupt_at, commands, snapshot)?,
+            Ok(Program::Writes(writes)) => self.store_writes(&writes, snapshot),
+            Ok(Program::Transfer(transfer, options)) => self.run_transfer_step(&transfer, options, snapshot),
+            Ok(Program::SweepPages(pages)) => return Some(sweep::run(&pages, snapshot)),
+            Ok(Program::ExpireFields(key, options)) => self.expire_fields(&key, options, snapshot),
+            Ok(Program::Claim(key)) => claim(key, snapshot),
+            Err(error) => Err(failure(format!("ERR the transaction cannot be read: {error}"))),
+        };
+        Some(match outcome {
+            Ok((result, writes)) => ProgramOutcome::Done { reply: result.encode_to_vec().into(), writes },
+            Err(outcome) => outcome,
+        })
+    }
+
+    fn run_commands(
+        &self,
+        interrupt_at: Option<tokio::time::Instant>,
+        program: Commands,
+        snapshot: &Snapshot,
+    ) -> Option<Run> {
         let Commands { watched, commands, user, is_time_limited, options } = program;
-        check_watched(&watched, snapshot)?;
+        if let Err(outcome) = check_watched(&watched, snapshot) {
+            return Some(Err(outcome));
+        }
         let (protocol, user) = (protocol_of(&options), parse_user(&user));
         let store = self.store(snapshot, options);
         let bytes_max = self.limits.connection_reply_bytes_max;
         let (mut replies, mut reply_bytes) = (Vec::with_capacity(commands.len()), 0);
         let deadline = is_time_limited.then(|| Instant::now() + lua::TIME_MAX);
         for Command { arguments, database } in &commands {
+            if interrupt_at.is_some_and(|at| tokio::time::Instant::now() >= at) {
+                return None;
+            }
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 store.abort(TIME_LIMIT_ERROR.to_owned());
                 break;
@@ -93,9 +118,12 @@ impl Runner {
             let database = Database::from_number(*database).unwrap_or_default();
             let mut scope = Scope { database, protocol, ..Scope::default() };
             let reply = lookup_command(arguments).and_then(|spec| match spec.id {
-                Id::Eval | Id::EvalRo => lua::eval(&store, scope, spec, arguments, user.clone()),
+                Id::Eval | Id::EvalRo => lua::eval(&store, scope, spec, arguments, user.clone(), interrupt_at),
                 _ => execute_command(&store, &mut scope, spec, arguments),
             });
+            if matches!(reply, Err(CommandError::Fixed(lua::INTERRUPTED))) {
+                return None;
+            }
             let reply = reply.unwrap_or_else(Reply::from);
             reply_bytes += reply.bytes();
             if reply_bytes > bytes_max {
@@ -104,7 +132,7 @@ impl Runner {
             }
             replies.push(reply.encoded(protocol));
         }
-        finish(store.finish(), replies, snapshot)
+        Some(finish(store.finish(), replies, snapshot))
     }
 
     fn store_writes(&self, Writes { watched, writes, sources }: &Writes, snapshot: &Snapshot) -> Run {

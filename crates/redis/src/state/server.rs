@@ -12,7 +12,6 @@ use crate::clients::memory::Memory;
 use crate::clients::metrics::FrontEndMetrics;
 use crate::config::{CrossSlotTransactions, PipelineOrder};
 use crate::execution::legacy::across_slots::CrossSlotExecutor;
-use crate::execution::runner::Runner;
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts::Scripts;
 use crate::store::KeyValue;
@@ -37,8 +36,6 @@ pub(crate) struct Server {
     pub(crate) acl: Arc<Acl>,
     /// Scripts that clients can call by their digest.
     pub(crate) scripts: Scripts,
-    /// Runs scripts that declare no keys.
-    pub(crate) runner: Runner,
     /// The slow log.
     pub(crate) slow_log: SlowLog,
     /// Connections that have sent MONITOR.

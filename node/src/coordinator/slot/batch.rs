@@ -18,6 +18,7 @@ use super::run::{ReadFrom, Run};
 use super::{Body, uncertain};
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
+use crate::coordinator::programs::INLINE_TIME_MAX;
 use crate::fault_injection;
 use crate::replica::ReplicaError;
 use crate::storage::Work;
@@ -263,6 +264,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Reply, BallotError> {
         let (mut keys, home) = (request.keys.clone(), locks.home());
+        let mut inline_time = INLINE_TIME_MAX;
         loop {
             if fault_injection::is_enabled("timestamp-chosen-after-read") {
                 run.clock = self.parts.replica.stopped_clock();
@@ -281,7 +283,7 @@ impl Coordinator {
                         &mut run.clock,
                         run.newest_timestamp,
                     );
-                    self.run_program(program, &run.copies, context).await
+                    self.run_program(program, &run.copies, context, &mut inline_time).await
                 }
             };
             let mut missing = match outcome {
@@ -337,24 +339,25 @@ impl Coordinator {
     }
 
     /// Runs a program. Programs read the pages of large collections on demand. If such a read could block on the disk, the page is
-    /// skipped, and the program is rerun on a thread that may block.
+    /// skipped, and the program is rerun on a thread that may block. So is a program that uses up `inline_time`.
     async fn run_program(
         &self,
         program: &Bytes,
         copies: &Arc<WorkingCopies>,
         context: WriteContext,
+        inline_time: &mut Duration,
     ) -> ProgramOutcome {
         let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context: context };
         let may_block = false;
         copies.begin_program(may_block);
-        let outcome = self.parts.programs.run(program, &snapshot);
-        if !copies.has_skipped_pages() {
-            return outcome;
-        }
+        let work = match self.run_inline(program, &snapshot, inline_time).await {
+            _ if copies.has_skipped_pages() => Work::Transaction,
+            Some(outcome) => return outcome,
+            None => Work::LongProgram,
+        };
         let may_block = true;
         copies.begin_program(may_block);
-        let (programs, program) = (self.parts.programs.clone(), program.clone());
-        self.parts.replica.reader().run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await
+        self.run_in_pool(work, program, snapshot).await
     }
 
     /// Applies a change. `dynamo::object::change` defines the effect of each kind of change on an object.

@@ -47,11 +47,8 @@ impl Coordinator {
             let write_context =
                 replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
             // `slot: None` means that the program is not confined to one hash slot.
-            match self
-                .parts
-                .programs
-                .run(program, &Snapshot { objects: objects.clone(), slot: None, write_context })
-            {
+            let snapshot = Snapshot { objects: objects.clone(), slot: None, write_context };
+            match self.run_on_snapshot(program, snapshot).await {
                 ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,

@@ -16,9 +16,7 @@ use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
 use crate::state::command::Command;
 use crate::state::server::Server;
-use crate::store::{
-    Consistency, ProgramOutcome, ProgramRunner, RequestError, Snapshot, placeholder_actor, write_quorum,
-};
+use crate::store::{Consistency, ProgramOutcome, RequestError, Snapshot, placeholder_actor, write_quorum};
 use crate::transaction::messages::{self, Listing, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program};
 use crate::users::user::User;
@@ -246,7 +244,7 @@ async fn run_program(
             let write_context = WriteContext { actor: placeholder_actor(), timestamp, now_ms, level };
             let objects = Arc::new(HashMap::<Bytes, Object>::new());
             let snapshot = Snapshot { objects, slot: None, write_context };
-            match server.runner.run(&encoded, &snapshot) {
+            match server.store.run_on_snapshot(&encoded, snapshot).await {
                 ProgramOutcome::Done { reply, .. } => ProgramResult::parse(reply)?,
                 ProgramOutcome::NeedsKeys(needed) => {
                     // Only the first key is certain to be needed. The others are guesses at what the program will need next.

@@ -100,6 +100,10 @@ impl CommandStore for TransactionStore {
 
 #[async_trait]
 impl KeyValue for TransactionStore {
+    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome {
+        Runner::new(Arc::new(self.limits.clone())).run(program, &snapshot)
+    }
+
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {
         let number = {
             let mut started = self.started.lock();

@@ -15,12 +15,11 @@ mod transfers;
 
 use crate::collections::referenced_collections;
 use crate::database::Database;
-use crate::execution::runner::Runner;
 use crate::keyspace::{ATTEMPTS_MAX, read_majority};
 use crate::protocol::error::CommandError;
 use crate::store::{
-    AwaitedKey, Consistency, KeyValue, ProgramOutcome, ProgramRunner, READ_SET_BYTES_MAX, RequestError, Snapshot,
-    WaitPosition, placeholder_actor, read_set_too_large,
+    AwaitedKey, Consistency, KeyValue, ProgramOutcome, READ_SET_BYTES_MAX, RequestError, Snapshot, WaitPosition,
+    placeholder_actor, read_set_too_large,
 };
 use crate::transaction::messages::{KeyTimestamp, ObjectWrite, ProgramResult, Transfer, WatchedKey};
 use crate::transaction::program::{Commands, Program, RunOptions, Writes};
@@ -60,7 +59,6 @@ const PARTIALLY_APPLIED: CommandError = CommandError::Fixed(
 /// Executes programs that access several hash slots, without atomicity across the slots.
 pub struct CrossSlotExecutor {
     store: Arc<dyn KeyValue>,
-    runner: Runner,
     /// The contended slots, each with the start of its `CONTENTION_WINDOW`.
     conflicts: Mutex<HashMap<u16, Instant>>,
     transfers: Arc<Semaphore>,
@@ -81,9 +79,8 @@ impl CrossSlotExecutor {
     /// Creates an executor for a store.
     #[must_use]
     pub fn new(store: Arc<dyn KeyValue>) -> Arc<Self> {
-        let runner = Runner::new(Arc::new(store.limits().clone()));
         let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
-        Arc::new(Self { store, runner, conflicts: Mutex::default(), transfers })
+        Arc::new(Self { store, conflicts: Mutex::default(), transfers })
     }
 
     /// Executes a program whose keys are in several slots.
@@ -161,8 +158,7 @@ impl CrossSlotExecutor {
             }
             let write_context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms), now_ms, level };
             let snapshot = Snapshot { objects: read_set.clone(), slot: None, write_context };
-            let outcome = self.runner.run(&program, &snapshot);
-            drop(snapshot);
+            let outcome = self.store.run_on_snapshot(&program, snapshot).await;
             let objects = Arc::make_mut(&mut read_set);
             match outcome {
                 ProgramOutcome::NeedsKeys(more) if Instant::now() < deadline => keys_to_read = more,

@@ -1,7 +1,7 @@
 //! EVAL: runs a Lua script against the keys of a transaction.
 //!
 //! Each thread has an interpreter with the sandbox (`sandbox.lua`) and a cache of compiled scripts. A script cannot change the
-//! environment of other scripts, and is limited to [`TIME_MAX`] of time and [`BYTES_MAX`] of memory.
+//! environment of other scripts, and is limited to [`TIME_MAX`] of CPU time and [`BYTES_MAX`] of memory.
 //!
 //! A script runs against a *snapshot*: an in-memory copy of the keys that the transaction has read. If the script accesses another
 //! key, the transaction is retried with that key added.
@@ -13,7 +13,10 @@ mod json;
 mod messagepack;
 mod packing;
 mod patterns;
+mod time_limit;
 mod values;
+
+pub(crate) use time_limit::TIME_MAX;
 
 use crate::catalogue::subcommands;
 use crate::catalogue::table::{Access, Id, Spec};
@@ -35,9 +38,10 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use time_limit::TimeLimit;
 
-/// Maximum running time of a script.
-pub(crate) const TIME_MAX: Duration = Duration::from_secs(1);
+/// The error of a script that was stopped so that it can run again on another thread. No client receives it.
+pub(crate) const INTERRUPTED: &str = "ERR the script was interrupted";
 /// Maximum memory of an interpreter, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 /// Maximum size in bytes of the result of one built-in function, such as `string.rep`. The same limit applies to the total size of
@@ -76,6 +80,9 @@ struct ScriptState {
     /// The user who sent the script, or `None` if no ACL rules apply.
     user: Option<Arc<User>>,
     started: Instant,
+    time_limit: TimeLimit,
+    /// When the script fails with [`INTERRUPTED`].
+    interrupt_at: Option<tokio::time::Instant>,
     /// When the script first accessed a key that is not in the snapshot.
     speculating_since: Option<Instant>,
     /// Total size in bytes of the messages that the script has published.
@@ -93,6 +100,8 @@ impl ScriptState {
             read_only: false,
             user: None,
             started,
+            time_limit: TimeLimit::start(),
+            interrupt_at: None,
             speculating_since: None,
             published_bytes: 0,
             stopped: None,
@@ -121,11 +130,12 @@ pub(crate) fn eval(
     spec: &Spec,
     arguments: &[Bytes],
     user: Option<Arc<User>>,
+    interrupt_at: Option<tokio::time::Instant>,
 ) -> Result<Reply, CommandError> {
     let keys_end = keys_end(arguments)?;
     let (text, flags) = without_shebang(&arguments[1])?;
     let read_only = spec.id == Id::EvalRo || flags.contains("no-writes");
-    let state = ScriptState { read_only, user, ..ScriptState::new(store.clone(), scope) };
+    let state = ScriptState { read_only, user, interrupt_at, ..ScriptState::new(store.clone(), scope) };
     let (outcome, reusable) = with_interpreter(|interpreter| {
         interpreter.run(state, &text, &arguments[3..keys_end], &arguments[keys_end..])
     });
@@ -348,10 +358,14 @@ fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
         }
         _ => false,
     };
-    if may_continue && state.stopped.is_none() && state.started.elapsed() < TIME_MAX {
-        return Ok(VmState::Continue);
-    }
-    state.stopped = Some(TIME_LIMIT_ERROR);
+    let is_late = !may_continue || state.time_limit.is_exceeded();
+    let reason = match state.stopped {
+        Some(reason) => reason,
+        None if is_late => TIME_LIMIT_ERROR,
+        None if state.interrupt_at.is_some_and(|at| tokio::time::Instant::now() >= at) => INTERRUPTED,
+        None => return Ok(VmState::Continue),
+    };
+    state.stopped = Some(reason);
     drop(state);
     lua.set_global_hook(HookTriggers::EVERY_LINE.every_nth_instruction(1), |lua, _| check_time_limit(lua))?;
     Err(mlua::Error::runtime("stopped"))
