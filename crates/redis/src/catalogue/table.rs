@@ -5,6 +5,8 @@ use super::keys::*;
 use super::sort_options::destination;
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_6;
+use rustc_hash::FxHashMap;
+use std::sync::LazyLock;
 
 /// How a command accesses keys. This determines which commands of one connection may execute concurrently with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,12 +61,13 @@ impl Spec {
     /// Looks up a command by name, case-insensitively.
     #[must_use]
     pub fn find(name: &[u8]) -> Option<&'static Self> {
+        static BY_NAME: LazyLock<FxHashMap<&[u8], &Spec>> =
+            LazyLock::new(|| COMMANDS.iter().map(|spec| (spec.name.as_bytes(), spec)).collect());
         let mut lower = [0; 24];
         let lower = lower.get_mut(..name.len())?;
         lower.copy_from_slice(name);
         lower.make_ascii_lowercase();
-        let index = COMMANDS.binary_search_by(|spec| spec.name.as_bytes().cmp(lower)).ok()?;
-        Some(&COMMANDS[index])
+        BY_NAME.get(&*lower).copied()
     }
 
     /// Returns the command's index in [`COMMANDS`].

@@ -256,7 +256,9 @@ impl<'a> Collection<'a> {
         keys: &[Bytes],
         operation: impl Fn(&mut Tree, &Bytes) -> Result<T, MissingPages> + Send + Sync,
     ) -> Result<Vec<T>, CommandError> {
-        self.prefetch_keys(tree, keys).await?;
+        if keys.len() > 1 {
+            self.prefetch_keys(tree, keys).await?;
+        }
         let mut results = Vec::with_capacity(keys.len());
         for key in keys {
             results.push(self.with_tree(tree, |tree| operation(tree, key)).await?);

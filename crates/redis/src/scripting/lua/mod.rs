@@ -283,7 +283,9 @@ impl Interpreter {
         let list = |values: &[Bytes]| -> mlua::Result<Table> {
             // Create the strings one at a time: each one that Rust holds takes one of about 8,000 positions on a Lua stack.
             let table = self.lua.create_table_with_capacity(values.len(), 0)?;
-            values.iter().try_for_each(|value| table.raw_push(self.lua.create_string(value)?))?;
+            (1..)
+                .zip(values)
+                .try_for_each(|(index, value)| table.raw_set(index, self.lua.create_string(value)?))?;
             Ok(table)
         };
         let result = list(keys).and_then(|keys| Ok((keys, list(arguments)?)));
@@ -401,7 +403,11 @@ fn native(lua: &Lua) -> mlua::Result<Table> {
     native.set("version", REDIS_VERSION)?;
     // `REDIS_VERSION` as a number, with one byte for each component.
     native.set("version_number", 0x0007_0405)?;
-    native.set("call", function(lua, redis_call)?)?;
+    native.set("call", function(lua, |lua, packed| redis_call(lua, values::unpack(packed)))?)?;
+    native.set(
+        "call_unpacked",
+        function(lua, |lua, values: MultiValue| redis_call(lua, values.into_iter().map(Ok)))?,
+    )?;
     native.set("permits", function(lua, permits)?)?;
     native.set("sha1hex", function(lua, |_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?)?;
     native.set("repeated", function(lua, repeat_string)?)?;
@@ -474,11 +480,14 @@ fn set_protocol(lua: &Lua, version: f64) -> mlua::Result<bool> {
 }
 
 /// Implements `redis.call` and `redis.pcall`. Returns the command's reply, and whether the reply is an error.
-fn redis_call(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(Value, bool)> {
+fn redis_call(
+    lua: &Lua,
+    arguments: impl ExactSizeIterator<Item = mlua::Result<Value>>,
+) -> mlua::Result<(Value, bool)> {
     let Some(mut state) = lua.app_data_mut::<ScriptState>() else {
         return Err(mlua::Error::runtime("no script runs"));
     };
-    let arguments = values::to_arguments(count, &arguments)?;
+    let arguments = values::to_arguments(arguments)?;
     let reply =
         arguments.and_then(|arguments| execute_command(&mut state, &arguments)).unwrap_or_else(Reply::from);
     let (failed, protocol) = (reply.is_error(), state.scope.protocol);
@@ -488,8 +497,8 @@ fn redis_call(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(Va
 
 /// Implements `redis.acl_check_cmd`. Returns whether the script's user may execute the command, and an error message if the
 /// command is invalid.
-fn permits(lua: &Lua, (count, arguments): (usize, Table)) -> mlua::Result<(bool, Option<String>)> {
-    let arguments = match values::to_arguments(count, &arguments)? {
+fn permits(lua: &Lua, packed: (usize, Table)) -> mlua::Result<(bool, Option<String>)> {
+    let arguments = match values::to_arguments(values::unpack(packed))? {
         Ok(arguments) => arguments,
         Err(error) => return Ok((false, Some(error.to_string()))),
     };

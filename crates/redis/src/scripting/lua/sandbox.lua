@@ -33,15 +33,24 @@ local redis = {
   debug = function() end,
 }
 
--- Arguments are passed as a table, because a script may pass more arguments than a native function can accept.
-function redis.call(...)
-  local reply, failed = native.call(select("#", ...), { ... })
-  if failed then error(reply, 0) end
-  return reply
-end
+-- A script may pass more arguments than a native function can accept. They are then passed as a table, which is slower.
+local UNPACKED_ARGUMENTS_MAX = 100
 
 function redis.pcall(...)
-  return (native.call(select("#", ...), { ... }))
+  local count = select("#", ...)
+  if count > UNPACKED_ARGUMENTS_MAX then return (native.call(count, { ... })) end
+  return (native.call_unpacked(...))
+end
+
+function redis.call(...)
+  local count, reply, failed = select("#", ...)
+  if count > UNPACKED_ARGUMENTS_MAX then
+    reply, failed = native.call(count, { ... })
+  else
+    reply, failed = native.call_unpacked(...)
+  end
+  if failed then error(reply, 0) end
+  return reply
 end
 
 function redis.acl_check_cmd(...)
@@ -149,18 +158,13 @@ function base.rawset(table, key, value)
   return rawset(table, key, value)
 end
 
-local environment_metatable = {
-  __index = function(environment, name)
-    if name == "_G" then return environment end
-    local value = base[name]
-    if value == nil then
-      error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
-    end
-    return value
+setmetatable(base, {
+  __index = function(_, name)
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end,
-  __newindex = raise_readonly_error,
-  __metatable = false,
-}
+})
+local environment_metatable = { __index = base, __newindex = raise_readonly_error, __metatable = false }
+local no_environment = readonly({})
 
 -- Adds to an error the line at which it was raised, as Redis does.
 local function add_line(err)
@@ -190,5 +194,10 @@ return function(script, keys, arguments)
     return environment.loadstring(concat(pieces), name)
   end
   setfenv(script, setmetatable(environment, environment_metatable))
-  return xpcall(script, add_line)
+  base._G = environment
+  local ok, result = xpcall(script, add_line)
+  -- The script stays cached, but must not retain its arguments.
+  setfenv(script, no_environment)
+  base._G = no_environment
+  return ok, result
 end

@@ -9,16 +9,23 @@ use mlua::{Lua, LuaString, Table, Value};
 /// Maximum nesting depth of a table that is returned as a reply.
 const DEPTH_MAX: usize = 128;
 
+/// Returns the first `count` elements of a table, including those that are `nil`.
+pub(super) fn unpack((count, table): (usize, Table)) -> impl ExactSizeIterator<Item = mlua::Result<Value>> {
+    (0..count).map(move |index| table.raw_get(index + 1))
+}
+
 /// Converts the arguments of `redis.call` and similar functions. Invalid arguments yield the inner error, a `CommandError`. The outer
 /// error is a Lua error, for example for arguments that exceed `OUTPUT_BYTES_MAX` in total.
-pub(super) fn to_arguments(count: usize, values: &Table) -> mlua::Result<Result<Vec<Bytes>, CommandError>> {
-    if count == 0 {
+pub(super) fn to_arguments(
+    values: impl ExactSizeIterator<Item = mlua::Result<Value>>,
+) -> mlua::Result<Result<Vec<Bytes>, CommandError>> {
+    if values.len() == 0 {
         let message = "ERR Please specify at least one argument for this redis lib call";
         return Ok(Err(CommandError::Fixed(message)));
     }
-    let (mut arguments, mut bytes) = (Vec::with_capacity(count), 0);
-    for index in 1..=count {
-        let argument = match values.raw_get(index)? {
+    let (mut arguments, mut bytes) = (Vec::with_capacity(values.len()), 0);
+    for value in values {
+        let argument = match value? {
             Value::String(text) => Bytes::copy_from_slice(&text.as_bytes()),
             Value::Integer(number) => Bytes::from(number.to_string()),
             Value::Number(number) => Bytes::from(number.to_string()),
