@@ -67,7 +67,8 @@ impl KeyspaceEvents {
     }
 
     /// Publishes events for the keys that the garbage collector finds expired or deleted, if any client may be listening.
-    pub(crate) async fn publish_removed_keys(self: Arc<Self>) {
+    pub(crate) async fn publish_removed_keys(self: Arc<Self>, store: Arc<dyn KeyValue>) {
+        let mut has_classes = false;
         loop {
             let mut removed = self.collector.next_dead_keys().await;
             removed.retain(|removed| Database::of_key(&removed.key).is_client_database());
@@ -93,6 +94,8 @@ impl KeyspaceEvents {
             for keys in expired.chunks(EXPIRED_MAX) {
                 self.publish_expired(&Expired { keys: keys.to_vec() }).await;
             }
+            // The collector needs the setting too. Subscriptions to `expired` alone are not announced, so they do not bring it.
+            has_classes = has_classes || self.load_classes(&*store).await;
         }
     }
 
@@ -161,15 +164,19 @@ impl KeyspaceEvents {
         reply::Result::Delivered(messages.map(|message| self.broker.deliver(&message)).sum())
     }
 
+    /// Reads the enabled event classes. Returns `false` if that fails; the previously known classes then remain in effect.
+    async fn load_classes(&self, store: &dyn KeyValue) -> bool {
+        let read = tokio::time::timeout(self.limits.replica_timeout, stored_classes(store));
+        let Ok(Ok((classes, set_at))) = read.await else { return false };
+        self.broker.events.set_classes(classes, set_at);
+        true
+    }
+
     /// Announces this node's keyspace subscriptions to all nodes, together with the enabled event classes. The classes are a
     /// cluster-wide setting, which is read from `store`.
     pub(crate) async fn announce(&self, store: &dyn KeyValue) {
         let events = &self.broker.events;
-        // If this read fails, the previously known classes remain in effect.
-        let read_classes = tokio::time::timeout(self.limits.replica_timeout, stored_classes(store));
-        if let Ok(Ok((classes, set_at))) = read_classes.await {
-            events.set_classes(classes, set_at);
-        }
+        self.load_classes(store).await;
         if !legacy::all_peers_support_events(&self.peers) {
             return;
         }

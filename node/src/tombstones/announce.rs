@@ -8,6 +8,11 @@ use crate::replica::{Follower, Section};
 use crate::storage::EngineError;
 use annulus_redis::last_fields_event;
 use bytes::Bytes;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// Interval between searches for expired keys, if their events are enabled explicitly. Redis has the same default.
+const PROMPT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Follows the index as the clock advances, and queues the events.
 pub(super) struct Announcer<'a> {
@@ -21,6 +26,21 @@ impl<'a> Announcer<'a> {
     pub fn new(collector: &'a Collector) -> Self {
         let cursors = [Section::Expiring, Section::Deleted].map(|section| Cursor::new(section, Follower::Events));
         Self { collector, cursors, announced_deletions: Watermarks::since(collector.replica.now_ms()) }
+    }
+
+    /// Waits for the collector's next pass. If an application has enabled `expired` events, queues them meanwhile.
+    pub async fn wait_for_next_pass(&mut self) {
+        let Collector { ring, replica, broker, interval, .. } = self.collector;
+        let next_pass = Instant::now() + *interval;
+        while broker.events.classes().0.has_expired() && Instant::now() + PROMPT_INTERVAL < next_pass {
+            // Stay one interval behind, so that a write that has just extended an expiry can still reach this replica.
+            let until_ms = replica.now_ms();
+            sleep(PROMPT_INTERVAL).await;
+            if let Some(installed) = ring.load() {
+                self.announce_until(&self.collector.owned_slots(&installed), until_ms).await;
+            }
+        }
+        sleep_until(next_pass).await;
     }
 
     /// Queues the events of the keys in the owned slots that have expired by `now_ms`.

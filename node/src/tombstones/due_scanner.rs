@@ -84,9 +84,9 @@ impl<'a> DueScanner<'a> {
     }
 
     pub async fn run(mut self) {
-        let Collector { ring, replica, removals, interval, .. } = self.collector;
+        let Collector { ring, replica, removals, .. } = self.collector;
         loop {
-            tokio::time::sleep(*interval).await;
+            self.announcer.wait_for_next_pass().await;
             let Some(installed) = ring.load() else { continue };
             let pass = Pass { installed: &installed, now_ms: replica.now_ms() };
             let owned = self.collector.owned_slots(&installed);

@@ -92,6 +92,39 @@ async fn subscribers_receive_events_of_commands_on_other_nodes() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn enabled_expired_events_do_not_wait_for_garbage_collection() {
+    let mut cluster = Cluster::new(NODES, PARTITIONS);
+    for node in 0..NODES {
+        cluster
+            .start(node, Limits { disk_reserve_bytes: 0, gc_interval: TIMEOUT / 10, ..Limits::default() })
+            .await;
+    }
+    let node = redis::Client::open(format!("redis://{}", cluster.client_address(0))).unwrap();
+    let mut client = open_connection(&node).await;
+    wait_until("all nodes are connected", TIMEOUT, async || {
+        redis::cmd("INFO")
+            .query_async::<String>(&mut client)
+            .await
+            .is_ok_and(|info| info.contains("annulus_unreachable:\r"))
+    })
+    .await;
+    send(&mut client, "CONFIG SET notify-keyspace-events Ex").await;
+    let mut listener = node.get_async_pubsub().await.unwrap();
+    listener.subscribe("__keyevent@0__:expired").await.unwrap();
+    // The timeout allows only ten rounds of garbage collection.
+    let expiries = async {
+        for number in 0..15 {
+            send(&mut client, &format!("SET {{key}}{number} 1 PX 50")).await;
+            let expected = format!("expired {{key}}{number}");
+            assert_eq!(receive_until(&mut listener, &expected).await, [expected]);
+        }
+    };
+    tokio::time::timeout(TIMEOUT, expiries).await.unwrap();
+    drop(listener);
+    cluster.stop().await;
+}
+
 /// A cluster-aware client queries every node itself, so its `CLIENT LIST` covers only the node that it asks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_list_covers_all_nodes_unless_the_caller_is_cluster_aware() {

@@ -161,6 +161,12 @@ impl EventClasses {
         self.has('T')
     }
 
+    /// Whether `expired` is enabled explicitly. It is published in any case.
+    #[must_use]
+    pub fn has_expired(self) -> bool {
+        self.has('x')
+    }
+
     fn has(self, letter: char) -> bool {
         letter_bits().any(|(candidate, bit)| candidate == letter && self.0 & bit != 0)
     }
