@@ -164,14 +164,22 @@ impl Node {
 
     /// Returns the entry with this key.
     pub(super) fn find(&mut self, key: &[u8], pages: &mut SuppliedPages) -> Result<Option<Entry>, MissingPages> {
+        let (entries, stored) = self.load_leaf(key, pages)?;
+        let position = entries.binary_search_by(|item| item.key(stored).cmp(key));
+        Ok(position.ok().map(|position| entries[position].entry(stored)))
+    }
+
+    /// Attaches the pages down to the leaf that has or would have a key. Returns that leaf's items and its encoded page.
+    pub(super) fn load_leaf(
+        &mut self,
+        key: &[u8],
+        pages: &mut SuppliedPages,
+    ) -> Result<(&[LeafItem], &Bytes), MissingPages> {
         match &mut self.items {
-            Items::Leaf(entries) => Ok(entries
-                .binary_search_by(|item| item.key(&self.stored).cmp(key))
-                .ok()
-                .map(|position| entries[position].entry(&self.stored))),
+            Items::Leaf(entries) => Ok((entries, &self.stored)),
             Items::Inner(_, children) => {
                 let position = child_position(children, &self.stored, key);
-                children[position].load(pages)?.find(key, pages)
+                children[position].load(pages)?.load_leaf(key, pages)
             }
         }
     }

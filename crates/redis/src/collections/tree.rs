@@ -203,6 +203,11 @@ impl Tree {
         self.load_pages(range, includes_covered_leaves)
     }
 
+    /// Ensures that the pages for a key are in memory.
+    pub(crate) fn load_key(&mut self, key: &[u8]) -> Result<(), MissingPages> {
+        self.root.load_leaf(key, &mut self.supplied).map(drop)
+    }
+
     fn load_pages(&mut self, range: &Range<u64>, includes_covered_leaves: bool) -> Result<(), MissingPages> {
         let mut missing = Vec::new();
         self.root.load(range.clone(), includes_covered_leaves, &mut self.supplied, &mut missing);

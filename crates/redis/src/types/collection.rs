@@ -246,7 +246,7 @@ impl<'a> Collection<'a> {
 
     /// Prefetches the pages needed to look up these keys.
     pub(crate) async fn prefetch_keys(&mut self, tree: usize, keys: &[Bytes]) -> Result<(), CommandError> {
-        self.prefetch(tree, keys, |tree, key| tree.find(key).map(drop)).await
+        self.prefetch(tree, keys, |tree, key| tree.load_key(key)).await
     }
 
     /// Executes an operation on a tree for each key, after prefetching their pages.

@@ -3,7 +3,7 @@
 //! `Collection::map_keys` runs a closure on the tree for each of the given entry keys, and returns the results.
 
 use super::collection::{Collection, hash_prefixed_keys};
-use crate::collections::{Entry, hash_prefixed, name_of};
+use crate::collections::{Entry, cursor_of, hash_prefixed, name_of};
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
 use bytes::Bytes;
@@ -21,10 +21,11 @@ pub(crate) async fn open<'a>(store: &'a Store<'a>, key: &'a Bytes) -> Result<Col
 pub(crate) async fn add(store: &Store<'_>, key: &Bytes, members: &[Bytes]) -> Result<u64, CommandError> {
     let mut set = open(store, key).await?;
     let len_before = set.len();
-    set.map_keys(MEMBER_TREE, &hash_prefixed_keys(members), |tree, key| {
-        tree.set(&Entry { key: key.clone(), ..Entry::default() })
-    })
-    .await?;
+    let mut keys = hash_prefixed_keys(members);
+    // Visit the pages in order, so that each enters the CPU cache only once.
+    keys.sort_by_cached_key(|key| cursor_of(key));
+    set.map_keys(MEMBER_TREE, &keys, |tree, key| tree.set(&Entry { key: key.clone(), ..Entry::default() }))
+        .await?;
     let added = set.len() - len_before;
     if added > 0 {
         set.save().await?;

@@ -279,7 +279,6 @@ impl Interpreter {
     ) -> RunResult {
         // Regardless of the client's protocol, a script receives RESP2 replies until it calls `redis.setresp`.
         state.scope.protocol = Protocol::default();
-        self.lua.set_app_data(state);
         let list = |values: &[Bytes]| -> mlua::Result<Table> {
             // Create the strings one at a time: each one that Rust holds takes one of about 8,000 positions on a Lua stack.
             let table = self.lua.create_table_with_capacity(values.len(), 0)?;
@@ -289,6 +288,9 @@ impl Interpreter {
             Ok(table)
         };
         let result = list(keys).and_then(|keys| Ok((keys, list(arguments)?)));
+        // The preparation does not count, because it may have collected the garbage of earlier scripts.
+        state.time_limit = TimeLimit::start();
+        self.lua.set_app_data(state);
         let result = result
             .and_then(|(keys, arguments)| self.run_in_sandbox.call::<(bool, Value)>((script, keys, arguments)));
         let final_state = self.lua.remove_app_data::<ScriptState>();
