@@ -28,11 +28,14 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The common prefix of all keyspace notification channels.
 const CHANNEL_PREFIX: &[u8] = b"__key";
 /// Interval between announcements of this node's keyspace subscriptions, while it has any.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between reads of the enabled event classes, while `expired` events are being published.
+const CLASSES_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of expired keys in one request.
 const EXPIRED_MAX: usize = 1024;
 /// A request to a peer has a key and its placement epoch. Events are not routed by key, so they are sent with an empty key and this
@@ -68,7 +71,7 @@ impl KeyspaceEvents {
 
     /// Publishes events for the keys that the garbage collector finds expired or deleted, if any client may be listening.
     pub(crate) async fn publish_removed_keys(self: Arc<Self>, store: Arc<dyn KeyValue>) {
-        let mut has_classes = false;
+        let mut next_load = Instant::now();
         loop {
             let mut removed = self.collector.next_dead_keys().await;
             removed.retain(|removed| Database::of_key(&removed.key).is_client_database());
@@ -95,7 +98,10 @@ impl KeyspaceEvents {
                 self.publish_expired(&Expired { keys: keys.to_vec() }).await;
             }
             // The collector needs the setting too. Subscriptions to `expired` alone are not announced, so they do not bring it.
-            has_classes = has_classes || self.load_classes(&*store).await;
+            if Instant::now() >= next_load {
+                self.load_classes(&*store).await;
+                next_load = Instant::now() + CLASSES_RELOAD_INTERVAL;
+            }
         }
     }
 
@@ -164,12 +170,12 @@ impl KeyspaceEvents {
         reply::Result::Delivered(messages.map(|message| self.broker.deliver(&message)).sum())
     }
 
-    /// Reads the enabled event classes. Returns `false` if that fails; the previously known classes then remain in effect.
-    async fn load_classes(&self, store: &dyn KeyValue) -> bool {
+    /// Reads the enabled event classes. If that fails, the previously known classes remain in effect.
+    async fn load_classes(&self, store: &dyn KeyValue) {
         let read = tokio::time::timeout(self.limits.replica_timeout, stored_classes(store));
-        let Ok(Ok((classes, set_at))) = read.await else { return false };
-        self.broker.events.set_classes(classes, set_at);
-        true
+        if let Ok(Ok((classes, set_at))) = read.await {
+            self.broker.events.set_classes(classes, set_at);
+        }
     }
 
     /// Announces this node's keyspace subscriptions to all nodes, together with the enabled event classes. The classes are a

@@ -9,7 +9,7 @@ use crate::storage::EngineError;
 use annulus_redis::last_fields_event;
 use bytes::Bytes;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// Interval between searches for expired keys, if their events are enabled explicitly. Redis has the same default.
 const PROMPT_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,7 +36,10 @@ impl<'a> Announcer<'a> {
             // Stay one interval behind, so that a write that has just extended an expiry can still reach this replica.
             let until_ms = replica.now_ms();
             sleep(PROMPT_INTERVAL).await;
-            if let Some(installed) = ring.load() {
+            // A transaction that is still executing may extend an expiry too.
+            if timeout_at(next_pass, replica.grace_period().wait_for_in_flight()).await.is_ok()
+                && let Some(installed) = ring.load()
+            {
                 self.announce_until(&self.collector.owned_slots(&installed), until_ms).await;
             }
         }
