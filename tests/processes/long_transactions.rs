@@ -151,3 +151,26 @@ fn node_with_one_thread_serves_clients_while_a_script_computes() -> anyhow::Resu
     ensure!(counts == [2, 1], "{counts:?}");
     Ok(())
 }
+
+#[test]
+fn burst_of_long_scripts_either_commits_or_is_refused() -> anyhow::Result<()> {
+    const CLIENTS: usize = 24;
+    let ring = Ring::start_with_env(&[("TOKIO_WORKER_THREADS", "1")], &["--nodes", "3", "--partitions", "64"])?;
+    let commits = AtomicUsize::new(0);
+    run_concurrently(CLIENTS, |run| {
+        let (mut client, key) = (connect(&ring, u16::try_from(run % 3)?)?, format!("key:{run}"));
+        let script = "while os.clock() < 0.8 do end return redis.call('INCR', KEYS[1])";
+        let reply = match cmd("EVAL").arg(script).arg(1).arg(&key).query::<Option<usize>>(&mut client) {
+            Err(error) if error.code() == Some("OVERLOADED") => None,
+            reply => reply?,
+        };
+        let stored: Option<usize> = client.get(&key)?;
+        ensure!(stored == reply && stored <= Some(1), "run {run}: {reply:?} returned, {stored:?} stored");
+        commits.fetch_add(stored.unwrap_or(0), Relaxed);
+        Ok(())
+    })?;
+    // Some node leads at least eight of the keys, and cannot execute all their scripts within the request timeout.
+    let commits = commits.into_inner();
+    ensure!((3..CLIENTS).contains(&commits), "{commits} scripts have committed");
+    Ok(())
+}

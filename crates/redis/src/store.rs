@@ -136,7 +136,7 @@ pub trait KeyValue: CommandStore {
     }
 
     /// Runs a program on this node, and stores nothing.
-    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome;
+    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError>;
 
     /// Adds a blocked client, as in `BLPOP`, to the wait queue of each awaited key. Returns a future that completes when the client
     /// is woken. Returns `None` if no node maintains a queue, so that the client has to poll.

@@ -8,7 +8,6 @@ use dynamo::object::{Actor, Object, WriteContext};
 use dynamo::token::slot;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 const COMMIT_RECORD: &[u8] = b"commit";
 
@@ -134,8 +133,8 @@ pub trait ProgramRunner: Send + Sync + 'static {
     /// Runs a program on a snapshot. A run has no side effects, so it can be repeated or abandoned.
     fn run(&self, program: &Bytes, snapshot: &Snapshot) -> ProgramOutcome;
 
-    /// Like [`run`](ProgramRunner::run), but may abandon the run and return `None` once it has taken this much time.
-    fn run_within(&self, _time: Duration, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
+    /// Like [`run`](ProgramRunner::run), but returns `None` if the program takes too long for a runtime thread.
+    fn run_if_short(&self, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
         Some(self.run(program, snapshot))
     }
 }

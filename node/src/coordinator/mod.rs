@@ -34,12 +34,13 @@ use crate::config::Limits;
 use crate::peers::Peers;
 use crate::replica::{Replica, ReplicaError};
 use crate::ring_state::{InstalledRing, RingState};
-use crate::storage::StorageError;
+use crate::storage::{Reader, StorageError};
 use annulus_store::{Causality, Consistency, ProgramRunner, RequestError, ScanPage, Write, Written};
 use get::LeasePredictor;
 use slot::Slots;
 use std::future::Future;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// Executes quorum reads, writes and transactions, and handles the requests of other nodes' coordinators.
 #[derive(Clone)]
@@ -56,6 +57,8 @@ pub(crate) struct CoordinatorParts {
     peers: Arc<Peers>,
     /// Executes the programs of transactions.
     pub programs: Arc<dyn ProgramRunner>,
+    /// One permit for each thread that runs long programs.
+    program_threads: Arc<Semaphore>,
     /// Leader state for each hash slot.
     slots: Slots,
     lease_predictor: LeasePredictor,
@@ -76,6 +79,7 @@ impl Coordinator {
                 replica,
                 peers,
                 programs,
+                program_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
                 slots: Slots::default(),
                 lease_predictor: LeasePredictor::default(),
             }),

@@ -6,51 +6,47 @@
 
 use super::Coordinator;
 use crate::storage::Work;
-use annulus_store::{ProgramOutcome, Snapshot};
+use annulus_store::{ProgramOutcome, RequestError, Snapshot};
 use bytes::Bytes;
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// How long the runs of a transaction may occupy runtime threads.
-pub(super) const INLINE_TIME_MAX: Duration = Duration::from_millis(50);
-/// A larger program does not start on a runtime thread, because it cannot be interrupted while it is decoded.
-const INLINE_BYTES_MAX: usize = 1 << 20;
-/// After a run of this length, other tasks get their turn, because a batch may have a thousand such runs.
-const YIELD_AFTER: Duration = Duration::from_micros(500);
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout_at};
 
 impl Coordinator {
     /// Runs a program on a snapshot that is entirely in memory.
-    pub(crate) async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome {
-        let mut time_left = INLINE_TIME_MAX;
-        match self.run_inline(program, &snapshot, &mut time_left).await {
-            Some(outcome) => outcome,
-            None => self.run_in_pool(Work::LongProgram, program, snapshot).await,
-        }
-    }
-
-    /// Runs a program on this thread, and subtracts its time from `time_left`. Returns `None` if it needs more time.
-    pub(super) async fn run_inline(
+    pub(crate) async fn run_on_snapshot(
         &self,
         program: &Bytes,
-        snapshot: &Snapshot,
-        time_left: &mut Duration,
-    ) -> Option<ProgramOutcome> {
-        if time_left.is_zero() || program.len() > INLINE_BYTES_MAX {
-            return None;
+        snapshot: Snapshot,
+    ) -> Result<ProgramOutcome, RequestError> {
+        if let Some(outcome) = self.parts.programs.run_if_short(program, &snapshot) {
+            return Ok(outcome);
         }
-        let started = Instant::now();
-        let outcome = self.parts.programs.run_within(*time_left, program, snapshot);
-        let elapsed = started.elapsed();
-        *time_left = time_left.saturating_sub(elapsed);
-        if elapsed > YIELD_AFTER {
-            tokio::task::yield_now().await;
-        }
-        outcome
+        let thread = self.wait_for_thread(Instant::now() + self.parts.limits.request_timeout).await?;
+        Ok(self.run_on_thread(thread, program, snapshot).await)
     }
 
-    /// Runs a program on a thread of the pool for this kind of work.
-    pub(super) async fn run_in_pool(&self, kind: Work, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome {
+    /// Waits for a thread for a long program. Gives up a quarter of the request timeout before `deadline`, because the program could
+    /// otherwise commit after its client has timed out.
+    pub(super) async fn wait_for_thread(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, RequestError> {
+        let latest_start = deadline - self.parts.limits.request_timeout / 4;
+        match timeout_at(latest_start, self.parts.program_threads.clone().acquire_owned()).await {
+            Ok(Ok(thread)) => Ok(thread),
+            _ => Err(RequestError::Overloaded("too many long scripts or transactions are running")),
+        }
+    }
+
+    /// Runs a long program. It keeps the thread until it ends, even if the future is dropped.
+    pub(super) async fn run_on_thread(
+        &self,
+        thread: OwnedSemaphorePermit,
+        program: &Bytes,
+        snapshot: Snapshot,
+    ) -> ProgramOutcome {
         let (programs, program) = (self.parts.programs.clone(), program.clone());
-        self.parts.replica.reader().run(kind, move |_| programs.run(&program, &snapshot)).await
+        let running = self.parts.replica.reader().run(Work::LongProgram, move |_| {
+            let _thread = thread;
+            programs.run(&program, &snapshot)
+        });
+        running.await
     }
 }

@@ -137,7 +137,7 @@ impl KeyValue for Dispatcher {
         self.coordinator.flush_cluster(database).await
     }
 
-    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome {
+    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {
         self.coordinator.run_on_snapshot(program, snapshot).await
     }
 

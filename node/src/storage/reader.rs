@@ -32,7 +32,7 @@ pub enum Work {
     Transaction,
     /// Reads of key ranges.
     Scan,
-    /// Programs that compute for too long to run on a runtime thread. This pool has as many threads as the runtime.
+    /// Programs that compute for too long to run on a runtime thread.
     LongProgram,
 }
 
@@ -69,13 +69,18 @@ impl Reader {
     /// Fails if a thread pool cannot be created.
     pub fn new(engine: Arc<dyn Engine>, object_cache_bytes: usize) -> Result<Self, EngineError> {
         let lookups = (object_cache_bytes >> 20).clamp(LOOKUP_THREADS_MIN, LOOKUP_THREADS_MAX);
-        let runtime_threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
-        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX, runtime_threads];
+        let threads_max = [lookups, OTHER_THREADS_MAX, OTHER_THREADS_MAX, Self::long_program_threads()];
         let pool =
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
         let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
         let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
         Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), pools })))
+    }
+
+    /// Returns the size of the pool for [`Work::LongProgram`], which equals the number of runtime threads.
+    #[must_use]
+    pub fn long_program_threads() -> usize {
+        Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())
     }
 
     /// Returns the engine. Its reads block.

@@ -8,7 +8,7 @@
 
 use super::legacy::transfer;
 use super::sweep;
-use crate::catalogue::table::Id;
+use crate::catalogue::table::{Id, Spec};
 use crate::clients::memory::Memory;
 use crate::commands::multi_key;
 use crate::config::Limits;
@@ -28,20 +28,32 @@ use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, WriteContext};
 use prost::Message;
+use quick_cache::sync::Cache;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// How long a program may occupy a runtime thread.
+const SHORT_TIME_MAX: Duration = Duration::from_millis(50);
+/// A script with more arguments counts as long, because it cannot be interrupted while they are passed to Lua.
+const SHORT_ARGUMENTS_MAX: usize = 50_000;
+/// Maximum number of scripts that are remembered as long.
+const LONG_SCRIPTS_MAX: usize = 256;
 
 /// Runs programs.
 pub struct Runner {
     limits: Arc<Limits>,
     memory: Option<Arc<Memory>>,
+    /// Hashes of the scripts whose last runs were long. Starting them on a runtime thread again would waste [`SHORT_TIME_MAX`].
+    long_scripts: Cache<u64, ()>,
 }
 
 impl Runner {
     /// Creates a runner that enforces these limits on writes.
     #[must_use]
     pub fn new(limits: Arc<Limits>) -> Self {
-        Self { limits, memory: None }
+        Self { limits, memory: None, long_scripts: Cache::new(LONG_SCRIPTS_MAX) }
     }
 
     /// Counts the documents that programs parse towards a node's client memory.
@@ -61,8 +73,8 @@ impl ProgramRunner for Runner {
         self.run_until(interrupt_at, program, snapshot).unwrap_or_else(|| failure(TIME_LIMIT_ERROR.to_owned()))
     }
 
-    fn run_within(&self, time: Duration, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
-        self.run_until(Some(tokio::time::Instant::now() + time), program, snapshot)
+    fn run_if_short(&self, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
+        self.run_until(Some(Instant::now() + SHORT_TIME_MAX), program, snapshot)
     }
 }
 
@@ -73,7 +85,7 @@ impl Runner {
     /// Returns `None` if the run was interrupted. `interrupt_at` is on Tokio's clock, which stands still during a simulated run.
     fn run_until(
         &self,
-        interrupt_at: Option<tokio::time::Instant>,
+        interrupt_at: Option<Instant>,
         program: &Bytes,
         snapshot: &Snapshot,
     ) -> Option<ProgramOutcome> {
@@ -92,12 +104,7 @@ impl Runner {
         })
     }
 
-    fn run_commands(
-        &self,
-        interrupt_at: Option<tokio::time::Instant>,
-        program: Commands,
-        snapshot: &Snapshot,
-    ) -> Option<Run> {
+    fn run_commands(&self, interrupt_at: Option<Instant>, program: Commands, snapshot: &Snapshot) -> Option<Run> {
         let Commands { watched, commands, user, is_time_limited, options } = program;
         if let Err(outcome) = check_watched(&watched, snapshot) {
             return Some(Err(outcome));
@@ -106,24 +113,24 @@ impl Runner {
         let store = self.store(snapshot, options);
         let bytes_max = self.limits.connection_reply_bytes_max;
         let (mut replies, mut reply_bytes) = (Vec::with_capacity(commands.len()), 0);
-        let deadline = is_time_limited.then(|| Instant::now() + lua::TIME_MAX);
+        let mut time_limit = is_time_limited.then(lua::TimeLimit::start);
         for Command { arguments, database } in &commands {
-            if interrupt_at.is_some_and(|at| tokio::time::Instant::now() >= at) {
+            if interrupt_at.is_some_and(|at| Instant::now() >= at) {
                 return None;
             }
-            if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            if time_limit.as_mut().is_some_and(lua::TimeLimit::is_exceeded) {
                 store.abort(TIME_LIMIT_ERROR.to_owned());
                 break;
             }
             let database = Database::from_number(*database).unwrap_or_default();
             let mut scope = Scope { database, protocol, ..Scope::default() };
-            let reply = lookup_command(arguments).and_then(|spec| match spec.id {
-                Id::Eval | Id::EvalRo => lua::eval(&store, scope, spec, arguments, user.clone(), interrupt_at),
-                _ => execute_command(&store, &mut scope, spec, arguments),
-            });
-            if matches!(reply, Err(CommandError::Fixed(lua::INTERRUPTED))) {
-                return None;
-            }
+            let reply = match lookup_command(arguments) {
+                Ok(spec @ Spec { id: Id::Eval | Id::EvalRo, .. }) => {
+                    let eval = || lua::eval(&store, scope, spec, arguments, user.clone(), interrupt_at);
+                    self.run_script(&store, arguments, interrupt_at.is_some(), eval)?
+                }
+                spec => spec.and_then(|spec| execute_command(&store, &mut scope, spec, arguments)),
+            };
             let reply = reply.unwrap_or_else(Reply::from);
             reply_bytes += reply.bytes();
             if reply_bytes > bytes_max {
@@ -133,6 +140,30 @@ impl Runner {
             replies.push(reply.encoded(protocol));
         }
         Some(finish(store.finish(), replies, snapshot))
+    }
+
+    /// Calls `eval`, and remembers whether the script was long. Returns `None` if it must be short but is not.
+    fn run_script(
+        &self,
+        store: &SnapshotStore,
+        arguments: &[Bytes],
+        must_be_short: bool,
+        eval: impl FnOnce() -> Result<Reply, CommandError>,
+    ) -> Option<Result<Reply, CommandError>> {
+        let script = xxh3_64(&arguments[1]);
+        let was_long = self.long_scripts.contains_key(&script);
+        if must_be_short && (was_long || arguments.len() > SHORT_ARGUMENTS_MAX) {
+            return None;
+        }
+        let started = Instant::now();
+        let reply = eval();
+        let is_interrupted = matches!(reply, Err(CommandError::Fixed(lua::INTERRUPTED)));
+        if is_interrupted {
+            self.long_scripts.insert(script, ());
+        } else if was_long && started.elapsed() < SHORT_TIME_MAX / 2 && store.missing_count() == 0 {
+            self.long_scripts.remove(&script);
+        }
+        (!is_interrupted).then_some(reply)
     }
 
     fn store_writes(&self, Writes { watched, writes, sources }: &Writes, snapshot: &Snapshot) -> Run {
@@ -240,4 +271,34 @@ fn watched_changed() -> ProgramOutcome {
 
 fn failure(reason: String) -> ProgramOutcome {
     without_writes(&ProgramResult { error: reason, ..ProgramResult::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::placeholder_actor;
+    use std::collections::HashMap;
+
+    #[test]
+    fn script_counts_as_long_until_it_has_run_quickly() {
+        let runner = Runner::new(Arc::default());
+        let write_context = WriteContext { actor: placeholder_actor(), timestamp: Hlc(0), now_ms: 0, level: 6 };
+        let snapshot = Snapshot { objects: Arc::new(HashMap::new()), slot: None, write_context };
+        let [endless, quick] = ["loop", "return"].map(|action| {
+            let arguments = ["EVAL", "while ARGV[1] == 'loop' do end", "0", action].map(Bytes::from).into();
+            Program::Commands(Commands {
+                commands: vec![Command { arguments, database: 0 }],
+                ..Commands::default()
+            })
+            .encode()
+        });
+        assert_eq!(runner.run_if_short(&endless, &snapshot), None);
+        // While the clock is paused, no run is interrupted.
+        let paused =
+            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let _context = paused.enter();
+        assert_eq!(runner.run_if_short(&quick, &snapshot), None);
+        let outcome = runner.run(&quick, &snapshot);
+        assert_eq!(runner.run_if_short(&quick, &snapshot), Some(outcome));
+    }
 }

@@ -311,8 +311,8 @@ impl KeyValue for MemoryStore {
         (!is_slow && self.failure.lock().unwrap().is_none()).then(|| self.object(key))
     }
 
-    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome {
-        self.program_runner.run(program, &snapshot)
+    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {
+        Ok(self.program_runner.run(program, &snapshot))
     }
 
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {

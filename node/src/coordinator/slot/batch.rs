@@ -8,17 +8,15 @@
 //! keys (`home.rs`), and store the batch's writes to them as *intents*. The intents take effect when the home slot writes a hidden
 //! key, the *commit record*.
 
-use super::copies::WorkingCopies;
 use super::exactly_once::{is_abandoned, reply_without_executing};
 use super::home::Locks;
 use super::leader::{Leader, Leadership};
 use super::replicas::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
 use super::run::{ReadFrom, Run};
-use super::{Body, uncertain};
+use super::{Body, extra_timeout, uncertain};
 use crate::coordinator::Coordinator;
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
-use crate::coordinator::programs::INLINE_TIME_MAX;
 use crate::fault_injection;
 use crate::replica::ReplicaError;
 use crate::storage::Work;
@@ -26,12 +24,11 @@ use annulus_proto::v1::attempt::Outcome;
 use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Actor, Change, Object, WriteContext};
+use dynamo::object::{Actor, Change, Object};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, Item};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -39,7 +36,9 @@ use tokio::time::Instant;
 /// transactions wait for the next batch.
 pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// A batch that has locked other slots takes no more transactions after it has executed for this long.
+/// A batch takes no more transactions after it has executed for this long, because all its clients wait for its end.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(100);
+/// Replaces [`BATCH_TIME_MAX`] for a batch that has locked other slots.
 const LOCKED_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// Transactions that execute together.
@@ -245,9 +244,8 @@ impl Coordinator {
             };
             run.bytes += reply.as_ref().map_or(0, Bytes::len);
             run.replies.push(reply);
-            let delays_other_slots =
-                !locks.is_empty() && (locks.len() > OTHER_SLOTS_MAX || started.elapsed() > LOCKED_TIME_MAX);
-            if run.bytes > BATCH_BYTES_MAX || delays_other_slots {
+            let time_max = if locks.is_empty() { BATCH_TIME_MAX } else { LOCKED_TIME_MAX };
+            if run.bytes > BATCH_BYTES_MAX || locks.len() > OTHER_SLOTS_MAX || started.elapsed() > time_max {
                 break;
             }
         }
@@ -264,7 +262,6 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Reply, BallotError> {
         let (mut keys, home) = (request.keys.clone(), locks.home());
-        let mut inline_time = INLINE_TIME_MAX;
         loop {
             if fault_injection::is_enabled("timestamp-chosen-after-read") {
                 run.clock = self.parts.replica.stopped_clock();
@@ -278,12 +275,11 @@ impl Coordinator {
                     }
                 }
                 Body::Program(program) => {
-                    let context = self.parts.replica.transaction_write_context(
-                        leader.actor(),
-                        &mut run.clock,
-                        run.newest_timestamp,
-                    );
-                    self.run_program(program, &run.copies, context, &mut inline_time).await
+                    let deadline = request.deadline + extra_timeout(request.other_slots.len());
+                    match self.run_program(run, program, leader.actor(), deadline).await {
+                        Ok(outcome) => outcome,
+                        Err(error) => return Ok(Err(error.into())),
+                    }
                 }
             };
             let mut missing = match outcome {
@@ -339,25 +335,37 @@ impl Coordinator {
     }
 
     /// Runs a program. Programs read the pages of large collections on demand. If such a read could block on the disk, the page is
-    /// skipped, and the program is rerun on a thread that may block. So is a program that uses up `inline_time`.
+    /// skipped, and the program is rerun on a thread that may block. A long program is also rerun on another thread.
     async fn run_program(
         &self,
+        run: &mut Run,
         program: &Bytes,
-        copies: &Arc<WorkingCopies>,
-        context: WriteContext,
-        inline_time: &mut Duration,
-    ) -> ProgramOutcome {
-        let snapshot = Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context: context };
-        let may_block = false;
-        copies.begin_program(may_block);
-        let work = match self.run_inline(program, &snapshot, inline_time).await {
-            _ if copies.has_skipped_pages() => Work::Transaction,
-            Some(outcome) => return outcome,
-            None => Work::LongProgram,
+        actor: Actor,
+        deadline: Instant,
+    ) -> Result<ProgramOutcome, RequestError> {
+        let (replica, copies) = (&self.parts.replica, &run.copies);
+        let mut current_snapshot = || {
+            let write_context = replica.transaction_write_context(actor, &mut run.clock, run.newest_timestamp);
+            Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context }
         };
-        let may_block = true;
+        let (snapshot, may_block) = (current_snapshot(), false);
         copies.begin_program(may_block);
-        self.run_in_pool(work, program, snapshot).await
+        let outcome = self.parts.programs.run_if_short(program, &snapshot);
+        let may_block = true;
+        match outcome {
+            _ if copies.has_skipped_pages() => {
+                copies.begin_program(may_block);
+                let (programs, program) = (self.parts.programs.clone(), program.clone());
+                Ok(replica.reader().run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await)
+            }
+            Some(outcome) => Ok(outcome),
+            None => {
+                let thread = self.wait_for_thread(deadline).await?;
+                copies.begin_program(may_block);
+                // Read the time again, or else the wait would shorten the expiry times that the program sets.
+                Ok(self.run_on_thread(thread, program, current_snapshot()).await)
+            }
+        }
     }
 
     /// Applies a change. `dynamo::object::change` defines the effect of each kind of change on an object.

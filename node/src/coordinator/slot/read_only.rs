@@ -48,7 +48,7 @@ impl Coordinator {
                 replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
             // `slot: None` means that the program is not confined to one hash slot.
             let snapshot = Snapshot { objects: objects.clone(), slot: None, write_context };
-            match self.run_on_snapshot(program, snapshot).await {
+            match self.run_on_snapshot(program, snapshot).await? {
                 ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,

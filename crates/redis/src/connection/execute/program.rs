@@ -244,7 +244,7 @@ async fn run_program(
             let write_context = WriteContext { actor: placeholder_actor(), timestamp, now_ms, level };
             let objects = Arc::new(HashMap::<Bytes, Object>::new());
             let snapshot = Snapshot { objects, slot: None, write_context };
-            match server.store.run_on_snapshot(&encoded, snapshot).await {
+            match server.store.run_on_snapshot(&encoded, snapshot).await? {
                 ProgramOutcome::Done { reply, .. } => ProgramResult::parse(reply)?,
                 ProgramOutcome::NeedsKeys(needed) => {
                     // Only the first key is certain to be needed. The others are guesses at what the program will need next.

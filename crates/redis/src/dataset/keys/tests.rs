@@ -100,8 +100,8 @@ impl CommandStore for TransactionStore {
 
 #[async_trait]
 impl KeyValue for TransactionStore {
-    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> ProgramOutcome {
-        Runner::new(Arc::new(self.limits.clone())).run(program, &snapshot)
+    async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {
+        Ok(Runner::new(Arc::new(self.limits.clone())).run(program, &snapshot))
     }
 
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, _: Consistency) -> Result<Bytes, RequestError> {

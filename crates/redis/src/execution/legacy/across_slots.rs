@@ -159,6 +159,7 @@ impl CrossSlotExecutor {
             let write_context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms), now_ms, level };
             let snapshot = Snapshot { objects: read_set.clone(), slot: None, write_context };
             let outcome = self.store.run_on_snapshot(&program, snapshot).await;
+            let outcome = outcome.map_err(|error| progress.classify_error(error))?;
             let objects = Arc::make_mut(&mut read_set);
             match outcome {
                 ProgramOutcome::NeedsKeys(more) if Instant::now() < deadline => keys_to_read = more,

@@ -1,7 +1,7 @@
 //! EVAL: runs a Lua script against the keys of a transaction.
 //!
 //! Each thread has an interpreter with the sandbox (`sandbox.lua`) and a cache of compiled scripts. A script cannot change the
-//! environment of other scripts, and is limited to [`TIME_MAX`] of CPU time and [`BYTES_MAX`] of memory.
+//! environment of other scripts, and has a [`TimeLimit`] and [`BYTES_MAX`] of memory.
 //!
 //! A script runs against a *snapshot*: an in-memory copy of the keys that the transaction has read. If the script accesses another
 //! key, the transaction is retried with that key added.
@@ -16,7 +16,7 @@ mod patterns;
 mod time_limit;
 mod values;
 
-pub(crate) use time_limit::TIME_MAX;
+pub(crate) use time_limit::TimeLimit;
 
 use crate::catalogue::subcommands;
 use crate::catalogue::table::{Access, Id, Spec};
@@ -38,10 +38,11 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use time_limit::TimeLimit;
 
-/// The error of a script that was stopped so that it can run again on another thread. No client receives it.
+/// The error of a script that has occupied a runtime thread for too long. No client receives it.
 pub(crate) const INTERRUPTED: &str = "ERR the script was interrupted";
+/// Maximum elapsed time for the code of a function library to register its functions. It occupies a runtime thread.
+const DISCOVERY_TIME_MAX: Duration = Duration::from_secs(1);
 /// Maximum memory of an interpreter, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 /// Maximum size in bytes of the result of one built-in function, such as `string.rep`. The same limit applies to the total size of
@@ -171,14 +172,18 @@ fn with_interpreter(run: impl FnOnce(&mut Interpreter) -> RunResult) -> RunResul
 /// Runs the code of a function library, given without its shebang line. Returns the functions that the code registers, each as an
 /// array of name, description and flags. Returns an error reply if the code is invalid.
 pub(crate) fn discover_functions(code: &Bytes) -> Result<Reply, CommandError> {
-    let state = ScriptState::new(empty_snapshot(), Scope::default());
+    let interrupt_at = Some(tokio::time::Instant::now() + DISCOVERY_TIME_MAX);
+    let state = ScriptState { interrupt_at, ..ScriptState::new(empty_snapshot(), Scope::default()) };
     let arguments = std::slice::from_ref(code);
     // With an empty SHA-1, error messages name no script and no line.
     let (sha, last_line, keys) = ("", 0, &[]);
-    with_interpreter(|interpreter| {
+    let (outcome, _) = with_interpreter(|interpreter| {
         interpreter.call(state, interpreter.discovery_script.clone(), (sha, last_line), keys, arguments)
-    })
-    .0
+    });
+    match outcome {
+        Err(CommandError::Fixed(INTERRUPTED)) => Err(CommandError::Fixed(TIME_LIMIT_ERROR)),
+        outcome => outcome,
+    }
 }
 
 fn empty_snapshot() -> SnapshotStore {
@@ -366,6 +371,8 @@ fn check_time_limit(lua: &Lua) -> mlua::Result<VmState> {
     let reason = match state.stopped {
         Some(reason) => reason,
         None if is_late => TIME_LIMIT_ERROR,
+        // Speculation ends soon anyway, and an interruption would lose the keys that it has found.
+        None if state.speculating_since.is_some() => return Ok(VmState::Continue),
         None if state.interrupt_at.is_some_and(|at| tokio::time::Instant::now() >= at) => INTERRUPTED,
         None => return Ok(VmState::Continue),
     };

@@ -4,14 +4,14 @@ use nix::time::ClockId;
 use std::time::{Duration, Instant};
 
 /// Maximum CPU time of a script.
-pub(crate) const TIME_MAX: Duration = Duration::from_secs(1);
+const TIME_MAX: Duration = Duration::from_secs(1);
 /// Maximum elapsed time of a script. It is below the default request timeout, so that the client learns that nothing was written.
 const ELAPSED_TIME_MAX: Duration = Duration::from_secs(3);
 /// Reading the CPU time is a system call. Most scripts finish within this time, and never need it.
 const UNMEASURED_TIME: Duration = Duration::from_millis(1);
 
 /// Measures a script that runs on the current thread.
-pub(super) struct TimeLimit {
+pub(crate) struct TimeLimit {
     started: Instant,
     /// The limit cannot be reached before this much time has elapsed.
     next_check: Duration,
@@ -20,11 +20,11 @@ pub(super) struct TimeLimit {
 }
 
 impl TimeLimit {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self { started: Instant::now(), next_check: UNMEASURED_TIME, initial_cpu_time: None }
     }
 
-    pub(super) fn is_exceeded(&mut self) -> bool {
+    pub(crate) fn is_exceeded(&mut self) -> bool {
         let cpu_time = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
         self.is_exceeded_after(self.started.elapsed(), cpu_time)
     }
