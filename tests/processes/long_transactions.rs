@@ -174,3 +174,29 @@ fn burst_of_long_scripts_either_commits_or_is_refused() -> anyhow::Result<()> {
     ensure!((3..CLIENTS).contains(&commits), "{commits} scripts have committed");
     Ok(())
 }
+
+#[test]
+fn script_that_waits_for_a_thread_does_not_see_a_renewed_key_expire() -> anyhow::Result<()> {
+    let ring = Ring::start_with_env(
+        &[("TOKIO_WORKER_THREADS", "1")],
+        &["--nodes", "1", "--replication-factor", "1", "--partitions", "64"],
+    )?;
+    let (mut reader, mut writer) = (connect(&ring, 0)?, connect(&ring, 0)?);
+    let occupy_thread =
+        |_| Ok(cmd("EVAL").arg("while os.clock() < 0.9 do end").arg(0).exec(&mut connect(&ring, 0)?)?);
+    let read = || {
+        let script = "while os.clock() < 0.1 do end return redis.call('EXISTS', KEYS[1])";
+        Ok(cmd("EVAL").arg(script).arg(1).arg("session").query::<bool>(&mut reader)?)
+    };
+    let read_during_renewal = || {
+        std::thread::sleep(Duration::from_millis(300));
+        writer.pset_ex::<_, _, ()>("session", "old", 1000)?;
+        race(read, || {
+            std::thread::sleep(Duration::from_millis(200));
+            Ok(writer.set::<_, _, ()>("session", "new")?)
+        })
+    };
+    let ((), (exists, ())) = race(|| run_concurrently(2, occupy_thread), read_during_renewal)?;
+    ensure!(exists, "the script has missed a key that always existed");
+    Ok(())
+}

@@ -21,14 +21,21 @@ impl Coordinator {
         if let Some(outcome) = self.parts.programs.run_if_short(program, &snapshot) {
             return Ok(outcome);
         }
-        let thread = self.wait_for_thread(Instant::now() + self.parts.limits.request_timeout).await?;
+        let thread =
+            self.wait_for_thread(self.latest_start(Instant::now() + self.parts.limits.request_timeout)).await?;
         Ok(self.run_on_thread(thread, program, snapshot).await)
     }
 
-    /// Waits for a thread for a long program. Gives up a quarter of the request timeout before `deadline`, because the program could
-    /// otherwise commit after its client has timed out.
-    pub(super) async fn wait_for_thread(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, RequestError> {
-        let latest_start = deadline - self.parts.limits.request_timeout / 4;
+    /// Returns the time until which a long program may wait for a thread, and can still expect to commit by `deadline`.
+    pub(super) fn latest_start(&self, deadline: Instant) -> Instant {
+        deadline - self.parts.limits.request_timeout / 4
+    }
+
+    /// Takes a thread for a long program. If none is free, waits until `latest_start`.
+    pub(super) async fn wait_for_thread(
+        &self,
+        latest_start: Instant,
+    ) -> Result<OwnedSemaphorePermit, RequestError> {
         match timeout_at(latest_start, self.parts.program_threads.clone().acquire_owned()).await {
             Ok(Ok(thread)) => Ok(thread),
             _ => Err(RequestError::Overloaded("too many long scripts or transactions are running")),

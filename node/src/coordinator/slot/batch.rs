@@ -276,7 +276,10 @@ impl Coordinator {
                 }
                 Body::Program(program) => {
                     let deadline = request.deadline + extra_timeout(request.other_slots.len());
-                    match self.run_program(run, program, leader.actor(), deadline).await {
+                    // A transaction that has discovered keys has done part of its work, and may use all its remaining time.
+                    let is_rerun = keys.len() > request.keys.len();
+                    let latest_start = if is_rerun { deadline } else { self.latest_start(deadline) };
+                    match self.run_program(run, program, leader.actor(), latest_start).await? {
                         Ok(outcome) => outcome,
                         Err(error) => return Ok(Err(error.into())),
                     }
@@ -335,14 +338,15 @@ impl Coordinator {
     }
 
     /// Runs a program. Programs read the pages of large collections on demand. If such a read could block on the disk, the page is
-    /// skipped, and the program is rerun on a thread that may block. A long program is also rerun on another thread.
+    /// skipped, and the program is rerun on a thread that may block. A long program is also rerun on another thread, and fails
+    /// with the inner error if none is free by `latest_start`.
     async fn run_program(
         &self,
         run: &mut Run,
         program: &Bytes,
         actor: Actor,
-        deadline: Instant,
-    ) -> Result<ProgramOutcome, RequestError> {
+        latest_start: Instant,
+    ) -> Result<Result<ProgramOutcome, RequestError>, BallotError> {
         let (replica, copies) = (&self.parts.replica, &run.copies);
         let mut current_snapshot = || {
             let write_context = replica.transaction_write_context(actor, &mut run.clock, run.newest_timestamp);
@@ -352,20 +356,29 @@ impl Coordinator {
         copies.begin_program(may_block);
         let outcome = self.parts.programs.run_if_short(program, &snapshot);
         let may_block = true;
-        match outcome {
-            _ if copies.has_skipped_pages() => {
-                copies.begin_program(may_block);
-                let (programs, program) = (self.parts.programs.clone(), program.clone());
-                Ok(replica.reader().run(Work::Transaction, move |_| programs.run(&program, &snapshot)).await)
-            }
-            Some(outcome) => Ok(outcome),
-            None => {
-                let thread = self.wait_for_thread(deadline).await?;
-                copies.begin_program(may_block);
-                // Read the time again, or else the wait would shorten the expiry times that the program sets.
-                Ok(self.run_on_thread(thread, program, current_snapshot()).await)
-            }
+        if copies.has_skipped_pages() {
+            copies.begin_program(may_block);
+            let (programs, program) = (self.parts.programs.clone(), program.clone());
+            return Ok(Ok(replica
+                .reader()
+                .run(Work::Transaction, move |_| programs.run(&program, &snapshot))
+                .await));
         }
+        if let Some(outcome) = outcome {
+            return Ok(Ok(outcome));
+        }
+        let thread = match self.wait_for_thread(latest_start).await {
+            Ok(thread) => thread,
+            Err(error) => return Ok(Err(error)),
+        };
+        // Read the time again, or else the wait would shorten the expiry times that the program sets.
+        let current = current_snapshot();
+        // A plain write may have replaced such a value before it expired, so read it again.
+        if copies.has_plain_expiry_between(snapshot.write_context.now_ms, current.write_context.now_ms) {
+            return Err(BallotError::CopiesDiffer);
+        }
+        copies.begin_program(may_block);
+        Ok(Ok(self.run_on_thread(thread, program, current).await))
     }
 
     /// Applies a change. `dynamo::object::change` defines the effect of each kind of change on an object.

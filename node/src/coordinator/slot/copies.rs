@@ -82,6 +82,12 @@ impl WorkingCopies {
         databases.any(|database| self.replica.last_flush_version(database) > version)
     }
 
+    /// Whether a key that plain writes can change during the batch expires in this period.
+    pub(super) fn has_plain_expiry_between(&self, from_ms: u64, until_ms: u64) -> bool {
+        let expires = |object: &Object| object.is_live_at(from_ms) && !object.is_live_at(until_ms);
+        self.objects.lock().values().any(|object| expires(object) && !object.is_transactional())
+    }
+
     /// Resets the page accounting before a program runs. `may_block` is true if its thread may block on the disk.
     pub(super) fn begin_program(&self, may_block: bool) {
         self.page_bytes.store(0, Ordering::Relaxed);

@@ -159,6 +159,10 @@ impl CrossSlotExecutor {
             let write_context = WriteContext { actor, timestamp: Hlc::from_wall(now_ms), now_ms, level };
             let snapshot = Snapshot { objects: read_set.clone(), slot: None, write_context };
             let outcome = self.store.run_on_snapshot(&program, snapshot).await;
+            if outcome.is_err() {
+                // Roll back the slots that were already stored.
+                self.store_all(&read_set, Vec::new(), &mut progress).await?;
+            }
             let outcome = outcome.map_err(|error| progress.classify_error(error))?;
             let objects = Arc::make_mut(&mut read_set);
             match outcome {
