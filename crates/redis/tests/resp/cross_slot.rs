@@ -152,10 +152,10 @@ async fn oversized_exec_of_scripts_without_declared_keys_also_succeeds() {
 
 #[tokio::test]
 async fn a_bulk_exec_that_executes_for_too_long_is_split() {
-    const BUSY: &str = "while os.clock() < 0.02 do end return redis.call('INCR', KEYS[1])";
+    const BUSY: &str = "while os.clock() < 0.05 do end return redis.call('INCR', KEYS[1])";
     let (server, mut connection) = start(DATA_LEVEL_ATOMIC, None).await;
     let mut bulk = pipe();
-    // An `EXEC` may be split if it has more than 64 commands and executes for more than a second.
+    // An `EXEC` may be split if it has more than 64 commands and exceeds the time limit, which is three seconds on a busy CPU.
     (0..65).for_each(|key| _ = bulk.atomic().cmd("EVAL").arg(BUSY).arg(1).arg(key));
     assert_eq!(bulk.query_async(&mut connection).await, Ok(vec![1; 65]));
     // One abandoned attempt at the whole `EXEC`, and then one transaction for each script.
