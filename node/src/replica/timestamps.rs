@@ -65,6 +65,13 @@ impl Replica {
         is_backdated.then(|| started.minus_ms(self.write_lifetime_ms).max(self.flushed.time_of(key).next()))
     }
 
+    /// Estimates when an object was last written. The timestamp of a transaction's result is usually backdated as far as possible.
+    #[must_use]
+    pub fn modified_at(&self, object: &Object) -> Option<Hlc> {
+        let is_backdated = object.is_transactional() && self.uses_single_timestamp();
+        Some(object.max_timestamp()?.plus_ms(if is_backdated { self.write_lifetime_ms } else { 0 }))
+    }
+
     /// Returns the timestamp for a plain write that this node coordinates, or `None` if the write is superseded.
     ///
     /// `before` is the key's current object. `undecided` is the newest timestamp among the key's pending writes from transactions

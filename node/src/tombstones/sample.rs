@@ -112,7 +112,7 @@ impl Sample {
                 read_bytes += item.bytes() as u64;
                 // Skip keys that a FLUSHDB has already deleted.
                 if !replica.is_flushed(&item.key, &item.object) {
-                    sample.add(order, &item, now_ms, level);
+                    sample.add(replica, order, &item, now_ms, level);
                 }
                 *cursor = key;
             }
@@ -126,7 +126,7 @@ impl Sample {
         }
     }
 
-    fn add(&mut self, order: EvictionOrder, item: &ScannedObject, now_ms: u64, level: u32) {
+    fn add(&mut self, replica: &Replica, order: EvictionOrder, item: &ScannedObject, now_ms: u64, level: u32) {
         let Some(visible) = item.object.visible(now_ms) else {
             // A value that has lost a race with a deletion is rare, and would distort the mean.
             if item.object.dead_from_ms() == Some(0) && !item.object.has_siblings_with_values() {
@@ -144,8 +144,10 @@ impl Sample {
         }
         let rank = match order {
             EvictionOrder::VolatileTtl => visible.expires_at_ms.map(Hlc),
+            EvictionOrder::AllkeysLrm => replica.modified_at(&item.object),
+            // A transaction reads its keys, so `rank_by_reads` finds its exact time.
             EvictionOrder::VolatileLru => visible.expires_at_ms.and(item.object.max_timestamp()),
-            EvictionOrder::AllkeysLrm | EvictionOrder::AllkeysLru => item.object.max_timestamp(),
+            EvictionOrder::AllkeysLru => item.object.max_timestamp(),
         };
         let Some(rank) = rank.filter(|_| Database::of_key(&item.key).is_client_database()) else { return };
         let method =

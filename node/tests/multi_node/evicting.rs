@@ -100,6 +100,17 @@ async fn assert_evicted_and_reported(level: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_that_transactions_have_just_written_outlive_older_plain_keys() {
+    let (mut cluster, mut client) = start_cache(EvictionOrder::AllkeysLrm).await;
+    let (plain, all) = (CAPACITY * 3 / 4, CAPACITY * 5 / 4);
+    write_keys(&mut client, 0..plain, |_| String::new()).await;
+    write_keys(&mut client, plain..all, |_| String::from(" NX")).await;
+    wait_until("keys are evicted", TIMEOUT, async || count_existing(&mut client, 0..all).await <= CAPACITY).await;
+    assert_eq!(count_existing(&mut client, plain..all).await, all - plain);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volatile_ttl_evicts_the_soonest_expiring_keys_and_no_persistent_keys() {
     let (mut cluster, mut client) = start_cache(EvictionOrder::VolatileTtl).await;
     write_keys(&mut client, 0..CAPACITY / 4, |_| String::new()).await;
