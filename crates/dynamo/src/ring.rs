@@ -48,7 +48,7 @@ pub const DATA_LEVEL_POLICY: u32 = DATA_LEVEL_5;
 /// The level from which small hashes record the insertion order of their fields. Earlier releases would not update that order.
 pub const DATA_LEVEL_FIELD_ORDER: u32 = DATA_LEVEL_5;
 
-/// The newest data level. It is unreleased, so new formats may still be added.
+/// The newest data level. It is released, so a new format needs a new level.
 pub const DATA_LEVEL_6: u32 = 6;
 
 /// The level from which batches store [receipts](crate::transaction::Receipts), so that forwarded transactions can be resent.
