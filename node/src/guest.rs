@@ -309,7 +309,7 @@ async fn poll_rings(parts: Arc<NodeParts>) {
 async fn fetch_status(parts: &NodeParts, member: MemberIndex) -> Result<NodeStatus, CallError> {
     let (channel, _incarnation) = parts.peers.bulk_channel(member).await?;
     let mut client = ControlClient::new(channel).max_decoding_message_size(crate::control::RING_BYTES_MAX);
-    let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await?;
+    let status = call(CALL_TIMEOUT, client.status(StatusRequest::default())).await?;
     if parts.ring.load().is_some_and(|installed| status.epoch > installed.view.epoch())
         && let Ok(response) = call(CALL_TIMEOUT, client.get_ring(GetRingRequest {})).await
         && let Some(ring) = response.ring

@@ -130,7 +130,7 @@ impl NodeClient {
         let address = SocketAddr::new(node, PEER_PORT);
         self.with_timeout(async move {
             let mut client = self.connect(address, &self.credentials()?.status_tls).await?;
-            Ok(client.status(StatusRequest {}).await.map_err(rpc_error(address))?.into_inner())
+            Ok(client.status(StatusRequest::default()).await.map_err(rpc_error(address))?.into_inner())
         })
         .await
     }

@@ -5,7 +5,7 @@
 //! `cargo run --release -p dynamo --example claim`
 
 use dynamo::claim::{Candidate, claim};
-use dynamo::preference::{MemberIndex, Zone, preference_lists};
+use dynamo::preference::{Location, MemberIndex, preference_lists};
 use dynamo::token::{HashKey, Token};
 use std::time::Instant;
 
@@ -84,11 +84,13 @@ struct Minimum {
 
 fn members(count: usize, zones: u16) -> Vec<Candidate> {
     let zone = |index: u16| (zones > 0).then(|| index % zones);
-    (0..count as u16).map(|index| Candidate { index: MemberIndex(index), weight: 1, zone: zone(index) }).collect()
+    (0..count as u16)
+        .map(|index| Candidate { index: MemberIndex(index), weight: 1, zone: zone(index), host: None })
+        .collect()
 }
 
 fn measure_claim(from: usize, to: usize, zones: u16) -> (Row, Minimum) {
-    let zone_of = |index: MemberIndex| -> Zone { (zones > 0).then(|| index.0 % zones) };
+    let zone_of = |index: MemberIndex| Location::from((zones > 0).then(|| index.0 % zones));
     let old = preference_lists(&owners(&vec![Vec::new(); Q as usize], from, zones), N, &zone_of);
     let new = claim(&old, &members(to, zones), N);
     let lists = preference_lists(&new.owners, N, &zone_of);
@@ -193,6 +195,6 @@ fn print_claim_times() {
         let owners = owners(&current, size, ZONES);
         let from = if current[0].is_empty() { "nothing".to_owned() } else { "there".to_owned() };
         println!("  from {from} to {size} members: {:.1} ms", start.elapsed().as_secs_f64() * 1000.0);
-        current = preference_lists(&owners, N, &|index| Some(index.0 % ZONES));
+        current = preference_lists(&owners, N, &|index| Some(index.0 % ZONES).into());
     }
 }

@@ -35,7 +35,7 @@ mod sequence;
 mod shares;
 mod steal;
 
-use crate::preference::{MemberIndex, Zone};
+use crate::preference::{Location, MemberIndex, Zone};
 use layout::Layout;
 use problem::Problem;
 
@@ -46,8 +46,16 @@ pub struct Candidate {
     pub index: MemberIndex,
     /// Share of the data relative to the other members; at least 1. Equal members all have weight 1.
     pub weight: u32,
-    /// Failure domain, if known.
+    /// The member's zone, if known.
     pub zone: Zone,
+    /// The member's host, if known.
+    pub host: Option<u16>,
+}
+
+impl Candidate {
+    fn location(&self) -> Location {
+        Location { zone: self.zone, host: self.host }
+    }
 }
 
 /// The new owners, with measures of the assignment's quality.

@@ -5,13 +5,14 @@
 //! [`quorum`] counts responses, [`object`] keeps concurrent values as siblings, and [`transaction`] implements `CASPaxos`.
 //! [`collect`] removes tombstones, [`detector`] detects failed nodes, and [`limiter`] throttles the copying of data between nodes.
 //! [`hlc`] is a hybrid logical clock, and [`timestamping`] uses it to order plain writes. [`wait_queue`] orders blocked clients.
-//! [`mod@write`] chooses the steps of a plain write.
+//! [`mod@write`] chooses the steps of a plain write, and [`availability`] finds the partitions that an outage affects.
 //!
 //! The crate performs no I/O and uses no clock, environment variable or entropy source. The caller passes in time and
 //! randomness, and carries out the actions that the functions return.
 #![forbid(unsafe_code)]
 
 pub mod anti_entropy;
+pub mod availability;
 pub mod claim;
 pub mod collect;
 pub mod detector;

@@ -13,7 +13,7 @@ mod progress;
 mod proof;
 
 pub use advance::advance;
-pub use membership::create_ring;
+pub use membership::{create_ring, needs_new_target, target_lists};
 pub use progress::{Progress, incoming_replicas, progress};
 pub use proof::{RemovalBlocker, RemovalReport, check_removable};
 
@@ -56,8 +56,10 @@ pub struct DesiredMember {
     pub peer_address: String,
     /// `host:port` of the RESP port.
     pub client_address: String,
-    /// Failure domain, if known.
+    /// The zone, if replicas are spread over zones.
     pub zone: Option<String>,
+    /// The host, if replicas are spread over hosts.
+    pub host: Option<String>,
     /// Share of the ring relative to the other members.
     pub weight: u32,
 }
@@ -80,8 +82,8 @@ impl Default for DesiredRing {
 impl Default for DesiredMember {
     /// A member with no name or addresses.
     fn default() -> Self {
-        let Member { incarnation, name, peer_address, client_address, zone, weight, .. } = Member::default();
-        Self { incarnation, name, peer_address, client_address, zone, weight }
+        let Member { incarnation, name, peer_address, client_address, zone, host, weight, .. } = Member::default();
+        Self { incarnation, name, peer_address, client_address, zone, host, weight }
     }
 }
 

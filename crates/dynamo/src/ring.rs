@@ -13,7 +13,7 @@ mod view;
 pub use document::{DocumentError, from_json, to_json};
 pub use view::RingView;
 
-use crate::preference::MemberIndex;
+use crate::preference::{Location, MemberIndex};
 use crate::token::{HashKey, PartitionCount};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -260,6 +260,7 @@ impl Default for Member {
             peer_address: String::new(),
             client_address: String::new(),
             zone: None,
+            host: None,
             weight: 1,
             state: MemberState::Active,
             gone: false,
@@ -303,7 +304,7 @@ impl Quorums {
     }
 }
 
-/// A physical node of the ring.
+/// A node of the ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
@@ -319,9 +320,13 @@ pub struct Member {
     /// `host:port` of the RESP port, for cluster clients.
     #[serde(rename = "client")]
     pub client_address: String,
-    /// Failure domain, if known.
+    /// The zone, if replicas are spread over zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
+    /// The host that the member had when partitions were last assigned, if replicas are spread over hosts. The document stores it
+    /// in `zone`.
+    #[serde(skip)]
+    pub host: Option<String>,
     /// Share of the ring relative to the other members; 1 unless nodes are unequal.
     #[serde(default = "document::one", skip_serializing_if = "document::is_one")]
     pub weight: u32,
@@ -439,12 +444,14 @@ impl Ring {
             && self.assigned_partitions(index) == 0
     }
 
-    /// The zone of a member as a small number, equal for equal zone names; `None` when it has none.
+    /// The zone and the host of a member as small numbers, which are equal for equal names.
     #[must_use]
-    pub fn zone_of(&self, index: MemberIndex) -> Option<u16> {
-        let zone = self.member(index)?.zone.as_deref()?;
-        let first = self.members.iter().position(|member| member.zone.as_deref() == Some(zone))?;
-        u16::try_from(first).ok()
+    pub fn location_of(&self, index: MemberIndex) -> Location {
+        let number = |name_of: fn(&Member) -> Option<&String>| {
+            let name = name_of(self.member(index)?)?;
+            u16::try_from(self.members.iter().position(|member| name_of(member) == Some(name))?).ok()
+        };
+        Location { zone: number(|member| member.zone.as_ref()), host: number(|member| member.host.as_ref()) }
     }
 }
 

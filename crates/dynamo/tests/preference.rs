@@ -4,11 +4,24 @@
 //! replicate it. They are chosen on the *walk*: the sequence of distinct owners clockwise from that partition.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has failed, as it should")]
 
-use dynamo::preference::{MemberIndex, Zone, fallbacks, preference_lists};
+use dynamo::preference::{self, Location, MemberIndex, Visit, Zone, explain, fallbacks};
 use proptest::prelude::*;
 
 fn members(indices: &[u16]) -> Vec<MemberIndex> {
     indices.iter().copied().map(MemberIndex).collect()
+}
+
+fn preference_lists(
+    owners: &[MemberIndex],
+    n: usize,
+    zone_of: &dyn Fn(MemberIndex) -> Zone,
+) -> Vec<Vec<MemberIndex>> {
+    preference::preference_lists(owners, n, &|member| zone_of(member).into())
+}
+
+/// Places each member in the zone of its hundreds digit, and on the host of its first two digits.
+fn by_digits(member: MemberIndex) -> Location {
+    Location { zone: Some(member.0 / 100), host: Some(member.0 / 10) }
 }
 
 fn preference_list(
@@ -51,6 +64,23 @@ fn naive_list(
     // Return the chosen members in clockwise order.
     walk.retain(|member| list.contains(member));
     walk
+}
+
+#[test]
+fn walk_skips_members_hosts_and_zones_that_have_their_share() {
+    use Visit::{SameHost, SameMember, SameZone, Taken};
+    let owners = members(&[110, 110, 111, 120, 130, 210, 220]);
+    let list = preference::preference_lists(&owners, 3, &by_digits).swap_remove(0);
+    assert_eq!(list, members(&[110, 120, 210]));
+    let visits = owners.iter().copied().zip([Taken, SameMember, SameHost, Taken, SameZone, Taken]);
+    assert_eq!(explain(&owners, 0, &list, &by_digits), Some(visits.collect()));
+    assert_eq!(explain(&owners, 0, &members(&[110, 120, 220]), &by_digits), None);
+}
+
+#[test]
+fn hosts_are_shared_rather_than_giving_one_zone_a_majority() {
+    let owners = members(&[310, 320, 330, 110, 111, 210, 211]);
+    assert_eq!(preference::preference_lists(&owners, 5, &by_digits)[0], members(&[310, 320, 110, 111, 210]));
 }
 
 #[test]

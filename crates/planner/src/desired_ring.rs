@@ -39,6 +39,7 @@ pub(super) fn desired_member(
         client_address: pod.client_address.clone(),
         weight: weight(desired, zone.as_ref()),
         zone,
+        host: None,
     }
 }
 
@@ -278,6 +279,7 @@ fn unchanged_member(desired: &Desired, member: &Member) -> DesiredMember {
         client_address: member.client_address.clone(),
         weight: weight(desired, zone.as_ref()),
         zone,
+        host: None,
     }
 }
 

@@ -66,7 +66,7 @@ impl Node {
 
     /// Returns the node's status, or `None` if it does not respond.
     pub async fn status(&self) -> Option<NodeStatus> {
-        call(self.call_timeout, self.client.clone().status(StatusRequest {})).await.ok()
+        call(self.call_timeout, self.client.clone().status(StatusRequest::default())).await.ok()
     }
 
     /// Sends a ring to the node. A node that does not respond is ignored: it gets the ring from its peers, or reads it from

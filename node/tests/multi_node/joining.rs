@@ -69,7 +69,7 @@ async fn join_and_verify(keys: u32, copy_bytes_per_second: u64) {
     }
     // `synced` lists the partitions that the node has finished copying.
     wait_until("everything is copied and compared", TIMEOUT, async || {
-        let status = cluster.control(JOINER).await.status(StatusRequest {}).await.unwrap().into_inner();
+        let status = cluster.control(JOINER).await.status(StatusRequest::default()).await.unwrap().into_inner();
         status.synced.len() == PARTITIONS as usize
     })
     .await;
@@ -119,7 +119,7 @@ async fn replace_all_replicas(lost_nodes: usize, source: usize) {
     }
     for node in 3..6 {
         wait_until("everything is copied", TIMEOUT, async || {
-            let status = cluster.control(node).await.status(StatusRequest {}).await.unwrap().into_inner();
+            let status = cluster.control(node).await.status(StatusRequest::default()).await.unwrap().into_inner();
             status.synced.len() == PARTITIONS as usize
         })
         .await;

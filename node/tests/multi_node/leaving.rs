@@ -41,7 +41,7 @@ fn without_leaver(ring: &Ring) -> Ring {
 }
 
 async fn status(cluster: &Cluster, node: usize) -> NodeStatus {
-    cluster.control(node).await.status(StatusRequest {}).await.unwrap().into_inner()
+    cluster.control(node).await.status(StatusRequest::default()).await.unwrap().into_inner()
 }
 
 async fn install(cluster: &Cluster, ring: &Ring) {

@@ -64,7 +64,7 @@ async fn connect_as(cluster: &Cluster, role: Role) -> Channel {
 /// Returns whether the first node answers a status request through `connector`.
 async fn is_accepted(cluster: &Cluster, connector: &Connector) -> bool {
     let Ok(channel) = channel(cluster, connector).await else { return false };
-    ControlClient::new(channel).status(StatusRequest {}).await.is_ok()
+    ControlClient::new(channel).status(StatusRequest::default()).await.is_ok()
 }
 
 fn next_ring(ring: &Ring) -> Ring {
@@ -146,7 +146,7 @@ async fn only_rings_signed_by_the_operator_are_installed() {
     for bad in [forged, unsigned, tampered] {
         sender.send(Frame { epoch: ring.epoch, ring: Some(bad), ..Frame::default() }).await;
     }
-    let mut epoch = async || control.status(StatusRequest {}).await.unwrap().into_inner().epoch;
+    let mut epoch = async || control.status(StatusRequest::default()).await.unwrap().into_inner().epoch;
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(epoch().await, ring.epoch - 1);
     sender.send(Frame { epoch: ring.epoch, ring: Some(good.clone()), ..Frame::default() }).await;
@@ -224,7 +224,8 @@ async fn separate_certificate_is_presented_to_clients_once_it_is_valid() {
     };
     let is_presented = async |authority: &Authority| is_presented_for("store.example.com", authority).await;
     let mut operator = ControlClient::new(connect_as(&cluster, Role::Operator).await);
-    let mut error = async || operator.status(StatusRequest {}).await.unwrap().into_inner().certificate_error;
+    let mut error =
+        async || operator.status(StatusRequest::default()).await.unwrap().into_inner().certificate_error;
     assert!(is_presented(&keys(&cluster).authority).await, "the cluster's certificate is the fallback");
     assert!(error().await.contains("certificate for clients"));
 
@@ -244,7 +245,7 @@ async fn separate_certificate_is_presented_to_clients_once_it_is_valid() {
     assert!(is_presented(&company.authority).await, "the previous certificate remains in use");
 
     // The operator and the other node still connect as before.
-    let status = operator.status(StatusRequest {}).await.unwrap().into_inner();
+    let status = operator.status(StatusRequest::default()).await.unwrap().into_inner();
     assert!(status.unreachable.is_empty(), "{status:?}");
     cluster.stop().await;
 }
@@ -257,7 +258,7 @@ async fn invalid_acl_file_is_reported_to_the_operator() {
     let mut cluster =
         start_secured(1, RedisSettings { acl_file: Some(file.clone()), ..RedisSettings::default() }).await;
     let mut operator = ControlClient::new(connect_as(&cluster, Role::Operator).await);
-    let mut error = async || operator.status(StatusRequest {}).await.unwrap().into_inner().users_error;
+    let mut error = async || operator.status(StatusRequest::default()).await.unwrap().into_inner().users_error;
     assert_eq!(error().await, "");
     std::fs::write(&file, "user app on >secret ~* +@everything\n").unwrap();
     let message = error().await;

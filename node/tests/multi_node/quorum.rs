@@ -91,7 +91,7 @@ async fn writes_bypass_a_full_disk() {
     fill_disk(0);
     // The node caches its free space, so it notices the full disk only after a short delay.
     wait_until("the full disk is seen", TIMEOUT, async || {
-        cluster.control(0).await.status(StatusRequest {}).await.unwrap().into_inner().disk_full
+        cluster.control(0).await.status(StatusRequest::default()).await.unwrap().into_inner().disk_full
     })
     .await;
     for (command, reply) in
@@ -108,7 +108,7 @@ async fn writes_bypass_a_full_disk() {
     }
     fill_disk(1);
     wait_until("the second full disk is seen", TIMEOUT, async || {
-        cluster.control(1).await.status(StatusRequest {}).await.unwrap().into_inner().disk_full
+        cluster.control(1).await.status(StatusRequest::default()).await.unwrap().into_inner().disk_full
     })
     .await;
     for (node, number) in (0..3).cycle().zip(0..60) {

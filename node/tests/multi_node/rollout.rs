@@ -23,7 +23,8 @@ async fn plan_rollout(cluster: &Cluster) -> Plan {
     let desired = Desired::for_processes(ring.cluster, "node", PODS, partitions, ring.quorums, copy_rate);
     let mut nodes = Vec::new();
     for (ordinal, member) in (0..).zip(&ring.members) {
-        let status = cluster.control(usize::from(member.index.0)).await.status(StatusRequest {}).await.unwrap();
+        let status =
+            cluster.control(usize::from(member.index.0)).await.status(StatusRequest::default()).await.unwrap();
         nodes.push(Process {
             ordinal,
             peer_address: member.peer_address.clone(),

@@ -40,7 +40,7 @@ async fn stalled_copy_names_its_source_within_ten_seconds() {
     // The API through which the operator reads a node's status.
     let mut control = cluster.control(joining).await;
     loop {
-        let status = control.status(StatusRequest {}).await.unwrap().into_inner();
+        let status = control.status(StatusRequest::default()).await.unwrap().into_inner();
         // `synced` lists the partitions that the node has finished copying.
         assert!(status.synced.is_empty() && status.copying_partitions > 0, "the copy must be stalled");
         if status.copying_error.contains("node-0") {
@@ -54,11 +54,11 @@ async fn stalled_copy_names_its_source_within_ten_seconds() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.sends_blocked.store(false, Ordering::Relaxed);
-    while control.status(StatusRequest {}).await.unwrap().into_inner().synced.len() < PARTITIONS as usize {
+    while control.status(StatusRequest::default()).await.unwrap().into_inner().synced.len() < PARTITIONS as usize {
         assert!(started.elapsed() < 5 * REPORT_TIMEOUT, "copying does not resume");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let status = control.status(StatusRequest {}).await.unwrap().into_inner();
+    let status = control.status(StatusRequest::default()).await.unwrap().into_inner();
     assert_eq!(status.copying_error, "");
     cluster.stop().await;
 }

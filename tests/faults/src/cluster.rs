@@ -293,7 +293,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the node does not respond.
     pub async fn status(&self, ordinal: usize) -> anyhow::Result<NodeStatus> {
-        Ok(self.control(ordinal).await?.status(StatusRequest {}).await?.into_inner())
+        Ok(self.control(ordinal).await?.status(StatusRequest::default()).await?.into_inner())
     }
 
     async fn control(&self, ordinal: usize) -> anyhow::Result<ControlClient<tonic::transport::Channel>> {

@@ -100,7 +100,7 @@ async fn observe(shared: &Arc<Shared>, connector: &Connector, connections: &mut 
             Some(client) => client,
             None => connect(connector, ordinal).await?,
         };
-        let status = call(CALL_TIMEOUT, client.status(StatusRequest {})).await.ok()?;
+        let status = call(CALL_TIMEOUT, client.status(StatusRequest::default())).await.ok()?;
         *connection = Some(client);
         if let Some(incarnation) = incarnation(&status) {
             // A node's incarnation identifies it until it loses its volume. The epoch is the version of the node's ring.

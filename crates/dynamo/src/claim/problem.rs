@@ -7,7 +7,7 @@
 use super::Candidate;
 use super::movement;
 use super::shares::FairShares;
-use crate::preference::{DenseId, MemberIndex, UNOWNED, Zone, ZoneRule};
+use crate::preference::{DenseId, Location, MemberIndex, UNOWNED, ZoneRule};
 
 /// The current assignment and the goal of a claim. A [`DenseId`] is a position in `members`.
 #[derive(Clone, Debug)]
@@ -54,9 +54,9 @@ impl Problem {
         let fair = FairShares::new(old.len(), n, &members);
         let quotas = fair.quotas(&owned);
         let owner_changes_min = quotas.iter().zip(&owned).map(|(quota, owned)| quota.saturating_sub(*owned)).sum();
-        let zones: Vec<Zone> = members.iter().map(|member| member.zone).collect();
+        let locations: Vec<Location> = members.iter().map(Candidate::location).collect();
         let owns_partitions = |member: usize| quotas[member] > 0;
-        let rule = ZoneRule::new(&zones, &owns_partitions, n);
+        let rule = ZoneRule::new(&locations, &owns_partitions, n);
         let distinct_zones = rule.per_zone == 0 || (rule.per_zone == 1 && rule.extras == 0);
         let replica_moves_min = movement::replica_moves_min(&fair, &old_lists);
         let violations_min = violations_min(old.len(), &rule);
@@ -82,14 +82,14 @@ impl Problem {
     }
 
     /// Returns whether `member` can own partition `p` without a conflict within `distance` partitions on either side. A partition
-    /// conflicts if `member` owns it. If `distinct_zones` is set, it also conflicts if its owner is in the same zone as `member`.
+    /// conflicts if `member` owns it, or if its owner shares with `member` a zone or a host that a list may use only once.
     pub(super) fn fits(&self, owners: &[DenseId], p: usize, member: DenseId, distance: usize) -> bool {
         let q = self.q();
+        let domain = if self.distinct_zones { &self.rule.zone } else { &self.rule.host };
+        let is_exclusive = self.distinct_zones || self.rule.per_host == 1;
         let conflicts = |other: DenseId| {
             other == member
-                || (self.distinct_zones
-                    && other != UNOWNED
-                    && self.rule.zone[other as usize] == self.rule.zone[member as usize])
+                || (is_exclusive && other != UNOWNED && domain[other as usize] == domain[member as usize])
         };
         (1..=distance.min(q - 1)).all(|step| {
             let (after, before) = ((p + step) % q, (p + q - step) % q);

@@ -3,7 +3,7 @@
 //! The ring has Q partitions. Each has a preference list of n members, which starts with the partition's owner. The n·Q replicas
 //! are distributed in proportion to the members' weights, under two constraints:
 //!
-//! * A member appears in a list at most once.
+//! * A member appears in a list at most once, and a host at most `per_host` times.
 //! * Each list is spread evenly over the zones. [`ZoneRule`] computes a number `per_zone`. Every zone contributes that many members
 //!   to each list, or all its members if it has fewer. A zone may contribute one extra member.
 //!
@@ -11,7 +11,8 @@
 //! owners of n consecutive partitions, so a member is in n lists for each partition that it owns.
 
 use super::Candidate;
-use crate::preference::{Zone, ZoneRule};
+use crate::preference::{Location, ZoneRule};
+use std::collections::BTreeMap;
 
 /// A non-negative rational number.
 #[derive(Clone, Copy, Debug)]
@@ -55,19 +56,22 @@ pub(super) struct FairShares {
 
 impl FairShares {
     pub(super) fn new(q: usize, n: usize, members: &[Candidate]) -> Self {
-        let member_zones: Vec<Zone> = members.iter().map(|member| member.zone).collect();
+        let locations: Vec<Location> = members.iter().map(Candidate::location).collect();
         let owns_a_partition = |_: usize| true;
-        let rule = ZoneRule::new(&member_zones, &owns_a_partition, n);
+        let rule = ZoneRule::new(&locations, &owns_a_partition, n);
         // `rule.zone` has the zone number of each member. Zones are numbered consecutively from 0.
         let mut zones = vec![Vec::new(); rule.zone.iter().max().map_or(0, |last| last + 1)];
         for (member, &zone) in rule.zone.iter().enumerate() {
             zones[zone].push(member);
         }
-        let bound = |members: &Vec<usize>, per_zone: usize| q * members.len().min(per_zone);
+        let bound = |size: usize, per_zone: usize| q * size.min(per_zone);
         // If `per_zone` members from each zone do not fill a list, some zones contribute one extra member.
         let extra = usize::from(rule.extras > 0);
-        let zone_bounds: Vec<(usize, usize)> =
-            zones.iter().map(|zone| (bound(zone, rule.per_zone), bound(zone, rule.per_zone + extra))).collect();
+        let zone_bounds: Vec<(usize, usize)> = rule
+            .zone_sizes
+            .iter()
+            .map(|&size| (bound(size, rule.per_zone), bound(size, rule.per_zone + extra)))
+            .collect();
         let weight = |zone: &Vec<usize>| zone.iter().map(|&member| u128::from(members[member].weight)).sum();
         let recipients: Vec<Recipient> = zones
             .iter()
@@ -77,11 +81,19 @@ impl FairShares {
         let zone_load = distribute(Ratio::whole((rule.n * q) as u128), &recipients);
         let mut load = vec![Ratio::whole(0); members.len()];
         for (zone, &total) in zones.iter().zip(&zone_load) {
-            let recipient =
-                |&member: &usize| Recipient { weight: members[member].weight.into(), min: 0, max: q as u128 };
-            let recipients: Vec<Recipient> = zone.iter().map(recipient).collect();
-            for (&member, share) in zone.iter().zip(distribute(total, &recipients)) {
-                load[member] = share;
+            let mut hosts: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+            zone.iter().for_each(|&member| hosts.entry(rule.host[member]).or_default().push(member));
+            let recipient = |host: &Vec<usize>| Recipient {
+                weight: weight(host),
+                min: 0,
+                max: bound(host.len(), rule.per_host) as u128,
+            };
+            let recipients: Vec<Recipient> = hosts.values().map(recipient).collect();
+            for (host, total) in hosts.values().zip(distribute(total, &recipients)) {
+                let recipients: Vec<Recipient> = host.iter().map(|&member| recipient(&vec![member])).collect();
+                for (&member, share) in host.iter().zip(distribute(total, &recipients)) {
+                    load[member] = share;
+                }
             }
         }
         Self { q, rule, zones, load, zone_load, zone_bounds }
@@ -153,8 +165,11 @@ struct Recipient {
 /// shares that are too small are fixed at their minimums. In a tie, both are fixed. The next round distributes the remainder.
 ///
 /// No sum overflows: there are at most 2^16 weights of 32 bits, and `total.num` is at most 2^22 times `total.den`, which is 1 or a
-/// sum of weights.
+/// sum of weights. Members that share one of a zone's hosts add a third factor, so their ring's weights must sum to less than 2^32.
 fn distribute(total: Ratio, recipients: &[Recipient]) -> Vec<Ratio> {
+    if recipients.len() == 1 {
+        return vec![total];
+    }
     let mut fixed_shares: Vec<Option<u128>> = vec![None; recipients.len()];
     let mut rest = total;
     loop {

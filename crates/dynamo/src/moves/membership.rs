@@ -5,7 +5,7 @@
 
 use super::{Change, DesiredMember, DesiredRing, MoveError};
 use crate::claim::{self, Candidate};
-use crate::preference::{MemberIndex, preference_lists};
+use crate::preference::{Location, MemberIndex, preference_lists};
 use crate::ring::{DATA_LEVEL_ATOMIC, Member, MemberState, Placement, Ring, Target};
 use crate::token::HashKey;
 use std::collections::BTreeSet;
@@ -49,6 +49,22 @@ pub fn create_ring(cluster: Uuid, hash_key: HashKey, desired: &DesiredRing) -> R
     Ok(ring)
 }
 
+/// Returns whether the next step towards `desired` reassigns partitions.
+#[must_use]
+pub fn needs_new_target(ring: &Ring, desired: &DesiredRing) -> bool {
+    let mut members = Ring { members: ring.members.clone(), ..Ring::default() };
+    ring.quorums.n != desired.quorums.n || update(&mut members, desired, &mut Change::default()) == Ok(true)
+}
+
+/// Returns the preference lists that the ring will have once no partition is moving.
+#[must_use]
+pub fn target_lists(ring: &Ring) -> Vec<Vec<MemberIndex>> {
+    match &ring.target {
+        Some(target) => lists(ring, &target.owners, usize::from(ring.quorums.n)),
+        None => ring.partitions.iter().map(|placement| placement.preference.clone()).collect(),
+    }
+}
+
 /// Rejects a desired ring that is impossible.
 pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
     let (members, n) = (desired.members.len(), desired.quorums.n);
@@ -67,7 +83,7 @@ pub(super) fn check(desired: &DesiredRing) -> Result<(), MoveError> {
 
 /// Makes the members match `desired`: adds new members, marks undesired members as leaving, and reinstates leaving members that are
 /// desired again. Adds the number of newly leaving members to `change.leaving`. Returns whether the target must be recomputed, which
-/// is the case if a zone, a weight or the set of desired members has changed.
+/// is the case if a zone, a host, a weight or the set of desired members has changed.
 pub(super) fn update(ring: &mut Ring, desired: &DesiredRing, change: &mut Change) -> Result<bool, MoveError> {
     let mut placement_differs = false;
     for desired_member in &desired.members {
@@ -123,12 +139,7 @@ pub(super) fn retarget(ring: &mut Ring, epoch: u64) {
 
 /// Returns the preference lists that result from these owners.
 pub(super) fn lists(ring: &Ring, owners: &[MemberIndex], n: usize) -> Vec<Vec<MemberIndex>> {
-    let zones: Vec<(MemberIndex, Option<u16>)> =
-        ring.members.iter().map(|member| (member.index, ring.zone_of(member.index))).collect();
-    let zone_of = |index: MemberIndex| {
-        zones.binary_search_by_key(&index, |(index, _)| *index).ok().and_then(|at| zones[at].1)
-    };
-    preference_lists(owners, n, &zone_of)
+    preference_lists(owners, n, &|index| ring.location_of(index))
 }
 
 /// Returns the members to which the claim may assign partitions.
@@ -136,7 +147,10 @@ fn candidates(ring: &Ring) -> Vec<Candidate> {
     ring.members
         .iter()
         .filter(|member| member.state != MemberState::Leaving)
-        .map(|member| Candidate { index: member.index, weight: member.weight, zone: ring.zone_of(member.index) })
+        .map(|member| {
+            let Location { zone, host } = ring.location_of(member.index);
+            Candidate { index: member.index, weight: member.weight, zone, host }
+        })
         .collect()
 }
 
@@ -147,8 +161,10 @@ fn saturate_u32(count: usize) -> u32 {
 /// Updates an existing member, and returns whether the change affects placement.
 fn update_member(existing: &mut Member, desired_member: &DesiredMember) -> bool {
     let is_reinstated = existing.state == MemberState::Leaving;
-    let differs =
-        is_reinstated || existing.zone != desired_member.zone || existing.weight != desired_member.weight;
+    let differs = is_reinstated
+        || existing.zone != desired_member.zone
+        || existing.host != desired_member.host
+        || existing.weight != desired_member.weight;
     let state = if is_reinstated { MemberState::Joining } else { existing.state };
     *existing = new_member(existing.index, desired_member, state);
     differs
@@ -162,6 +178,7 @@ fn new_member(index: MemberIndex, desired_member: &DesiredMember, state: MemberS
         peer_address: desired_member.peer_address.clone(),
         client_address: desired_member.client_address.clone(),
         zone: desired_member.zone.clone(),
+        host: desired_member.host.clone(),
         weight: desired_member.weight,
         state,
         gone: false,

@@ -7,6 +7,9 @@
 //! * `"3 1 2 < 0 1 2 @19"`: reads now use the new list, and the old list `0 1 2` is *retiring*.
 //!
 //! Without `@`, the document's epoch is assumed. That is always safe: the partition merely appears to have just changed.
+//!
+//! The `zone` of a member with a host is `"ZONE/HOST"`, or `"/HOST"`, because releases before 0.8.0 reject unknown fields. Zones are
+//! values of Kubernetes labels, which cannot contain a slash.
 
 use super::{
     COPY_BYTES_PER_SECOND, DATA_LEVEL_1, DATA_LEVEL_ATOMIC, DATA_LEVEL_MAX, Member, PendingReplicas, Phase,
@@ -107,7 +110,7 @@ pub fn to_json(ring: &Ring) -> String {
         copy_bytes_per_second: Some(ring.copy_bytes_per_second).filter(|rate| *rate != COPY_BYTES_PER_SECOND),
         policy: Some(ring.policy).filter(|policy| *policy != Policy::default()),
         hash_key: ring.hash_key,
-        members: ring.members.clone(),
+        members: ring.members.iter().cloned().map(encode_host).collect(),
         partitions: ring.partitions.iter().map(placement_to_text).collect(),
         target: ring.target.clone(),
     };
@@ -166,10 +169,22 @@ pub fn from_json(json: &[u8]) -> Result<Ring, DocumentError> {
         copy_bytes_per_second,
         policy: document.policy.unwrap_or_default(),
         hash_key,
-        members,
+        members: members.into_iter().map(decode_host).collect(),
         partitions,
         target,
     })
+}
+
+fn encode_host(mut member: Member) -> Member {
+    if let Some(host) = &member.host {
+        member.zone = Some(format!("{}/{host}", member.zone.unwrap_or_default()));
+    }
+    member
+}
+
+fn decode_host(member: Member) -> Member {
+    let Some((zone, host)) = member.zone.as_ref().and_then(|zone| zone.split_once('/')) else { return member };
+    Member { zone: (!zone.is_empty()).then(|| zone.to_owned()), host: Some(host.to_owned()), ..member }
 }
 
 fn check_list(

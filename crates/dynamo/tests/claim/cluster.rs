@@ -86,7 +86,7 @@ impl Cluster {
     pub fn join_as(&mut self, weight: u32, zone: Zone) {
         let index = MemberIndex(self.next_index);
         self.next_index += 1;
-        self.members.push(Candidate { index, weight, zone });
+        self.members.push(Candidate { index, weight, zone, host: None });
         self.zones.insert(index, zone);
     }
 
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     pub fn lists(&self, owners: &[MemberIndex]) -> Vec<Vec<MemberIndex>> {
-        preference_lists(owners, self.n, &|index| self.zones[&index])
+        preference_lists(owners, self.n, &|index| self.zones[&index].into())
     }
 
     /// Runs the claim, checks the result, and adopts the new owners.

@@ -169,7 +169,7 @@ fn any_members() -> impl Strategy<Value = Vec<Candidate>> {
         .prop_map(|(weights_and_zones, indices)| {
             let candidate = |index: u16| {
                 let (weight, zone) = weights_and_zones[usize::from(index)];
-                Candidate { index: MemberIndex(index), weight, zone }
+                Candidate { index: MemberIndex(index), weight, zone, host: None }
             };
             indices.into_iter().map(candidate).collect()
         })

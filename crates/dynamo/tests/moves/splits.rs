@@ -31,7 +31,7 @@ fn a_split_moves_nothing() {
     }
     // Divides the ring into 256 equal ranges, and computes the preference list of each range from the partitions' owners.
     let lists_from_owners = |ring: &Ring| {
-        let (replication_factor, no_zones) = (3, &|_: MemberIndex| None);
+        let (replication_factor, no_zones) = (3, &|_: MemberIndex| None.into());
         let lists = preference_lists(&ring.owners(), replication_factor, no_zones);
         (0..256).map(|p| lists[p * lists.len() / 256].clone()).collect::<Vec<_>>()
     };

@@ -342,7 +342,7 @@ async fn epoch_is_reported_only_after_leases_of_earlier_epochs_expire() {
     let started = Instant::now();
     node.move_partitions_away().await;
     let status = control_service(&node.dispatcher)
-        .status(tonic::Request::new(StatusRequest {}))
+        .status(tonic::Request::new(StatusRequest::default()))
         .await
         .unwrap()
         .into_inner();
