@@ -35,6 +35,7 @@ const V0_3_0: &str = "f66ac0f";
 const V0_4_0: &str = "192beb9";
 const V0_5_0: &str = "4ae61ed2";
 const V0_6_0: &str = "796adca0";
+const V0_7_0: &str = "0ce90443";
 
 /// Returns the directory of a release.
 fn release_directory(release: &str) -> PathBuf {
@@ -268,6 +269,11 @@ fn data_of_version_0_5_0_is_intact() -> anyhow::Result<()> {
 #[test]
 fn data_of_version_0_6_0_is_intact() -> anyhow::Result<()> {
     check_archive(V0_6_0)
+}
+
+#[test]
+fn data_of_version_0_7_0_is_intact() -> anyhow::Result<()> {
+    check_archive(V0_7_0)
 }
 
 #[test]
