@@ -195,3 +195,22 @@ tests:
             exp_annotations:
               summary: "shop/demo-1: the clock differs from the other nodes by 2s. Check the time synchronization of its host"
               runbook_url: "runbook#annulusclockskew"
+  - interval: 1m
+    input_series:
+      - series: 'annulus_operator_partitions_at_risk{namespace="shop",name="demo",domain="pod"}'
+        values: "0x60"
+      - series: 'annulus_operator_partitions_at_risk{namespace="shop",name="demo",domain="host"}'
+        values: "312x60"
+      - series: 'annulus_operator_partitions_at_risk{namespace="shop",name="demo",domain="zone"}'
+        values: "1024x60"
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: AnnulusNotFaultTolerant
+        exp_alerts: []
+      - eval_time: 40m
+        alertname: AnnulusNotFaultTolerant
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, name: demo, domain: host}
+            exp_annotations:
+              summary: "shop/demo: losing one host would leave 312 partitions without a quorum. `kubectl annulus status demo -n shop` names it, and the remedy"
+              runbook_url: "runbook#annulusnotfaulttolerant"

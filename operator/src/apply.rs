@@ -4,25 +4,27 @@
 //! are written with server-side apply under one field manager, except that the ring's `ConfigMap` is written with compare-and-swap.
 //! Objects that the cluster does not own are never written: see [`crate::ownership`].
 
+mod error;
 mod jobs;
 mod ring;
 mod status;
 
 pub(crate) use status::apply_status;
 
+pub use error::ApplyError;
 pub use jobs::AppliedJobs;
 
-use crate::api_server::{NamespacedResource, describe_error};
+use crate::api_server::NamespacedResource;
 use crate::build::{self, Certificate, DesiredObjects, FINGERPRINT_ANNOTATION};
 use crate::crd::KeyValueCluster;
-use crate::nodes::{NodeClient, NodeError};
+use crate::nodes::NodeClient;
 use crate::observe::Snapshot;
 use crate::ownership::{self, FIELD_MANAGER, ForeignClaims, ForeignObject};
 use crate::quantity;
-use crate::rejection::{Rejection, rejection_message};
+use crate::rejection::Rejection;
 use annulus_planner::{Action, Desired, Plan, Scaling};
-use dynamo::moves::RemovalBlocker;
 use dynamo::ring::Ring;
+use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use futures::try_join;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -43,88 +45,6 @@ use uuid::Uuid;
 const CLAIM_LOOKUP_CONCURRENCY: usize = 16;
 /// Length of a generated password, which gives 238 bits of entropy.
 const PASSWORD_LENGTH: usize = 40;
-
-/// An action failed, possibly after some of its writes. The next reconciliation plans again from the observed state.
-#[derive(Debug, thiserror::Error)]
-pub enum ApplyError {
-    /// The API server rejected a write, or did not respond. In the latter case, the write may have been applied.
-    #[error("writing {target} failed: {}", describe_error(source))]
-    Write {
-        /// The object that was being written.
-        target: String,
-        /// The underlying error.
-        #[source]
-        source: kube::Error,
-    },
-    /// The API server rejected a read, or did not respond.
-    #[error("reading {target} failed; nothing was changed: {}", describe_error(source))]
-    Read {
-        /// The object that was being read.
-        target: String,
-        /// The underlying error.
-        #[source]
-        source: kube::Error,
-    },
-    /// An object to be written already exists, and does not belong to the cluster. The object was not changed.
-    #[error(transparent)]
-    ForeignObject(#[from] ForeignObject),
-    /// PVCs with names that the cluster needs belong to something else. Nothing was changed.
-    #[error(transparent)]
-    ForeignClaims(#[from] ForeignClaims),
-    /// The cryptographic keys in a Secret are invalid. Nothing was changed.
-    #[error(
-        "the keys in Secret {secret} cannot be used: {source}; restore it from a backup, or delete it to generate new keys"
-    )]
-    Credentials {
-        /// Name of the Secret.
-        secret: String,
-        /// Why the keys are invalid.
-        source: annulus_pki::PkiError,
-    },
-    /// Pods of an earlier cluster with the same name are still running, with the earlier cluster's cryptographic keys. Nothing was
-    /// changed.
-    #[error(
-        "pods of an earlier cluster with this name are still running; they are being stopped, and this cluster will adopt their volumes"
-    )]
-    PredecessorRunning,
-    /// The API server does not serve cert-manager's `Certificate` resource.
-    #[error(
-        "spec.tls.issuerRef needs cert-manager, which is not installed; install it, or name a Secret in spec.tls.secretName. Until then, nodes present the cluster's own certificate to clients"
-    )]
-    NoCertManager,
-    /// The ring could not be signed. Nothing was changed.
-    #[error("the ring was not published: {0}")]
-    Sign(#[from] NodeError),
-    /// The final check before scaling in found that a node may still be needed. Nothing was changed.
-    #[error("{pod} cannot be removed yet: {reason}")]
-    Proof {
-        /// Name of the pod.
-        pod: String,
-        /// The condition that was not met.
-        reason: RemovalBlocker,
-    },
-    /// An object changed between planning and the final check. Nothing was changed.
-    #[error("{0} was modified concurrently")]
-    ConcurrentChange(&'static str),
-}
-
-impl ApplyError {
-    /// Returns the reason code for the status condition.
-    #[must_use]
-    pub fn code(&self) -> &'static str {
-        match self {
-            Self::ForeignObject(_) | Self::ForeignClaims(_) => "ObjectNotOwned",
-            Self::Credentials { .. } => "CredentialsUnusable",
-            Self::PredecessorRunning => "PredecessorRuns",
-            Self::NoCertManager => "NoCertManager",
-            Self::Write { .. }
-            | Self::Read { .. }
-            | Self::Sign(_)
-            | Self::Proof { .. }
-            | Self::ConcurrentChange(_) => "ActionFailed",
-        }
-    }
-}
 
 /// The result of an action.
 #[derive(Debug, Default)]
@@ -207,6 +127,7 @@ impl ActionExecutor<'_> {
                 // Request the certificate last. An error does not fail the action, because nodes can fall back to the certificate
                 // that the operator generates.
                 applied.certificate_error = self.request_certificate().await.err();
+                applied.rejections.extend(applied.certificate_error.as_ref().and_then(ApplyError::rejection));
                 return Ok(applied);
             }
             Action::ScaleWorkload { replicas, decommissioned, why } => {
@@ -257,7 +178,9 @@ impl ActionExecutor<'_> {
                 let patch = serde_json::json!({"metadata": {"uid": uid, "labels": labels}});
                 self.patch::<Pod>(name, &patch, "labels").await?;
             }
-            Action::RestartPod { name, uid } => self.delete::<Pod>(name, uid).await?,
+            Action::RestartPods(pods) => {
+                try_join_all(pods.iter().map(|(name, uid)| self.delete::<Pod>(name, uid))).await?;
+            }
         }
         Ok(Applied::default())
     }
@@ -564,15 +487,8 @@ fn record_rejection<T>(
     result: Result<T, ApplyError>,
     rejections: &mut Vec<Rejection>,
 ) -> Result<Option<T>, ApplyError> {
-    let error = match result {
-        Ok(result) => return Ok(Some(result)),
-        Err(error) => error,
-    };
-    let rejection = match &error {
-        ApplyError::Write { target, source } => rejection_message(source).zip(target.split_once(' ')),
-        _ => None,
-    };
-    let Some((message, (kind, name))) = rejection else { return Err(error) };
-    rejections.push(Rejection { kind: kind.to_owned(), name: name.to_owned(), message });
-    Ok(None)
+    result.map(Some).or_else(|error| {
+        rejections.push(error.rejection().ok_or(error)?);
+        Ok(None)
+    })
 }

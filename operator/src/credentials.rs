@@ -121,6 +121,12 @@ pub async fn ensure(
     Ok(Credentials { trusts_node_rings, ..credentials.map_err(invalid_keys(&secret_name))? })
 }
 
+/// Returns the stored credentials, if they are usable, without renewing them.
+pub async fn stored(client: &Client, cluster: &KeyValueCluster) -> Option<Credentials> {
+    let (authority, signer, nodes) = ClusterObjects { client, cluster }.stored_keys().await.ok()??;
+    Credentials::new(&cluster.uid()?, &authority, signer, &nodes.bundle, UnixTime::now()).ok()
+}
+
 /// Ensures that *guests* have their own valid credentials. Guests are backup and restore pods: they connect to the nodes as peers,
 /// but are not members of the ring. Does nothing until the authority and peers Secrets exist, because no node can run before then.
 ///
@@ -129,13 +135,7 @@ pub async fn ensure(
 pub async fn ensure_guest_credentials(client: &Client, cluster: &KeyValueCluster) -> Result<(), ApplyError> {
     let (name, uid) = (cluster.name_any(), cluster.uid().unwrap_or_default());
     let objects = ClusterObjects { client, cluster };
-    let authority_name = build::authority_secret_name(&name);
-    let authority = objects.find::<Secret>(&authority_name).await?;
-    let nodes = objects.find::<Secret>(&build::peers_secret_name(&name)).await?;
-    let Some((authority, nodes)) = authority.zip(nodes.as_ref().and_then(parse_peers_secret)) else {
-        return Ok(());
-    };
-    let (authority, _) = load_authority(&uid, &authority).map_err(invalid_keys(&authority_name))?;
+    let Some((authority, _, nodes)) = objects.stored_keys().await? else { return Ok(()) };
 
     let secret_name = build::guest_secret_name(&name);
     let found = objects.find::<Secret>(&secret_name).await?;
@@ -277,6 +277,19 @@ struct ClusterObjects<'a> {
 }
 
 impl ClusterObjects<'_> {
+    /// Returns the contents of the authority Secret and the peers Secret, if both exist.
+    async fn stored_keys(&self) -> Result<Option<(Authority, RingSigner, NodeCredentials)>, ApplyError> {
+        let (name, uid) = (self.cluster.name_any(), self.cluster.uid().unwrap_or_default());
+        let authority_name = build::authority_secret_name(&name);
+        let authority = self.find::<Secret>(&authority_name).await?;
+        let nodes = self.find::<Secret>(&build::peers_secret_name(&name)).await?;
+        let Some((authority, nodes)) = authority.zip(nodes.as_ref().and_then(parse_peers_secret)) else {
+            return Ok(None);
+        };
+        let (authority, signer) = load_authority(&uid, &authority).map_err(invalid_keys(&authority_name))?;
+        Ok(Some((authority, signer, nodes)))
+    }
+
     /// Re-signs the stored ring if it was signed with an old ring key. Otherwise, a ring that stays unchanged until the next
     /// certificate renewal would become unverifiable, because the renewal drops the old key.
     async fn re_sign_ring(&self, signer: &RingSigner, current: &NodeCredentials) -> Result<(), ApplyError> {

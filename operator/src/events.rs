@@ -75,9 +75,15 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
             );
             vec![warning("PodLabelsPutBack", note)]
         }
-        Action::RestartPod { name, .. } => {
-            vec![normal("RolloutStep", format!("restarting {name} with the current pod template"))]
-        }
+        Action::RestartPods(pods) => pods.iter().map(|(name, _)| restart_event(name, observed)).collect(),
+    }
+}
+
+fn restart_event(pod: &str, observed: &Observed) -> Event {
+    let note = format!("restarting {pod} with the current pod template");
+    match observed.ring().is_some_and(|ring| ring.quorums.tolerated_failures() == 0) {
+        true => warning("RolloutStep", format!("{note}; its keys have no quorum until it is back")),
+        false => normal("RolloutStep", note),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The operator's metrics, in the Prometheus text format.
 
-use crate::crd::{BackupStatus, JobPhase, JobStatus, KeyValueClusterStatus};
-use annulus_planner::Reason;
+use crate::crd::{BackupStatus, JobPhase, JobStatus, KeyValueClusterStatus, WorstFailure};
+use annulus_planner::{Domain, Reason};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -32,6 +32,14 @@ struct WaitLabels {
     needs_help: String,
 }
 
+/// Labels of a cluster and a kind of failure domain.
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct DomainLabels {
+    namespace: String,
+    name: String,
+    domain: &'static str,
+}
+
 /// All metrics of the operator. The help texts in `default` describe them.
 #[derive(Debug)]
 pub struct Metrics {
@@ -42,6 +50,7 @@ pub struct Metrics {
     ring_epoch: Family<ClusterLabels, Gauge>,
     ready_replicas: Family<ClusterLabels, Gauge>,
     available: Family<ClusterLabels, Gauge>,
+    partitions_at_risk: Family<DomainLabels, Gauge>,
     partitions_left: Family<ClusterLabels, Gauge>,
     bytes_moved: Family<ClusterLabels, Gauge>,
     backup_success: Family<ClusterLabels, Gauge>,
@@ -67,6 +76,7 @@ impl Default for Metrics {
             ring_epoch: Family::default(),
             ready_replicas: Family::default(),
             available: Family::default(),
+            partitions_at_risk: Family::default(),
             partitions_left: Family::default(),
             bytes_moved: Family::default(),
             backup_success: Family::default(),
@@ -90,6 +100,8 @@ impl Default for Metrics {
         registry.register("ready_replicas", "Pods that are ready", metrics.ready_replicas.clone());
         let help = "0 while some keys have too few reachable replicas for reads and writes, otherwise 1";
         registry.register("available", help, metrics.available.clone());
+        let help = "Partitions that would have no quorum after the worst loss of one pod, host or zone";
+        registry.register("partitions_at_risk", help, metrics.partitions_at_risk.clone());
         let left = metrics.partitions_left.clone();
         registry.register("rebalance_partitions_left", "Partitions that have yet to move", left);
         let moved = metrics.bytes_moved.clone();
@@ -125,6 +137,7 @@ impl Metrics {
         // stores the ring is missing.
         let lacks_quorum = |condition: &Condition| condition.reason == "PartitionsWithoutQuorum";
         self.available.get_or_create(cluster).set((!status.conditions.iter().any(lacks_quorum)).into());
+        self.record_failures(cluster, &status.worst_failures);
         let (left, moved) = match (&status.rebalance, &status.last_rebalance) {
             (Some(running), _) => (running.partitions_left.into(), running.bytes_moved),
             (None, last) => (0, last.as_ref().map_or(0, |last| last.bytes_moved)),
@@ -194,6 +207,18 @@ impl Metrics {
         }
     }
 
+    /// Updates the partitions at risk, and removes the series of domains that are not in `failures`.
+    fn record_failures(&self, cluster: &ClusterLabels, failures: &[WorstFailure]) {
+        for domain in Domain::ALL.map(Domain::noun) {
+            let ClusterLabels { namespace, name } = cluster.clone();
+            let labels = DomainLabels { namespace, name, domain };
+            match failures.iter().find(|failure| failure.domain == domain) {
+                Some(failure) => _ = self.partitions_at_risk.get_or_create(&labels).set(failure.partitions.into()),
+                None => _ = self.partitions_at_risk.remove(&labels),
+            }
+        }
+    }
+
     /// Updates the backup timestamps, or removes them if backups are not configured.
     fn record_backups(&self, cluster: &ClusterLabels, backup: Option<&BackupStatus>) {
         let seconds = |time: Option<&Time>| time.map(|time| time.0.as_second());
@@ -220,6 +245,7 @@ impl Metrics {
     pub fn remove_cluster(&self, cluster: &ClusterLabels) {
         self.reconciles.remove(cluster);
         self.reconcile_errors.remove(cluster);
+        self.record_failures(cluster, &[]);
         let no_backups = None;
         self.record_backups(cluster, no_backups);
         self.restore_up_to.remove(cluster);

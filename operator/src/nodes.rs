@@ -126,11 +126,11 @@ impl NodeClient {
     ///
     /// # Errors
     /// Fails with [`NodeError`] if the node does not respond in time, or there are no credentials.
-    pub async fn status(&self, node: IpAddr) -> Result<NodeStatus, NodeError> {
+    pub async fn status(&self, node: IpAddr, request: StatusRequest) -> Result<NodeStatus, NodeError> {
         let address = SocketAddr::new(node, PEER_PORT);
         self.with_timeout(async move {
             let mut client = self.connect(address, &self.credentials()?.status_tls).await?;
-            Ok(client.status(StatusRequest::default()).await.map_err(rpc_error(address))?.into_inner())
+            Ok(client.status(request).await.map_err(rpc_error(address))?.into_inner())
         })
         .await
     }

@@ -8,6 +8,7 @@
 use crate::api_server::describe_error;
 use crate::build::DesiredObjects;
 use crate::crd::KeyValueCluster;
+use crate::validate::NODE_CONTAINER;
 use kube::core::Status;
 use std::time::{Duration, Instant};
 
@@ -88,6 +89,9 @@ fn desired_fingerprint(
     if rejection.kind == "Secret" {
         return serde_json::to_string(&cluster.spec.auth).ok();
     }
+    if rejection.kind == "Certificate" {
+        return serde_json::to_string(&cluster.spec.tls).ok();
+    }
     let is_rejected_object = |(kind, name): &(&str, String)| *kind == rejection.kind && *name == rejection.name;
     desired_objects
         .fingerprints()
@@ -97,18 +101,33 @@ fn desired_fingerprint(
 }
 
 /// Returns the error message if the API server rejected an object through validation or an admission policy. An immediate retry
-/// would fail in the same way.
+/// would fail in the same way. `target` is the object's kind and name.
 #[must_use]
-pub fn rejection_message(error: &kube::Error) -> Option<String> {
-    match error {
-        kube::Error::Api(status) if matches!(status.code, 400 | 403 | 422) => Some(format_causes(status)),
-        _ => None,
+pub fn rejection_message(target: &str, error: &kube::Error) -> Option<String> {
+    let kube::Error::Api(status) = error else { return None };
+    // Server-side apply reports an object that violates its schema as an internal error, and a webhook may choose any code.
+    if status.message.contains("failed to create typed patch object") {
+        return Some(format_schema_errors(target, &status.message));
     }
+    let is_rejected =
+        matches!(status.code, 400 | 403 | 413 | 422) || status.message.contains("denied the request");
+    is_rejected.then(|| format_causes(target, status))
+}
+
+/// Formats the errors of server-side apply, which have the form ` .PATH: ERROR`, with paths in the spec.
+fn format_schema_errors(target: &str, message: &str) -> String {
+    let kind = target.split(' ').next().unwrap_or_default();
+    let errors =
+        message.lines().filter_map(|line| line.split_once(" .")?.1.split_once(": ")).map(|(field, error)| {
+            let field = field.replace(&format!(".containers[name=\"{NODE_CONTAINER}\"]"), ".containers[0]");
+            format!("{}: {error}", spec_path(kind, &field))
+        });
+    errors.reduce(|all, error| format!("{all}; {error}")).unwrap_or_else(|| format!("{target}: {message}"))
 }
 
 /// Formats each invalid field as its path in the spec, followed by its error. If no field is named, returns the API server's whole
 /// message.
-fn format_causes(status: &Status) -> String {
+fn format_causes(target: &str, status: &Status) -> String {
     let details = status.details.iter();
     let kind = details.clone().map(|details| details.kind.as_str()).next().unwrap_or_default();
     let causes = details.flat_map(|details| &details.causes).filter(|cause| !cause.field.is_empty());
@@ -116,19 +135,21 @@ fn format_causes(status: &Status) -> String {
     let causes: Vec<String> = causes.collect();
     match causes.is_empty() {
         // A PVC was rejected as a whole, for example by an admission policy or because its storage class does not support expansion.
-        true if kind == "persistentvolumeclaims" => format!("spec.storage.size: {}", status.message),
-        true => describe_error(&kube::Error::Api(status.clone().boxed())),
+        true if target.ends_with("(size)") => format!("spec.storage.size: {}", status.message),
+        true => format!("{target}: {}", describe_error(&kube::Error::Api(status.clone().boxed()))),
         false => causes.join("; "),
     }
 }
 
 // Each `…_PATHS` table pairs a path prefix in one kind of object with the corresponding prefix in the spec. The first match applies.
-const STATEFUL_SET_PATHS: [(&str, &str); 10] = [
+const STATEFUL_SET_PATHS: [(&str, &str); 12] = [
     ("spec.template.spec.containers[0].resources", "spec.resources"),
     ("spec.template.spec.containers[0].imagePullPolicy", "spec.imagePullPolicy"),
     ("spec.template.spec.containers[0].image", "spec.image"),
     ("spec.template.spec.containers[0].securityContext", "spec.podTemplate.containerSecurityContext"),
     ("spec.template.spec.containers[0].volumeMounts", "spec.podTemplate.volumeMounts"),
+    ("spec.template.spec.containers[0].env", "spec.podTemplate.env"),
+    ("spec.template.spec.containers[name=", "spec.podTemplate.sidecars[name="),
     ("spec.template.spec.", "spec.podTemplate."),
     ("spec.template.metadata.", "spec.podTemplate."),
     ("spec.template.", "spec.podTemplate."),
@@ -183,8 +204,11 @@ fn spec_path(kind: &str, field: &str) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use super::*;
     use serde_json::json;
+
+    fn rejection_message(error: &kube::Error) -> Option<String> {
+        super::rejection_message("StatefulSet demo", error)
+    }
 
     fn api_error(code: u16, kind: &str, causes: &[(&str, &str)]) -> kube::Error {
         let causes: Vec<_> =
@@ -221,8 +245,27 @@ mod tests {
     }
 
     #[test]
+    fn schema_errors_and_webhook_denials_are_rejections_with_any_code() {
+        let internal_error = |message: String| {
+            rejection_message(&kube::Error::Api(
+                serde_json::from_value(json!({"code": 500, "message": message})).unwrap(),
+            ))
+        };
+        let prefix = "failed to create typed patch object (shop/demo; apps/v1, Kind=StatefulSet):";
+        let (pod, duplicate) = (".spec.template.spec", r#"duplicate entries for key [name="A"]"#);
+        assert_eq!(
+            internal_error(format!(
+                "{prefix} errors:\n  {pod}.containers[name=\"node\"].env: {duplicate}\n  {pod}.volumes: {duplicate}"
+            )),
+            Some(format!("spec.podTemplate.env: {duplicate}; spec.podTemplate.volumes: {duplicate}"))
+        );
+        let denial = r#"admission webhook "policy" denied the request: no"#;
+        assert_eq!(internal_error(denial.to_owned()), Some(format!("StatefulSet demo: {denial}")));
+    }
+
+    #[test]
     fn only_permanent_errors_count_as_rejections() {
-        assert_eq!(rejection_message(&api_error(403, "", &[])).unwrap(), "the full message");
+        assert_eq!(rejection_message(&api_error(403, "", &[])).unwrap(), "StatefulSet demo: the full message");
         assert_eq!(rejection_message(&api_error(409, "StatefulSet", &[("x", "y")])), None);
         assert_eq!(rejection_message(&api_error(500, "", &[])), None);
     }

@@ -10,11 +10,16 @@ mod rebalance;
 
 use crate::apply::ApplyError;
 use crate::build;
-use crate::crd::{KeyValueCluster, KeyValueClusterStatus, LostData, NodeVersion, NodeVolume, RingStatus};
-use crate::validate::SpecError;
-use annulus_planner::{Action, Loss, ObjectsState, Observed, Plan, Pod, Reason};
-use dynamo::ring::{Member, MemberState, Placement, Ring};
-use dynamo::transaction::{AcceptQuorum, ReplicaLists};
+use crate::crd::{
+    KeyValueCluster, KeyValueClusterStatus, LostData, NodeLocation, NodeVersion, NodeVolume, RingStatus,
+    WorstFailure,
+};
+use crate::validate::{SpecError, restarts_max};
+use annulus_planner::{
+    Action, Failure, Location, Loss, ObjectsState, Observed, Plan, Pod, Reason, worst_failures,
+};
+use dynamo::availability::Availability;
+use dynamo::ring::{Member, MemberState, Ring};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -72,13 +77,15 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
     // If the ring is missing, keep its previous status, which shows that the cluster has had a ring.
     let ring = input.ring.map(ring_status).or(previous.ring.clone());
     let (rebalance, last_rebalance) = rebalance::rebalance(input, &previous);
-    let health = health(observed, input.ring);
+    let health = input.ring.map(|ring| health(observed, ring, restarts_max(input.cluster))).unwrap_or_default();
     let disks = disks::disks(observed, previous.disks);
     let lost_data = input.plan.loss(observed).map(|loss| lost_data(loss, input.cluster));
     let backup_before_loss = lost_data.as_ref().and_then(|lost| lost.last_backup.as_ref()?.name.clone());
     KeyValueClusterStatus {
         disk_use: disks::fullest(&disks),
         disks,
+        locations: locations(input),
+        worst_failures: health.worst_failures.iter().map(worst_failure).collect(),
         phase: Some(phase(input, &health).to_owned()),
         conditions: conditions::conditions(input, &health, rebalance.as_ref(), &previous.conditions),
         observed_generation: input.cluster.metadata.generation,
@@ -105,19 +112,19 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
 }
 
 /// Availability of the ring's members and partitions.
+#[derive(Default)]
 struct Health {
     /// Unresponsive members, excluding leaving members that are in no preference list.
     unresponsive: Vec<String>,
-    /// The name of the only unresponsive member, if that member is merely restarting. `unresponsive` is then empty.
-    restarting: Option<String>,
+    /// The unresponsive members, if all are merely restarting, and a rolling restart may stop that many. `unresponsive` is then empty.
+    restarting: Vec<String>,
     /// Number of partitions with too few responding replicas for the default quorums.
     without_quorum: usize,
+    /// The effect of one further failure.
+    worst_failures: Vec<Failure>,
 }
 
-fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
-    let Some(ring) = ring else {
-        return Health { unresponsive: Vec::new(), restarting: None, without_quorum: 0 };
-    };
+fn health(observed: &Observed, ring: &Ring, restarts_max: usize) -> Health {
     let responds = |incarnation| observed.serving_node(incarnation).is_some();
     let is_in_any_placement = |index| ring.partitions.iter().any(|placement| placement.contains(index));
     let mut unresponsive: Vec<String> = ring
@@ -127,27 +134,30 @@ fn health(observed: &Observed, ring: Option<&Ring>) -> Health {
         .filter(|member| !responds(member.incarnation))
         .map(|member| member.name.clone())
         .collect();
-    let responding: std::collections::BTreeSet<_> =
-        ring.members.iter().filter(|member| responds(member.incarnation)).map(|member| member.index).collect();
-    let lacks_quorum = |list: &[dynamo::preference::MemberIndex]| {
-        let (r, w) = ring.quorums.for_list(list.len());
-        list.iter().filter(|index| responding.contains(index)).count() < r.max(w).min(list.len())
-    };
-    // A transaction needs a majority of each list that must accept it, which includes the pending list of a moving partition.
-    let lacks_transaction_quorum = |placement: &Placement| {
-        let mut quorums = ReplicaLists::of(ring, placement).accepting.into_iter();
-        quorums.any(|AcceptQuorum { list, required, .. }| {
-            list.iter().filter(|index| responding.contains(index)).count() < required
-        })
-    };
-    let without_quorum = ring
-        .partitions
-        .iter()
-        .filter(|placement| lacks_quorum(&placement.preference) || lacks_transaction_quorum(placement))
-        .count();
-    let restarting =
-        if unresponsive.len() == 1 { unresponsive.pop_if(|name| is_restarting(observed, name)) } else { None };
-    Health { unresponsive, restarting, without_quorum }
+    let down =
+        ring.members.iter().filter(|member| !responds(member.incarnation)).map(|member| member.index).collect();
+    let without_quorum = Availability::of(ring).without_quorum(&down).count();
+    let are_restarting =
+        unresponsive.len() <= restarts_max && unresponsive.iter().all(|name| is_restarting(observed, name));
+    let restarting = if are_restarting { std::mem::take(&mut unresponsive) } else { Vec::new() };
+    Health { unresponsive, restarting, without_quorum, worst_failures: worst_failures(observed, ring, &down) }
+}
+
+fn worst_failure(failure: &Failure) -> WorstFailure {
+    WorstFailure {
+        domain: failure.domain.noun().to_owned(),
+        name: failure.name.clone(),
+        partitions: to_i32(failure.partitions),
+    }
+}
+
+/// Returns the locations of the pods, except those that a scale-in has removed.
+fn locations(input: &StatusInput<'_>) -> Vec<NodeLocation> {
+    let replicas = input.observed.workload.as_ref().map_or(0, |workload| workload.replicas);
+    let nodes = (0..replicas).map(|ordinal| format!("{}-{ordinal}", input.cluster.name_any()));
+    let locations =
+        nodes.filter_map(|node| input.observed.locations.get(&node).cloned().map(|location| (node, location)));
+    locations.map(|(node, Location { host, zone, .. })| NodeLocation { node, host, zone }).collect()
 }
 
 /// Returns whether a node is unresponsive only because its pod is being recreated, as in a rolling restart.

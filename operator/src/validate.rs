@@ -13,7 +13,8 @@ pub use backups::check_backups;
 use self::backups::{INTERVAL_SECONDS_MAX, ineffective_archive};
 use crate::build;
 use crate::crd::{
-    CrossSlotTransactions, EvictionPolicy, KeyValueCluster, NAME_LENGTH_MAX, ServiceType, VolumePolicy,
+    CrossSlotTransactions, EvictionPolicy, FailureDomain, KeyValueCluster, NAME_LENGTH_MAX, ServiceType,
+    VolumePolicy,
 };
 use crate::location::LocationError;
 use crate::quantity;
@@ -247,6 +248,8 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
             key_log: build::wants_archive(cluster),
             eviction: eviction(cluster, volume_bytes)?,
         },
+        spreads_over_hosts: spec.failure_domain.map(|domain| domain == FailureDomain::Host),
+        restarts_max: restarts_max(cluster),
         zones: spec.zones.is_some(),
         zone_weights: zones.weights.into_iter().map(|(zone, weight)| (zone, weight.unsigned_abs())).collect(),
         replace_after_seconds: replace_after(spec.replace_after.as_deref())?,
@@ -257,6 +260,12 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         records_losses: true,
         paused: spec.paused,
     })
+}
+
+/// Returns the maximum number of pods that restart together.
+pub(crate) fn restarts_max(cluster: &KeyValueCluster) -> usize {
+    let limit = cluster.spec.rolling_restart.and_then(|restart| usize::try_from(restart.max_unavailable?).ok());
+    limit.unwrap_or(1).max(1)
 }
 
 fn copy_bytes_per_second(cluster: &KeyValueCluster) -> Result<u64, SpecError> {

@@ -42,6 +42,22 @@ pub async fn cluster(test: &str, replicas: i32, extra_spec: &str) -> anyhow::Res
     Ok(kvc)
 }
 
+/// Waits until a condition of the current spec, formatted as `STATUS REASON: MESSAGE`, contains `expected`.
+pub async fn wait_for_condition(kvc: &Kvc, kind: &str, expected: &str) -> anyhow::Result<()> {
+    let mut text = String::new();
+    kvc.wait_until(&format!("{kind} with {expected:?}"), WAIT_TIMEOUT, |cluster| {
+        let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
+        let found = conditions
+            .find(|found| found.type_ == kind && found.observed_generation == cluster.metadata.generation);
+        text =
+            found.map(|found| format!("{} {}: {}", found.status, found.reason, found.message)).unwrap_or_default();
+        text.contains(expected)
+    })
+    .await?;
+    println!("{kind}: {text}");
+    Ok(())
+}
+
 /// Creates an empty namespace, after deleting the namespace of that name if an earlier run has left it.
 pub async fn fresh_namespace(name: &str) -> anyhow::Result<()> {
     kubectl_ok(&["delete", "namespace", name, "--ignore-not-found", "--wait=true", "--timeout=120s"], "").await?;

@@ -1,7 +1,8 @@
 //! Simulates the permanent loss of hosts (Kubernetes nodes), together with their volumes. This works only in the local Kubernetes
 //! cluster that the scripts in `tests/cluster` run. A `Kvc` is a test's handle to a `KeyValueCluster`.
 
-use crate::harness::WAIT_TIMEOUT;
+use crate::harness::{WAIT_TIMEOUT, delete_pod};
+use annulus_operator::crd::KeyValueCluster;
 use annulus_tests::kvc::{Kvc, kubectl_ok};
 use anyhow::{Context, ensure};
 use dynamo::ring::Ring;
@@ -21,11 +22,29 @@ pub fn can_be_removed() -> bool {
 /// Crashes a host, and deletes its Node object to signal that it will not return.
 pub async fn lose(name: &str) -> anyhow::Result<()> {
     let no_stdin = "";
-    run_node_script("crash", name).await?;
+    crash(name).await?;
     kubectl_ok(&["delete", "node", name, "--wait=true", "--timeout=60s"], no_stdin).await.map(drop)
 }
 
-/// Starts a removed host again.
+/// Kills all processes of a host.
+pub async fn crash(name: &str) -> anyhow::Result<()> {
+    run_node_script("crash", name).await
+}
+
+/// Destroys the volumes of `pods`, and waits until their nodes have been rebuilt.
+pub async fn destroy_volumes(kvc: &Kvc, pods: &[String]) -> anyhow::Result<()> {
+    let ring = kvc.ring().await?;
+    for pod in pods {
+        kubectl_ok(&["-n", &kvc.namespace, "delete", "pvc", &format!("data-{pod}"), "--wait=false"], "").await?;
+    }
+    delete_pod(&kvc.namespace, &pods.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+    wait_until_replaced(kvc, pods, &ring).await?;
+    let is_rebuilt =
+        |cluster: &KeyValueCluster| cluster.status.as_ref().is_some_and(|status| status.rebalance.is_none());
+    kvc.wait_until("rebuilt", WAIT_TIMEOUT, is_rebuilt).await.map(drop)
+}
+
+/// Starts a crashed or removed host again.
 pub async fn start(name: &str) -> anyhow::Result<()> {
     run_node_script("start", name).await
 }
@@ -56,12 +75,17 @@ pub async fn wait_until_replaced(kvc: &Kvc, lost_pods: &[String], old_ring: &Rin
 
 /// Returns the host with the most pods, and the names of those pods.
 pub async fn most_crowded(kvc: &Kvc) -> anyhow::Result<(String, Vec<String>)> {
+    pods_by_host(kvc).await?.into_iter().max_by_key(|(_, pods)| pods.len()).context("no pods")
+}
+
+/// Returns the names of the pods on each host.
+pub async fn pods_by_host(kvc: &Kvc) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut hosts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for pod in kvc.pods().await? {
         let host = pod.spec.and_then(|spec| spec.node_name).context("a pod without a host")?;
         hosts.entry(host).or_default().extend(pod.metadata.name);
     }
-    hosts.into_iter().max_by_key(|(_, pods)| pods.len()).context("no pods")
+    Ok(hosts)
 }
 
 /// Runs the local cluster's `node.sh`. This test runs inside the cluster's network namespace, but the script must run outside

@@ -13,9 +13,9 @@ async fn nodes_on_a_lost_host_are_rebuilt_from_the_other_replicas() -> anyhow::R
     }
     let nodes = 4;
     // Create a `KeyValueCluster`. The operator replaces a volume that has been unreachable for ten seconds.
-    let kvc = cluster("replacement", nodes, "replaceAfter: 10s").await?;
-    // With four nodes on three hosts, one host has two nodes, so some keys lose two of their three replicas. The operator may be
-    // on that host too, and must then be rescheduled first.
+    let kvc = cluster("replacement", nodes, "replaceAfter: 10s\nfailureDomain: Pod").await?;
+    // With four nodes on three hosts, one host has two nodes. The ring ignores hosts, so some keys lose two of their three
+    // replicas. The operator may be on that host too, and must then be rescheduled first.
     let (host, lost_pods) = hosts::most_crowded(&kvc).await?;
     ensure!(lost_pods.len() == 2, "{host} has {lost_pods:?}; expected two pods");
     let ring_before = kvc.ring().await?;

@@ -22,8 +22,11 @@ use std::time::{Duration, Instant};
 const REGENERATE_HINT: &str = "run: make reference";
 const LIMITS_SOURCE: &str = include_str!("../../crates/store/src/config.rs");
 const REASONS_SOURCE: &str = include_str!("../../crates/planner/src/reason.rs");
-const ERRORS_SOURCE: &str = include_str!("../../operator/src/apply.rs");
-const CONDITIONS_SOURCE: &str = include_str!("../../operator/src/status/conditions.rs");
+const ERRORS_SOURCE: &str = include_str!("../../operator/src/apply/error.rs");
+const CONDITIONS_SOURCE: &str = concat!(
+    include_str!("../../operator/src/status/conditions.rs"),
+    include_str!("../../operator/src/status/conditions/placement.rs")
+);
 
 /// Compares a page with its expected text. With `WRITE_REFERENCE` set, writes the page instead.
 fn check_page(page: &str, expected: &str) -> anyhow::Result<()> {
@@ -319,7 +322,9 @@ fn metrics_reference_matches_the_node_and_the_operator() -> anyhow::Result<()> {
     let backup = crd::BackupStatus { due: Some(Time(Timestamp::UNIX_EPOCH)), ..crd::BackupStatus::default() };
     let restore = crd::RestoreStatus { up_to: Some(Time(Timestamp::UNIX_EPOCH)), ..crd::RestoreStatus::default() };
     let (backup, restore) = (Some(backup), Some(restore));
-    let status = crd::KeyValueClusterStatus { backup, restore, ..crd::KeyValueClusterStatus::default() };
+    let worst_failures = vec![crd::WorstFailure { domain: "pod".to_owned(), ..crd::WorstFailure::default() }];
+    let status =
+        crd::KeyValueClusterStatus { backup, restore, worst_failures, ..crd::KeyValueClusterStatus::default() };
     let wait_reasons = [Reason::Pacing];
     operator.record_status(&cluster, &status, &wait_reasons);
     let page = format!(

@@ -20,6 +20,12 @@ alerts:
     for: 10m
     severity: warning
     summary: "{{ $labels.namespace }}/{{ $labels.name }}: a node is unreachable. Clients are still served unless AnnulusUnavailable also fires. Do not delete its PVC. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names it"
+  - alert: AnnulusNotFaultTolerant
+    # Only the smallest domain is reported, because it implies the larger ones.
+    expr: annulus_operator_partitions_at_risk{domain="pod"} > 0 or ignoring(domain) annulus_operator_partitions_at_risk{domain="host"} > 0 or ignoring(domain) annulus_operator_partitions_at_risk{domain="zone"} > 0
+    for: 30m
+    severity: warning
+    summary: "{{ $labels.namespace }}/{{ $labels.name }}: losing one {{ $labels.domain }} would leave {{ $value }} partitions without a quorum. `kubectl annulus status {{ $labels.name }} -n {{ $labels.namespace }}` names it, and the remedy"
   - alert: AnnulusDiskFilling
     expr: annulus_disk_free_bytes / annulus_disk_total_bytes < 0.15
     for: 10m

@@ -306,7 +306,7 @@ spec:
                   sloppy:
                     description: |-
                       Enables sloppy quorums: if a replica is unreachable, a hint that another node has synced to disk counts toward the write
-                      quorum instead. Default: true.
+                      quorum instead. Reads also continue without a quorum of replicas, and may then be stale. Default: true.
                     nullable: true
                     type: boolean
                   write:
@@ -365,6 +365,16 @@ spec:
                 required:
                 - policy
                 type: object
+              failureDomain:
+                description: |-
+                  `Host` puts the replicas of each key on different hosts, as far as there are hosts. `Pod` ignores hosts. A change moves
+                  data if pods share hosts. Default: `Host` for a new cluster; an existing cluster keeps its placement.
+                enum:
+                - Host
+                - Pod
+                - null
+                nullable: true
+                type: string
               image:
                 description: |-
                   Container image of the nodes. Default: the node image that the operator is configured with. A change restarts the pods one
@@ -3508,6 +3518,18 @@ spec:
                     spec.restore.until restores all keys from a continuous archive; set
                     spec.restore.from to its backup directory, and remove follow and onlyMissing
                   rule: "!has(self.until) || !(has(self.follow) && self.follow) && !(has(self.onlyMissing) && self.onlyMissing) && !self.from.matches('^rediss?://|[.]rdb$|/latest$')"
+              rollingRestart:
+                description: Limits for rolling restarts.
+                nullable: true
+                properties:
+                  maxUnavailable:
+                    description: "Maximum number of pods that restart together. Such pods share no partition, and the first pod restarts alone. Default: 1."
+                    format: int32
+                    maximum: 500.0
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
+                type: object
               service:
                 description: >-
                   Settings of the client Service. By default, it is reachable only from inside
@@ -3703,7 +3725,7 @@ spec:
                     or spec.tls.issuerRef
                   rule: "!has(self.dnsNames) || has(self.issuerRef) || has(self.secretName)"
               zones:
-                description: Spreads the replicas of each key across failure domains.
+                description: Spreads the replicas of each key across zones.
                 nullable: true
                 properties:
                   topologyKey:
@@ -4090,7 +4112,7 @@ spec:
               conditions:
                 description: |-
                   Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
-                  CertificatesValid, UsersValid and TenantsIsolated.
+                  CertificatesValid, UsersValid, TenantsIsolated, FaultTolerant and Balanced.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -4229,6 +4251,26 @@ spec:
                   this cluster did not adopt.
                 items:
                   type: string
+                type: array
+              locations:
+                description: Where each node runs, or last ran.
+                items:
+                  description: Where a node runs.
+                  properties:
+                    host:
+                      description: Its host.
+                      type: string
+                    node:
+                      description: Name of the node.
+                      type: string
+                    zone:
+                      description: The host's zone, if it has one.
+                      nullable: true
+                      type: string
+                  required:
+                  - host
+                  - node
+                  type: object
                 type: array
               lostData:
                 description: >-
@@ -4686,6 +4728,27 @@ spec:
                 description: What the operator is currently waiting for, with one message per reason.
                 items:
                   type: string
+                type: array
+              worstFailures:
+                description: The pod, the host and the zone whose loss would now affect the most partitions.
+                items:
+                  description: The effect of losing one pod, host or zone.
+                  properties:
+                    domain:
+                      description: "`pod`, `host` or `zone`."
+                      type: string
+                    name:
+                      description: Its name.
+                      type: string
+                    partitions:
+                      description: Number of partitions that would have no quorum.
+                      format: int32
+                      type: integer
+                  required:
+                  - domain
+                  - name
+                  - partitions
+                  type: object
                 type: array
             type: object
         required:

@@ -44,7 +44,8 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterE
             "Ready" => true,
             // Show the warning about a deprecated field, even though `Valid` is true in that case.
             "Valid" => is_true && condition["reason"] != "FieldDeprecated",
-            "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" | "TenantsIsolated" => is_true,
+            "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" | "TenantsIsolated"
+            | "FaultTolerant" | "Balanced" => is_true,
             // `Progressing` is false both when there is nothing to do and when manual action is needed, so check the reason.
             "Progressing" => condition["reason"] == "Settled",
             // The remaining conditions, such as `Degraded`, report a problem when they are true.

@@ -160,7 +160,9 @@ async fn main() -> anyhow::Result<()> {
             }
             Command::Url { name } => kubernetes.url(name).await?,
             Command::Report { name } => report::report(&kubernetes, name).await?,
-            Command::Where { name, key } => show::key_placement(kubernetes.ring(name).await?, key)?,
+            Command::Where { name, key } => {
+                show::key_placement(&kubernetes.resource(name).await?, kubernetes.ring(name).await?, key)?
+            }
         };
         if text != last_output {
             // On a terminal, replace the previous output. If the output is redirected, append to it.

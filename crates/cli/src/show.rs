@@ -43,12 +43,16 @@ pub fn status(resource: &DynamicObject) -> String {
     if status["phase"] == "Following" {
         let _ = write!(text, "\nstandby of {}, up to {}", field("/restore/from"), field("/restore/upTo"));
     }
-    // A cluster that does not require authentication is shown as "open".
-    let conditions = status["conditions"].as_array().into_iter().flatten();
-    for condition in
-        conditions.filter(|condition| condition["type"] == "AuthRequired" && condition["status"] == "False")
-    {
-        let _ = write!(text, "\nopen: {}", unquoted(&condition["message"]));
+    for condition in status["conditions"].as_array().into_iter().flatten() {
+        let label = match (condition["type"].as_str(), condition["status"] == "True") {
+            _ if condition["reason"] == "NoRing" => continue,
+            (Some("AuthRequired"), false) => "open",
+            (Some("FaultTolerant"), true) => "fault tolerant",
+            (Some("FaultTolerant"), false) => "not fault tolerant",
+            (Some("Balanced"), false) => "unbalanced",
+            _ => continue,
+        };
+        let _ = write!(text, "\n{label}: {}", unquoted(&condition["message"]));
     }
     for waiting in status["waiting"].as_array().into_iter().flatten() {
         let _ = write!(text, "\nwaiting: {}", unquoted(waiting));
@@ -114,8 +118,8 @@ pub fn moves(ring: &Ring) -> String {
     text
 }
 
-/// Formats where a key is stored: its hash slot, token, partition, replicas and fallbacks.
-pub fn key_placement(ring: Ring, key: &str) -> anyhow::Result<String> {
+/// Formats where a key is stored: its hash slot, token, partition, replicas, their hosts, and its fallbacks.
+pub fn key_placement(resource: &DynamicObject, ring: Ring, key: &str) -> anyhow::Result<String> {
     let view = RingView::new(ring).context("the ring document is corrupt")?;
     let token = view.token(key.as_bytes());
     let partition = view.partition(token);
@@ -126,6 +130,14 @@ pub fn key_placement(ring: Ring, key: &str) -> anyhow::Result<String> {
         token.0,
         member_names(view.ring(), &placement.preference)
     );
+    let host = |&index: &MemberIndex| {
+        let name = &view.member(index)?.name;
+        resource.data["status"]["locations"].as_array()?.iter().find(|location| location["node"] == *name)?["host"]
+            .as_str()
+    };
+    if let Some(hosts) = placement.preference.iter().map(host).collect::<Option<Vec<_>>>() {
+        let _ = write!(text, "\nhosts: {}", hosts.join(", "));
+    }
     if let Some(pending) = &placement.pending {
         let _ = write!(text, "\nmoving, also written to: {}", member_names(view.ring(), &pending.list));
     }
@@ -165,7 +177,11 @@ mod tests {
                 "phase": "Rebalancing", "readyReplicas": 5, "ring": {"epoch": 7, "members": 5},
                 "rebalance": {"from": 3, "to": 5, "partitionsLeft": 12, "bytesMoved": 50, "bytesTotal": 100,
                               "bytesMinimum": 100, "eta": "3s"},
-                "conditions": [{"type": "AuthRequired", "status": "False", "message": "everyone may do everything"}],
+                "conditions": [
+                    {"type": "AuthRequired", "status": "False", "message": "everyone may do everything"},
+                    {"type": "FaultTolerant", "status": "False", "message": "losing host a"},
+                    {"type": "Balanced", "status": "True", "message": "even"},
+                ],
                 "backup": {"archive": {"from": "A", "upTo": "B", "gapAt": "C", "base": {"percent": 40, "bytes": 9}}},
                 "waiting": ["demo-4 is copying 12 partitions"],
             },
@@ -176,6 +192,7 @@ mod tests {
         assert!(text.contains("3 -> 5 nodes: 12 partitions left, 50 of 100 bytes moved"), "{text}");
         assert!(text.contains("[####################....................]"), "{text}");
         assert!(text.contains("\nopen: everyone may do everything\n"), "{text}");
+        assert!(text.contains("\nnot fault tolerant: losing host a\nwaiting"), "{text}");
         assert!(text.contains("restorable from A to B; last gap at C; copying a base: 40%, 9 bytes\n"), "{text}");
         assert!(text.ends_with("waiting: demo-4 is copying 12 partitions"), "{text}");
     }

@@ -14,7 +14,7 @@ mod proof;
 
 pub use advance::advance;
 pub use membership::{create_ring, needs_new_target, target_lists};
-pub use progress::{Progress, incoming_replicas, progress};
+pub use progress::{Progress, incoming_replicas, progress, target_replicas};
 pub use proof::{RemovalBlocker, RemovalReport, check_removable};
 
 use crate::preference::MemberIndex;

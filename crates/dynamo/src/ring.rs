@@ -295,6 +295,12 @@ impl Quorums {
         (reading.max(reading_min), writing)
     }
 
+    /// Returns how many replicas of a key may be down, while the others serve reads, plain writes and transactions.
+    #[must_use]
+    pub fn tolerated_failures(&self) -> usize {
+        self.n.saturating_sub(self.r.max(self.w).max(self.n / 2 + 1)).into()
+    }
+
     /// Returns the smallest read and write quorum that any operation uses on a list of this length. Transactions need only a
     /// majority, even if r or w is larger.
     #[must_use]

@@ -98,13 +98,9 @@ pub enum Action {
         /// UID of the pod. A pod recreated with the same name already has its labels.
         uid: String,
     },
-    /// Delete a pod, so that it is recreated from the current template of the `StatefulSet`.
-    RestartPod {
-        /// Name of the pod.
-        name: String,
-        /// UID of the pod, so that a pod recreated with the same name is not deleted.
-        uid: String,
-    },
+    /// Delete pods, so that they are recreated from the current template of the `StatefulSet`. Each has its name and its UID, so
+    /// that a pod recreated with the same name is not deleted.
+    RestartPods(Vec<(String, String)>),
 }
 
 /// Why the number of replicas changes.
@@ -133,6 +129,13 @@ impl Action {
         matches!(self, Self::KeepClaims { .. } | Self::DeleteWorkload { .. })
     }
 
+    pub(super) fn writes_ring(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateRing(_) | Self::RestoreRing { .. } | Self::AdoptRing { .. } | Self::PublishRing { .. }
+        )
+    }
+
     /// Short name for logs, events and `operator/tests/operator/decisions.md`.
     #[must_use]
     pub fn code(&self) -> &'static str {
@@ -152,7 +155,7 @@ impl Action {
             Self::ReplaceVolume { .. } => "ReplaceVolume",
             Self::GrowVolume { .. } => "GrowVolume",
             Self::LabelPod { .. } => "LabelPod",
-            Self::RestartPod { .. } => "RestartPod",
+            Self::RestartPods(_) => "RestartPod",
         }
     }
 }

@@ -1,36 +1,64 @@
 //! Capacity preflight: data is moved only to disks that have enough free space.
 
 use super::{Desired, Observed, Reason};
-use dynamo::moves;
-use dynamo::preference::MemberIndex;
-use dynamo::ring::Ring;
+use annulus_proto::v1::NodeStatus;
+use dynamo::moves::{self, Step};
+use dynamo::ring::{Member, MemberState, Ring};
 
 /// A tenth of each disk is reserved for compaction and for writes that arrive during the move.
 const RESERVE_DIVISOR: u64 = 10;
 
-/// Returns a reason for each member whose disk is too small for the data that it would receive if the ring `next` were published.
-/// The estimate is based on the sizes that the nodes currently report. A member that does not respond is skipped, because no data
-/// moves to it until it responds.
-pub(super) fn check(desired: &Desired, observed: &Observed, next: &Ring) -> Vec<Reason> {
+/// Returns a reason for each member whose disk is too small for the data that it would receive if `step` were taken.
+/// The estimate is based on the sizes that the nodes currently report. A member that does not respond is skipped, unless a
+/// change of hosts or zones would give it more data than any member has now.
+pub(super) fn check(desired: &Desired, observed: &Observed, ring: &Ring, step: &Step) -> Vec<Reason> {
+    let (next, change) = match step {
+        Step::Publish(next, change) if change.retargeted => (next, change),
+        _ => return Vec::new(),
+    };
+    // Adding members must work even if all disks are full. It can still overload a member that is alone on its host or in its zone.
+    let is_scaling_out = next.members.iter().any(|member| is_joining(ring, member))
+        && change.leaving == 0
+        && next.quorums.n <= ring.quorums.n;
+    let relieves_disks = is_scaling_out || (change.leaving == 0 && next.quorums.n < ring.quorums.n);
+    let load_max = ring.members.iter().map(|member| ring.assigned_partitions(member.index)).max().unwrap_or(0);
+    let loads = moves::target_replicas(next);
+    let is_relocating = next.members.iter().any(|member| {
+        let previous = ring.member_by_incarnation(member.incarnation);
+        previous.is_some_and(|previous| (&previous.host, &previous.zone) != (&member.host, &member.zone))
+    });
     // The total number and size of the partition replicas that the members serve now, which gives the mean size of a replica.
-    let totals = observed.served(observed.ring().unwrap_or(next));
-    moves::incoming_replicas(next)
-        .into_iter()
-        .filter_map(|(index, replica_count)| {
-            check_member(desired, observed, next, index, totals.estimate_bytes(replica_count as u64))
-        })
-        .collect()
+    let totals = observed.served(ring);
+    let problems = moves::incoming_replicas(next).into_iter().filter_map(|(index, replica_count)| {
+        let (member, is_overloaded) =
+            (next.member(index)?, loads[&index] > load_max + usize::from(next.quorums.n));
+        match observed.serving_node(member.incarnation) {
+            None => (is_relocating && is_overloaded).then(|| Reason::NoAnswer {
+                pod: member.name.clone(),
+                why: "replicas cannot move to it until its free space is known".to_owned(),
+            }),
+            Some(_) if relieves_disks && !is_overloaded => None,
+            Some(node) => {
+                check_member(desired, observed, member, &node.status, totals.estimate_bytes(replica_count as u64))
+            }
+        }
+    });
+    problems.collect()
+}
+
+/// Returns whether `member` of the next ring is new, or was leaving `ring` and now stays.
+fn is_joining(ring: &Ring, member: &Member) -> bool {
+    let previous = ring.member_by_incarnation(member.incarnation);
+    member.state != MemberState::Leaving && previous.is_none_or(|previous| previous.state == MemberState::Leaving)
 }
 
 fn check_member(
     desired: &Desired,
     observed: &Observed,
-    next: &Ring,
-    index: MemberIndex,
+    member: &Member,
+    status: &NodeStatus,
     needed_bytes: u64,
 ) -> Option<Reason> {
-    let member = next.member(index)?;
-    let status = &observed.serving_node(member.incarnation)?.status;
     // The size of the disk is unknown.
     if status.disk_bytes_total == 0 {
         return None;

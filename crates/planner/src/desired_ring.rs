@@ -23,7 +23,8 @@ pub(super) fn reports(observed: &Observed, ring: &Ring) -> Reports {
         .collect()
 }
 
-/// Describes a member of the desired ring. If its zone is currently unknown, it keeps its previous zone.
+/// Describes a member of the desired ring. If its zone is currently unknown, it keeps its previous zone. It keeps its
+/// previous host in any case: [`super::hosts`] decides when that changes.
 pub(super) fn desired_member(
     desired: &Desired,
     pod: &Pod,
@@ -39,7 +40,7 @@ pub(super) fn desired_member(
         client_address: pod.client_address.clone(),
         weight: weight(desired, zone.as_ref()),
         zone,
-        host: None,
+        host: previous.and_then(|member| member.host.clone()),
     }
 }
 
@@ -172,6 +173,21 @@ pub(super) fn without_shrinking(mut wanted_ring: DesiredRing, desired: &Desired,
     wanted_ring
 }
 
+/// Restricts the desired ring further: no node joins except as a replacement, and no zone or weight changes.
+pub(super) fn with_current_shares(mut wanted_ring: DesiredRing, ring: &Ring) -> DesiredRing {
+    wanted_ring.members.retain_mut(|wanted| {
+        let predecessor = || {
+            ring.members.iter().find(|member| member.name == wanted.name && member.state != MemberState::Leaving)
+        };
+        let Some(current) = ring.member_by_incarnation(wanted.incarnation).or_else(predecessor) else {
+            return false;
+        };
+        (wanted.zone, wanted.weight) = (current.zone.clone(), current.weight);
+        true
+    });
+    wanted_ring
+}
+
 /// The node that the desired ring has for one pod ordinal.
 enum Candidate {
     /// An existing member, or its replacement.
@@ -225,7 +241,9 @@ fn candidate_at(
         return unchanged();
     }
     match check_admission(desired, ring, pod, node) {
-        Ok(()) if current_member.is_some() => Candidate::Member(desired_member(desired, pod, node, None)),
+        Ok(()) if current_member.is_some() => {
+            Candidate::Member(desired_member(desired, pod, node, current_member))
+        }
         Ok(()) => Candidate::Joiner(desired_member(desired, pod, node, None)),
         Err(reason) => {
             waiting.push(reason);
@@ -279,7 +297,7 @@ fn unchanged_member(desired: &Desired, member: &Member) -> DesiredMember {
         client_address: member.client_address.clone(),
         weight: weight(desired, zone.as_ref()),
         zone,
-        host: None,
+        host: member.host.clone(),
     }
 }
 

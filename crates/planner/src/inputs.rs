@@ -1,6 +1,6 @@
 //! The planner's inputs: the desired state and the observed state. Plain data, without any API client.
 
-use super::{LastBackup, Loss};
+use super::{Evictions, LastBackup, Location, Loss};
 use annulus_proto::v1::{NodeStatus, quarantine};
 use annulus_proto::{FieldError, uuid_from};
 use dynamo::ring::{Policy, Quorums, Ring};
@@ -30,6 +30,10 @@ pub struct Desired {
     pub copy_bytes_per_second: u64,
     /// Whether client writes are refused, and whether nodes evict keys to free space.
     pub policy: Policy,
+    /// Whether replicas are spread over hosts. With `None`, a new ring spreads them, and an existing ring does not change.
+    pub spreads_over_hosts: Option<bool>,
+    /// Maximum number of pods that a rolling restart stops together.
+    pub restarts_max: usize,
     /// Whether placement is zone-aware. If so, a node with an unknown zone may not join.
     pub zones: bool,
     /// Weight of the nodes in each zone, which scales their share of the data. The default is 1.
@@ -57,6 +61,10 @@ pub struct Observed {
     pub workload: Option<Workload>,
     /// The cluster's pods, by ascending ordinal.
     pub pods: Vec<Pod>,
+    /// Where each pod runs or last ran, by its name. Empty outside Kubernetes.
+    pub locations: BTreeMap<String, Location>,
+    /// The evictions that the `PodDisruptionBudget` currently allows.
+    pub evictions: Evictions,
     /// The cluster's volumes, by ascending ordinal.
     pub volumes: Vec<Volume>,
     /// The ring's `ConfigMap`.
@@ -155,7 +163,7 @@ pub struct Pod {
     pub unscheduled_seconds: Option<u64>,
     /// The `StatefulSet` revision from which it was created.
     pub revision: String,
-    /// Failure domain of its host, if known.
+    /// Zone of its host, if known.
     pub zone: Option<String>,
     /// The result of querying its node.
     pub node: Observation,

@@ -6,7 +6,8 @@
 //! The *workload* is the `StatefulSet`, and a *claim* is a PVC. A member is removed only with a [`Proof`] that it holds no data.
 //!
 //! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable volumes, and `loss`
-//! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes.
+//! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes. `hosts` keeps replicas on different
+//! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -14,6 +15,8 @@ mod adopt;
 mod capacity;
 mod deleted_claims;
 mod desired_ring;
+mod evictions;
+mod hosts;
 mod inputs;
 mod loss;
 mod processes;
@@ -22,10 +25,13 @@ mod reason;
 mod recover;
 mod replace;
 mod rollout;
+mod tolerance;
 mod volumes;
 mod workload;
 
 pub use action::{Action, Scaling};
+pub use evictions::Evictions;
+pub use hosts::{HOST_SETTLING_SECONDS, Location, is_spread_over_hosts, spreads_over_hosts};
 pub use inputs::{
     Desired, DiskUse, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, Quarantine, ServedTotals,
     ServingNode, StoredRing, Volume, Workload,
@@ -34,6 +40,7 @@ pub use loss::{LastBackup, Loss};
 pub use processes::{Process, Processes};
 pub use proof::{Proof, prove_removable};
 pub use reason::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION, rebind_command};
+pub use tolerance::{Domain, Failure, worst_failures};
 
 use action::Recovery;
 use dynamo::moves::{self, MoveError, Step};
@@ -58,6 +65,21 @@ pub struct Plan {
 /// the cluster's first ring, as the secret for hashing keys onto that ring. It must come from a good source of randomness.
 #[must_use]
 pub fn plan(desired: &Desired, observed: &Observed, new_hash_key: HashKey) -> Plan {
+    plan_with(desired, observed, |desired, waiting| decide(desired, observed, new_hash_key, waiting))
+}
+
+/// Like [`plan`], but the action can only rebuild lost replicas or continue a rebalance. It is for a caller that could not execute
+/// the action `failed`, or could not attempt any, and would otherwise make no progress.
+#[must_use]
+pub fn plan_repair(desired: &Desired, observed: &Observed, failed: Option<&Action>) -> Plan {
+    plan_with(desired, observed, |desired, waiting| decide_repair(desired, observed, failed, waiting))
+}
+
+fn plan_with(
+    desired: &Desired,
+    observed: &Observed,
+    decide: impl FnOnce(&Desired, &mut Vec<Reason>) -> Option<Action>,
+) -> Plan {
     // If the PVC of the only node was deleted, a second node is added temporarily to receive its data.
     let desired = &*deleted_claims::with_temporary_node(desired, observed);
     let mut waiting = Vec::new();
@@ -66,7 +88,7 @@ pub fn plan(desired: &Desired, observed: &Observed, new_hash_key: HashKey) -> Pl
             waiting.push(Reason::Paused);
             None
         }
-        false => decide(desired, observed, new_hash_key, &mut waiting),
+        false => decide(desired, &mut waiting),
     };
     // Keep reporting a data loss that the status has already recorded.
     if !waiting.iter().any(|reason| matches!(reason, Reason::DataLost { .. })) {
@@ -89,6 +111,38 @@ pub fn plan(desired: &Desired, observed: &Observed, new_hash_key: HashKey) -> Pl
     waiting.dedup();
     let lagging = if desired.paused { Vec::new() } else { lagging_pods(desired, observed) };
     Plan { action, waiting, lagging }
+}
+
+fn decide_repair(
+    desired: &Desired,
+    observed: &Observed,
+    failed: Option<&Action>,
+    waiting: &mut Vec<Reason>,
+) -> Option<Action> {
+    let workload = observed.workload.as_ref()?;
+    // A failed write may have been applied, so the observed ring may be outdated.
+    if failed.is_some_and(Action::writes_ring) {
+        return None;
+    }
+    let is_repair = |action: &Action| match (action, failed) {
+        (Action::ReplaceVolume { pod, .. }, Some(Action::ReplaceVolume { pod: failed, .. })) => pod != failed,
+        (Action::GrowVolume { .. }, Some(Action::GrowVolume { .. })) => false,
+        // A new volume may have to grow before it can hold its predecessor's data.
+        _ => matches!(
+            action,
+            Action::ReplaceVolume { .. }
+                | Action::GrowVolume { .. }
+                | Action::PublishRing { .. }
+                | Action::RestoreRing { .. }
+        ),
+    };
+    let unused_hash_key = HashKey([0; 16]);
+    match recover::current_ring(desired, observed, unused_hash_key, waiting) {
+        Recovery::Known(ring) => decide_with_ring(desired, observed, workload, ring, &is_repair, waiting),
+        Recovery::Act(action) => Some(action),
+        Recovery::Wait(_) => None,
+    }
+    .filter(is_repair)
 }
 
 fn decide(
@@ -126,7 +180,7 @@ fn decide(
         }
     };
     let action = match recover::current_ring(desired, observed, new_hash_key, waiting) {
-        Recovery::Known(ring) => decide_with_ring(desired, observed, workload, ring, waiting),
+        Recovery::Known(ring) => decide_with_ring(desired, observed, workload, ring, &|_| true, waiting),
         Recovery::Act(action) => Some(action),
         // The current ring is not certain yet, so only add pods, and repair broken volumes and pods.
         Recovery::Wait(newest_ring) => workload::scale_out(desired, workload, newest_ring, &no_gone_members)
@@ -139,12 +193,13 @@ fn decide(
 }
 
 /// Chooses the next action for a cluster whose ring is known. Adding pods and replacing lost volumes come first, then changes to the
-/// ring, and then the remaining changes to pods and volumes.
+/// ring, and then the remaining changes to pods and volumes. Changes to pods and volumes are skipped unless `is_possible`.
 fn decide_with_ring(
     desired: &Desired,
     observed: &Observed,
     workload: &Workload,
     ring: &Ring,
+    is_possible: &dyn Fn(&Action) -> bool,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
     let mut gone = desired_ring::gone_members(desired, observed, workload, ring);
@@ -152,10 +207,10 @@ fn decide_with_ring(
     let awaited = loss::members_to_await(desired, observed, ring, &gone, waiting);
     gone.retain(|incarnation| !awaited.contains(incarnation));
     let claim_replacement = deleted_claims::replace_next(desired, observed, ring, &gone, waiting);
-    if let Some(action) = workload::scale_out(desired, workload, Some(ring), &gone) {
+    if let Some(action) = workload::scale_out(desired, workload, Some(ring), &gone).filter(is_possible) {
         return Some(action);
     }
-    if let Some(action) = replace::replace_next(desired, observed, ring, &gone, waiting) {
+    if let Some(action) = replace::replace_next(desired, observed, ring, &gone, is_possible, waiting) {
         return Some(action);
     }
     // The status must record a data loss before the ring changes.
@@ -181,9 +236,11 @@ fn decide_with_ring(
     };
     volumes::delete_unused(desired, observed, workload, ring, waiting)
         .or_else(|| workload::scale_in(desired, observed, workload, ring, &gone, waiting))
+        .filter(is_possible)
         .or(claim_replacement)
         .or_else(|| rollout::restart_broken(observed, workload))
         .or_else(|| rollout::restart_next(desired, observed, workload, ring, is_ring_settled, waiting))
+        .filter(is_possible)
         .or_else(|| volumes::expand(desired, observed))
 }
 
@@ -198,18 +255,19 @@ fn next_ring_step(
 ) -> Result<Step, MoveError> {
     let reports = desired_ring::reports(observed, ring);
     let wanted_ring = desired_ring::compute(desired, observed, ring, gone, awaited, waiting);
-    let step = moves::advance(ring, &wanted_ring, &reports)?;
-    let Step::Publish(next, change) = &step else { return Ok(step) };
-    // Check the disks only if this step starts a rebalance that puts more data on each node: fewer members, or more replicas.
-    if !change.retargeted || (change.leaving == 0 && wanted_ring.quorums.n <= ring.quorums.n) {
-        return Ok(step);
+    let not_shrinking = desired_ring::without_shrinking(wanted_ring.clone(), desired, ring);
+    let mut candidates = vec![wanted_ring, not_shrinking.clone()];
+    candidates.dedup();
+    for (rank, candidate) in candidates.into_iter().enumerate() {
+        let step = moves::advance(ring, &hosts::update(desired, observed, ring, candidate), &reports)?;
+        let capacity_problems = capacity::check(desired, observed, ring, &step);
+        if capacity_problems.is_empty() {
+            return Ok(step);
+        }
+        waiting.extend(capacity_problems.into_iter().filter(|_| rank == 0));
     }
-    let capacity_problems = capacity::check(desired, observed, next);
-    if capacity_problems.is_empty() {
-        return Ok(step);
-    }
-    waiting.extend(capacity_problems);
-    moves::advance(ring, &desired_ring::without_shrinking(wanted_ring, desired, ring), &reports)
+    // Lost members are replaced in any case. A replacement gets the share of its predecessor.
+    moves::advance(ring, &desired_ring::with_current_shares(not_shrinking, ring), &reports)
 }
 
 /// Returns the pods whose nodes report an older epoch than the published one. Also returns those whose nodes have an earlier

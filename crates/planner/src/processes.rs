@@ -61,6 +61,8 @@ impl Desired {
             copy_bytes_per_second,
             // Client writes are allowed, and no keys are evicted.
             policy: Policy::default(),
+            spreads_over_hosts: None,
+            restarts_max: 1,
             zones: false,
             zone_weights: BTreeMap::new(),
             replace_after_seconds: 0,
@@ -137,7 +139,7 @@ impl Processes {
             | Action::ReplaceVolume { .. }
             | Action::GrowVolume { .. }
             | Action::LabelPod { .. }
-            | Action::RestartPod { .. } => {}
+            | Action::RestartPods(_) => {}
         }
     }
 }

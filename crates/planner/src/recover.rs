@@ -9,6 +9,7 @@
 use super::action::Recovery;
 use super::{
     Action, Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, StoredRing, adopt, desired_ring,
+    hosts,
 };
 use annulus_proto::v1::quarantine;
 use dynamo::moves;
@@ -151,7 +152,7 @@ fn create_first_ring<'a>(
         .unwrap_or(DATA_LEVEL_1);
     // Cap the data level at what all nodes support. A higher desired level is set later, when all members can read it.
     let level = desired.level.map_or(supported, |level| level.min(supported));
-    let wanted_ring = desired_ring::with_members(desired, members, level);
+    let wanted_ring = hosts::for_new_ring(desired, observed, desired_ring::with_members(desired, members, level));
     match moves::create_ring(desired.cluster, new_hash_key, &wanted_ring) {
         Ok(ring) => Recovery::Act(Action::CreateRing(Box::new(ring))),
         Err(error) => {

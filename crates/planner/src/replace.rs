@@ -20,6 +20,7 @@ pub(super) fn replace_next(
     observed: &Observed,
     ring: &Ring,
     gone: &BTreeSet<Uuid>,
+    is_possible: &dyn Fn(&Action) -> bool,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
     let mut action = None;
@@ -48,7 +49,7 @@ pub(super) fn replace_next(
         };
         match blocker {
             Some(reason) => waiting.push(reason),
-            None if action.is_none() => action = Some(replace_volume(volume, pod, why)),
+            None if action.is_none() => action = Some(replace_volume(volume, pod, why)).filter(is_possible),
             None => {}
         }
     }

@@ -42,7 +42,7 @@ async fn plan_rollout(cluster: &Cluster) -> Plan {
 }
 
 fn restarts_a_pod(plan: &Plan) -> bool {
-    matches!(plan.action, Some(Action::RestartPod { .. }))
+    matches!(plan.action, Some(Action::RestartPods(_)))
 }
 
 /// A status request must make a node probe its peers. Otherwise idle nodes, which exchange few messages, would not notice a network

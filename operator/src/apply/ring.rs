@@ -7,7 +7,8 @@ use crate::build;
 use crate::crd::KeyValueCluster;
 use crate::observe::query_node;
 use crate::ownership;
-use annulus_planner::{Observation, Proof, StoredRing, prove_removable};
+use annulus_planner::{Evictions, Observation, Proof, StoredRing, prove_removable};
+use annulus_proto::v1::StatusRequest;
 use dynamo::moves::RemovalBlocker;
 use dynamo::ring::Ring;
 use futures::future::join_all;
@@ -32,8 +33,21 @@ impl ActionExecutor<'_> {
         }
     }
 
+    /// Writes only the `PodDisruptionBudget`. A rejection is ignored, because it must not stop a repair. It is reported when the
+    /// objects are next applied.
+    pub(crate) async fn allow_evictions(&self, evictions: &Evictions) -> Result<(), ApplyError> {
+        let budget = build::pod_disruption_budget(self.cluster, evictions);
+        super::record_rejection(self.apply_object(&budget).await, &mut Vec::new()).map(drop)
+    }
+
     /// Creates or replaces the ring's `ConfigMap`. Fails if the `ConfigMap` has changed since it was observed.
     pub(super) async fn publish(&self, ring: &Ring) -> Result<(), ApplyError> {
+        let observed = &self.snapshot.observed;
+        // If this is a repair, the desired budget may have been written since the observation.
+        let desired = build::allowed_evictions(&self.desired_objects.pod_disruption_budget);
+        if observed.evictions.endanger(observed, ring) || desired.endanger(observed, ring) {
+            self.allow_evictions(&Evictions::NONE).await?;
+        }
         let leftover_version = self.check_ring_name_conflict().await?;
         let expected_version = match &self.snapshot.observed.stored_ring {
             StoredRing::Missing => leftover_version.as_deref(),
@@ -100,7 +114,7 @@ impl ActionExecutor<'_> {
     async fn recheck_proof(&self, ring: &Ring, proof: &Proof) -> Result<(), RemovalBlocker> {
         let pod = self.snapshot.observed.pods.iter().find(|pod| pod.name == proof.pod());
         let ip = pod.and_then(|pod| pod.ip).ok_or(RemovalBlocker::NoAnswer)?;
-        let Observation::Serving(node_status) = query_node(self.nodes, ip).await else {
+        let Observation::Serving(node_status) = query_node(self.nodes, ip, StatusRequest::default()).await else {
             return Err(RemovalBlocker::NoAnswer);
         };
         let member = ring.member_by_incarnation(proof.incarnation()).ok_or(RemovalBlocker::OtherIncarnation)?;

@@ -29,7 +29,7 @@ pub use jobs::{
     request, wants_archive,
 };
 pub use network_policy::{jobs_network_policy, jobs_network_policy_name, network_policy};
-pub use pdb::pod_disruption_budget;
+pub use pdb::{allowed_evictions, pod_disruption_budget};
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
 pub use secret_template::{apply_template, template_problem};
 pub use services::{
@@ -43,13 +43,13 @@ pub use user_secret::{
 };
 
 use crate::crd::KeyValueCluster;
+use annulus_planner::Evictions;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::{Resource, ResourceExt};
 use serde::Serialize;
 use serde_json::Value;
@@ -60,6 +60,10 @@ use std::hash::{Hash, Hasher};
 pub const CLUSTER_LABEL: &str = "annulus.dev/cluster";
 /// The PVC label with the UID of the cluster for which the PVC was created.
 pub const CLUSTER_UID_LABEL: &str = "annulus.dev/cluster-uid";
+/// The standard label with a host's name.
+pub const HOST_LABEL: &str = "kubernetes.io/hostname";
+/// The standard label with a host's zone.
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The annotation with a fingerprint of the desired object, which is used to detect changes.
 pub const FINGERPRINT_ANNOTATION: &str = "annulus.dev/built-from";
 
@@ -141,15 +145,6 @@ pub struct DesiredObjects {
 }
 
 impl DesiredObjects {
-    /// Makes the `PodDisruptionBudget` block all pod evictions. This is needed, for example, while a node that lost its data is
-    /// being rebuilt. Its pod becomes ready before the rebuild finishes, so the usual budget would allow evicting another replica.
-    pub fn block_evictions(&mut self) {
-        if let Some(spec) = &mut self.pod_disruption_budget.spec {
-            spec.max_unavailable = Some(IntOrString::Int(0));
-        }
-        set_fingerprint(&mut self.pod_disruption_budget);
-    }
-
     /// Keeps the existing pod template. This is used if the template from the spec is invalid or was rejected.
     pub fn keep_pod_template(&mut self, existing: &StatefulSet) {
         let (Some(spec), Some(kept)) = (&mut self.stateful_set.spec, &existing.spec) else { return };
@@ -207,7 +202,7 @@ pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<
     let mut objects = DesiredObjects {
         nodes_service: nodes_service(cluster),
         client_service: client_service(cluster),
-        pod_disruption_budget: pod_disruption_budget(cluster),
+        pod_disruption_budget: pod_disruption_budget(cluster, &Evictions::AnyOne),
         network_policy: network_policy(cluster, defaults),
         stateful_set: stateful_set(cluster, defaults, claim_size),
         certificate: certificate(cluster),
@@ -215,7 +210,6 @@ pub fn build(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: Option<
     };
     set_fingerprint(&mut objects.nodes_service);
     set_fingerprint(&mut objects.client_service);
-    set_fingerprint(&mut objects.pod_disruption_budget);
     objects.network_policy.iter_mut().for_each(set_fingerprint);
     set_fingerprint(&mut objects.stateful_set);
     objects

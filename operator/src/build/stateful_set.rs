@@ -3,8 +3,8 @@
 //! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`). The planner decides when each pod may restart.
 
 use super::{
-    CLUSTER_UID_LABEL, Defaults, client_certificate_secret, client_tls, label_selector, labels, metadata,
-    peers_secret_name, promoted_standby, ring_config_map_name, selector,
+    CLUSTER_UID_LABEL, Defaults, HOST_LABEL, client_certificate_secret, client_tls, label_selector, labels,
+    metadata, peers_secret_name, promoted_standby, ring_config_map_name, selector,
 };
 use crate::crd::{AuthMode, ClientTls, CrossSlotTransactions, KeyValueCluster, PipelineOrder, PodTemplate};
 use crate::validate::NODE_CONTAINER;
@@ -274,8 +274,8 @@ fn spread_constraints(cluster: &KeyValueCluster, template: &PodTemplate) -> Vec<
     }
     let name = cluster.name_any();
     let zones = cluster.spec.zones.iter().map(|zones| zones.topology_key.as_str());
-    std::iter::once("kubernetes.io/hostname")
-        .chain(zones)
+    std::iter::once(HOST_LABEL)
+        .chain(zones.filter(|key| *key != HOST_LABEL))
         .map(|key| TopologySpreadConstraint {
             max_skew: 1,
             topology_key: key.to_owned(),

@@ -17,7 +17,7 @@ use crate::nodes::NodeClient;
 use crate::observe::{ObserveError, Snapshot, observe};
 use crate::ownership::template_editor;
 use crate::validate::{SpecError, check_eviction, check_pods, validate};
-use annulus_planner::{Desired, ObjectsState, Plan, StoredRing};
+use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing};
 use dynamo::token::HashKey;
 use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
@@ -61,16 +61,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     // The metadata of the cluster's Kubernetes objects and the zones of its hosts rarely change, so these *stable objects* are cached
     // between reconciliations.
     let (started, cached_stable) = (Instant::now(), cached_stable_objects(operator, cluster));
-    // Without credentials, the operator can neither query nodes nor verify the ring. If loading them fails, it plans nothing, and
-    // reports the error in the status.
-    let (credentials, credentials_error) = match credentials(operator, cluster).await {
-        Ok(credentials) => (Some(credentials), None),
-        // This cluster's credentials cannot be created while the pods of a predecessor still use the old ones. That is not an error:
-        // the planner runs, and removes those pods.
-        Err(ApplyError::PredecessorRunning) => (None, None),
-        Err(error) => (None, Some(error)),
-    };
-    let nodes = NodeClient { timeout: operator.node_timeout, credentials };
+    let (nodes, credentials_error) = node_client(operator, cluster).await;
     let mut snapshot = observe(&operator.client, &nodes, cluster, cached_stable.as_ref()).await?;
     if matches!(snapshot.observed.stored_ring, StoredRing::Corrupt { .. }) {
         // Another operator may have signed the ring with a key that the cached credentials lack. If they were cached before this
@@ -84,9 +75,8 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
 
     let mut desired = validate(cluster, operator.defaults.node_image.as_deref());
     let mut desired_objects = build::build(cluster, &operator.defaults, snapshot.claim_size().as_ref());
-    if snapshot.observed.must_block_evictions() {
-        desired_objects.block_evictions();
-    }
+    desired_objects.pod_disruption_budget =
+        build::pod_disruption_budget(cluster, &Evictions::next(&snapshot.observed));
     let pods_error = compare_objects(operator, cluster, &mut snapshot, &mut desired_objects, &mut desired);
     mark_recent_publish_and_due_reapply(operator, cluster, &mut snapshot);
     let desired_if_plannable = desired.as_ref().ok().filter(|_| credentials_error.is_none());
@@ -108,15 +98,14 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     if let (Ok(applied), Some(action)) = (&applied, &plan.action) {
         record_action(operator, cluster, &snapshot, action, applied).await;
     }
+    let repaired = match &applied {
+        Ok(applied) if applied.rejections.is_empty() => Ok(Applied::default()),
+        _ => repair(operator, &executor, desired_unless_paused, &mut plan).await,
+    };
     // `plan.waiting` lists why other work has to wait. A persistent reason lasts until an administrator makes a change.
     let is_busy = plan.action.is_some() || plan.waiting.iter().any(|reason| !reason.is_persistent());
     plan.waiting.extend(snapshot.problems.iter().cloned());
-    let rejections = applied.as_ref().map(|applied| applied.rejections.clone()).unwrap_or_default();
-    // Remember the objects that the API server has rejected, and report them as an error in the spec.
-    let rejection_error = operator.with_cache(cluster, |cache| {
-        cache.rejections.record(cluster, &desired_objects, rejections, Instant::now());
-        cache.rejections.message().map(SpecError::Rejected)
-    });
+    let rejection_error = record_rejections(operator, &executor, [&applied, &repaired]);
     let may_write = applied.is_ok() && !cluster.spec.paused;
     // The backup and restore Jobs.
     let JobsOutcome { report: jobs, invalid: jobs_spec_error, error: api_error } =
@@ -125,7 +114,7 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, and the user may
     // delete the cluster at any time.
     let api_error = api_error.or(executor.update_claim_owners(desired_unless_paused).await.err());
-    let applied = applied.and_then(|applied| api_error.map_or(Ok(applied), Err));
+    let applied = repaired.and(applied).and_then(|applied| api_error.map_or(Ok(applied), Err));
     let spec_error = desired.err().or(pods_error).or(rejection_error).or(jobs_spec_error);
     // `check_eviction` concerns the eviction of keys, not of pods.
     let spec_error = spec_error.or(check_eviction(cluster, snapshot.observed.ring()).err());
@@ -136,6 +125,65 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     let delay =
         requeue_delay(operator.requeue_interval, operator.resync_interval, is_busy, cached_stable.is_some());
     Ok(Action::requeue(delay.min(jobs::requeue_delay_max(operator, cluster, &jobs))))
+}
+
+/// Returns the client for a cluster's nodes, and the error if its credentials could not be loaded or renewed. Without credentials,
+/// the operator can neither query nodes nor verify the ring.
+async fn node_client(operator: &Operator, cluster: &KeyValueCluster) -> (NodeClient, Option<ApplyError>) {
+    let (credentials, error) = match credentials(operator, cluster).await {
+        Ok(credentials) => (Some(credentials), None),
+        // This cluster's credentials cannot be created while the pods of a predecessor still use the old ones. That is not an error:
+        // the planner runs, and removes those pods.
+        Err(ApplyError::PredecessorRunning) => (None, None),
+        Err(error) => (crate::credentials::stored(&operator.client, cluster).await.map(Arc::new), Some(error)),
+    };
+    (NodeClient { timeout: operator.node_timeout, credentials }, error)
+}
+
+/// Continues to rebuild and rebalance although a write has failed, because the same write may fail in every reconciliation.
+async fn repair(
+    operator: &Operator,
+    executor: &ActionExecutor<'_>,
+    desired: Option<&Desired>,
+    failed: &mut Plan,
+) -> Result<Applied, ApplyError> {
+    let ActionExecutor { cluster, snapshot, nodes, .. } = *executor;
+    // Some writes may have been applied.
+    operator.with_cache(cluster, |cache| cache.stable = None);
+    let Some(desired) = desired.filter(|_| nodes.credentials.is_some()) else { return Ok(Applied::default()) };
+    let mut plan = annulus_planner::plan_repair(desired, &snapshot.observed, failed.action.as_ref());
+    // The repair has looked further than the failed plan, so its reasons replace those of the same kind.
+    failed.waiting.retain(|reason| plan.waiting.iter().all(|newer| newer.code() != reason.code()));
+    failed.waiting.append(&mut plan.waiting);
+    let evictions = Evictions::next(&snapshot.observed);
+    if evictions != snapshot.observed.evictions
+        && let Err(error) = executor.allow_evictions(&evictions).await
+    {
+        tracing::warn!(cluster = cluster.name_any(), %error, "cannot update the disruption budget");
+    }
+    let applied = executor.apply(&plan).await?;
+    if let Some(action) = &plan.action {
+        record_action(operator, cluster, snapshot, action, &applied).await;
+    }
+    Ok(applied)
+}
+
+/// Remembers the objects that the API server has rejected, and returns all current rejections as an error in the spec. A rejection
+/// that has failed its action is not remembered, because that action is retried.
+fn record_rejections(
+    operator: &Operator,
+    executor: &ActionExecutor<'_>,
+    results: [&Result<Applied, ApplyError>; 2],
+) -> Option<SpecError> {
+    let ActionExecutor { cluster, desired_objects, .. } = *executor;
+    let skipped = results.into_iter().flatten().flat_map(|applied| applied.rejections.clone()).collect();
+    let mut rejections = operator.with_cache(cluster, |cache| {
+        cache.rejections.record(cluster, desired_objects, skipped, Instant::now());
+        cache.rejections.clone()
+    });
+    let failed = results.into_iter().filter_map(|result| result.as_ref().err()?.rejection()).collect();
+    rejections.record(cluster, desired_objects, failed, Instant::now());
+    rejections.message().map(SpecError::Rejected)
 }
 
 /// Runs the planner, unless `desired` is `None`. Without credentials, the only allowed actions are those that clean up after a

@@ -7,6 +7,7 @@ mod archive;
 mod auth;
 mod backup;
 mod legacy; // Reads the status that operator version 0.1.0 wrote.
+mod placement;
 mod pod_template;
 mod service;
 mod spec;
@@ -16,11 +17,12 @@ mod user;
 pub use archive::{ArchiveProgress, ArchiveStatus, BaseProgress, Continuous};
 pub use auth::{Auth, AuthMode, UserNamespace};
 pub use backup::{Backup, BackupStatus, Fence, JobPhase, JobStatus, RequestStatus, Restore, RestoreStatus};
+pub use placement::{FailureDomain, NodeLocation, RollingRestart, WorstFailure, Zones};
 pub use pod_template::PodTemplate;
 pub use service::{ClientService, ExternalTrafficPolicy, ServiceType};
 pub use spec::{
     ClientTls, Consistency, CrossSlotTransactions, Eviction, EvictionPolicy, ImagePullPolicy, IssuerRef,
-    KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Storage, Tls, VolumePolicy, Zones,
+    KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Storage, Tls, VolumePolicy,
 };
 pub use status::{
     DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume, RebalanceStatus,

@@ -1,13 +1,14 @@
 //! The spec of a `KeyValueCluster`.
 
-use super::{Auth, Backup, ClientService, KeyValueClusterStatus, PodTemplate, Restore};
+use super::{
+    Auth, Backup, ClientService, FailureDomain, KeyValueClusterStatus, PodTemplate, Restore, RollingRestart, Zones,
+};
 use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
-use std::collections::BTreeMap;
 
 /// Desired state of a cluster: a number of nodes, with each key stored on `replicationFactor` of them.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -93,7 +94,14 @@ pub struct KeyValueClusterSpec {
     /// a restart. Default: no eviction, so writes are rejected when the disks are full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eviction: Option<Eviction>,
-    /// Spreads the replicas of each key across failure domains.
+    /// `Host` puts the replicas of each key on different hosts, as far as there are hosts. `Pod` ignores hosts. A change moves
+    /// data if pods share hosts. Default: `Host` for a new cluster; an existing cluster keeps its placement.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<FailureDomain>,
+    /// Limits for rolling restarts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rolling_restart: Option<RollingRestart>,
+    /// Spreads the replicas of each key across zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zones: Option<Zones>,
     /// How long the operator waits before it recreates a node whose volume is permanently unreachable, because the volume or its
@@ -178,7 +186,7 @@ pub struct Consistency {
     #[schemars(range(min = 1, max = 15))]
     pub write: Option<i32>,
     /// Enables sloppy quorums: if a replica is unreachable, a hint that another node has synced to disk counts toward the write
-    /// quorum instead. Default: true.
+    /// quorum instead. Reads also continue without a quorum of replicas, and may then be stale. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
     /// Whether the first replica of a key may serve reads locally under a lease. This saves a round trip, but requires that the clocks of
@@ -376,23 +384,6 @@ pub enum CrossSlotTransactions {
     Batch,
     /// Cross-slot transactions are rejected.
     Refuse,
-}
-
-/// Failure domains.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[serde(rename_all = "camelCase")]
-pub struct Zones {
-    /// Label of the Kubernetes nodes whose value identifies the failure domain, such as `topology.kubernetes.io/zone`.
-    #[schemars(length(min = 1, max = 316))]
-    pub topology_key: String,
-    /// Relative weight of the nodes in each zone, from 1 to 100, for zones whose nodes differ in capacity. A node's share of the
-    /// data depends on its weight. Zones that are not listed have weight 1.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[x_kube(
-        validation = Rule::new("self.all(zone, self[zone] >= 1 && self[zone] <= 100)")
-            .message("spec.zones.weights must be from 1 to 100")
-    )]
-    pub weights: BTreeMap<String, i32>,
 }
 
 /// Rate limits for rebalancing.

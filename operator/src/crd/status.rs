@@ -3,7 +3,7 @@
 //! If all replicas of some data are lost, an administrator *confirms* the loss by listing the lost incarnations in the annotation
 //! `annulus.dev/give-up`.
 
-use super::{BackupStatus, JobStatus, KeyValueCluster, RequestStatus, RestoreStatus};
+use super::{BackupStatus, JobStatus, KeyValueCluster, NodeLocation, RequestStatus, RestoreStatus, WorstFailure};
 use annulus_planner::GIVE_UP_ANNOTATION;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
@@ -24,7 +24,7 @@ pub struct KeyValueClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
     /// Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,
-    /// CertificatesValid, UsersValid and TenantsIsolated.
+    /// CertificatesValid, UsersValid, TenantsIsolated, FaultTolerant and Balanced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
     /// Generation of the spec that this status reflects.
@@ -49,6 +49,12 @@ pub struct KeyValueClusterStatus {
     /// its previous value and at least 1 MiB.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<NodeDisk>,
+    /// Where each node runs, or last ran.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locations: Vec<NodeLocation>,
+    /// The pod, the host and the zone whose loss would now affect the most partitions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub worst_failures: Vec<WorstFailure>,
     /// The currently published ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring: Option<RingStatus>,

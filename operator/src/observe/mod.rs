@@ -3,6 +3,7 @@
 //! for a few seconds.
 
 mod jobs;
+mod locations;
 mod node_status;
 mod objects;
 mod released;
@@ -137,7 +138,7 @@ pub async fn observe(
     let belongs_to_other_cluster =
         |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
     let predecessors = pods.extract_if(.., belongs_to_other_cluster).map(|pod| pod.name_any()).collect();
-    stable.add_zones(client, cluster, &pods).await?;
+    stable.add_hosts(client, cluster, &pods).await?;
     if cached.is_none() && cluster.spec.storage.max_size.is_some() {
         stable.check_storage_class(client, &claims).await;
     }
@@ -150,16 +151,13 @@ pub async fn observe(
     let unlabelled = unlabelled::unlabelled(client, cluster, stateful_set.as_ref(), &pods).await?;
     let stored = stored_ring(nodes, cluster, config_map.as_ref());
     let now = Timestamp::now();
-    let mut observed_pods: Vec<_> = pods.iter().filter_map(|pod| objects::pod(&name, pod, &stable, now)).collect();
-    observed_pods.sort_by_key(|pod| pod.ordinal);
-    node_status::query_nodes(nodes, &mut observed_pods, &stored, known_epoch).await;
+    let locations = locations::locations(cluster, &stable, &pods, now);
+    let mut observed_pods = planner_pods(cluster, &stable, &pods, now);
+    node_status::query_nodes(nodes, &mut observed_pods, &locations, &stored, known_epoch).await;
     if let Err(error) = warnings::append_warnings(client, &namespace, &mut observed_pods, &claims).await {
         tracing::warn!(%error, "cannot read all reasons why pods do not start");
     }
-    let workload = match &stateful_set {
-        Some(found) => Some(workload(client, found, observed_pods.len(), now).await),
-        None => None,
-    };
+    let workload = workload(client, stateful_set.as_ref(), observed_pods.len(), now).await;
     let mut problems = objects::pod_problems(&pods, &observed_pods, now);
     let size_max = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
     problems.extend(claims.iter().filter_map(|claim| objects::expansion_reason(claim, size_max)));
@@ -175,6 +173,8 @@ pub async fn observe(
         objects: ObjectsState::Outdated,
         workload,
         pods: observed_pods,
+        locations,
+        evictions: stable.evictions.clone(),
         volumes,
         stored_ring: stored,
         known_epoch,
@@ -225,8 +225,28 @@ async fn read_objects(client: &Client, cluster: &KeyValueCluster) -> Result<Foun
     Ok((stateful_set, config_map, pods.items, claims.items))
 }
 
+/// Converts the pods for the planner, in ordinal order.
+fn planner_pods(
+    cluster: &KeyValueCluster,
+    stable: &StableObjects,
+    pods: &[Pod],
+    now: Timestamp,
+) -> Vec<annulus_planner::Pod> {
+    let convert =
+        |pod| objects::pod(&cluster.name_any(), pod, locations::placement_zone(cluster, stable, pod), now);
+    let mut pods: Vec<_> = pods.iter().filter_map(convert).collect();
+    pods.sort_by_key(|pod| pod.ordinal);
+    pods
+}
+
 /// Converts the `StatefulSet` for the planner. If pods are missing, adds the reason why Kubernetes refuses to create them.
-async fn workload(client: &Client, found: &StatefulSet, pod_count: usize, now: Timestamp) -> Workload {
+async fn workload(
+    client: &Client,
+    found: Option<&StatefulSet>,
+    pod_count: usize,
+    now: Timestamp,
+) -> Option<Workload> {
+    let found = found?;
     let mut workload = objects::workload(found, now);
     if pod_count < workload.replicas as usize {
         match warnings::pod_creation_error(client, found).await {
@@ -234,7 +254,7 @@ async fn workload(client: &Client, found: &StatefulSet, pod_count: usize, now: T
             Err(error) => tracing::warn!(%error, "cannot read why pods are missing"),
         }
     }
-    workload
+    Some(workload)
 }
 
 /// Returns the volumes in ordinal order, and whether the check for stranded volumes could be completed. A volume is *stranded* if no

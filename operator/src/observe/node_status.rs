@@ -3,14 +3,16 @@
 //! A node is in *quarantine* if it responds but cannot use its data, for example because the data belongs to a deleted cluster.
 
 use crate::nodes::NodeClient;
-use annulus_planner::{Observation, Pod, StoredRing};
+use annulus_planner::{Location, Observation, Pod, StoredRing};
+use annulus_proto::v1::{PodLocation, StatusRequest};
 use dynamo::ring;
 use futures::future::join_all;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// Queries the status of one node.
-pub async fn query_node(nodes: &NodeClient, ip: IpAddr) -> Observation {
-    match nodes.status(ip).await {
+pub async fn query_node(nodes: &NodeClient, ip: IpAddr, request: StatusRequest) -> Observation {
+    match nodes.status(ip, request).await {
         Ok(status) => Observation::from_status(status),
         Err(error) => Observation::Unreachable(error.to_string()),
     }
@@ -21,14 +23,26 @@ pub async fn query_node(nodes: &NodeClient, ip: IpAddr) -> Observation {
 ///
 /// An *epoch* is a version number of the ring. `known_epoch` is the epoch in the status of the `KeyValueCluster`. If `stored` has a
 /// lower epoch, `stored` is treated as missing.
-pub(super) async fn query_nodes(nodes: &NodeClient, pods: &mut [Pod], stored: &StoredRing, known_epoch: u64) {
+pub(super) async fn query_nodes(
+    nodes: &NodeClient,
+    pods: &mut [Pod],
+    locations: &BTreeMap<String, Location>,
+    stored: &StoredRing,
+    known_epoch: u64,
+) {
+    let locations = locations.clone().into_iter().map(|(pod, Location { host, zone, .. })| PodLocation {
+        pod,
+        host,
+        zone: zone.unwrap_or_default(),
+    });
+    let request = &StatusRequest { locations: locations.collect() };
     let trusted_epoch = match stored {
         StoredRing::Valid { ring, .. } if ring.epoch >= known_epoch => ring.epoch,
         // Epochs start at 1, so every node's ring counts as newer.
         StoredRing::Valid { .. } | StoredRing::Missing | StoredRing::Corrupt { .. } => 0,
     };
     join_all(pods.iter_mut().filter_map(|pod| Some((pod.ip?, pod))).map(|(ip, pod)| async move {
-        let observation = query_node(nodes, ip).await;
+        let observation = query_node(nodes, ip, request.clone()).await;
         if matches!(observation, Observation::Unreachable(_)) && !pod.running {
             // `pod.node` already has a reason from the pod's status. Keep it, because it explains more than the connection error.
             return;

@@ -1,7 +1,6 @@
 //! Converts Kubernetes objects to the input types of the *planner*, which decides the operator's next action. The planner calls a
 //! `StatefulSet` a *workload*. A *node* is an Annulus process, and a Kubernetes Node is called a *host*.
 
-use super::stable::StableObjects;
 use crate::build::{
     CLUSTER_UID_LABEL, PEER_PORT, PROVEN_ANNOTATION, REPLICAS_ANNOTATION, RESP_PORT, RETRIED_ANNOTATION,
     node_address,
@@ -69,9 +68,9 @@ pub(super) fn orphaned_workload(stateful_set: &StatefulSet, claims: &[Persistent
     }
 }
 
-/// Converts a pod, or returns `None` if its name is not `CLUSTER-ORDINAL`. `stable` provides the cached zones of the hosts. The
-/// pod's node is marked as unreachable, until the caller queries it.
-pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Timestamp) -> Option<Pod> {
+/// Converts a pod, or returns `None` if its name is not `CLUSTER-ORDINAL`. `zone` is the zone of its host. The pod's node is
+/// marked as unreachable, until the caller queries it.
+pub(super) fn pod(cluster: &str, pod: &v1::Pod, zone: Option<String>, now: Timestamp) -> Option<Pod> {
     let name = pod.name_any();
     let ordinal = name.strip_prefix(cluster)?.strip_prefix('-')?.parse().ok()?;
     let status = pod.status.clone().unwrap_or_default();
@@ -109,7 +108,7 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, stable: &StableObjects, now: Tim
         unreachable_host: host.filter(|_| is_overdue || is_host_unreachable).cloned(),
         unscheduled_seconds: unscheduled_since.map(seconds_since),
         revision: pod.labels().get("controller-revision-hash").cloned().unwrap_or_default(),
-        zone: host.and_then(|host| stable.zone(host)),
+        zone,
         node: Observation::Unreachable(unresponsive_message(&status)),
         name,
     })
@@ -248,7 +247,7 @@ mod tests {
                 "status": {"conditions": conditions},
             });
             let found = from_value(found).unwrap();
-            pod("demo", &found, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap().unreachable_host
+            pod("demo", &found, None, Timestamp::UNIX_EPOCH).unwrap().unreachable_host
         };
         assert_eq!(unreachable_host("False", "True").as_deref(), Some("host"));
         assert_eq!(unreachable_host("False", "False"), None, "the host is reporting, so it is up");

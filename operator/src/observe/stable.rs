@@ -8,12 +8,12 @@ use super::{ObserveError, read_error};
 use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
 use crate::crd::KeyValueCluster;
 use crate::ownership;
+use annulus_planner::Evictions;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,12 +22,31 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct StableObjects {
     /// Kind and metadata of each object, including its annotations and managed fields.
     objects: Vec<(&'static str, ObjectMeta)>,
-    /// The name of the Node label that holds a host's zone, or `None` if zones are not configured.
-    topology_key: Option<String>,
-    /// Zone of each host that runs a pod of the cluster. `None` for a host without a zone.
-    zones: BTreeMap<String, Option<String>>,
+    /// The evictions that the `PodDisruptionBudget` allows.
+    pub(super) evictions: Evictions,
+    /// The hosts on which the cluster's pods run, by name.
+    hosts: BTreeMap<String, Host>,
     /// The storage class of the volumes, if the spec has a `maxSize` and the class is known not to allow expansion.
     pub fixed_size_class: Option<String>,
+}
+
+/// What the operator needs to know about a host.
+#[derive(Clone, Debug)]
+pub(super) struct Host {
+    pub labels: BTreeMap<String, String>,
+    /// Whether it is neither cordoned nor tainted. Autoscalers taint a host before they drain it.
+    pub is_schedulable: bool,
+}
+
+impl From<Node> for Host {
+    fn from(node: Node) -> Self {
+        let spec = node.spec.unwrap_or_default();
+        let is_tainted = spec.taints.iter().flatten().any(|taint| taint.effect == "NoSchedule");
+        Self {
+            labels: node.metadata.labels.unwrap_or_default(),
+            is_schedulable: !is_tainted && spec.unschedulable != Some(true),
+        }
+    }
 }
 
 impl StableObjects {
@@ -40,7 +59,7 @@ impl StableObjects {
         if let Some(cached) = cached {
             return Ok(cached.clone());
         }
-        Ok(Self { objects: read_owned_objects(client, cluster).await?, ..Self::default() })
+        read_owned_objects(client, cluster).await
     }
 
     /// Returns the fingerprint of each object, by kind and name. A fingerprint identifies the desired state that was last applied.
@@ -76,31 +95,22 @@ impl StableObjects {
         self.user_secret()?.annotations.as_ref()?.get(build::PASSWORD_SINCE_ANNOTATION).map(String::as_str)
     }
 
-    /// Reads the zones of hosts that are not cached yet.
-    pub(super) async fn add_zones(
+    /// Reads the hosts that are not cached yet. An error is ignored unless the placement depends on zones.
+    pub(super) async fn add_hosts(
         &mut self,
         client: &Client,
         cluster: &KeyValueCluster,
         pods: &[Pod],
     ) -> Result<(), ObserveError> {
-        let topology_key = cluster.spec.zones.as_ref().map(|zones| zones.topology_key.clone());
-        if topology_key != self.topology_key {
-            self.topology_key = topology_key;
-            self.zones.clear();
+        let hosts: BTreeSet<String> = pods.iter().filter_map(|pod| pod.spec.as_ref()?.node_name.clone()).collect();
+        let api: &Api<Node> = &Api::all(client.clone());
+        let uncached = hosts.into_iter().filter(|host| !self.hosts.contains_key(host));
+        let requests = uncached.map(|host| async move { api.get_opt(&host).await });
+        match futures::future::try_join_all(requests).await {
+            Ok(nodes) => self.hosts.extend(nodes.into_iter().flatten().map(|node| (node.name_any(), node.into()))),
+            Err(error) if cluster.spec.zones.is_some() => return Err(read_error("Nodes")(error)),
+            Err(error) => tracing::warn!(%error, "cannot read the zones of hosts"),
         }
-        let Some(topology_key) = &self.topology_key else { return Ok(()) };
-        let host = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-        let hosts: BTreeSet<String> = pods.iter().filter_map(host).collect();
-        self.zones.retain(|host, _| hosts.contains(host));
-        let api: Api<Node> = Api::all(client.clone());
-        let uncached = hosts.into_iter().filter(|host| !self.zones.contains_key(host));
-        let requests = uncached.map(|host| {
-            let api = &api;
-            async move { api.get_metadata_opt(&host).await.map(|node| (host, node)) }
-        });
-        let nodes = futures::future::try_join_all(requests).await.map_err(read_error("Nodes"))?;
-        let zone = |node: Option<PartialObjectMeta<Node>>| node?.labels().get(topology_key).cloned();
-        self.zones.extend(nodes.into_iter().map(|(host, node)| (host, zone(node))));
         Ok(())
     }
 
@@ -114,16 +124,14 @@ impl StableObjects {
         }
     }
 
-    pub(super) fn zone(&self, host: &str) -> Option<String> {
-        self.zones.get(host).cloned().flatten()
+    /// Returns a host, unless it could not be read.
+    pub(super) fn host(&self, host: &str) -> Option<&Host> {
+        self.hosts.get(host)
     }
 }
 
 /// Reads the metadata of the objects whose controlling owner is the cluster. Ignores other objects with the same names.
-async fn read_owned_objects(
-    client: &Client,
-    cluster: &KeyValueCluster,
-) -> Result<Vec<(&'static str, ObjectMeta)>, ObserveError> {
+async fn read_owned_objects(client: &Client, cluster: &KeyValueCluster) -> Result<StableObjects, ObserveError> {
     let namespace = cluster.namespace().unwrap_or_default();
     let services: Api<Service> = Api::namespaced(client.clone(), &namespace);
     let budgets: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &namespace);
@@ -135,7 +143,7 @@ async fn read_owned_objects(
     let (nodes_service, client_service, budget, policy, secret) = tokio::try_join!(
         services.get_metadata_opt(&nodes_service_name),
         services.get_metadata_opt(&name),
-        budgets.get_metadata_opt(&name),
+        budgets.get_opt(&name),
         policies.get_metadata_opt(&name),
         async {
             match &secret_name {
@@ -145,6 +153,7 @@ async fn read_owned_objects(
         },
     )
     .map_err(read_error("Services, PodDisruptionBudget, NetworkPolicy and Secret"))?;
+    let evictions = budget.as_ref().map(build::allowed_evictions).unwrap_or_default();
     let found = [
         ("Service", nodes_service.map(|object| object.metadata)),
         ("Service", client_service.map(|object| object.metadata)),
@@ -153,5 +162,6 @@ async fn read_owned_objects(
         ("Secret", secret.map(|object| object.metadata)),
     ];
     let existing = found.into_iter().filter_map(|(kind, object)| Some((kind, object?)));
-    Ok(existing.filter(|(_, object)| ownership::controls(cluster, object)).collect())
+    let objects = existing.filter(|(_, object)| ownership::controls(cluster, object)).collect();
+    Ok(StableObjects { objects, evictions, ..StableObjects::default() })
 }

@@ -148,7 +148,7 @@ fn is_satisfied(requirement: &NodeSelectorRequirement, value: Option<&String>) -
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use super::super::{objects, stable::StableObjects};
+    use super::super::objects;
     use super::{StrandedSince, stranded_reason};
     use annulus_planner::{Observation, Observed, Pod, ServingNode};
     use annulus_proto::v1::NodeStatus;
@@ -193,7 +193,7 @@ mod tests {
                 true => Observation::Serving(Box::new(ServingNode::from_status(status.clone()).unwrap())),
                 false => Observation::Unreachable("its host is gone, too".to_owned()),
             };
-            let pod = objects::pod("demo", &pod, &StableObjects::default(), an_hour_later).unwrap();
+            let pod = objects::pod("demo", &pod, None, an_hour_later).unwrap();
             let mut volume = objects::volume("demo", &claim).unwrap();
             volume.stranded = stranded.then(|| String::from("its host is gone"));
             let other =

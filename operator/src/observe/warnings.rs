@@ -101,7 +101,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::observe::{StableObjects, objects};
+    use crate::observe::objects;
     use serde_json::{Value, from_value, json};
 
     fn event(fields: Value) -> Event {
@@ -140,7 +140,7 @@ mod tests {
             let pod =
                 from_value(json!({"metadata": {"name": "demo-0", "uid": "pod"}, "status": pod_status})).unwrap();
             // Convert the Kubernetes pod to the planner's `Pod`.
-            let pod = objects::pod("demo", &pod, &StableObjects::default(), Timestamp::UNIX_EPOCH).unwrap();
+            let pod = objects::pod("demo", &pod, None, Timestamp::UNIX_EPOCH).unwrap();
             let claim =
                 json!({"metadata": {"name": "data-demo-0", "uid": "claim"}, "status": {"phase": claim_phase}});
             event_subject_uid(&pod, &[from_value(claim).unwrap()])

@@ -3,6 +3,8 @@
 //! `input.plan` is this reconciliation's decision: at most one `action`, and the reasons why other work is `waiting`. `input.failed`
 //! is the error of that action, and `input.invalid` is the validation error of the spec.
 
+mod placement;
+
 use super::{Health, StatusInput, responding};
 use crate::build;
 use crate::crd::{AuthMode, DATA_LOST, RebalanceStatus};
@@ -10,7 +12,7 @@ use crate::users::tenants::{self, TenantProblem};
 use crate::validate::{ineffective_fields, quorums};
 use annulus_planner::{Reason, rebind_command};
 use annulus_proto::v1::NodeStatus;
-use dynamo::ring::{DATA_LEVEL_ATOMIC, Quorums};
+use dynamo::ring::DATA_LEVEL_ATOMIC;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 
@@ -43,6 +45,8 @@ pub(super) fn conditions(
         certificates(input),
         users(input),
         tenants_isolated(input),
+        placement::fault_tolerant(input, health),
+        placement::balanced(input),
     ]
     .into_iter()
     .map(|value| {
@@ -136,8 +140,7 @@ fn are_enough_pods_ready(input: &StatusInput<'_>) -> bool {
     let had_ring = input.cluster.status.as_ref().is_some_and(|status| status.ring.is_some());
     let ready = input.observed.pods.iter().filter(|pod| pod.ready && !pod.terminating).count();
     let down = usize::try_from(input.cluster.spec.replicas).unwrap_or(0).saturating_sub(ready);
-    let tolerated_failures = |Quorums { n, r, w, .. }: Quorums| usize::from(n - r.max(w).max(n / 2 + 1));
-    had_ring && quorums(input.cluster).is_ok_and(|quorums| down <= tolerated_failures(quorums))
+    had_ring && quorums(input.cluster).is_ok_and(|quorums| down <= quorums.tolerated_failures())
 }
 
 /// The `Progressing` condition: the operator is changing the cluster, or waiting for something that needs no manual action.
@@ -163,13 +166,14 @@ fn progressing(input: &StatusInput<'_>) -> ConditionValue {
 /// The `Degraded` condition: nodes do not respond, manual action is needed, the spec is invalid, or there is no usable ring.
 fn degraded(input: &StatusInput<'_>, health: &Health, phase: &str) -> ConditionValue {
     let manual_action_reason = input.plan.waiting.iter().find(|reason| reason.needs_help());
-    let (is_true, reason, message) = match (health.unresponsive.as_slice(), &health.restarting) {
+    let (is_true, reason, message) = match (health.unresponsive.as_slice(), health.restarting.as_slice()) {
         ([], _) if let Some(reason) = manual_action_reason => (true, reason.code(), reason.to_string()),
         ([], _) if let Some(invalid) = input.invalid => (true, "SpecRefused", invalid.to_string()),
         ([], _) if phase == "Degraded" => (true, "NoRing", "there is no usable ring".to_owned()),
-        ([], None) => (false, "AllAnswer", format!("{} nodes are reachable", responding(input.observed))),
-        ([], Some(restarting)) => {
-            (false, "NodeRestarts", format!("{restarting} is restarting; all other nodes are reachable"))
+        ([], []) => (false, "AllAnswer", format!("{} nodes are reachable", responding(input.observed))),
+        ([], restarting) => {
+            let (nodes, are) = (restarting.join(", "), if restarting.len() == 1 { "is" } else { "are" });
+            (false, "NodeRestarts", format!("{nodes} {are} restarting; all other nodes are reachable"))
         }
         (unresponsive, _) => (true, "NodesSilent", format!("no response from {}", unresponsive.join(", "))),
     };

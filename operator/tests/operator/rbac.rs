@@ -245,7 +245,7 @@ async fn chart_grants_exactly_the_permissions_in_use() {
         Action::GrowVolume { name: name.clone(), bytes: 20 << 30 },
         Action::DeleteVolume { name: name.clone(), uid: uid.clone() },
         Action::LabelPod { name: name.clone(), uid: uid.clone() },
-        Action::RestartPod { name, uid: uid.clone() },
+        Action::RestartPods(vec![(name, uid.clone())]),
         Action::RetryPods,
         Action::KeepClaims { uid: uid.clone() },
         Action::DeleteWorkload { uid },

@@ -60,3 +60,14 @@ pub fn incoming_replicas(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
     }
     incoming_replicas
 }
+
+/// Returns the number of partition replicas that each member will store once no partition is moving. Members that will store none
+/// are omitted.
+#[must_use]
+pub fn target_replicas(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
+    let mut replicas = BTreeMap::new();
+    for member in membership::target_lists(ring).into_iter().flatten() {
+        *replicas.entry(member).or_default() += 1;
+    }
+    replicas
+}

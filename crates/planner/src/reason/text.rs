@@ -131,7 +131,7 @@ impl Reason {
             Self::VolumeDeleting { volume } => write!(f, "PVC {volume} is being deleted"),
             Self::DiskTooSmall { pod, needed_bytes, available_bytes } => write!(
                 f,
-                "{pod} would receive {needed_bytes} bytes but has space for {available_bytes}; raise spec.storage.size or spec.replicas, or lower spec.replicationFactor"
+                "{pod} would receive {needed_bytes} bytes but has space for {available_bytes}; add hosts if pods share them, raise spec.storage.size or spec.replicas, or lower spec.replicationFactor"
             ),
             Self::VolumeStranded { pod, volume, why, seconds_left } => {
                 write!(

@@ -53,15 +53,7 @@ impl World {
                 let current_replicas = self.workload.as_ref().map_or(0, |workload| workload.replicas);
                 assert!(*replicas >= current_replicas, "applying the objects scales the workload in");
             }
-            Action::RestartPod { name, .. } => {
-                let ordinal = self.desired.ordinal(name).unwrap();
-                // `quarantine` returns the reason why a node cannot use its data, if there is one.
-                let has_usable_data = self.volumes[&ordinal].node.quarantine(self.desired.cluster).is_none();
-                let is_serving = has_usable_data && self.pods[&ordinal].unscheduled.is_none();
-                let is_rebalancing = self.ring().is_some_and(|ring| ring.target.is_some());
-                // A pod that serves no clients may be restarted at any time.
-                assert!(!(is_serving && is_rebalancing), "a restart while partitions move");
-            }
+            Action::RestartPods(pods) => pods.iter().for_each(|(name, _)| self.check_restart(name)),
             Action::ReplaceVolume { pod, .. } => {
                 let ordinal = self.desired.ordinal(pod).unwrap();
                 let node = &self.volumes[&ordinal].node;
@@ -165,5 +157,15 @@ impl World {
                 assert!(is_stored, "{} is listed for {partition} and does not hold it", member.name);
             }
         }
+    }
+
+    fn check_restart(&self, name: &str) {
+        let ordinal = self.desired.ordinal(name).unwrap();
+        // `quarantine` returns the reason why a node cannot use its data, if there is one.
+        let has_usable_data = self.volumes[&ordinal].node.quarantine(self.desired.cluster).is_none();
+        let is_serving = has_usable_data && self.pods[&ordinal].unscheduled.is_none();
+        let is_rebalancing = self.ring().is_some_and(|ring| ring.target.is_some());
+        // A pod that serves no clients may be restarted at any time.
+        assert!(!(is_serving && is_rebalancing), "a restart while partitions move");
     }
 }

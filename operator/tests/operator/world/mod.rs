@@ -7,7 +7,7 @@ mod invariants;
 pub mod node;
 mod operator;
 
-use annulus_planner::{Desired, LastBackup, Loss, Plan, Reason, Workload, plan};
+use annulus_planner::{Desired, Evictions, LastBackup, Location, Loss, Observed, Plan, Reason, Workload, plan};
 use dynamo::ring::{COPY_BYTES_PER_SECOND, MemberState, Quorums, Ring};
 use dynamo::token::{HashKey, PartitionCount};
 use node::FakeNode;
@@ -58,6 +58,10 @@ pub struct World {
     /// The desired revision of the pod template. The operator sets it the next time that it writes the `StatefulSet`.
     pub revision: u32,
     pub pods: BTreeMap<u32, FakePod>,
+    /// Where each pod runs or would run. Pods without an entry have no known host.
+    pub locations: BTreeMap<u32, Location>,
+    /// The `PodDisruptionBudget`.
+    pub evictions: Evictions,
     pub volumes: BTreeMap<u32, FakeVolume>,
     /// The ring in the `ConfigMap`. `None` means that the `ConfigMap` is missing, and `Err` that it is corrupt.
     pub config_map: Option<Result<Ring, ()>>,
@@ -93,6 +97,8 @@ impl World {
             generated_objects_up_to_date: false,
             revision: 1,
             pods: BTreeMap::new(),
+            locations: BTreeMap::new(),
+            evictions: Evictions::AnyOne,
             volumes: BTreeMap::new(),
             config_map: None,
             config_map_version: 1,
@@ -133,11 +139,17 @@ impl World {
 
     /// Runs one reconciliation, and then advances the rest of the simulation by one step.
     pub fn tick(&mut self) -> Plan {
-        let observed = self.observe();
         // The key of the hash function, in case the planner creates a ring.
         let mut key = [0; 16];
         self.rng.fill(&mut key);
-        let plan = plan(&self.desired, &observed, HashKey(key));
+        self.tick_with(|desired, observed| plan(desired, observed, HashKey(key)))
+    }
+
+    /// Like `tick`, with another planner.
+    pub fn tick_with(&mut self, planner: impl FnOnce(&Desired, &Observed) -> Plan) -> Plan {
+        let observed = self.observe();
+        let plan = planner(&self.desired, &observed);
+        self.evictions = Evictions::next(&observed);
         if let Some(action) = plan.action.clone() {
             self.check(&action);
             self.actions.push(action.code());

@@ -12,7 +12,7 @@ use rand::Rng;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// Number of zones, to which hosts are assigned round-robin.
+/// Number of zones, to which pods without a location are assigned round-robin.
 const ZONES: u32 = 3;
 
 impl World {
@@ -44,6 +44,12 @@ impl World {
             },
             workload: self.workload.clone(),
             pods,
+            locations: self
+                .pods
+                .keys()
+                .filter_map(|ordinal| Some((self.desired.pod(*ordinal), self.locations.get(ordinal)?.clone())))
+                .collect(),
+            evictions: self.evictions.clone(),
             volumes: volumes.collect(),
             stored_ring: match &self.config_map {
                 None => StoredRing::Missing,
@@ -81,6 +87,7 @@ impl World {
             Observation::Quarantine(quarantine) => quarantine.ring = node_ring.filter(|_| !node.corrupt),
             Observation::Unreachable(why) => panic!("{why}"),
         }
+        let zone = self.locations.get(&ordinal).and_then(|location| location.zone.clone());
         Pod {
             name: self.desired.pod(ordinal),
             ordinal,
@@ -97,7 +104,7 @@ impl World {
             unreachable_host: None,
             unscheduled_seconds: pod.unscheduled,
             revision: pod.revision.clone(),
-            zone: self.desired.zones.then(|| format!("zone-{}", ordinal % ZONES)),
+            zone: self.desired.zones.then(|| zone.unwrap_or_else(|| format!("zone-{}", ordinal % ZONES))),
             node: match pod.silent {
                 true => Observation::Unreachable("silent".to_owned()),
                 false => observation,
@@ -159,10 +166,7 @@ impl World {
                 let ordinal: u32 = name.rsplit('-').next().unwrap().parse().unwrap();
                 self.volumes.get_mut(&ordinal).unwrap().bytes = bytes;
             }
-            Action::RestartPod { name, .. } => {
-                let ordinal = self.desired.ordinal(&name).unwrap();
-                self.pods.remove(&ordinal);
-            }
+            Action::RestartPods(pods) => self.pods.retain(|_, pod| pods.iter().all(|(_, uid)| *uid != pod.uid)),
         }
     }
 
