@@ -124,12 +124,12 @@ async fn scale(kvc: &Kvc, from: i32, to: i32, timeout: Duration, counters: &Coun
     })
 }
 
+/// Describes the progress of scaling. The line is printed whenever it changes, so it omits the number of requests.
 fn progress_line(cluster: &KeyValueCluster, counters: &Counters) -> String {
     let status = cluster.status.clone().unwrap_or_default();
     let ring = status.ring.unwrap_or_default();
-    let requests = counters.requests.load(Ordering::Relaxed);
     let mut line = format!(
-        "{:<11} ring epoch {}, {} members, {}/{} pods ready, requests {requests}, retries {}, failed {}, bad reads {}",
+        "{:<11} ring epoch {}, {} members, {}/{} pods ready, retries {}, failed {}, bad reads {}",
         status.phase.unwrap_or_default(),
         ring.epoch,
         ring.members,
