@@ -1,23 +1,25 @@
 #!/usr/bin/env bash
-# Runs the commands in the documentation verbatim, page by page: the quick start on this machine, and the other pages on a real
-# Kubernetes cluster with three hosts. The script supplies what the pages assume, such as an application or a host name.
+# Runs the commands in the documentation verbatim, page by page, on this machine and on a real Kubernetes cluster with three hosts.
+# The script supplies what the pages assume, such as an application or a host name.
 #
-#   documentation.sh [PAGE...]    pages in docs/, without .md (default: all)
+#   documentation.sh [PAGE...]    pages in docs/, without .md (default: all). quick-start-kubernetes is the second half of quick-start
 set -euo pipefail
 shopt -s expand_aliases
 tests_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
+export PATH=$CARGO_TARGET_DIR/debug:$PATH
 cd "$tests_dir/.."
 
-# Prints the commands in a page's console blocks, one per line.
+# commands_of PAGE [LINES]: prints the commands in a page's console blocks, one per line. LINES is a range in the syntax of sed.
 commands_of() {
-  awk '/^ *```/ { inside = /console/; next } inside' "docs/$1.md" | sed -E ':a; /\\$/ { N; s/\\\n *//; ta }; s/^ *\$ //'
+  sed -n "${2-}p" "docs/$1.md" | awk '/^ *```/ { inside = /console/; next } inside' |
+    sed -nE ':a; /\\$/ { N; s/\\\n *//; ta }; s/^ *\$ //p'
 }
 
 # Prints the contents of a page's sh blocks, which are run as one script.
 scripts_of() { awk '/^```/ { inside = /sh$/; next } inside' "docs/$1.md"; }
 
-# Runs the commands of a page. Commands that would run until interrupted are stopped after a timeout.
+# run_page PAGE [LINES]: runs the commands of a page. Commands that would run until interrupted are stopped after a timeout.
 run_page() {
   local command
   while read -r command <&3; do
@@ -26,16 +28,21 @@ run_page() {
       *' &') eval "$command" && sleep 3 ;;
       # 124 is the exit code after a timeout.
       *--watch* | *port-forward*) eval "timeout --foreground 20 $command" || (($? == 124)) ;;
-      # Skipped: quick_start has already run `make try`, and the images were built locally.
-      'make try' | 'make push '*) continue ;;
+      # Skipped: the images and the plugin were built locally.
+      'make push '* | 'cargo install '*) continue ;;
+      # This script takes the place of the interactive shell.
+      *'in-cluster.sh bash') "${command% bash}" "$tests_dir/documentation.sh" --quick-start-shell ;;
+      # redis-cli exits with 0 even after an error reply.
+      'redis-cli '*'set greeting hello') eval "$command" | diff - <(echo OK) ;;
+      'redis-cli '*'get greeting') eval "$command" | diff - <(echo hello) ;;
       # Skipped: `demo` is not a standby. The end-to-end tests cover failover.
       */spec/restore/follow*) continue ;;
       *) eval "$command" ;;
     esac
-  done 3< <(commands_of "$1" | sed "s/HOST/${HOST-}/g")
+  done 3< <(commands_of "$@" | sed "s/HOST/${HOST-}/g")
 }
 
-quick_start() {
+quick_start_locally() {
   local log
   log=$(mktemp)
   make try >"$log" 2>&1 &
@@ -46,10 +53,38 @@ quick_start() {
     kill -0 "$try_pid" || { cat "$log" && return 1; }
     sleep 1
   done
-  run_page quick-start
+  run_page quick-start '1,/^## On Kubernetes/'
   kill "$try_pid"
   wait "$try_pid" || true
   trap - EXIT
+}
+
+quick_start_on_kubernetes() {
+  local page
+  # The pages must show the manifest that their commands apply.
+  for page in README.md docs/quick-start.md; do
+    awk '/^```/ { inside = /yaml/; next } inside && !/^#/' "$page" | diff - <(grep -v '^#' examples/cluster.yaml)
+  done
+  if [[ $("$tests_dir/cluster/target.sh") == *TARGET=local* ]]; then
+    run_page quick-start '/^### Get a cluster/,/^### Install the operator/'
+  else
+    echo 'quick-start: skipped on Kubernetes, because it needs ANNULUS_TARGET=local'
+  fi
+}
+
+# Runs the steps that the quick start has in the cluster's shell. Kubernetes then stays up for the other pages.
+quick_start_shell() {
+  # This page sets the images itself.
+  unset -f helm
+  remove_annulus
+  run_page quick-start '/^### Install the operator/,/^### Clean up/'
+}
+
+# Removes the operator, and the clusters and volumes of earlier tests.
+remove_annulus() {
+  command helm uninstall annulus --namespace annulus-system --wait --ignore-not-found
+  [[ -z $(kubectl get crd keyvalueclusters.annulus.dev --ignore-not-found) ]] || kubectl delete kvc --all --wait=true
+  kubectl delete pvc --all --wait=true
 }
 
 # Wraps helm, so that the pages' commands install the locally built images.
@@ -64,12 +99,9 @@ wait_until_ready() { kubectl wait kvc/demo --for=condition=Ready --timeout=5m; }
 # Installs the operator as docs/install.md describes, and then runs the given pages. Must run in the Kubernetes cluster's network.
 on_kubernetes() {
   local name
-  export PATH=$CARGO_TARGET_DIR/debug:$PATH
   # Remove the files that the commands write.
   trap 'rm -f demo-report.txt alerts.yaml' EXIT
-  command helm uninstall annulus --namespace annulus-system --wait
-  kubectl delete kvc --all --wait=true
-  kubectl delete pvc --all --wait=true
+  remove_annulus
   run_page install
   kubectl create deployment my-application --image=localhost/shell:1 -- sleep infinity
   for name in shop search; do kubectl create namespace "$name"; done
@@ -93,18 +125,22 @@ on_kubernetes() {
   done
 }
 
-if [[ ${1-} == --inside ]]; then
-  on_kubernetes "${@:2}"
-  exit
-fi
+case ${1-} in
+  --inside) on_kubernetes "${@:2}"; exit ;;
+  --quick-start-shell) quick_start_shell; exit ;;
+esac
 pages=("$@")
 (($#)) || pages=(quick-start connect scale monitor troubleshooting upgrade disaster-recovery replace-a-host security teams remove)
+"$tests_dir/build.sh" build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 kubernetes_pages=()
 for name in "${pages[@]}"; do
-  if [[ $name == quick-start ]]; then quick_start; else kubernetes_pages+=("$name"); fi
+  case $name in
+    quick-start) quick_start_locally; quick_start_on_kubernetes ;;
+    quick-start-kubernetes) quick_start_on_kubernetes ;;
+    *) kubernetes_pages+=("$name") ;;
+  esac
 done
 ((${#kubernetes_pages[@]})) || exit 0
-"$tests_dir/build.sh" build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 # install.sh prints shell variables. One is IN, the prefix that runs a command in the Kubernetes cluster's network.
 settings=$(NODES=3 "$tests_dir/install.sh")
 eval "$settings"
