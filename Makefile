@@ -86,7 +86,7 @@ rustdoc: ## Check the libraries for rustdoc warnings
 	RUSTDOC='$(CURDIR)/tests/rustdoc.sh' $(TEST) --quiet --doc --no-fail-fast
 
 .PHONY: scripts
-scripts: ## Run shellcheck, ruff, gofmt, go vet and the Go unit tests
+scripts: ## Run shellcheck, ruff, tsc, gofmt, go vet and the Go unit tests
 	tests/scripts.sh
 
 .PHONY: docs
@@ -120,13 +120,13 @@ unit-system: ## Tests that are slow, need 20,000 open files, or compare with red
 	$(TEST) --no-fail-fast --test processes -- --test-threads=1 $(EXCLUSIVE_SYSTEM_TESTS)
 
 .PHONY: documentation
-documentation: ## Run the commands in the documentation verbatim, locally and on a real Kubernetes
-	tests/documentation.sh
+documentation: ## Run the commands in the documentation verbatim, locally and on a real Kubernetes: ONLY="quick-start scale"
+	tests/documentation.sh $(ONLY)
 
 .PHONY: page
-page: ## Test the ring page in a real browser: idle, while data moves, and with a node down
+page: ## Test the ring page in a real browser: idle, while data moves, and with nodes down
 	$(BUILD) -q --bin annulus-node
-	tests/page.sh
+	tests/page/run.sh
 
 .PHONY: reference
 reference: ## Regenerate docs/reference from the binaries

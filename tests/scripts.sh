@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Lints the shell and Python scripts. Also checks the Go code in tests/checker with gofmt, go vet and go test.
-# Installs missing tools, except for Go.
+# Lints the shell and Python scripts, and type-checks the ring page's JavaScript. Also checks the Go code in tests/checker with gofmt,
+# go vet and go test. Installs missing tools, except for Go.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 ruff_version=0.17.8
 ruff_venv=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/ruff-$ruff_version
+typescript_version=5.9.3
 exit_code=0
 
 # Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
-tests/packages.sh shellcheck=shellcheck python3=python3-venv
+tests/packages.sh shellcheck=shellcheck python3=python3-venv npx=npm
 git ls-files -z '*.sh' | xargs -0 shellcheck --severity=warning || exit_code=1
 
 if [[ ! -x $ruff_venv/bin/ruff ]]; then
@@ -16,6 +17,8 @@ if [[ ! -x $ruff_venv/bin/ruff ]]; then
   "$ruff_venv/bin/pip" install --quiet --disable-pip-version-check "ruff==$ruff_version"
 fi
 git ls-files -z '*.py' | xargs -0 "$ruff_venv/bin/ruff" check --quiet || exit_code=1
+
+npx --yes --prefer-offline --package "typescript@$typescript_version" tsc --project node/src/server/http/page || exit_code=1
 
 command -v go >/dev/null || {
   echo 'tests/checker needs Go 1.25 or newer (https://go.dev/dl)' >&2

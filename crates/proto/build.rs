@@ -8,6 +8,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Embedded in the crate as `DESCRIPTORS`.
     std::fs::write(out_dir.join("descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
     // The path "." matches all messages, so every `bytes` field becomes `Bytes` instead of `Vec<u8>`.
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    // Statistics are rare and large. Without the box, they would increase the size of every reply.
+    tonic_prost_build::configure()
+        .bytes(".")
+        .boxed(".annulus.v1.Reply.result.statistics")
+        .compile_fds(descriptors)?;
     Ok(())
 }

@@ -69,8 +69,12 @@ impl Control for ControlService {
         Ok(Response::new(GetRingResponse { ring }))
     }
 
-    /// Called by the operator, and by other nodes, which need the key counts for their clients. There is no role check.
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
+    /// Called by the operator, and by other nodes, which need the key counts for their clients. Only the operator may report
+    /// where pods run.
+    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<NodeStatus>, Status> {
+        if request.extensions().get::<Caller>().is_some_and(|caller| caller.has_role(Role::Operator)) {
+            self.statistics.set_pod_locations(&request.get_ref().locations);
+        }
         let unreachable = self.peers.unreachable().await;
         let status = build_status(self, &unreachable);
         // Delay the reply until the read leases that this node granted under earlier rings have expired. Once the operator sees

@@ -12,7 +12,7 @@ use crate::parts::NodeParts;
 use crate::services::{
     ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, Statistics, Tracking, WaitQueues,
 };
-use annulus_proto::v1::NodeStatistics;
+use annulus_proto::v1::{NodeStatistics, PodLocation};
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
@@ -254,5 +254,9 @@ impl KeyValue for Dispatcher {
 impl ClusterStatistics for Dispatcher {
     async fn node_statistics(&self) -> Vec<NodeStatistics> {
         self.statistics.collect_all().await
+    }
+
+    fn pod_locations(&self) -> Arc<Vec<PodLocation>> {
+        self.statistics.pod_locations()
     }
 }

@@ -2,28 +2,31 @@
 //! must authenticate, so must visitors of the page.
 
 mod ring_page;
+mod walk;
 
 use super::auth;
 use super::limited_connection::LimitedConnection;
 use super::metrics::Metrics;
 use crate::net::Incoming;
 use crate::services::ClusterStatistics;
-use annulus_redis::Acl;
 use annulus_redis::clients::connection_limiter::ConnectionLimiter;
-use axum::Router;
+use annulus_redis::{Acl, User};
+use axum::body::Body;
 use axum::extract::connect_info::Connected;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{ConnectInfo, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::serve::{IncomingStream, Listener};
+use axum::{Extension, Router};
 use futures::StreamExt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use walk::Walk;
 
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Content security policy of the page, which loads nothing from other origins.
@@ -57,11 +60,13 @@ pub async fn serve_routes(
     let _ = server.with_graceful_shutdown(shutdown.cancelled_owned()).await;
 }
 
-/// Builds the routes `/metrics`, `/healthz`, `/readyz`, `/ui` and `/ui/ring.json`.
+/// Builds the routes `/metrics`, `/healthz`, `/readyz`, and `/ui` with its data.
 fn router(store: Arc<dyn ClusterStatistics>, acl: Arc<Acl>, metrics: Metrics) -> Router {
     let ui_routes = Router::new()
         .route("/ui", get(async || ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], ring_page::html())))
         .route("/ui/ring.json", get(ring_json))
+        .route("/ui/partition.json", get(partition_json))
+        .route("/ui/key.json", post(key_json))
         .route_layer(middleware::from_fn_with_state((acl, metrics.clone()), require_login));
     let metrics_handler = move || std::future::ready(metrics_response(metrics.encode()));
     Router::new()
@@ -76,7 +81,7 @@ fn router(store: Arc<dyn ClusterStatistics>, acl: Arc<Acl>, metrics: Metrics) ->
 /// Checks HTTP Basic credentials against the ACL. A rejection makes browsers prompt for a user name and password.
 async fn require_login(
     State((acl, metrics)): State<(Arc<Acl>, Metrics)>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let authorization = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
@@ -84,7 +89,10 @@ async fn require_login(
         .extensions()
         .get::<ConnectInfo<RemoteAddress>>()
         .and_then(|ConnectInfo(RemoteAddress(address))| *address);
-    if auth::authenticate(&acl, &metrics.client_metrics.audit, "http", remote_address, authorization).is_some() {
+    if let Some(login) =
+        auth::authenticate(&acl, &metrics.client_metrics.audit, "http", remote_address, authorization)
+    {
+        request.extensions_mut().insert(login.user);
         return next.run(request).await;
     }
     let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"Annulus\", charset=\"UTF-8\"")];
@@ -116,7 +124,43 @@ async fn readyz(State(store): State<Arc<dyn ClusterStatistics>>) -> Response {
 
 async fn ring_json(State(store): State<Arc<dyn ClusterStatistics>>) -> Response {
     let stats = store.node_statistics().await;
-    axum::Json(ring_page::describe(store.ring().as_deref(), &store.overview(), &stats)).into_response()
+    let page = ring_page::describe(store.ring().as_deref(), &store.overview(), &stats, &store.pod_locations());
+    axum::Json(page).into_response()
+}
+
+#[derive(serde::Deserialize)]
+struct PartitionQuery {
+    number: u32,
+}
+
+async fn partition_json(
+    State(store): State<Arc<dyn ClusterStatistics>>,
+    Query(query): Query<PartitionQuery>,
+) -> Response {
+    walk_response(store.ring().and_then(|view| Walk::of_partition(&view, query.number)))
+}
+
+/// Locates the key in the request's body. In a URL, the key would appear in the logs of proxies.
+async fn key_json(
+    State(store): State<Arc<dyn ClusterStatistics>>,
+    Extension(user): Extension<Arc<User>>,
+    body: Body,
+) -> Response {
+    let bytes_max = store.limits().key_bytes_max;
+    let Ok(key) = axum::body::to_bytes(body, bytes_max).await else {
+        return (StatusCode::PAYLOAD_TOO_LARGE, format!("key too large: the limit is {bytes_max} bytes\n"))
+            .into_response();
+    };
+    match user.authorize_locating(key.clone()) {
+        Ok(()) => walk_response(store.ring().and_then(|view| Walk::of_key(&view, &key))),
+        Err(error) => (StatusCode::FORBIDDEN, format!("{error}\n")).into_response(),
+    }
+}
+
+fn walk_response(walk: Option<Walk>) -> Response {
+    walk.map(axum::Json)
+        .ok_or((StatusCode::NOT_FOUND, "no such partition, or no ring has been received yet\n"))
+        .into_response()
 }
 
 /// The remote address of a request.

@@ -8,7 +8,7 @@ use crate::peers::{PeerError, Peers};
 use crate::replica::{Replica, ReplicaError, slot_token};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::tombstones::Collector;
-use annulus_proto::v1::{GetStatistics, NodeStatistics, reply, request::Operation};
+use annulus_proto::v1::{GetStatistics, reply, request::Operation};
 use annulus_redis::database::Database;
 use annulus_redis::store::RequestError;
 use bytes::Bytes;
@@ -94,7 +94,8 @@ impl KeyCounter {
         }
         let peer = self.peers.by_index(member).filter(|peer| peer.is_up()).ok_or("it is unreachable")?;
         let database = database.number().into();
-        let request = GetStatistics { database, unreachable: down.iter().map(|member| member.0.into()).collect() };
+        let unreachable = down.iter().map(|member| member.0.into()).collect();
+        let request = GetStatistics { database, unreachable, with_requests: false };
         // The request concerns no particular key or partition.
         let (no_key, no_placement_epoch) = (Bytes::new(), 0);
         let response = peer.request(no_key, no_placement_epoch, Operation::GetStatistics(request));
@@ -103,8 +104,8 @@ impl KeyCounter {
         match response.map_err(|error| error.to_string())? {
             reply::Result::Statistics(statistics) if statistics.database != database => Ok(None),
             // This count includes the partitions that the peer counts in place of the members in `down`.
-            reply::Result::Statistics(NodeStatistics { keys_including_unreachable: Some(keys), .. }) => {
-                Ok(Some(keys))
+            reply::Result::Statistics(statistics) if statistics.keys_including_unreachable.is_some() => {
+                Ok(statistics.keys_including_unreachable)
             }
             // Nodes of version 0.4.0 and earlier count only the partitions that they own.
             reply::Result::Statistics(statistics) if down.is_empty() => {

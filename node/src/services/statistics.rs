@@ -8,9 +8,11 @@ use crate::ring_state::RingState;
 use crate::sync::PartitionCopier;
 use crate::tombstones::{Collector, Evictor};
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{GetStatistics, NodeStatistics, reply, request::Operation};
+use annulus_proto::v1::{GetStatistics, NodeStatistics, PodLocation, reply, request::Operation};
+use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
 use annulus_redis::store::{KeyValue, Overview};
+use arc_swap::ArcSwap;
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +21,19 @@ use tokio::time::Instant;
 /// How long a newly started node waits for its peers before it accepts clients without them.
 const STARTUP_PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// Maximum number of pod locations that a node retains. A ring cannot use more nodes than it has partitions.
+const LOCATIONS_MAX: usize = 16_384;
+/// Maximum length of a pod, host or zone name, as in Kubernetes.
+const NAME_BYTES_MAX: usize = 253;
+
 /// A store that can report statistics for each of its nodes.
 #[tonic::async_trait]
 pub trait ClusterStatistics: KeyValue {
     /// Returns the statistics of every node that responds in time, for the ring's web page.
     async fn node_statistics(&self) -> Vec<NodeStatistics>;
+
+    /// Returns the host and zone of each pod, as last reported by the operator.
+    fn pod_locations(&self) -> Arc<Vec<PodLocation>>;
 }
 
 /// The components of this node from which its statistics are read.
@@ -40,6 +50,8 @@ pub(crate) struct Statistics {
     /// Evicts keys in cache mode.
     evictor: Arc<Evictor>,
     key_counter: Arc<KeyCounter>,
+    client_metrics: Arc<FrontEndMetrics>,
+    pod_locations: ArcSwap<Vec<PodLocation>>,
 }
 
 impl Statistics {
@@ -54,25 +66,45 @@ impl Statistics {
             collector: parts.collector.clone(),
             evictor: parts.evictor.clone(),
             key_counter,
+            client_metrics: parts.client_metrics.clone(),
+            pod_locations: ArcSwap::default(),
+        }
+    }
+
+    /// Returns the host and zone of each pod, as last reported by the operator.
+    pub(crate) fn pod_locations(&self) -> Arc<Vec<PodLocation>> {
+        self.pod_locations.load_full()
+    }
+
+    /// Replaces the pod locations, unless the new list is empty.
+    pub(crate) fn set_pod_locations(&self, locations: &[PodLocation]) {
+        let is_valid = |PodLocation { pod, host, zone }: &&PodLocation| {
+            [pod, host, zone].iter().all(|name| name.len() <= NAME_BYTES_MAX)
+        };
+        let locations: Vec<_> = locations.iter().filter(is_valid).take(LOCATIONS_MAX).cloned().collect();
+        if !locations.is_empty() {
+            self.pod_locations.store(Arc::new(locations));
         }
     }
 
     /// Returns the statistics of every node that responds in time.
     pub(crate) async fn collect_all(&self) -> Vec<NodeStatistics> {
-        let responses = self.peers.broadcast(&Operation::GetStatistics(GetStatistics::default())).await;
+        let request = GetStatistics { with_requests: true, ..GetStatistics::default() };
+        let responses = self.peers.broadcast(&Operation::GetStatistics(request.clone())).await;
         let others = responses.into_iter().filter_map(|response| match response {
-            reply::Result::Statistics(statistics) => Some(statistics),
+            reply::Result::Statistics(statistics) => Some(*statistics),
             _ => None,
         });
-        std::iter::once(self.local_statistics()).chain(others).collect()
+        std::iter::once(self.local_statistics(&request)).chain(others).collect()
     }
 
-    fn local_statistics(&self) -> NodeStatistics {
+    fn local_statistics(&self, request: &GetStatistics) -> NodeStatistics {
         let Overview { incarnation, bytes, hints, moved_bytes, disk_bytes_free, disk_bytes_total, .. } =
             self.overview();
         let (incarnation, keys) = (uuid_bytes(incarnation), self.key_counter.keys_owned());
         // Only `handle_request` fills in these fields.
         let (keys_including_unreachable, database) = (None, 0);
+        let metrics = request.with_requests.then_some(&*self.client_metrics);
         NodeStatistics {
             incarnation,
             keys,
@@ -83,6 +115,8 @@ impl Statistics {
             disk_bytes_total,
             keys_including_unreachable,
             database,
+            requests: metrics.map(FrontEndMetrics::requests),
+            latency_buckets: metrics.map(|metrics| metrics.latency_buckets().into()).unwrap_or_default(),
         }
     }
 
@@ -95,11 +129,11 @@ impl Statistics {
             request.unreachable.iter().filter_map(|&member| u16::try_from(member).ok().map(MemberIndex)).collect();
         let database = Database::from_number(request.database).unwrap_or_default();
         let keys_including_unreachable = self.key_counter.count_local_keys(database, &down).await.ok();
-        reply::Result::Statistics(NodeStatistics {
+        reply::Result::Statistics(Box::new(NodeStatistics {
             keys_including_unreachable,
             database: database.number().into(),
-            ..self.local_statistics()
-        })
+            ..self.local_statistics(request)
+        }))
     }
 
     /// Returns the statistics for `INFO`. The metrics, the ring's web page and the status that the operator polls also use them.

@@ -24,12 +24,19 @@ async fn fetch(address: SocketAddr, path: &str) -> String {
 
 /// Fetches `path` with basic authentication. `credentials` is `user:password`; if it is empty, no authentication is sent.
 async fn fetch_as(address: SocketAddr, path: &str, credentials: &str) -> String {
+    send(address, &format!("GET {path}"), credentials, "").await
+}
+
+async fn send(address: SocketAddr, method_and_path: &str, credentials: &str, body: &str) -> String {
     let authorization = match credentials {
         "" => String::new(),
         credentials => format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials)),
     };
     let mut connection = TcpStream::connect(address).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{authorization}Connection: close\r\n\r\n");
+    let request = format!(
+        "{method_and_path} HTTP/1.1\r\nHost: localhost\r\n{authorization}Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
+        body.len()
+    );
     connection.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     connection.read_to_string(&mut response).await.unwrap();
@@ -51,7 +58,7 @@ async fn ui_requires_authentication_but_probes_and_metrics_do_not() {
     for path in ["/healthz", "/readyz", "/metrics"] {
         assert!(fetch(address, path).await.starts_with("HTTP/1.1 200 OK\r\n"), "{path}");
     }
-    for path in ["/ui", "/ui/ring.json"] {
+    for path in ["/ui", "/ui/ring.json", "/ui/partition.json?number=0"] {
         for credentials in ["", "app:wrong", "default:", "nobody:secret"] {
             let refused = fetch_as(address, path, credentials).await;
             assert!(
@@ -62,8 +69,44 @@ async fn ui_requires_authentication_but_probes_and_metrics_do_not() {
         }
         assert!(fetch_as(address, path, "app:secret").await.starts_with("HTTP/1.1 200 OK\r\n"), "{path}");
     }
-    // Three wrong credentials on each of two paths. A request without credentials is not a failed login.
-    assert!(fetch(address, "/metrics").await.contains("\nannulus_logins_failed_total 6\n"));
+    // Three wrong credentials on each of three paths. A request without credentials is not a failed login.
+    assert!(fetch(address, "/metrics").await.contains("\nannulus_logins_failed_total 9\n"));
+}
+
+#[tokio::test]
+async fn locating_a_key_needs_the_permissions_of_annulus_where() {
+    let (_directory, limits) = acl_file(
+        "user shop on >secret ~shop:* +@all\nuser tenant on >secret ~shop:* +@all db=3\nuser reader on >secret ~* +get\n",
+    );
+    let (address, _) = serve(&MemoryStore::new(limits), &CancellationToken::new()).await;
+    for (credentials, key, status) in [
+        ("shop:secret", "shop:1", 200),
+        ("tenant:secret", "shop:1", 200),
+        ("shop:secret", "search:1", 403),
+        ("tenant:secret", "search:1", 403),
+        ("reader:secret", "shop:1", 403),
+        ("", "shop:1", 401),
+    ] {
+        let response = send(address, "POST /ui/key.json", credentials, key).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{credentials} {key}: {response}");
+        assert_eq!(response.contains("replicas"), status == 200, "{response}");
+    }
+}
+
+#[tokio::test]
+async fn oversized_keys_and_unknown_partitions_are_rejected() {
+    let store = MemoryStore::new(Limits { key_bytes_max: 4, ..Limits::default() });
+    let (address, _) = serve(&store, &CancellationToken::new()).await;
+    for (request, body, status) in [
+        ("POST /ui/key.json", "1234", 200),
+        ("POST /ui/key.json", "12345", 413),
+        ("GET /ui/partition.json?number=63", "", 200),
+        ("GET /ui/partition.json?number=64", "", 404),
+        ("GET /ui/partition.json?number=-1", "", 400),
+    ] {
+        let response = send(address, request, "", body).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{request} {body}: {response}");
+    }
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ mod users;
 
 use annulus_node::server::Metrics;
 use annulus_node::services::ClusterStatistics;
-use annulus_proto::v1::NodeStatistics;
+use annulus_proto::v1::{NodeStatistics, PodLocation};
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -27,6 +27,10 @@ impl ClusterStatistics for MemoryStore {
         // Report a single node. Its incarnation is arbitrary.
         let incarnation = Bytes::copy_from_slice(Uuid::from_u128(1).as_bytes());
         vec![NodeStatistics { incarnation, keys: self.overview().keys, ..NodeStatistics::default() }]
+    }
+
+    fn pod_locations(&self) -> Arc<Vec<PodLocation>> {
+        Arc::default()
     }
 }
 

@@ -242,6 +242,11 @@ impl Cluster {
         format!("127.0.0.1:{}", self.ports[node][RESP])
     }
 
+    /// Returns a node's HTTP address, as `host:port`.
+    pub fn http_address(&self, node: usize) -> String {
+        format!("127.0.0.1:{}", self.ports[node][HTTP])
+    }
+
     /// Returns a node's peer address, as `host:port`.
     pub fn peer_address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", self.ports[node][PEER])

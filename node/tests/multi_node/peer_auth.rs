@@ -11,7 +11,9 @@ use annulus_node::tls;
 use annulus_pki::{Authority, Bundle, Identity, Role, UnixTime};
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::peer_client::PeerClient;
-use annulus_proto::v1::{Frame, GetRingRequest, InstallRingRequest, PageRequest, SignedRing, StatusRequest};
+use annulus_proto::v1::{
+    Frame, GetRingRequest, InstallRingRequest, PageRequest, PodLocation, SignedRing, StatusRequest,
+};
 use dynamo::ring::Ring;
 use futures::FutureExt;
 use rustls::pki_types::pem::PemObject;
@@ -118,6 +120,28 @@ async fn each_role_may_call_only_its_own_methods() {
     stream.write_all(PEER_STREAM_PREFACE).await.unwrap();
     let read = tokio::time::timeout(TIMEOUT, stream.read(&mut [0; 1])).await.unwrap();
     assert!(matches!(read, Ok(0) | Err(_)), "the operator may not open a peer stream");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ring_page_shows_the_last_valid_locations_from_the_operator() {
+    let mut cluster = start_secured(1, RedisSettings::default()).await;
+    let pod = &cluster.view.ring().members[0].name;
+    let on_host = |host: &str| vec![PodLocation { pod: pod.clone(), host: host.into(), zone: "a".into() }];
+    for (role, locations, shown) in [
+        (Role::Operator, on_host("first"), "first"),
+        (Role::Node, on_host("second"), "first"),
+        (Role::Operator, Vec::new(), "first"),
+        (Role::Operator, on_host(&"x".repeat(254)), "first"),
+        (Role::Operator, on_host("second"), "second"),
+    ] {
+        ControlClient::new(connect_as(&cluster, role).await).status(StatusRequest { locations }).await.unwrap();
+        let mut http = TcpStream::connect(cluster.http_address(0)).await.unwrap();
+        http.write_all(b"GET /ui/ring.json HTTP/1.0\r\n\r\n").await.unwrap();
+        let mut response = String::new();
+        http.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains(&format!(r#""host":"{shown}","zone":"a""#)), "{response}");
+    }
     cluster.stop().await;
 }
 

@@ -165,6 +165,20 @@ impl FrontEndMetrics {
         all_stats
     }
 
+    /// Returns the number of RESP and gRPC requests that have been executed since the start.
+    pub fn requests(&self) -> u64 {
+        self.resp.iter().chain(&self.grpc).map(Operation::count).sum()
+    }
+
+    /// Returns a histogram of their durations, with the bounds in `BUCKET_MICROS`. It omits blocking commands, which wait on purpose.
+    pub fn latency_buckets(&self) -> [u64; BUCKET_MICROS.len() + 1] {
+        let resp = COMMANDS.iter().filter(|spec| !spec.is_blocking()).map(|spec| self.resp(spec));
+        let operations = resp.chain(&self.grpc);
+        std::array::from_fn(|index| {
+            operations.clone().map(|operation| operation.buckets[index].load(Relaxed)).sum()
+        })
+    }
+
     /// Returns the operations that have been executed at least once, each with its Prometheus labels.
     fn used_operations(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &Operation)> {
         let resp = self.resp.iter().map(|operation| ("resp", operation));
@@ -283,6 +297,16 @@ impl Collector for FrontEndMetrics {
 mod tests {
     use super::*;
     use prometheus_client::registry::Registry;
+
+    #[test]
+    fn blocking_commands_count_as_requests_but_have_no_latency() {
+        let metrics = FrontEndMetrics::new(&Limits::default());
+        metrics.resp(Spec::find(b"get").unwrap()).record(Duration::from_micros(80), false);
+        metrics.grpc(0).unwrap().record(Duration::from_micros(90), false);
+        metrics.resp(Spec::find(b"blpop").unwrap()).record(Duration::from_secs(30), false);
+        let buckets = metrics.latency_buckets();
+        assert_eq!((metrics.requests(), buckets[1], buckets.iter().sum()), (3, 2, 2_u64));
+    }
 
     #[test]
     fn recorded_requests_are_exported() {

@@ -334,9 +334,22 @@ impl User {
     /// # Errors
     /// Fails with the error text if the command is unknown or not permitted.
     pub fn authorize(&self, command: &[Bytes]) -> Result<(), String> {
+        self.authorize_in(Database::default(), command)
+    }
+
+    /// Checks that the user may execute `ANNULUS WHERE key` in one of its databases. A key has the same replicas in all of them.
+    ///
+    /// # Errors
+    /// Fails with the error text if the command or the key is not permitted.
+    pub fn authorize_locating(&self, key: Bytes) -> Result<(), String> {
+        let database = Database::of_clients().find(|&database| self.may_access_database(database));
+        self.authorize_in(database.unwrap_or_default(), &["annulus".into(), "where".into(), key])
+    }
+
+    fn authorize_in(&self, database: Database, command: &[Bytes]) -> Result<(), String> {
         let found = command.first().and_then(|name| Spec::find(name));
         let spec = found.ok_or_else(|| CommandError::unknown_command(command).to_string())?;
-        self.permits(Database::default(), spec, command).map_err(|error| error.to_string())
+        self.permits(database, spec, command).map_err(|error| error.to_string())
     }
 
     /// Checks that the user may execute a command on the keys and channels in its arguments, in database `selected`.

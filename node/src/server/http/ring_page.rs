@@ -1,27 +1,54 @@
 //! The web page that draws the ring, and the JSON that it displays.
 
-use annulus_proto::v1::NodeStatistics;
+use annulus_proto::v1::{NodeStatistics, PodLocation};
+use annulus_redis::clients::statistics::BUCKET_MICROS;
 use annulus_redis::store::Overview;
+use dynamo::availability::Availability;
 use dynamo::moves;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Member, MemberState, Phase, Ring, RingView};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns the page, which polls the ring every second.
+/// Returns the page, which polls the ring every second. Its scripts share one scope.
 pub(super) fn html() -> axum::response::Html<&'static str> {
-    axum::response::Html(include_str!("ring.html"))
+    axum::response::Html(concat!(
+        "<!doctype html><html lang='en'><meta charset='utf-8'><title>Annulus ring</title>",
+        "<meta name='viewport' content='width=device-width, initial-scale=1'><style>",
+        include_str!("page/style.css"),
+        "</style>",
+        include_str!("page/body.html"),
+        "<script type='module'>",
+        include_str!("page/elements.js"),
+        include_str!("page/figures.js"),
+        include_str!("page/ring.js"),
+        include_str!("page/walk.js"),
+        include_str!("page/nodes.js"),
+        include_str!("page/main.js"),
+        "</script></html>",
+    ))
 }
 
 /// The data that the page displays.
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(super) struct RingPage {
+    /// The name of the node that serves the page.
+    node: String,
     /// The ring's version, or zero if this node has no ring yet.
     epoch: u64,
     partitions: usize,
     /// n, r and w.
     quorums: [u8; 3],
+    sloppy: bool,
     members: Vec<MemberRow>,
+    /// The owner of each partition, as an index into `members`.
+    owners: Vec<usize>,
+    /// The partitions that are moving, in ascending order.
+    moving: Vec<usize>,
+    /// The partitions that lack a quorum without the members that are down, in ascending order.
+    without_quorum: Vec<usize>,
+    /// The upper bounds of all but the last of `MemberStats::latency_buckets`.
+    latency_bounds_micros: &'static [u64],
     flows: Vec<Flow>,
     rebalance: Option<Rebalance>,
 }
@@ -30,10 +57,13 @@ pub(super) struct RingPage {
 struct MemberRow {
     name: String,
     address: String,
+    host: Option<String>,
     zone: Option<String>,
     state: &'static str,
     /// Whether the node that serves the page can reach this member.
     reachable: bool,
+    /// Whether the member has lost its data, or is unreachable and has sent no statistics.
+    down: bool,
     /// Number of partitions whose preference list starts with this member.
     owned: usize,
     /// Number of partitions of which this member is a replica, including those that are moving to it or away from it.
@@ -53,6 +83,10 @@ struct MemberStats {
     moved_bytes: u64,
     disk_free: u64,
     disk_total: u64,
+    /// Client requests since the member started. `None` before version 0.8.0.
+    requests: Option<u64>,
+    /// A histogram of their durations, without blocking commands.
+    latency_buckets: Vec<u64>,
 }
 
 /// Partitions that are being copied from one member to another. `from` and `to` are indexes into `RingPage::members`.
@@ -73,33 +107,51 @@ struct Rebalance {
 }
 
 /// Describes the ring as this node sees it, with the statistics of the nodes that have responded.
-pub(super) fn describe(view: Option<&RingView>, overview: &Overview, stats: &[NodeStatistics]) -> RingPage {
+pub(super) fn describe(
+    view: Option<&RingView>,
+    overview: &Overview,
+    stats: &[NodeStatistics],
+    locations: &[PodLocation],
+) -> RingPage {
     let Some(view) = view else { return RingPage::default() };
     let ring = view.ring();
     let owners = ring.owners();
-    let row = |member: &Member| MemberRow {
-        name: member.name.clone(),
-        address: member.client_address.clone(),
-        zone: member.zone.clone(),
-        state: match member.state {
-            MemberState::Joining => "joining",
-            MemberState::Active => "serving",
-            MemberState::Leaving => "leaving",
-        },
-        reachable: !overview.unreachable.contains(&member.name),
-        owned: owners.iter().filter(|&&owner| owner == member.index).count(),
-        stored: ring.assigned_partitions(member.index),
-        stats: stats
-            .iter()
-            .find(|stats| stats.incarnation.as_ref() == member.incarnation.as_bytes())
-            .map(MemberStats::from),
+    let row = |member: &Member| {
+        let stats = stats.iter().find(|stats| stats.incarnation.as_ref() == member.incarnation.as_bytes());
+        let reachable = !overview.unreachable.contains(&member.name);
+        // The ring has a host or zone only if placement depends on it, and the pod may have moved since.
+        let location = locations.iter().find(|location| location.pod == member.name);
+        let known = |name: &String| (!name.is_empty()).then(|| name.clone());
+        MemberRow {
+            name: member.name.clone(),
+            address: member.client_address.clone(),
+            host: location.and_then(|location| known(&location.host)).or_else(|| member.host.clone()),
+            zone: location.and_then(|location| known(&location.zone)).or_else(|| member.zone.clone()),
+            state: match member.state {
+                MemberState::Joining => "joining",
+                MemberState::Active => "serving",
+                MemberState::Leaving => "leaving",
+            },
+            reachable,
+            down: member.gone || (!reachable && stats.is_none()),
+            owned: owners.iter().filter(|&&owner| owner == member.index).count(),
+            stored: ring.assigned_partitions(member.index),
+            stats: stats.map(MemberStats::from),
+        }
     };
+    let members: Vec<MemberRow> = ring.members.iter().map(row).collect();
     let progress = moves::progress(ring);
     RingPage {
+        node: overview.name.clone(),
         epoch: ring.epoch,
         partitions: ring.partitions.len(),
         quorums: [ring.quorums.n, ring.quorums.r, ring.quorums.w],
-        members: ring.members.iter().map(row).collect(),
+        sloppy: ring.quorums.sloppy,
+        owners: owners.iter().map(|&owner| position(ring, owner)).collect(),
+        moving: (0..ring.partitions.len()).filter(|&index| ring.partitions[index].pending.is_some()).collect(),
+        without_quorum: without_quorum(ring, &members),
+        latency_bounds_micros: &BUCKET_MICROS,
+        members,
         flows: flows(ring),
         rebalance: ring.target.as_ref().map(|target| Rebalance {
             target_epoch: target.epoch,
@@ -107,6 +159,22 @@ pub(super) fn describe(view: Option<&RingView>, overview: &Overview, stats: &[No
             copies_left: progress.replica_moves_left,
         }),
     }
+}
+
+/// Returns a member's index in `RingPage::members`.
+pub(super) fn position(ring: &Ring, index: MemberIndex) -> usize {
+    ring.members.binary_search_by_key(&index, |member| member.index).unwrap_or(0)
+}
+
+fn without_quorum(ring: &Ring, rows: &[MemberRow]) -> Vec<usize> {
+    let down: BTreeSet<MemberIndex> =
+        ring.members.iter().zip(rows).filter(|(_, row)| row.down).map(|(member, _)| member.index).collect();
+    if down.is_empty() {
+        return Vec::new();
+    }
+    let mut partitions: Vec<usize> = Availability::of(ring).without_quorum(&down).collect();
+    partitions.sort_unstable();
+    partitions
 }
 
 impl From<&NodeStatistics> for MemberStats {
@@ -118,13 +186,15 @@ impl From<&NodeStatistics> for MemberStats {
             moved_bytes: stats.moved_bytes,
             disk_free: stats.disk_bytes_free,
             disk_total: stats.disk_bytes_total,
+            requests: stats.requests,
+            latency_buckets: stats.latency_buckets.clone(),
         }
     }
 }
 
 /// Counts the partitions that are being copied between each pair of members.
 ///
-/// The page draws each copy as coming from the member that the new replica replaces. If the new replica replaces no member, the
+/// The page shows each copy as coming from the member that the new replica replaces. If the new replica replaces no member, the
 /// copy comes from the partition's owner.
 fn flows(ring: &Ring) -> Vec<Flow> {
     let mut counts: BTreeMap<(MemberIndex, MemberIndex), usize> = BTreeMap::new();
@@ -141,11 +211,9 @@ fn flows(ring: &Ring) -> Vec<Flow> {
             }
         }
     }
-    let position =
-        |index: MemberIndex| ring.members.binary_search_by_key(&index, |member| member.index).unwrap_or(0);
     counts
         .into_iter()
-        .map(|((from, to), partitions)| Flow { from: position(from), to: position(to), partitions })
+        .map(|((from, to), partitions)| Flow { from: position(ring, from), to: position(ring, to), partitions })
         .collect()
 }
 
@@ -195,9 +263,33 @@ mod tests {
             keys,
             ..NodeStatistics::default()
         };
-        let page = describe(Some(&view), &Overview::default(), &[stats_of(4, 44), stats_of(5, 55)]);
+        let page = describe(Some(&view), &Overview::default(), &[stats_of(4, 44), stats_of(5, 55)], &[]);
         let keys: Vec<_> = page.members.iter().map(|row| row.stats.as_ref().map(|stats| stats.keys)).collect();
         assert_eq!(keys, [None, Some(44), None]);
-        assert_eq!(describe(None, &Overview::default(), &[]), RingPage::default());
+        assert_eq!(describe(None, &Overview::default(), &[], &[]), RingPage::default());
+    }
+
+    #[test]
+    fn partitions_are_listed_with_their_owners_moves_and_lost_quorums() {
+        let mut ring = ring();
+        ring.partitions[1].pending = moving(Phase::Filling, &[4, 2]);
+        ring.partitions[3].preference = vec![MemberIndex(7), MemberIndex(4)];
+        ring.partitions[9].preference = vec![MemberIndex(2), MemberIndex(7)];
+        let overview = Overview { unreachable: ["demo-7".into()].into(), ..Overview::default() };
+        let page = describe(RingView::new(ring).as_ref(), &overview, &[], &[]);
+        assert_eq!(page.owners[..5], [0, 0, 0, 2, 0]);
+        assert_eq!((page.moving, page.without_quorum), (vec![1], vec![3, 9]));
+    }
+
+    #[test]
+    fn reported_locations_take_precedence_over_the_ring() {
+        let mut ring = ring();
+        for member in &mut ring.members[..2] {
+            (member.host, member.zone) = (Some("old".into()), Some("a".into()));
+        }
+        let moved = PodLocation { pod: "demo-2".into(), host: "new".into(), zone: String::new() };
+        let page = describe(RingView::new(ring).as_ref(), &Overview::default(), &[], &[moved]);
+        let shown: Vec<_> = page.members.iter().map(|row| (row.host.as_deref(), row.zone.as_deref())).collect();
+        assert_eq!(shown, [(Some("new"), Some("a")), (Some("old"), Some("a")), (None, None)]);
     }
 }
