@@ -133,32 +133,22 @@ fn pipeline_behind_a_blocking_command_continues_on_another_node() -> anyhow::Res
 const COUNTING_CLIENTS: usize = 8;
 
 /// Each client increments a counter over one connection, which it never reopens. When a node stops, the sidecar resends the
-/// unanswered requests to another node. No request may execute twice.
-///
-/// A few requests may still have an unknown outcome, because a healthy node had forwarded them to the stopping node.
+/// unanswered requests to another node. No request may fail or execute twice.
 #[test]
 fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow::Result<()> {
     let (_acl_directory, ring, sidecar) = ring_and_sidecar()?;
     let stop = AtomicBool::new(false);
-    let run_client = |client: usize| -> anyhow::Result<(i64, usize)> {
+    let run_client = |client: usize| -> anyhow::Result<i64> {
         let mut connection = sidecar.connect()?;
         let key = format!("counter-{client}");
-        // `unknown` counts the `INCR`s with an unknown outcome since the last success. Each may or may not have been applied.
-        let (mut last, mut unknown, mut unknown_total) = (0, 0, 0);
+        let mut last = 0;
         while !stop.load(Relaxed) {
-            match redis::cmd("INCR").arg(&key).query::<i64>(&mut connection) {
-                Ok(counted) => {
-                    let expected = last + 1..=last + 1 + unknown;
-                    ensure!(expected.contains(&counted), "client {client} got {counted}, expected {expected:?}");
-                    (last, unknown) = (counted, 0);
-                }
-                Err(error) if error.to_string().contains("may have executed") => {
-                    (unknown, unknown_total) = (unknown + 1, unknown_total + 1);
-                }
-                Err(error) => return Err(error).with_context(|| format!("client {client} after {last}")),
-            }
+            let reply = redis::cmd("INCR").arg(&key).query::<i64>(&mut connection);
+            let counted = reply.with_context(|| format!("client {client} after {last}"))?;
+            ensure!(counted == last + 1, "client {client} got {counted} after {last}");
+            last = counted;
         }
-        Ok((last, unknown_total))
+        Ok(last)
     };
     std::thread::scope(|scope| {
         let clients: Vec<_> =
@@ -166,8 +156,8 @@ fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow:
         let restarted = (0..3).try_for_each(|node| restart(&ring, node));
         stop.store(true, Relaxed);
         for client in clients {
-            let (counted, unknown) = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
-            println!("{counted} requests while three nodes restarted; {unknown} had an unknown outcome");
+            let counted = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
+            println!("{counted} requests while three nodes restarted");
         }
         restarted
     })
