@@ -131,6 +131,7 @@ case ${1-} in
 esac
 pages=("$@")
 (($#)) || pages=(quick-start connect scale monitor troubleshooting upgrade disaster-recovery replace-a-host security teams remove)
+"$tests_dir/packages.sh" redis-cli=redis-tools
 "$tests_dir/build.sh" build --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 kubernetes_pages=()
 for name in "${pages[@]}"; do
