@@ -15,7 +15,7 @@ run() {
 
 run commands
 run commands --clients 1 --seconds 1 --only GET,SET,INCR
-run compare --only 'put,50/50,get,put ×16,get ×16' --svg docs/performance.svg
+run compare --only 'put,50/50,get,put ×16,get ×16'
 run compare --only put,get --systems annulus,insecure,large --any-node --keys 20000
 run growth --svg docs/growth.svg
 run trips
