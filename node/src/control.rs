@@ -1,14 +1,7 @@
 //! The control API that the operator calls on a node: install a ring, get the current ring, and get the node's status.
 
-use crate::fault_injection;
-use crate::net::Caller;
 use crate::parts::NodeParts;
-use crate::peers::{Peer, Peers};
-use crate::replica::{READ_LEASE_TERM, Replica};
-use crate::ring_state::{InstalledRing, RingState};
 use crate::services::{KeyCounter, Statistics};
-use crate::sync::PartitionCopier;
-use crate::tls::Tls;
 use annulus_pki::Role;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::control_server::Control;
@@ -16,6 +9,13 @@ use annulus_proto::v1::{
     GetRingRequest, GetRingResponse, InstallRingRequest, InstallRingResponse, NodeStatus, StatusRequest, Synced,
 };
 use annulus_redis::Acl;
+use annulus_replication::fault_injection;
+use annulus_replication::net::Caller;
+use annulus_replication::peers::{Peer, Peers};
+use annulus_replication::replica::{READ_LEASE_TERM, Replica};
+use annulus_replication::ring_state::{InstalledRing, RingState};
+use annulus_replication::sync::PartitionCopier;
+use annulus_replication::tls::Tls;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -105,9 +105,9 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         .as_ref()
         .map_or(0, |installed| installed.me.map_or(0, |me| installed.view.ring().assigned_partitions(me)));
     // Partitions that no longer list this node, but whose data it must still hand over.
-    let leftover = installed
-        .as_ref()
-        .map_or(0, |installed| crate::sync::handover_backlog(installed, &service.ring, &service.replica));
+    let leftover = installed.as_ref().map_or(0, |installed| {
+        annulus_replication::sync::handover_backlog(installed, &service.ring, &service.replica)
+    });
     let (copy_progress, users) = (service.copier.progress(), service.acl.operator_users_report());
     let usage = service.replica.engine().usage();
     NodeStatus {

@@ -6,14 +6,8 @@
 
 use crate::config::Limits;
 use crate::dispatcher::Dispatcher;
-use crate::net::{self, ChannelError, Connector};
 use crate::node::{self, Identity, NodeError, Resources};
 use crate::parts::NodeParts;
-use crate::peers::{CallError, call};
-use crate::ring_state::InstallError;
-use crate::storage::MemoryEngine;
-use crate::sync::{ExportReader, unpack_objects};
-use crate::tls::Tls;
 use annulus_backup::archive::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
 use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
 use annulus_proto::uuid_bytes;
@@ -25,6 +19,12 @@ use annulus_proto::v1::{
 };
 use annulus_redis::BackupRegistry;
 use annulus_redis::store::{CommandStore, KeyValue};
+use annulus_replication::net::{self, ChannelError, Connector};
+use annulus_replication::peers::{CallError, call};
+use annulus_replication::ring_state::InstallError;
+use annulus_replication::storage::MemoryEngine;
+use annulus_replication::sync::{ExportReader, unpack_objects};
+use annulus_replication::tls::Tls;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DocumentError, RingView, from_json};
@@ -160,7 +160,7 @@ impl Cluster for Guest {
         snapshot: Option<u64>,
     ) -> Result<Box<dyn Pages>, String> {
         let reader = ExportReader::start(&self.dispatcher.parts.peers, view, member, slots, snapshot).await;
-        Ok(Box::new(reader.map_err(|error| error.to_string())?))
+        Ok(Box::new(ExportedPages(reader.map_err(|error| error.to_string())?)))
     }
 
     async fn snapshot(
@@ -278,14 +278,16 @@ fn decode_mark(mark: Option<KeyLogMark>) -> Mark {
 }
 
 /// Reads the data that a member exports, one page of keys and objects at a time.
+struct ExportedPages(ExportReader);
+
 #[tonic::async_trait]
-impl Pages for ExportReader {
+impl Pages for ExportedPages {
     async fn next_page(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, String> {
-        self.fetch_next().await.map_err(|error| error.to_string())
+        self.0.fetch_next().await.map_err(|error| error.to_string())
     }
 
     async fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Bytes)>, String> {
-        self.fetch_keys(keys).await.map_err(|error| error.to_string())
+        self.0.fetch_keys(keys).await.map_err(|error| error.to_string())
     }
 }
 

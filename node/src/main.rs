@@ -1,23 +1,18 @@
 //! `annulus-node`: `serve` runs one node of a ring, `dev` a whole ring on this machine, and `sidecar` a proxy on localhost.
 
+use annulus_node::log_filter;
 use annulus_node::memory::available_bytes;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
+#[cfg(feature = "backup")]
+use subcommands::{backup, copy};
+use subcommands::{convert_rdb, dev, serve, sidecar};
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-#[cfg(feature = "backup")]
-mod backup;
-mod convert_rdb;
-#[cfg(feature = "backup")]
-mod copy;
-mod dev;
-#[cfg(feature = "backup")]
-mod progress_server;
-mod serve;
-mod sidecar;
+mod subcommands;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -63,7 +58,7 @@ enum Command {
 fn main() -> anyhow::Result<()> {
     annulus_version::init(annulus_version::source_commit!());
     let arguments = Arguments::parse();
-    let filter = std::env::var("RUST_LOG").ok().and_then(|filter| filter.parse().ok());
+    let filter = std::env::var("RUST_LOG").ok().and_then(|filter| log_filter::parse(&filter).ok());
     let use_color = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let output = tracing_subscriber::fmt::layer().with_ansi(use_color).with_writer(std::io::stderr);
     // Only the filter may set a maximum level. With a higher one, each disabled message of a library would be matched against the filter.

@@ -4,20 +4,11 @@
 
 use crate::config::{ClientTls, Limits};
 use crate::control::{ControlService, RING_BYTES_MAX, check_role};
-use crate::coordinator::{self, Coordinator};
 use crate::dispatcher::Dispatcher;
-use crate::fault_injection;
-use crate::net::{self, Connector, Incoming};
 use crate::parts::NodeParts;
-use crate::peers::{ClockSkew, FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
-use crate::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallClock};
-use crate::ring_state::RingState;
+use crate::reclamation::{Backpressure, Collector, Evictor, run_sweeps};
 use crate::server;
 use crate::services::{BulkService, NodeMetrics};
-use crate::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
-use crate::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
-use crate::tls::Tls;
-use crate::tombstones::{Backpressure, Collector, Evictor, run_sweeps};
 use annulus_pki::Role;
 use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_server::ControlServer;
@@ -25,6 +16,15 @@ use annulus_proto::v1::peer_server::PeerServer;
 use annulus_redis::Acl;
 use annulus_redis::broker::Broker;
 use annulus_redis::clients::metrics::FrontEndMetrics;
+use annulus_replication::coordinator::{self, Coordinator};
+use annulus_replication::fault_injection;
+use annulus_replication::net::{self, Connector, Incoming};
+use annulus_replication::peers::{ClockSkew, FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
+use annulus_replication::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallClock};
+use annulus_replication::ring_state::RingState;
+use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
+use annulus_replication::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
+use annulus_replication::tls::Tls;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
 use prometheus_client::metrics::family::Family;
@@ -362,7 +362,7 @@ async fn serve(
     let mut grpc_server = tokio::spawn(grpc_server);
     let resp = resp.map_ok(|io| {
         let addresses = io.addresses();
-        (io, addresses)
+        (server::resp::RespIo(io), addresses)
     });
     let resp_server = annulus_redis::serve(resp, store, acl, client_metrics, stop_clients.clone());
     let result = tokio::select! {

@@ -1,16 +1,16 @@
 //! The components of a node, collected in one struct so that the node's services can share them.
 
 use crate::config::Limits;
-use crate::coordinator::Coordinator;
-use crate::peers::{ClockSkew, Peers};
-use crate::replica::Replica;
-use crate::ring_state::RingState;
-use crate::sync::{AntiEntropy, PartitionCopier, Puller, Snapshots};
-use crate::tls::Tls;
-use crate::tombstones::{Collector, Evictor};
+use crate::reclamation::{Collector, Evictor};
 use annulus_redis::Acl;
 use annulus_redis::broker::Broker;
 use annulus_redis::clients::metrics::FrontEndMetrics;
+use annulus_replication::coordinator::Coordinator;
+use annulus_replication::peers::{ClockSkew, Peers};
+use annulus_replication::replica::Replica;
+use annulus_replication::ring_state::RingState;
+use annulus_replication::sync::{AntiEntropy, PartitionCopier, Puller, Snapshots};
+use annulus_replication::tls::Tls;
 use std::sync::Arc;
 use tokio::time::Instant;
 

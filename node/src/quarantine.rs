@@ -6,9 +6,7 @@
 //! operator must send a ring (the document that lists the members) that descends from the ring stored with the data.
 
 use crate::control::{RING_BYTES_MAX, check_role};
-use crate::net::Incoming;
 use crate::server::http::serve_routes;
-use crate::tls::Tls;
 use crate::volume::Report;
 use annulus_pki::Role;
 use annulus_proto::v1::control_server::{Control, ControlServer};
@@ -16,6 +14,8 @@ use annulus_proto::v1::{
     GetRingRequest, GetRingResponse, InstallRingRequest, InstallRingResponse, NodeStatus, Quarantine, SignedRing,
     StatusRequest,
 };
+use annulus_replication::net::Incoming;
+use annulus_replication::tls::Tls;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;

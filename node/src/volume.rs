@@ -6,11 +6,11 @@
 //! An *incarnation* is the UUID of a data directory. It also identifies the node as a ring member. A node that discards its data gets
 //! a new incarnation.
 
-use crate::ring_state::{self, is_retired};
-use crate::storage::{
+use annulus_proto::v1::{SignedRing, quarantine::Reason};
+use annulus_replication::ring_state::{self, is_retired};
+use annulus_replication::storage::{
     DataDirectory, DirectoryError, Engine, EngineError, FjallEngine, FjallOptions, Keyspace, ScanRange,
 };
-use annulus_proto::v1::{SignedRing, quarantine::Reason};
 use dynamo::ring::{Ring, from_json};
 use std::path::Path;
 use uuid::Uuid;
@@ -183,7 +183,7 @@ fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::Change;
+    use annulus_replication::storage::Change;
     use bytes::Bytes;
     use dynamo::moves::{DesiredMember, DesiredRing, create_ring};
     use dynamo::ring::{Quorums, to_json};

@@ -6,9 +6,9 @@
 
 use annulus_node::config::Limits;
 use annulus_node::node::overlays;
-use annulus_node::replica::{Hints, Objects, Overlay, Replica, ReplicaParts, StoredHint, storage_key};
-use annulus_node::ring_state::RingState;
-use annulus_node::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine, Reader};
+use annulus_replication::replica::{Hints, Objects, Overlay, Replica, ReplicaParts, StoredHint, storage_key};
+use annulus_replication::ring_state::RingState;
+use annulus_replication::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine, Reader};
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::hlc::Hlc;

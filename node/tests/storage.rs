@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation, reason = "tests may panic")]
 
 use annulus_node::config::Limits;
-use annulus_node::storage::{
+use annulus_replication::storage::{
     ActorIds, Change, Committer, DataDirectory, DirectoryError, Engine, FjallEngine, FjallOptions, Keyspace,
     ScanRange, StorageError,
 };

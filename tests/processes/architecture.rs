@@ -29,57 +29,71 @@ fn dependencies() -> anyhow::Result<BTreeMap<String, BTreeSet<String>>> {
         .collect())
 }
 
+/// Each package, with the crates that it must not depend on.
+const FORBIDDEN: &[(&str, &[&str])] = &[
+    (
+        "dynamo",
+        &[
+            "annulus-proto",
+            "annulus-redis",
+            "annulus-node",
+            "annulus-operator",
+            "tokio",
+            "tonic",
+            "kube",
+            "rand",
+            "tracing",
+            "anyhow",
+        ],
+    ),
+    ("annulus-proto", &["annulus-node", "annulus-operator", "kube", "tokio"]),
+    ("annulus-pki", &["annulus-node", "annulus-operator", "annulus-proto", "kube", "tokio"]),
+    (
+        "annulus-redis",
+        &[
+            "annulus-proto",
+            "annulus-pki",
+            "annulus-planner",
+            "annulus-node",
+            "annulus-operator",
+            "fjall",
+            "tonic",
+            "kube",
+        ],
+    ),
+    ("annulus-store", &["annulus-proto", "annulus-redis", "annulus-node", "tokio"]),
+    (
+        "annulus-backup",
+        &["annulus-replication", "annulus-proto", "annulus-node", "annulus-operator", "fjall", "tonic", "kube"],
+    ),
+    (
+        "annulus-copy",
+        &["annulus-replication", "annulus-proto", "annulus-node", "annulus-operator", "fjall", "tonic", "kube"],
+    ),
+    (
+        "annulus-sidecar",
+        &[
+            "annulus-replication",
+            "annulus-proto",
+            "annulus-node",
+            "annulus-operator",
+            "dynamo",
+            "fjall",
+            "tonic",
+            "kube",
+        ],
+    ),
+    ("annulus-engine", &["dynamo", "annulus-redis", "annulus-node", "annulus-operator", "tokio", "tonic", "kube"]),
+    ("annulus-replication", &["annulus-planner", "annulus-operator", "fjall", "kube"]),
+    ("annulus-node", &["annulus-operator", "fjall", "kube", "k8s-openapi"]),
+    ("annulus-operator", &["annulus-replication", "annulus-node", "annulus-redis", "fjall"]),
+    ("kubectl-annulus", &["annulus-replication", "annulus-node", "annulus-redis", "annulus-operator"]),
+];
+
 #[test]
 fn dependencies_point_one_way() -> anyhow::Result<()> {
     let dependencies = dependencies()?;
-    // Each package, with the crates that it must not depend on.
-    let forbidden: &[(&str, &[&str])] = &[
-        (
-            "dynamo",
-            &[
-                "annulus-proto",
-                "annulus-redis",
-                "annulus-node",
-                "annulus-operator",
-                "tokio",
-                "tonic",
-                "kube",
-                "rand",
-                "tracing",
-                "anyhow",
-            ],
-        ),
-        ("annulus-proto", &["annulus-node", "annulus-operator", "kube", "tokio"]),
-        ("annulus-pki", &["annulus-node", "annulus-operator", "annulus-proto", "kube", "tokio"]),
-        (
-            "annulus-redis",
-            &[
-                "annulus-proto",
-                "annulus-pki",
-                "annulus-planner",
-                "annulus-node",
-                "annulus-operator",
-                "fjall",
-                "tonic",
-                "kube",
-            ],
-        ),
-        ("annulus-store", &["annulus-proto", "annulus-redis", "annulus-node", "tokio"]),
-        ("annulus-backup", &["annulus-proto", "annulus-node", "annulus-operator", "fjall", "tonic", "kube"]),
-        ("annulus-copy", &["annulus-proto", "annulus-node", "annulus-operator", "fjall", "tonic", "kube"]),
-        (
-            "annulus-sidecar",
-            &["annulus-proto", "annulus-node", "annulus-operator", "dynamo", "fjall", "tonic", "kube"],
-        ),
-        (
-            "annulus-engine",
-            &["dynamo", "annulus-redis", "annulus-node", "annulus-operator", "tokio", "tonic", "kube"],
-        ),
-        ("annulus-node", &["annulus-operator", "fjall", "kube", "k8s-openapi"]),
-        ("annulus-operator", &["annulus-node", "annulus-redis", "fjall"]),
-        ("kubectl-annulus", &["annulus-node", "annulus-redis", "annulus-operator"]),
-    ];
-    for (package, forbidden_dependencies) in forbidden {
+    for (package, forbidden_dependencies) in FORBIDDEN {
         let actual = dependencies.get(*package).with_context(|| format!("there is no package {package}"))?;
         for dependency in *forbidden_dependencies {
             assert!(!actual.contains(*dependency), "{package} must not depend on {dependency}");
@@ -106,26 +120,12 @@ fn sources(directory: &str) -> anyhow::Result<Vec<(PathBuf, String)>> {
 #[test]
 fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
     // Each source directory, with its modules from the lowest layer to the highest.
-    let crates: [(&str, &[&str]); 2] = [
+    let crates: [(&str, &[&str]); 3] = [
         (
-            "../node/src",
-            &[
-                "storage",
-                "tls",
-                "ring_state",
-                "replica",
-                "peers",
-                "sync",
-                "tombstones",
-                "coordinator",
-                "parts",
-                "services",
-                "server",
-                "control",
-                "dispatcher",
-                "node",
-            ],
+            "../crates/replication/src",
+            &["net", "storage", "tls", "ring_state", "replica", "peers", "sync", "coordinator"],
         ),
+        ("../node/src", &["reclamation", "parts", "services", "server", "control", "dispatcher", "node"]),
         (
             "../crates/redis/src",
             &[
@@ -174,12 +174,17 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Includes indirect and dev dependencies, so that an edit in one of the two crates never rebuilds the other or its tests.
 #[test]
-fn the_store_does_not_use_the_redis_front_end() -> anyhow::Result<()> {
-    for module in ["storage", "replica", "peers", "sync", "coordinator"] {
-        for (path, text) in sources(&format!("../node/src/{module}"))? {
-            let code = text.split("\nmod tests {").next().unwrap_or_default();
-            assert!(!code.contains("annulus_redis"), "{} uses the Redis front end", path.display());
+fn the_store_and_the_redis_front_end_are_independent() -> anyhow::Result<()> {
+    let (packages, dependencies) = (packages()?, dependencies()?);
+    for (name, forbidden) in [("annulus-replication", "annulus-redis"), ("annulus-redis", "annulus-replication")] {
+        let package = packages.iter().find(|package| package["name"] == name).context("no such package")?;
+        let direct = package["dependencies"].as_array().context("no dependencies")?;
+        let mut pending: Vec<&str> = direct.iter().filter_map(|dependency| dependency["name"].as_str()).collect();
+        while let Some(dependency) = pending.pop() {
+            assert_ne!(dependency, forbidden, "{name} must not depend on {forbidden}");
+            pending.extend(dependencies.get(dependency).into_iter().flatten().map(String::as_str));
         }
     }
     Ok(())

@@ -123,7 +123,10 @@ async fn restarted_ring_retains_its_data() -> anyhow::Result<()> {
     ensure!(tally.lost == 0 && tally.wrong == 0 && tally.acknowledged as usize >= WORKLOAD_SIZE.keys, "{tally:?}");
     let log = std::fs::read_to_string(ring.dir.path().join("node-0.log"))?;
     // `supervise` always sets `RUST_LOG`, to enable debug logs for `ring_state`.
-    ensure!(log.contains("DEBUG annulus_node::ring_state"), "the supervisor did not pass RUST_LOG to its nodes");
+    ensure!(
+        log.contains("DEBUG annulus_replication::ring_state"),
+        "the supervisor did not pass RUST_LOG to its nodes"
+    );
     ring.stop()
 }
 

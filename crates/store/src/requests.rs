@@ -4,6 +4,7 @@ use crate::page_key::PageKey;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::Quorums;
+use std::net::SocketAddr;
 
 /// A command that is about to read pages of a collection.
 pub trait ReadAhead: Sync {
@@ -153,4 +154,13 @@ pub enum RequestError {
     /// The request timed out. A write may have been stored.
     #[error("timed out after {0:?}")]
     TimedOut(std::time::Duration),
+}
+
+/// The addresses of a connection's two endpoints, if known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Endpoints {
+    /// The client's address.
+    pub remote: Option<SocketAddr>,
+    /// The address that the client connected to.
+    pub local: Option<SocketAddr>,
 }

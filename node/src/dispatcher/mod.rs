@@ -7,7 +7,6 @@
 mod peer_requests;
 
 use crate::config::Limits;
-use crate::coordinator::Coordinator;
 use crate::parts::NodeParts;
 use crate::services::{
     ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, Statistics, Tracking, WaitQueues,
@@ -21,6 +20,7 @@ use annulus_redis::store::{
     Snapshot, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
+use annulus_replication::coordinator::Coordinator;
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome};
 use dynamo::ring::{DATA_LEVEL_1, Policy, RingView};

@@ -2,11 +2,11 @@
 //! each operation. The reply `Stored` acknowledges a write, and also serves as the plain "OK" of operations without a result.
 
 use super::Dispatcher;
-use crate::fault_injection;
-use crate::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
-use crate::storage::StorageError;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{Request, Stored, failure, reply, request::Operation};
+use annulus_replication::fault_injection;
+use annulus_replication::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
+use annulus_replication::storage::StorageError;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 

@@ -14,12 +14,12 @@ mod status;
 
 use super::limited_connection::LimitedConnection;
 use super::metrics::Metrics;
-use crate::net::{BoxedIo, Incoming};
 use annulus_proto::DESCRIPTORS;
 use annulus_proto::v1::key_value_server::KeyValueServer;
 use annulus_redis::Acl;
 use annulus_redis::clients::connection_limiter::ConnectionPermit;
 use annulus_redis::store::KeyValue;
+use annulus_replication::net::{BoxedIo, Incoming};
 use connection::Client;
 use futures::StreamExt;
 use memory_limit::MemoryLimited;

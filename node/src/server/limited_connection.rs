@@ -1,7 +1,7 @@
 //! Connection limits for servers that manage their connections themselves, such as tonic and axum.
 
-use crate::net::BoxedIo;
 use annulus_redis::clients::connection_limiter::{ConnectionLimiter, ConnectionPermit};
+use annulus_replication::net::BoxedIo;
 use futures::future::Abortable;
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -2,16 +2,16 @@
 //! requests to a peer.
 
 use crate::parts::NodeParts;
-use crate::replica::Replica;
-use crate::ring_state::RingState;
-use crate::sync::{self, Puller, Snapshots};
-use crate::tombstones::Collector;
+use crate::reclamation::Collector;
 use annulus_proto::v1::peer_server::Peer;
 use annulus_proto::v1::{
     CollectReply, CollectRequest, CompareReply, CompareRequest, ExportRequest, PageReply, PageRequest,
     PollKeyLogReply, PollKeyLogRequest, PullReply, PullRequest, ReadKeyLogReply, ReadKeyLogRequest,
     ReadSnapshotRequest, SnapshotReply, SnapshotRequest, TakeReply, TakeRequest,
 };
+use annulus_replication::replica::Replica;
+use annulus_replication::ring_state::RingState;
+use annulus_replication::sync::{self, Puller, Snapshots};
 use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};

@@ -1,10 +1,10 @@
 //! `CLIENT LIST` across nodes.
 
 use crate::parts::NodeParts;
-use crate::peers::Peers;
-use crate::ring_state::RingState;
 use annulus_proto::v1::{ClientList, ListClients, reply, request::Operation};
 use annulus_redis::broker::Broker;
+use annulus_replication::peers::Peers;
+use annulus_replication::ring_state::RingState;
 use bytes::Bytes;
 use std::net::IpAddr;
 use std::sync::Arc;

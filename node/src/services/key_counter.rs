@@ -2,15 +2,15 @@
 //! preference list. Normally that is the first member of the list, the partition's *owner*.
 
 use crate::config::Limits;
-use crate::coordinator::Coordinator;
 use crate::parts::NodeParts;
-use crate::peers::{PeerError, Peers};
-use crate::replica::{Replica, ReplicaError, slot_token};
-use crate::ring_state::{InstalledRing, RingState};
-use crate::tombstones::Collector;
+use crate::reclamation::Collector;
 use annulus_proto::v1::{GetStatistics, reply, request::Operation};
 use annulus_redis::database::Database;
 use annulus_redis::store::RequestError;
+use annulus_replication::coordinator::Coordinator;
+use annulus_replication::peers::{PeerError, Peers};
+use annulus_replication::replica::{Replica, ReplicaError, slot_token};
+use annulus_replication::ring_state::{InstalledRing, RingState};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::token;

@@ -2,13 +2,13 @@
 //! `counters` in `encode`.
 
 use super::statistics::Statistics;
-use crate::coordinator::Coordinator;
 use crate::parts::NodeParts;
-use crate::peers::ClockSkew;
-use crate::replica::Replica;
-use crate::sync::{AntiEntropy, Puller};
-use crate::tombstones;
+use crate::reclamation;
 use annulus_redis::database::Database;
+use annulus_replication::coordinator::Coordinator;
+use annulus_replication::peers::ClockSkew;
+use annulus_replication::replica::Replica;
+use annulus_replication::sync::{AntiEntropy, Puller};
 use dynamo::token::SLOTS;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -24,7 +24,7 @@ pub(crate) struct NodeMetrics {
     /// Copies data between nodes.
     puller: Arc<Puller>,
     anti_entropy: Arc<AntiEntropy>,
-    tombstone_collector: Arc<tombstones::Collector>,
+    tombstone_collector: Arc<reclamation::Collector>,
     coordinator: Coordinator,
     statistics: Arc<Statistics>,
     clock_skew: Arc<ClockSkew>,

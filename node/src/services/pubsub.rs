@@ -1,9 +1,9 @@
 //! Pub/Sub across nodes. Each node's `Broker` manages the subscriptions of that node's clients.
 
 use crate::parts::NodeParts;
-use crate::peers::Peers;
 use annulus_proto::v1::{Publish, SubscriberCounts, Subscribers, reply, request::Operation, subscribers};
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
+use annulus_replication::peers::Peers;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -2,16 +2,16 @@
 
 use super::key_counter::KeyCounter;
 use crate::parts::NodeParts;
-use crate::peers::Peers;
-use crate::replica::Replica;
-use crate::ring_state::RingState;
-use crate::sync::PartitionCopier;
-use crate::tombstones::{Collector, Evictor};
+use crate::reclamation::{Collector, Evictor};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{GetStatistics, NodeStatistics, PodLocation, reply, request::Operation};
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
 use annulus_redis::store::{KeyValue, Overview};
+use annulus_replication::peers::Peers;
+use annulus_replication::replica::Replica;
+use annulus_replication::ring_state::RingState;
+use annulus_replication::sync::PartitionCopier;
 use arc_swap::ArcSwap;
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;

@@ -6,13 +6,13 @@
 //! two ways: the sender notices that a report was not acknowledged, or the subscriber loses contact with w replicas of a partition.
 
 use crate::parts::NodeParts;
-use crate::peers::{Peer, PeerResult, Peers, failure_reply};
-use crate::replica::Replica;
-use crate::ring_state::RingState;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Changed, Stored, failure, reply, request::Operation};
 use annulus_redis::broker::Broker;
 use annulus_redis::database::Database;
+use annulus_replication::peers::{Peer, PeerResult, Peers, failure_reply};
+use annulus_replication::replica::Replica;
+use annulus_replication::ring_state::RingState;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -7,15 +7,15 @@
 //!
 //! The `condition` of an `AwaitedKey` encodes what the client waits for: any element, certain stream entries, or the slot lock.
 
-use crate::coordinator::{Coordinator, preference_list};
 use crate::parts::NodeParts;
-use crate::peers::Peers;
-use crate::replica::Replica;
-use crate::ring_state::RingState;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Stored, Wait, reply, request::Operation, wait};
 use annulus_redis::available_items;
 use annulus_redis::store::{AwaitedKey, WaitPosition};
+use annulus_replication::coordinator::{Coordinator, preference_list};
+use annulus_replication::peers::Peers;
+use annulus_replication::replica::Replica;
+use annulus_replication::ring_state::RingState;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;

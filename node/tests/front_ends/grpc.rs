@@ -40,7 +40,7 @@ async fn connect() -> (MemoryStore, Channel, Metrics) {
 
 async fn connect_with(acl: Acl) -> (MemoryStore, Channel, Metrics) {
     let store = MemoryStore::new(Limits { value_bytes_max: 1000, ..Limits::default() });
-    let (address, incoming) = annulus_node::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let (address, incoming) = annulus_replication::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
     let metrics = metrics(&store);
     tokio::spawn(grpc::serve(
         incoming,

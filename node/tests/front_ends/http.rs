@@ -45,7 +45,7 @@ async fn send(address: SocketAddr, method_and_path: &str, credentials: &str, bod
 
 /// Starts the HTTP server on a free port. If `store.limits` names an ACL file, the server takes its users from that file.
 async fn serve(store: &MemoryStore, shutdown: &CancellationToken) -> (SocketAddr, JoinHandle<()>) {
-    let (address, incoming) = annulus_node::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let (address, incoming) = annulus_replication::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
     let (acl, metrics) = (Arc::new(Acl::open(&store.limits.redis)), metrics(store));
     (address, tokio::spawn(http::serve(incoming, Arc::new(store.clone()), acl, metrics, shutdown.clone())))
 }

@@ -26,7 +26,7 @@ use tonic_prost::ProstCodec;
 
 /// Starts a gRPC server next to a RESP server, sharing state as they do in a node.
 async fn start_grpc(server: &TestServer) -> SocketAddr {
-    let (address, incoming) = annulus_node::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let (address, incoming) = annulus_replication::net::tcp_incoming(([127, 0, 0, 1], 0).into()).await.unwrap();
     let (store, acl) = (server.store.clone(), server.acl.clone());
     let metrics = Metrics::new(server.front_metrics.clone(), Registry::default());
     tokio::spawn(grpc::serve(incoming, Arc::new(store), acl, metrics, server.shutdown.clone()));
@@ -110,7 +110,7 @@ async fn grpc_scan_cursor_reveals_no_key_of_another_user() {
     }
     assert_eq!((found, request.after.len()), (2, 0));
     let mut resume_after = async |guess: &[u8]| {
-        let after = annulus_node::replica::storage_key(view.token(b"{a}hidden1"), guess);
+        let after = annulus_replication::replica::storage_key(view.token(b"{a}hidden1"), guess);
         client.scan(as_user("shop:a", ScanRequest { after, ..request.clone() })).await.unwrap().into_inner()
     };
     assert_eq!(resume_after(b"{a}g").await, resume_after(b"{a}i").await);

@@ -7,9 +7,9 @@
 use super::cluster::with_value;
 use super::virtual_time::{VirtualRing, query};
 use annulus_engine::DiskSpace;
-use annulus_node::replica::storage_key;
-use annulus_node::storage::{Change, Engine, Keyspace};
 use annulus_redis::store::commit_record;
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Change, Engine, Keyspace};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};

@@ -6,8 +6,8 @@
 
 use super::cluster::{with_payload, with_value};
 use super::virtual_time::{START_MS, VirtualRing};
-use annulus_node::storage::{Engine, Keyspace, ScanRange};
 use annulus_redis::collections::PageKey;
+use annulus_replication::storage::{Engine, Keyspace, ScanRange};
 use dynamo::object::{Object, Payload};
 use dynamo::ring::{DATA_LEVEL_4, Ring, RingView};
 use futures::future::join_all;

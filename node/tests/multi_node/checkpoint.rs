@@ -5,9 +5,9 @@
 
 use super::virtual_time::{VirtualRing, command};
 use crate::counting::open_replica;
-use annulus_node::replica::Replica;
-use annulus_node::storage::{Change, Engine, Keyspace, MemoryEngine, ScanRange, SummaryLog};
 use annulus_redis::database::Database;
+use annulus_replication::replica::Replica;
+use annulus_replication::storage::{Change, Engine, Keyspace, MemoryEngine, ScanRange, SummaryLog};
 use bytes::Bytes;
 use dynamo::anti_entropy::LEAVES;
 use dynamo::token::SLOTS;

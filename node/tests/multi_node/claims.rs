@@ -2,8 +2,8 @@
 //! links, for less time than it takes to consider a node down.
 
 use super::virtual_time::{START_MS, VirtualRing, query};
-use annulus_node::replica::storage_key;
-use annulus_node::storage::{Change, Engine, Keyspace};
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Change, Engine, Keyspace};
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use futures::future::join_all;

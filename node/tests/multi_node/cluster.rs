@@ -1,13 +1,13 @@
 //! A test cluster in this process. Its nodes have in-memory engines, and sockets whose traffic is counted and can be blocked.
 
 use annulus_node::config::Limits;
-use annulus_node::net::{self, BoxedIo, Connector};
 use annulus_node::node::{self, Identity, Listeners, Resources};
-use annulus_node::storage::{Change, Engine, Keyspace, MemoryEngine};
-use annulus_node::tls::{CustomCertificate, Tls};
 use annulus_pki::{Authority, Bundle, RingSigner, Role, Subject, UnixTime};
 use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_client::ControlClient;
+use annulus_replication::net::{self, BoxedIo, Connector};
+use annulus_replication::storage::{Change, Engine, Keyspace, MemoryEngine};
+use annulus_replication::tls::{CustomCertificate, Tls};
 use bytes::Bytes;
 use dynamo::moves::{self, DesiredMember, DesiredRing};
 use dynamo::object::{Actor, Context, Object, Payload, Value};
@@ -166,7 +166,7 @@ impl Cluster {
     }
 
     pub fn storage_key(&self, key: &[u8]) -> Bytes {
-        annulus_node::replica::storage_key(self.view.token(key), key)
+        annulus_replication::replica::storage_key(self.view.token(key), key)
     }
 
     /// Returns a key's object from a node's disk.

@@ -4,7 +4,7 @@ use super::cluster::{Cluster, wait_until, with_value};
 use super::virtual_time::{START_MS, VirtualRing, query};
 use crate::front_ends::memory::open_connection;
 use annulus_node::config::Limits;
-use annulus_node::storage::{DiskSpace, Engine, Keyspace, ScanRange};
+use annulus_replication::storage::{DiskSpace, Engine, Keyspace, ScanRange};
 use dynamo::object::Object;
 use dynamo::ring::{DATA_LEVEL_5, DATA_LEVEL_MAX, Eviction, EvictionOrder, Policy, Quorums, Ring, RingView};
 use futures::StreamExt;

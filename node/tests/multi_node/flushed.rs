@@ -9,7 +9,7 @@ use super::linearizable::start_cluster_with;
 use super::virtual_time::{VirtualRing, query};
 use crate::front_ends::memory::open_connection;
 use annulus_node::config::Limits;
-use annulus_node::storage::{Engine, Keyspace, ScanRange};
+use annulus_replication::storage::{Engine, Keyspace, ScanRange};
 use redis::aio::MultiplexedConnection;
 use redis::{Pipeline, Value, cmd, pipe};
 use std::sync::atomic::Ordering::Relaxed;

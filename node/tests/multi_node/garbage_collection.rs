@@ -7,10 +7,10 @@
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_payload, with_value};
 use annulus_node::config::Limits;
-use annulus_node::storage::{Change, Engine, Keyspace};
 use annulus_proto::v1::collect_request::Stage;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{CollectRequest, DeadObject};
+use annulus_replication::storage::{Change, Engine, Keyspace};
 use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
 use dynamo::object::{Object, Payload};

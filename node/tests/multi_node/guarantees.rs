@@ -7,8 +7,8 @@
 
 use super::cluster::with_value;
 use super::virtual_time::{VirtualRing, command, query};
-use annulus_node::replica::storage_key;
-use annulus_node::storage::{Change, Engine, Keyspace};
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Change, Engine, Keyspace};
 use dynamo::hlc::Hlc;
 use dynamo::object::{self, Actor, Object, WriteContext};
 use redis::RedisResult;

@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
 use annulus_node::config::Limits;
-use annulus_node::storage::{Change, Engine, Keyspace, ScanRange};
+use annulus_replication::storage::{Change, Engine, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::time::Duration;

@@ -5,8 +5,8 @@
 
 use super::cluster::{Cluster, wait_until, with_value};
 use annulus_node::config::Limits;
-use annulus_node::storage::Keyspace;
 use annulus_proto::v1::StatusRequest;
+use annulus_replication::storage::Keyspace;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;

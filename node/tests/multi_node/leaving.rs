@@ -9,8 +9,8 @@
 
 use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use annulus_node::config::Limits;
-use annulus_node::ring_state::is_retired;
 use annulus_proto::v1::{InstallRingRequest, NodeStatus, SignedRing, StatusRequest};
+use annulus_replication::ring_state::is_retired;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;

@@ -4,7 +4,7 @@
 
 use super::cluster::with_payload;
 use super::virtual_time::{START_MS, VirtualRing, query};
-use annulus_node::storage::{Change, DiskSpace, Engine, Keyspace, ScanRange};
+use annulus_replication::storage::{Change, DiskSpace, Engine, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::object::{Object, Payload};
 use dynamo::ring::{DATA_LEVEL_5, Ring, RingView};

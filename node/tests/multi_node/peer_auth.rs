@@ -6,14 +6,14 @@
 use super::cluster::{CLUSTER, Cluster, OperatorKeys, incarnation, wait_until};
 use super::sender::Sender;
 use annulus_node::config::{ClientTls, Limits, RedisSettings};
-use annulus_node::net::{self, BoxedIo, ChannelError, Connector};
-use annulus_node::tls;
 use annulus_pki::{Authority, Bundle, Identity, Role, UnixTime};
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{
     Frame, GetRingRequest, InstallRingRequest, PageRequest, PodLocation, SignedRing, StatusRequest,
 };
+use annulus_replication::net::{self, BoxedIo, ChannelError, Connector};
+use annulus_replication::tls;
 use dynamo::ring::Ring;
 use futures::FutureExt;
 use rustls::pki_types::pem::PemObject;

@@ -6,9 +6,9 @@
 
 use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use annulus_node::config::Limits;
-use annulus_node::replica::READ_LEASE_TERM;
-use annulus_node::storage::DiskSpace;
 use annulus_proto::v1::{InstallRingRequest, SignedRing, StatusRequest};
+use annulus_replication::replica::READ_LEASE_TERM;
+use annulus_replication::storage::DiskSpace;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::{PendingReplicas, Phase, Quorums, RingView, to_json};

@@ -2,10 +2,10 @@
 
 use super::cluster::with_value;
 use super::virtual_time::{START_MS, VirtualRing, query};
-use annulus_node::replica::{split_storage_key, storage_key};
-use annulus_node::storage::{Change, Engine, Keyspace, ScanRange};
 use annulus_proto::v1::{InstallRingRequest, SignedRing};
 use annulus_redis::collections::is_page;
+use annulus_replication::replica::{split_storage_key, storage_key};
+use annulus_replication::storage::{Change, Engine, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::to_json;

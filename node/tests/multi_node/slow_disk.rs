@@ -3,7 +3,9 @@
 use super::cluster::{Cluster, wait_until, wall_ms, with_value};
 use super::virtual_time::{command, query};
 use annulus_node::config::Limits;
-use annulus_node::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange};
+use annulus_replication::storage::{
+    Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange,
+};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::{Quorums, RingView};

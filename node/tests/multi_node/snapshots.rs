@@ -9,11 +9,11 @@
 
 use super::cluster::incarnation;
 use super::virtual_time::VirtualRing;
-use annulus_node::storage::DiskSpace;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::snapshot_request::Step;
 use annulus_proto::v1::{ExportRequest, SlotRange, SnapshotRequest};
+use annulus_replication::storage::DiskSpace;
 use bytes::{Buf, Bytes};
 use dynamo::object::Object;
 use dynamo::token::Token;

@@ -3,12 +3,12 @@
 
 use super::cluster::{CLUSTER, incarnation};
 use annulus_node::config::Limits;
-use annulus_node::net::{self, BoxedIo, Connector, Incoming};
 use annulus_node::node::{self, Identity, Listeners, Resources};
-use annulus_node::replica::storage_key;
-use annulus_node::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine};
 use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_client::ControlClient;
+use annulus_replication::net::{self, BoxedIo, Connector, Incoming};
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine};
 use dynamo::moves::{self, DesiredMember, DesiredRing};
 use dynamo::object::Object;
 use dynamo::ring::{RingView, to_json};

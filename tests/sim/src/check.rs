@@ -10,8 +10,8 @@ use crate::freshness;
 use crate::history::{Kind, Op, Outcome};
 use crate::shared::{MissedWrite, Shared};
 use crate::updates;
-use annulus_node::ring_state::RING_KEY;
-use annulus_node::storage::Keyspace;
+use annulus_replication::ring_state::RING_KEY;
+use annulus_replication::storage::Keyspace;
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Context, Dot, Object};
@@ -262,7 +262,7 @@ fn copies_in_list(
         let node = pods.iter().position(has_volume)?;
         Some((node, pods[node].volume.clone()?))
     };
-    let storage_key = annulus_node::replica::storage_key(view.token(key), key);
+    let storage_key = annulus_replication::replica::storage_key(view.token(key), key);
     let objects = list.iter().filter_map(|&member| {
         let (node, volume) = volume_of(view.member(member)?.incarnation)?;
         Some((node, volume.disk.synced(Keyspace::Data, &storage_key)))

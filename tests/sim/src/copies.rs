@@ -7,7 +7,7 @@
 use crate::expiry::is_expiring_key;
 use crate::freshness::is_in_flushed_database;
 use crate::oracle::{CollectedEvents, is_collected};
-use annulus_node::replica::split_storage_key;
+use annulus_replication::replica::split_storage_key;
 use bytes::Bytes;
 use dynamo::object::{Actor, Context, Dot, Object};
 use dynamo::ring::RingView;

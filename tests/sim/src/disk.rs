@@ -4,7 +4,9 @@
 //! is created, which is durable only after its directory is synced too. A process crash preserves all written data. A power loss
 //! discards the unsynced commits, although the oldest few may survive.
 
-use annulus_node::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryKeyspaces, Page, ScanRange};
+use annulus_replication::storage::{
+    Change, DiskSpace, Engine, EngineError, Keyspace, MemoryKeyspaces, Page, ScanRange,
+};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;

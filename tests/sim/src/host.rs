@@ -5,7 +5,7 @@ use crate::shared::Shared;
 use crate::sockets;
 use annulus_node::config::Limits;
 use annulus_node::node::{self, Identity, Listeners, Resources};
-use annulus_node::storage::{ActorIds, Committer, Engine};
+use annulus_replication::storage::{ActorIds, Committer, Engine};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

@@ -7,7 +7,6 @@ use annulus_sim::world::{self, Outcome};
 use clap::{Parser, Subcommand};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -103,7 +102,7 @@ fn run_one(seed: u64, scripted: Option<ScriptedScenario>, verbose: bool) -> anyh
             .with_ansi(false)
             .without_time()
             .finish()
-            .with(filter.parse::<Targets>()?)
+            .with(annulus_node::log_filter::parse(&filter)?)
             .init();
     }
     // `mad_turmoil` replaces the operating system's random numbers and clocks with simulated ones.

@@ -5,7 +5,7 @@ use crate::host::name as host_name;
 use crate::network::{Address, SocketId};
 use crate::scenario::NODES_MAX;
 use crate::shared::Shared;
-use annulus_node::net::{BoxedIo, Connector, Incoming, Io};
+use annulus_replication::net::{BoxedIo, Connector, Incoming, Io};
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;

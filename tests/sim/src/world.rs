@@ -19,7 +19,7 @@ use crate::shared::{Finding, Phase, Shared};
 use crate::trace;
 use crate::transactions;
 use crate::updates;
-use annulus_node::storage::Keyspace;
+use annulus_replication::storage::Keyspace;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -8,8 +8,9 @@ pub mod memory;
 pub mod metrics;
 pub mod statistics;
 
+pub use annulus_store::Endpoints;
+
 use futures::FutureExt;
-use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, Ready};
 use tokio::net::TcpStream;
 
@@ -31,13 +32,4 @@ impl ClientIo for TcpStream {
         let ready = self.ready(Interest::READABLE).now_or_never();
         ready.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed))
     }
-}
-
-/// The addresses of a connection's two endpoints, if known.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Endpoints {
-    /// The client's address.
-    pub remote: Option<SocketAddr>,
-    /// The address that the client connected to.
-    pub local: Option<SocketAddr>,
 }

@@ -193,6 +193,8 @@ mod tests {
             slot: Some(1),
             write_context,
         };
+        let without_pages = run(&[page_key(3)], &snapshot_of(&HashMap::new()));
+        assert_eq!(without_pages, ProgramOutcome::NeedsKeys(vec![page_key(3), page_key(0)]));
         assert_eq!(run(&[page_key(3)], &snapshot_of(&objects)), ProgramOutcome::NeedsKeys(vec![name.clone()]));
         objects.insert(name.clone(), key_object.clone());
         let ProgramOutcome::Done { writes, .. } = run(&[page_key(3)], &snapshot_of(&objects)) else {

@@ -8,12 +8,12 @@
 use super::in_flight::with_gated_peers;
 use super::{NodeParts, TIMEOUT, TestNode, object};
 use crate::config::Limits;
-use crate::net;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{CollectRequest, DeadObject, SignedRing, collect_request::Stage};
 use annulus_redis::collections::PageKey;
 use annulus_redis::database::Database;
 use annulus_redis::store::commit_record;
+use annulus_replication::net;
 use bytes::Bytes;
 use dynamo::object::{Actor, Context, Object};
 use dynamo::preference::MemberIndex;

@@ -6,9 +6,9 @@
 //! `engine.gets` blocks reads of the key in `engine.key`.
 
 use super::{TIMEOUT, TestNode, is_stored, paxos_request, value};
-use crate::net;
-use crate::replica::storage_key;
 use annulus_redis::store::{CommandStore, Consistency};
+use annulus_replication::net;
+use annulus_replication::replica::storage_key;
 use bytes::Bytes;
 use dynamo::transaction::Message;
 use futures::FutureExt;

@@ -7,13 +7,13 @@
 //! key with that value.
 
 use super::{TIMEOUT, TestNode, is_stored, object};
-use crate::net::{BoxedIo, Connector};
 use annulus_proto::v1::{
     Failure, Found, Frame, Hello, Reply, Request, StaleEpoch, Stored, found, reply, request::Operation,
 };
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Mailbox, Subscription};
 use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
+use annulus_replication::net::{BoxedIo, Connector};
 use bytes::Bytes;
 use dynamo::object::Payload;
 use dynamo::preference::MemberIndex;

@@ -3,10 +3,10 @@
 
 use super::{TIMEOUT, TestNode, is_stored, object};
 use crate::config::Limits;
-use crate::net;
-use crate::sync::Handover;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Hint, SignedRing, request::Operation};
+use annulus_replication::net;
+use annulus_replication::sync::Handover;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{MemberState, to_json};
 use std::time::Duration;

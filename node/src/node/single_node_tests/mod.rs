@@ -16,10 +16,13 @@ mod write;
 use super::{Identity, NodeParts, Resources, assemble};
 use crate::config::Limits;
 use crate::dispatcher::Dispatcher;
-use crate::net::Connector;
-use crate::peers::{Caller, Handled, RequestHandler};
-use crate::storage::{Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange};
 use annulus_proto::v1::{PaxosMessage, Read, Request, SignedRing, found, read, reply, request::Operation};
+use annulus_replication::coordinator::Coordinator;
+use annulus_replication::net::Connector;
+use annulus_replication::peers::{Caller, Handled, RequestHandler};
+use annulus_replication::storage::{
+    Change, DiskSpace, Engine, EngineError, Keyspace, MemoryEngine, Page, ScanRange,
+};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::moves::{self, DesiredMember, DesiredRing};
@@ -138,7 +141,14 @@ impl TestNode {
         let stop = CancellationToken::new();
         let mut parts = assemble(identity, limits, connector, resources, &stop).unwrap();
         // Replace the executor of transactions with a stub, which treats the body of a transaction as a key to write.
-        Arc::get_mut(&mut parts.coordinator.parts).unwrap().programs = Arc::new(batch::Writer);
+        let NodeParts { limits, ring: ring_state, replica, peers, .. } = &parts;
+        parts.coordinator = Coordinator::new(
+            limits.clone(),
+            ring_state.clone(),
+            replica.clone(),
+            peers.clone(),
+            Arc::new(batch::Writer),
+        );
         let dispatcher = Dispatcher::new(parts);
         let parts = dispatcher.parts.clone();
         parts.ring.install(SignedRing::unsigned(to_json(&ring)), NO_WRITER_FENCE).await.unwrap();

@@ -11,13 +11,13 @@ use super::in_flight::{Responder, connect_to_peers, default_response, mock_peers
 use super::{TIMEOUT, TestNode, is_stored, object, paxos_request, wait_until};
 use crate::config::Limits;
 use crate::node::{Resources, control_service, overlays};
-use crate::replica::READ_LEASE_TERM;
-use crate::storage::{ActorIds, Committer, Engine};
 use annulus_proto::v1::control_server::Control;
 use annulus_proto::v1::{
     Found, GrantLease, Hello, ReadLease, Request, RevokeLeases, StatusRequest, Stored, reply, request::Operation,
 };
 use annulus_redis::store::{Causality, CommandStore, Consistency, KeyValue, Write};
+use annulus_replication::replica::READ_LEASE_TERM;
+use annulus_replication::storage::{ActorIds, Committer, Engine};
 use bytes::Bytes;
 use dynamo::object::Payload;
 use dynamo::token::slot;

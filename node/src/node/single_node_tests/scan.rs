@@ -4,8 +4,8 @@
 //! message `Decided` then tells the node to apply the transaction. `is_stored` checks that a response is an acknowledgement.
 
 use super::{TIMEOUT, TestNode, is_stored, paxos_request};
-use crate::net;
 use annulus_redis::store::{KeyValue, ScanPage};
+use annulus_replication::net;
 use dynamo::transaction::Message;
 use futures::FutureExt;
 use std::time::Duration;

@@ -6,9 +6,9 @@
 
 use super::in_flight::with_gated_peers;
 use super::{NOW_MS, TIMEOUT, TestNode, ballot_number, is_stored, paxos_request, value, with_value};
-use crate::net;
-use crate::replica::OnTransactionalKey;
 use annulus_redis::store::{Causality, CommandStore, Consistency, RequestError, Write, Written};
+use annulus_replication::net;
+use annulus_replication::replica::OnTransactionalKey;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Object, Payload};

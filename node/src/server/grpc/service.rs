@@ -3,7 +3,6 @@
 use super::access::Caller;
 use super::convert::{chunked_siblings, consistency, delete_write, get_response, put_write, scan_item};
 use super::status::to_status;
-use crate::replica::{split_storage_key, storage_key};
 use annulus_proto::v1::key_value_server;
 use annulus_proto::v1::operation::Operation as AnyOperation;
 use annulus_proto::v1::operation_result::Result as AnyResult;
@@ -17,6 +16,7 @@ use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
 use annulus_redis::dataset::{PutError, read_chunked_string};
 use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
+use annulus_replication::replica::{split_storage_key, storage_key};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::token::Token;

@@ -1,8 +1,8 @@
 //! Keyspace notifications in a ring that has nodes of version 0.5.0 or earlier.
 
-use crate::peers::Peers;
 use annulus_proto::v1::{Publish, request::Operation};
 use annulus_redis::broker::Message;
+use annulus_replication::peers::Peers;
 
 /// Wraps the Pub/Sub messages of `expired` events in ordinary `Publish` requests, for peers of version 0.5.0 or earlier. Those peers
 /// do not support the `Expired` request. Newer peers get `Expired`, so that they can drop duplicates if two nodes report one expiry.

@@ -13,12 +13,12 @@ use crate::host::{PEER_PORT, name};
 use crate::links::{CLIENTS, Effect, OPERATOR, hosts_below};
 use crate::scripted::{Harness, NETWORK_PARTITION, SLOW_LINKS};
 use crate::{sockets, trace};
-use annulus_node::net;
-use annulus_node::storage::Keyspace;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::snapshot_request::Step as CutStep;
 use annulus_proto::v1::{ExportRequest, SlotRange, SnapshotRequest};
+use annulus_replication::net;
+use annulus_replication::storage::Keyspace;
 use anyhow::{Context as _, Result, ensure};
 use dynamo::token::slot;
 use dynamo::transaction::Record;
@@ -262,7 +262,7 @@ impl Harness {
             sleep(SETTLE_TIME).await;
             fixture.commit(home[0], &[append(HOME), append(HOME_2)]).await?;
         }
-        sleep(ms(annulus_node::replica::PRUNE_INTERVAL_MS * 2)).await;
+        sleep(ms(annulus_replication::replica::PRUNE_INTERVAL_MS * 2)).await;
         ensure!(remote.iter().all(|&node| fixture.is_undecided(node, REMOTE)), "the intent was resolved early");
         fixture.heal().await;
         Ok(())

@@ -1,0 +1,247 @@
+//! `FLUSHDB` and `FLUSHALL`: every node hides the database's values up to a cutoff timestamp. See `replica/flushed.rs`.
+//!
+//! A flush has two phases. On `AnnounceFlush`, each node blocks transactions on the database and returns its clock. `Flush` then
+//! sets the cutoff to the latest of these clocks, and unblocks transactions.
+//!
+//! The two phases keep transactions from carrying flushed data into new values. A transaction takes its timestamp and then reads
+//! from a majority, which includes a node that receives both messages. There are two cases:
+//! * The read reaches that node before `AnnounceFlush`, and advances the node's clock past the transaction's timestamp. The cutoff
+//!   is then later than that timestamp, so the transaction's writes are hidden.
+//! * The read reaches that node after `AnnounceFlush`. The transaction waits for `Flush`, and restarts.
+
+use super::attempt::forward_timeout;
+use super::{Coordinator, RequestError};
+use crate::peers::{Peer, PeerError, failure_reply};
+use crate::replica::READ_LEASE_TERM;
+use crate::ring_state::InstalledRing;
+use annulus_proto::v1::{AnnounceFlush, Flush, Read, failure, reply, request::Operation};
+use annulus_store::database::Database;
+use bytes::Bytes;
+use dynamo::hlc::{Clock, Hlc};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{DATA_LEVEL_4, Member};
+use dynamo::transaction::{AcceptQuorum, ReplicaLists};
+use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// Margin between the latest reported clock and the cutoff, in milliseconds. A transaction reads the clock once, and counts up
+/// from that reading to timestamp its writes. The margin keeps those timestamps below the cutoff too.
+const CUTOFF_MARGIN_MS: u64 = 1;
+/// The requests in this file concern no partition, so they carry an empty key and no version of a preference list.
+const NO_PLACEMENT_EPOCH: u64 = 0;
+
+/// The cutoff of a flush, computed from the clocks that the nodes reported.
+struct Cutoff {
+    /// Later than every reported clock, except those that are far ahead of the median.
+    timestamp: Hlc,
+    /// Whether `timestamp` is later than all reported clocks, without exception.
+    covers_all_clocks: bool,
+}
+
+/// The members' responses to one message.
+#[derive(Default)]
+struct Responses {
+    clocks: BTreeMap<MemberIndex, Hlc>,
+    /// The members that failed to respond, each with its name and the reason.
+    missing: BTreeMap<MemberIndex, String>,
+}
+
+impl Coordinator {
+    /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
+    /// the ring's data level is below 4, or if a node's clock is far ahead.
+    pub async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
+        if self.installed()?.view.ring().level < DATA_LEVEL_4 {
+            return Ok(false);
+        }
+        let is_flushed = |candidate: Database| match database {
+            Some(database) => candidate == database,
+            // `TRANSFERS` is the internal database for data in transit between hash slots.
+            None => candidate.is_client_database() || candidate == Database::TRANSFERS,
+        };
+        let (id, limits) = (rand::random(), &self.parts.limits);
+        let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
+        // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
+        let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
+        if let Err(error) = self.check_majorities(&announced) {
+            // Cancel the flush: a `Flush` without cutoffs hides nothing, and unblocks transactions.
+            self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
+            return Err(error);
+        }
+        let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
+        // `until` has one cutoff per database. A cutoff of 0 hides nothing.
+        let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
+        let flush = Flush { id, until: until.collect() };
+        // The broadcast reaches only members of the ring. If this node is not a member, it applies the flush here.
+        if self.installed()?.me.is_none() {
+            self.parts.replica.flush(&flush.until).await?;
+        }
+        let mut flushed = self.broadcast(&Operation::Flush(flush), forward_timeout(limits)).await?;
+        // Do not count nodes that missed the first phase. A transaction that read from such a node may have a timestamp after the
+        // cutoff.
+        flushed.clocks.retain(|member, _| announced.clocks.contains_key(member));
+        flushed.missing.extend(announced.missing);
+        self.check_majorities(&flushed)?;
+        if !flushed.missing.is_empty() {
+            // A node that missed the flush may still serve reads under a lease. Wait until it has to renew the lease, at which
+            // point it learns of the flush.
+            tokio::time::sleep(READ_LEASE_TERM).await;
+        }
+        Ok(cutoff.covers_all_clocks)
+    }
+
+    /// Learns of any acknowledged flushes that this node has missed while it was paused or partitioned. Only requests without a
+    /// quorum need this call, because reads and transactions learn of flushes from their quorums.
+    ///
+    /// An acknowledged flush has reached a majority of every preference list, and every reply carries its sender's cutoffs. Half
+    /// of any one list overlaps that majority, so this function waits for only that many replies. If too few peers respond, the
+    /// caller continues with the flushes that this node knows of.
+    pub async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
+        let (peers, is_me) = (&self.parts.peers, |member: &&MemberIndex| installed.me == Some(**member));
+        let is_up =
+            |member: &&MemberIndex| is_me(member) || peers.by_index(**member).is_some_and(|peer| peer.is_up());
+        let half = |list: &[MemberIndex]| list.len().div_ceil(2);
+        let mut lists = installed.view.ring().partitions.iter().map(|placement| &placement.preference);
+        let reachable = lists.clone().find(|list| list.iter().filter(is_up).count() >= half(list));
+        let Some(list) = reachable.or_else(|| lists.next()) else { return };
+        let needed = half(list) - list.iter().filter(is_me).count();
+        let others = list.iter().filter(|member| !is_me(member)).filter_map(|member| peers.by_index(*member));
+        let responses =
+            others.map(ping).collect::<FuturesUnordered<_>>().filter(|has_responded| ready(*has_responded));
+        let _ = timeout(self.parts.limits.replica_timeout, responses.take(needed).count()).await;
+    }
+
+    /// Sends a message to all reachable members, and collects their responses.
+    async fn broadcast(&self, message: &Operation, wait_max: Duration) -> Result<Responses, RequestError> {
+        let installed = self.installed()?;
+        let send = async |member: &Member| {
+            let clock = timeout(wait_max, self.send_to_member(&installed, member, message.clone())).await;
+            (member.index, clock.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
+        };
+        let mut responses = Responses::default();
+        for (member, clock) in join_all(installed.view.ring().members.iter().map(send)).await {
+            match clock {
+                Ok(clock) => _ = responses.clocks.insert(member, clock),
+                Err(reason) => {
+                    _ = responses.missing.insert(member, format!("{} ({reason})", installed.name(member)))
+                }
+            }
+        }
+        Ok(responses)
+    }
+
+    /// Checks that, in every partition, the replicas that have responded form a quorum for transactions. Every read and write
+    /// quorum then includes one of these replicas. A node that did not respond learns of the flush with the first reply that it
+    /// gets from an informed node.
+    fn check_majorities(&self, Responses { clocks, missing }: &Responses) -> Result<(), RequestError> {
+        let installed = self.installed()?;
+        let ring = installed.view.ring();
+        for AcceptQuorum { list, required: need, .. } in
+            ring.partitions.iter().flat_map(|placement| ReplicaLists::of(ring, placement).accepting)
+        {
+            let got = list.iter().filter(|member| clocks.contains_key(member)).count();
+            if got < need {
+                let missing = missing.values().cloned().collect::<Vec<_>>().join(", ");
+                return Err(RequestError::Unavailable { got, need, missing });
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a message to a member, which may be this node. Returns the member's clock, or the reason for the failure.
+    async fn send_to_member(
+        &self,
+        installed: &InstalledRing,
+        member: &Member,
+        message: Operation,
+    ) -> Result<Hlc, String> {
+        let is_local = installed.me == Some(member.index);
+        let response = match message {
+            Operation::AnnounceFlush(announcement) if is_local => self.handle_announce_flush(announcement),
+            Operation::Flush(flush) if is_local => self.handle_flush(&flush).await,
+            message => {
+                let peer = self.parts.peers.by_incarnation(member.incarnation);
+                let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
+                if !peer.is_up() {
+                    // Send `Flush` anyway. A peer that is merely paused may receive `AnnounceFlush` when it resumes. Without
+                    // `Flush`, it would then block transactions until the announcement expires.
+                    if matches!(message, Operation::Flush(_)) {
+                        let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, message, drop);
+                    }
+                    return Err(PeerError::Down.to_string());
+                }
+                peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, message).await.map_err(|error| error.to_string())?
+            }
+        };
+        match response {
+            reply::Result::Now(clock) => Ok(Hlc(clock)),
+            reply::Result::Failure(failure) => Err(failure.message),
+            _ => Err(PeerError::Protocol.to_string()),
+        }
+    }
+
+    /// Handles the first phase: blocks transactions, and returns this node's clock.
+    pub fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
+        let (replica, deadline) = (&self.parts.replica, Instant::now() + forward_timeout(&self.parts.limits));
+        replica.announced_flushes().announce(id, database.and_then(Database::from_number), deadline);
+        reply::Result::Now(replica.now().0)
+    }
+
+    /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.
+    pub async fn handle_flush(&self, flush: &Flush) -> reply::Result {
+        let replica = &self.parts.replica;
+        let stored = replica.flush(&flush.until).await;
+        let was_still_blocking = replica.announced_flushes().end(flush.id);
+        match stored {
+            Ok(()) if was_still_blocking => reply::Result::Now(replica.now().0),
+            Ok(()) => {
+                failure_reply(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain")
+            }
+            Err(error) => self.error_reply(error),
+        }
+    }
+}
+
+/// Returns whether a peer responds to an empty read. The peer may have closed its stream while this node was paused, so a lost
+/// request is sent again.
+async fn ping(peer: Arc<Peer>) -> bool {
+    let request = || peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Read(Read::default()));
+    match request().await {
+        Err(PeerError::Lost) => request().await.is_ok(),
+        response => response.is_ok(),
+    }
+}
+
+impl Cutoff {
+    /// Computes the cutoff, ignoring clocks that are far ahead of the median.
+    fn from_clocks(mut clocks: Vec<Hlc>) -> Self {
+        clocks.sort_unstable();
+        let median = clocks.get(clocks.len().saturating_sub(1) / 2).copied().unwrap_or_default();
+        let plausible_count = clocks.partition_point(|&clock| clock <= median.plus_ms(Clock::DRIFT_MAX_MS));
+        let timestamp = clocks[..plausible_count].last().copied().unwrap_or_default();
+        Self { timestamp: timestamp.plus_ms(CUTOFF_MARGIN_MS), covers_all_clocks: plausible_count == clocks.len() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flush_cutoff_ignores_clocks_that_are_far_ahead() {
+        let at = |ms| Hlc::from_wall(1_000_000_000 + ms);
+        let cutoff = |clocks: &[u64]| {
+            let Cutoff { timestamp, covers_all_clocks } =
+                Cutoff::from_clocks(clocks.iter().map(|&ms| at(ms)).collect());
+            (timestamp, covers_all_clocks)
+        };
+        assert_eq!(cutoff(&[7, 3, 5]), (at(8), true));
+        assert_eq!(cutoff(&[7, 90_000_000, 5]), (at(8), false));
+        assert_eq!(cutoff(&[90_000_000, 5]), (at(6), false));
+        assert_eq!(Cutoff::from_clocks(Vec::new()).timestamp, Hlc::default().plus_ms(1));
+    }
+}

@@ -1,0 +1,139 @@
+//! Coordinates reads and writes across the replicas of a key.
+//!
+//! Any node accepts any request. The submodules in parentheses implement each case:
+//!
+//! * A plain write is coordinated by this node if it is a replica of the key (`put`). Otherwise it is forwarded to the first
+//!   reachable replica (`forward`). That replica also coordinates all deletions (`delete`). If a transaction has written or
+//!   claimed the key, the write runs as a transaction (`claimed`).
+//! * A read queries replicas until r have responded (`get`). With a read lease, it reads only the local copy (`read_leases`).
+//! * An atomic read-modify-write command, such as `INCR`, goes to the leader of the key's hash slot (`slot`).
+//!
+//! Among the other submodules, `attempt` retries requests, `flush` implements `FLUSHDB` and `FLUSHALL`, `handlers` serves the requests
+//! of other nodes, `occupied` finds the hash slots that contain keys, and `put_all` writes several keys, as for `MSET`.
+
+mod attempt;
+mod claimed;
+mod delete;
+mod flush;
+mod forward;
+mod get;
+mod handlers;
+mod occupied;
+mod programs;
+mod put;
+mod put_all;
+mod read_leases;
+mod replicate;
+mod scan;
+mod slot;
+mod timestamps;
+
+pub use slot::{preference_list, recover_pending_transactions};
+
+use crate::peers::Peers;
+use crate::replica::{Replica, ReplicaError};
+use crate::ring_state::{InstalledRing, RingState};
+use crate::storage::{Reader, StorageError};
+use annulus_store::config::Limits;
+use annulus_store::{Causality, Consistency, ProgramRunner, RequestError, ScanPage, Write, Written};
+use get::LeasePredictor;
+use slot::Slots;
+use std::future::Future;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// Executes quorum reads, writes and transactions, and handles the requests of other nodes' coordinators.
+#[derive(Clone)]
+pub struct Coordinator {
+    parts: Arc<CoordinatorParts>,
+}
+
+/// The state that the clones of a coordinator share.
+pub(crate) struct CoordinatorParts {
+    limits: Arc<Limits>,
+    ring: Arc<RingState>,
+    /// This node's local copy of the data.
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    /// Executes the programs of transactions.
+    programs: Arc<dyn ProgramRunner>,
+    /// One permit for each thread that runs long programs.
+    program_threads: Arc<Semaphore>,
+    /// Leader state for each hash slot.
+    slots: Slots,
+    lease_predictor: LeasePredictor,
+}
+
+impl Coordinator {
+    /// Creates a coordinator whose transactions run their programs with `programs`.
+    pub fn new(
+        limits: Arc<Limits>,
+        ring: Arc<RingState>,
+        replica: Arc<Replica>,
+        peers: Arc<Peers>,
+        programs: Arc<dyn ProgramRunner>,
+    ) -> Self {
+        Self {
+            parts: Arc::new(CoordinatorParts {
+                limits,
+                ring,
+                replica,
+                peers,
+                programs,
+                program_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
+                slots: Slots::default(),
+                lease_predictor: LeasePredictor::default(),
+            }),
+        }
+    }
+
+    /// Returns the ring that this node currently uses.
+    fn installed(&self) -> Result<Arc<InstalledRing>, RequestError> {
+        self.parts.ring.load().ok_or(RequestError::NoRing)
+    }
+
+    /// Fails if a key exceeds the size limit.
+    pub fn check_key(&self, key: &[u8]) -> Result<(), RequestError> {
+        let (bytes, bytes_max) = (key.len(), self.parts.limits.key_bytes_max);
+        if bytes > bytes_max { Err(RequestError::KeyTooLong { bytes, bytes_max }) } else { Ok(()) }
+    }
+
+    fn check_value(&self, bytes: usize) -> Result<(), RequestError> {
+        let bytes_max = self.parts.limits.value_bytes_max;
+        if bytes > bytes_max { Err(RequestError::ValueTooLong { bytes, bytes_max }) } else { Ok(()) }
+    }
+
+    /// Runs `work` within the request timeout.
+    pub async fn with_timeout<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E>
+    where
+        E: From<RequestError>,
+    {
+        let time_limit = self.parts.limits.request_timeout;
+        tokio::time::timeout(time_limit, work)
+            .await
+            .unwrap_or_else(|_| Err(RequestError::TimedOut(time_limit).into()))
+    }
+}
+
+impl From<StorageError> for RequestError {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::DiskFull { .. } => Self::DiskFull(error.to_string()),
+            other => Self::Storage(other.to_string()),
+        }
+    }
+}
+
+impl From<ReplicaError> for RequestError {
+    fn from(error: ReplicaError) -> Self {
+        match error {
+            ReplicaError::TooManySiblings { siblings } => Self::TooManySiblings(format!(
+                "the key has {siblings} concurrent values, the maximum; get them, merge them and put the result with the context"
+            )),
+            ReplicaError::Storage(error) => error.into(),
+            // The key has an undecided transaction, so the one replica that was asked cannot respond.
+            ReplicaError::Undecided => Self::Unavailable { got: 0, need: 1, missing: error.to_string() },
+            other => Self::Storage(other.to_string()),
+        }
+    }
+}

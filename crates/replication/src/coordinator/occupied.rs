@@ -1,0 +1,68 @@
+//! Finds the hash slots that contain keys, so that scans can skip the rest. A nearly empty cluster has thousands of empty slots.
+
+use super::Coordinator;
+use crate::peers::Peer;
+use annulus_proto::v1::{OccupiedSlots, reply, request::Operation};
+use annulus_store::database::Database;
+use bytes::Bytes;
+use dynamo::token::{SLOTS, slots};
+use futures::future::join_all;
+use std::collections::HashMap;
+use std::sync::Arc;
+use uuid::Uuid;
+
+impl Coordinator {
+    /// Returns, for each hash slot, whether it may contain keys. A slot counts as empty only if at least a read quorum of its
+    /// replicas responds, and all that respond report it as empty. Returns `None` if this node has not received a ring yet.
+    /// If `database` is set, only its keys count.
+    pub async fn find_occupied_slots(&self, database: Option<Database>) -> Option<Vec<bool>> {
+        let installed_ring = self.parts.ring.load()?;
+        let peers = self.parts.peers.all();
+        // Version 0.4.0 and earlier do not report their occupied slots.
+        let queried = peers.iter().filter(|peer| peer.is_up() && peer.hello().supports_occupied_slots);
+        // Each node reports one bit for each slot.
+        let mut bitmaps_by_node: HashMap<Uuid, Bytes> =
+            join_all(queried.map(|peer| self.request_occupied_slots(peer, database)))
+                .await
+                .into_iter()
+                .flatten()
+                .collect();
+        bitmaps_by_node.insert(self.parts.ring.incarnation(), self.parts.replica.occupied_slots(database));
+        let (view, ring) = (&installed_ring.view, installed_ring.view.ring());
+        let mut occupied = vec![true; usize::from(SLOTS)];
+        // A partition is a range of slots. `placement.preference` is its preference list: the nodes that store it.
+        for (partition, placement) in (0..).zip(&ring.partitions) {
+            let replicas = placement.preference.iter().filter_map(|&replica| view.member(replica));
+            let bitmaps: Vec<&Bytes> =
+                replicas.filter_map(|replica| bitmaps_by_node.get(&replica.incarnation)).collect();
+            let (read_quorum, _) = ring.quorums.for_list(placement.preference.len());
+            if bitmaps.len() >= read_quorum.max(1) {
+                let partition_count = view.count();
+                for slot in slots(partition, partition_count) {
+                    let has_keys =
+                        |bits: &&Bytes| bits.get(slot / 8).is_none_or(|byte| byte >> (slot % 8) & 1 > 0);
+                    occupied[slot] = bitmaps.iter().any(has_keys);
+                }
+            }
+        }
+        Some(occupied)
+    }
+
+    /// Reports this node's occupied slots to a peer.
+    pub fn handle_occupied_slots(&self, request: OccupiedSlots) -> reply::Result {
+        let database = request.database.and_then(Database::from_number);
+        reply::Result::OccupiedSlots(self.parts.replica.occupied_slots(database))
+    }
+
+    async fn request_occupied_slots(&self, peer: &Arc<Peer>, database: Option<Database>) -> Option<(Uuid, Bytes)> {
+        // The request is not about any one key or partition.
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let database = database.map(|database| database.number().into());
+        let request =
+            peer.request(no_key, no_placement_epoch, Operation::OccupiedSlots(OccupiedSlots { database }));
+        match tokio::time::timeout(self.parts.limits.replica_timeout, request).await {
+            Ok(Ok(reply::Result::OccupiedSlots(bits))) => Some((peer.incarnation(), bits)),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Plain writes, from the client's request until a quorum has stored them.
+//!
+//! [`Route`] chooses the steps of each attempt, and [`WriteAttempt::run`] performs them. [`Timestamps`] chooses the timestamp of each
+//! attempt, so that a retried write does not take effect twice.
+
+use super::attempt::AttemptError;
+use super::forward::unreachable_error;
+use super::get::decode_error;
+use super::replicate::Replication;
+use super::timestamps::{BACKDATING_MS, SharedTimestamp, Timestamps, outcome_unknown};
+use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
+use crate::fault_injection;
+use crate::replica::{
+    CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, RollbackMark, UnreplicatedWrite,
+};
+use crate::ring_state::InstalledRing;
+use crate::storage::Submitted;
+use annulus_proto::v1::{Coordinate, coordinate, request::Operation};
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Context, Payload};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
+use dynamo::timestamping::TimestampMode;
+use dynamo::token::Token;
+use dynamo::write::{OnClaim, Route, Step, StepResult};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// One attempt of a plain write, with one ring.
+pub(super) struct WriteAttempt<'a> {
+    pub(super) coordinator: &'a Coordinator,
+    pub(super) installed: &'a Arc<InstalledRing>,
+    pub(super) key: &'a Bytes,
+    pub(super) token: Token,
+    pub(super) write: &'a Write,
+    pub(super) options: Consistency,
+    pub(super) timestamps: &'a Timestamps,
+}
+
+/// A write that this node has stored, but has not sent to the other replicas.
+pub(super) struct StoredWrite<'a> {
+    coordinated: CoordinatedWrite,
+    /// Completes after the disk sync.
+    durable: Submitted,
+    /// No tombstone is collected while this is held. Otherwise an in-flight copy could resurrect the key.
+    guard: OperationGuard,
+    /// Until this ends, this node does not serve the key under its read lease, because a quorum may lack the write.
+    unreplicated: UnreplicatedWrite<'a>,
+    /// Taken before the write.
+    mark: RollbackMark,
+    on_claim: OnClaim,
+}
+
+impl Coordinator {
+    /// Executes a client's write. `shared_timestamp` is set if the write must share a timestamp with the command's other writes.
+    pub async fn write(
+        &self,
+        key: &Bytes,
+        write: &Write,
+        options: Consistency,
+        shared_timestamp: Option<SharedTimestamp>,
+    ) -> Result<Written, RequestError> {
+        self.check_key(key)?;
+        if let Payload::Bytes(value) = &write.payload {
+            self.check_value(value.len())?;
+        }
+        let replica = &self.parts.replica;
+        let timestamps = &Timestamps::new(replica, &write.payload, shared_timestamp);
+        let attempt = || async {
+            let written = match &self.installed() {
+                Ok(installed) => {
+                    let token = installed.view.token(key);
+                    let attempt =
+                        WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
+                    let has_disk_space = || replica.committer().has_disk_space();
+                    attempt.run(|route| route.start(has_disk_space, || attempt.replicas_up().next())).await
+                }
+                Err(error) => Err(error.clone().into()),
+            };
+            if let Err(AttemptError::TimestampRejected(latest)) = written {
+                timestamps.record_rejection(replica, latest)?;
+            }
+            written
+                .map_err(|error| if timestamps.may_be_applied() { error.after_unknown_outcome() } else { error })
+        };
+        let written = self.retry_on_new_ring(attempt).await?;
+        // Do not acknowledge a write whose timestamp is too old, for example after a long pause of this node. The write may have
+        // lost to a transaction that did not see it but has a later timestamp.
+        if timestamps.age() >= replica.write_lifetime() {
+            return Err(RequestError::TimedOut(self.parts.limits.request_timeout));
+        }
+        Ok(written)
+    }
+}
+
+impl WriteAttempt<'_> {
+    /// Performs steps until the attempt ends. Rare steps are boxed, to keep the future small for the usual one, `Store`.
+    pub(super) async fn run(&self, first_step: impl FnOnce(&Route<'_>) -> Step) -> Result<Written, AttemptError> {
+        let Self { installed, write, .. } = *self;
+        let placement = installed.placement(self.token);
+        let route = Route { write, placement, me: installed.me, level: installed.view.ring().level };
+        let mut step = first_step(&route);
+        loop {
+            let result = match step {
+                Step::Store(OnClaim::Reject) => self.store(OnClaim::Reject).await?,
+                // An earlier step may have applied the write.
+                Step::Store(on_claim @ OnClaim::Bypass) | Step::StoreAgain(on_claim, _) => {
+                    Box::pin(self.store(on_claim)).await.map_err(AttemptError::after_unknown_outcome)?
+                }
+                Step::Forward => Box::pin(self.forward_write(&placement.replicas())).await?,
+                Step::ForwardDeletion(first) => match Box::pin(self.forward_write(&[first])).await {
+                    Err(AttemptError::Request(_)) => StepResult::Declined,
+                    result => result?,
+                },
+                Step::StoreOnFallbacks => Box::pin(self.store_on_fallbacks()).await?,
+                Step::Delete => Box::pin(self.delete()).await?,
+                Step::Transact => Box::pin(self.overwrite_in_transaction()).await?,
+                Step::Done(written) => return Ok(written),
+                Step::Restart(after) => {
+                    return Err(after.map_or(AttemptError::Retry, AttemptError::TimestampRejected));
+                }
+                Step::Unreachable => return Err(unreachable_error(installed, &placement.replicas()).into()),
+            };
+            step = route.next(&step, result);
+        }
+    }
+
+    async fn store(&self, on_claim: OnClaim) -> Result<StepResult, AttemptError> {
+        let mode = self.timestamps.local_mode();
+        let Some(stored) = self.store_write(mode, on_claim).await? else { return Ok(StepResult::Declined) };
+        self.replicate_write(mode, stored).await
+    }
+
+    /// Has one of `replicas` coordinate a write.
+    async fn forward_write(&self, replicas: &[MemberIndex]) -> Result<StepResult, AttemptError> {
+        let Self { coordinator, installed, key, write, options, timestamps, .. } = *self;
+        // A write with a causal context is never sent twice, because the second value would become a sibling of the first.
+        let is_repeatable =
+            write.causality == Causality::Overwrite || fault_injection::is_enabled("write-with-context-resent");
+        let (message, repeatable) = (to_message(write, options), is_repeatable.then_some(timestamps));
+        let timeout = coordinator.parts.limits.request_timeout;
+        let forwarded =
+            coordinator.with_timeout(coordinator.forward(installed, replicas, key, &message, repeatable, timeout));
+        let Some(coordinated) = forwarded.await? else { return Ok(StepResult::Declined) };
+        let timestamp = Hlc(coordinated.timestamp);
+        // Advance the local clock. If it stayed behind, the replicas would reject this node's next write.
+        coordinator.parts.replica.observe(timestamp);
+        let context = Context::decode_from_peer(&coordinated.context).map_err(decode_error)?;
+        Ok(StepResult::Written(Written { timestamp, context, existed: coordinated.existed }))
+    }
+
+    /// Stores a write locally. Returns `None`, without writing, if `on_claim` rejects it.
+    pub(super) async fn store_write(
+        &self,
+        timestamp_mode: TimestampMode,
+        on_claim: OnClaim,
+    ) -> Result<Option<StoredWrite<'_>>, AttemptError> {
+        let Self { coordinator, installed, key, token, write, .. } = *self;
+        let placement_epoch = installed.view.placement_epoch(token);
+        let replica = &coordinator.parts.replica;
+        replica.prefetch([key]).await;
+        let on_transactional_key = match write.causality {
+            Causality::Overwrite if on_claim == OnClaim::Bypass => OnTransactionalKey::Overwrite,
+            // A value that a transaction has written, or may have written, must be overwritten in a transaction.
+            Causality::Overwrite => {
+                let mark = replica.wait_for_rollbacks().await;
+                if replica.is_written_by_undecided(token, key) {
+                    return Ok(None);
+                }
+                OnTransactionalKey::Reject { mark }
+            }
+            // Wait for any undecided batch that writes the key, but ignore a timeout: too few replicas may be up to decide the
+            // batch. The write then becomes a sibling of the batch's value.
+            Causality::Context(_) => {
+                let _ = replica.wait_until_readable(key).await;
+                OnTransactionalKey::Overwrite
+            }
+        };
+        let (guard, mark) = (replica.grace_period_guard(), replica.mark_before_write());
+        let unreplicated = replica.begin_unreplicated(token);
+        // This waits only if the commit queue is full.
+        let coordinated = coordinator.with_timeout(async {
+            match replica
+                .coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode)
+                .await
+            {
+                Err(ReplicaError::TransactionalKey) => Ok(None),
+                Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
+                coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
+            }
+        });
+        match coordinated.await {
+            Ok(Some((coordinated, durable))) => {
+                Ok(Some(StoredWrite { coordinated, durable, guard, unreplicated, mark, on_claim }))
+            }
+            not_stored => {
+                unreplicated.end();
+                not_stored.map(|_| None)
+            }
+        }
+    }
+
+    /// Sends a write to the other replicas, and waits until it may be acknowledged.
+    pub(super) async fn replicate_write(
+        &self,
+        timestamp_mode: TimestampMode,
+        stored: StoredWrite<'_>,
+    ) -> Result<StepResult, AttemptError> {
+        let Self { coordinator, installed, key, token, write, options, .. } = *self;
+        let StoredWrite { coordinated, durable, guard, unreplicated, mark, on_claim } = stored;
+        let (CoordinatedWrite { encoded, object, timestamp, existed }, replica) =
+            (coordinated, &coordinator.parts.replica);
+        let written = Written { timestamp, context: object.context(), existed };
+        let replication = Replication::start(
+            coordinator,
+            installed.clone(),
+            key.clone(),
+            encoded,
+            options,
+            Some(durable),
+            guard,
+        );
+        replication.wait_for_quorum().await?;
+        unreplicated.end();
+        if replica.has_failed_since(mark) && !fault_injection::is_enabled("lease-kept-after-failed-local-write") {
+            // A local disk write has failed, so this write may exist only on other replicas. Stop serving reads under leases.
+            replica.read_leases.drop_all_slots();
+        }
+        // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
+        if replica.is_timestamp_flushed(key, timestamp) {
+            // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
+            // either: if this node's clock is behind, the flush may have come first.
+            if replication.started.elapsed() >= coordinator.parts.limits.replica_timeout / 2
+                && !fault_injection::is_enabled("slow-write-repeated-after-flush")
+            {
+                return Err(outcome_unknown().into());
+            }
+            return Err(match timestamp_mode {
+                TimestampMode::Within(_) => AttemptError::Retry,
+                TimestampMode::Proposed(_) | TimestampMode::Final(_) => {
+                    AttemptError::TimestampRejected(replica.now())
+                }
+            });
+        }
+        if on_claim == OnClaim::Reject && (replication.is_claimed() || replica.is_claimed(token, key)) {
+            Box::pin(self.wait_for_transactions()).await?;
+        }
+        let future = replication.future_timestamp();
+        if Some(future) > object.max_timestamp()
+            && write.causality == Causality::Overwrite
+            && !fault_injection::is_enabled("future-timestamp-ignored")
+        {
+            replica.observe(future);
+            return Ok(StepResult::Outdated(written, timestamp_mode, future));
+        }
+        Ok(StepResult::Written(written))
+    }
+
+    /// Stores a write on fallbacks when no replica is reachable. The write is *blind*: this node has no copy of the key, so the
+    /// value becomes a sibling of any values that the replicas have.
+    async fn store_on_fallbacks(&self) -> Result<StepResult, AttemptError> {
+        let Self { coordinator, installed, key, write, options, timestamps, .. } = *self;
+        let timestamp_mode = timestamps.local_mode();
+        let guard = coordinator.parts.replica.grace_period_guard();
+        let CoordinatedWrite { encoded, object, timestamp, .. } =
+            coordinator.parts.replica.coordinate_blind(key, write, timestamp_mode)?;
+        let (no_local_copy, timestamped_at) = (None, Instant::now());
+        let replication = Replication::start(
+            coordinator,
+            installed.clone(),
+            key.clone(),
+            encoded,
+            options,
+            no_local_copy,
+            guard,
+        );
+        replication.wait_for_quorum().await?;
+        if replication.is_claimed() {
+            self.wait_for_transactions().await?;
+        }
+        if installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE {
+            // A later deletion finds no value on the replicas. Wait until even its backdated tombstone would replace this write. The
+            // extra millisecond covers the part of a timestamp that is finer than that.
+            sleep_until(timestamped_at + Duration::from_millis(BACKDATING_MS + 1)).await;
+        }
+        Ok(StepResult::Written(Written { timestamp, context: object.context(), existed: false }))
+    }
+}
+
+fn to_message(write: &Write, options: Consistency) -> Operation {
+    Operation::Coordinate(Coordinate {
+        value: match &write.payload {
+            Payload::Bytes(value) => Some(value.clone()),
+            Payload::Tombstone => None,
+        },
+        expires_at_ms: write.expires_at_ms,
+        causality: Some(match &write.causality {
+            Causality::Overwrite => coordinate::Causality::Overwrite(true),
+            Causality::Context(context) => coordinate::Causality::Context(context.encode()),
+        }),
+        // 0 selects the cluster's default write quorum.
+        required_acks: u32::from(options.write.unwrap_or(0)),
+        strict: options.strict,
+        ..Coordinate::default()
+    })
+}

@@ -1,0 +1,396 @@
+//! Transactions: atomic reads and writes of keys, on quorums of their replicas. The protocol is `CASPaxos` (`dynamo::transaction`).
+//!
+//! Each hash slot has a leader, the first reachable replica in its preference list. Other nodes forward their transactions to the
+//! leader. Transactions wait in a [queue] and execute as a [batch]: sequentially in memory, with all their writes decided together.
+//! The [leader] proposes the writes to the other [replicas], which recover any batch that the leader leaves [undecided]. If
+//! the leader fails, a forwarded transaction is resent to the next one, and executes [exactly once](exactly_once).
+//!
+//! A batch that needs keys in other slots [locks](lock) those slots, and uses two-phase commit: its own slot is the [home] slot,
+//! and the leader of each other slot is a [participant]. A participant prepares its writes as an *intent*, which takes effect only
+//! if the home slot commits. A leader that takes over during the commit asks the home slot for the [outcome].
+//!
+//! Clients get their replies once a quorum has accepted the batch. The batch is durable by then, even if its keys are not yet
+//! updated on disk, because a replica syncs the batch with its Paxos state before it accepts (`replica/transaction.rs`).
+
+mod batch;
+mod copies;
+mod exactly_once;
+mod home;
+mod leader;
+mod lock;
+mod outcome;
+mod participant;
+mod queue;
+mod read_only;
+mod replicas;
+mod request;
+mod run;
+mod undecided;
+
+pub(super) use exactly_once::{Delivery, id_from_message};
+pub(super) use undecided::RECOVERY_CONCURRENCY;
+pub use undecided::recover_pending_transactions;
+
+use super::attempt::AttemptError;
+use super::forward::unreachable_error;
+use super::get::decode_error;
+use super::timestamps::{TimestampFields, Timestamps};
+use super::{Consistency, Coordinator, CoordinatorParts, RequestError};
+use crate::fault_injection;
+use crate::replica::{QueuePosition, ReplicaError, slot_token};
+use crate::ring_state::InstalledRing;
+use annulus_proto::uuid_bytes;
+use annulus_proto::v1::{Transact, Wait, request::Operation};
+use annulus_store::{READ_SET_BYTES_MAX, WaitPosition, read_set_too_large};
+use bytes::Bytes;
+use dynamo::object::{Change, Outcome};
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{DATA_LEVEL_ATOMIC, DATA_LEVEL_RECEIPTS};
+use dynamo::timestamping::TimestampMode;
+use dynamo::token::{SLOTS, slot};
+use exactly_once::{Sender, id_to_message};
+use outcome::Outcomes;
+use participant::Participants;
+use prometheus_client::metrics::counter::Counter;
+use queue::Slot;
+use std::fmt::Display;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum number of keys in a transaction.
+const KEYS_MAX: usize = 100_000;
+/// Time added to a transaction's request timeout for each other slot that it needs.
+const TIME_PER_SLOT: Duration = Duration::from_millis(2);
+/// A leader that another leader has preempted waits for a random time of up to `BACKOFF * 2^preemptions`.
+const BACKOFF: Duration = Duration::from_millis(8);
+/// Number of preemptions after which the maximum backoff stops doubling.
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+/// The `repeatable` argument for a transaction that must not be resent if its outcome is unknown.
+const NOT_REPEATABLE: Option<&Timestamps> = None;
+
+/// A transaction, in the form in which nodes forward it.
+#[derive(Clone)]
+pub(super) struct Transaction {
+    pub(super) body: Body,
+    /// Number of replicas that must store its writes. `None` means the default quorum for transactions.
+    pub(super) required_acks: Option<u8>,
+    /// The constraints on its timestamp, if it executes a plain write.
+    pub(super) timestamp_mode: TimestampMode,
+    /// The client's position in the wait queue, if it was blocked (for example in `BLPOP`) and has been woken.
+    pub(super) queue_position: Option<QueuePosition>,
+    pub(super) delivery: Delivery,
+}
+
+/// The operation that a transaction executes.
+#[derive(Clone)]
+pub(super) enum Body {
+    /// Runs a program. The result is the program's reply.
+    Program(Bytes),
+    /// Applies a read-modify-write, such as an increment, to a single key. The result is the encoded [`Outcome`].
+    Change(Box<Change>),
+}
+
+/// This node's leader state for all hash slots.
+pub(crate) struct Slots {
+    all: Vec<Slot>,
+    /// The state of this node as a participant in the two-phase commits of other slots.
+    participants: Participants,
+    /// A cache of whether recent cross-slot batches have committed.
+    outcomes: Outcomes,
+    /// The state of this node as a sender of transactions to other leaders.
+    sender: Sender,
+    started: Instant,
+    statistics: Statistics,
+}
+
+/// Counters for transactions.
+#[derive(Default)]
+pub struct Statistics {
+    /// Transactions that this node has resent because their outcome was unknown.
+    pub resent: Counter,
+    /// Cross-slot batches that this node has committed as the leader of their home slot.
+    pub commits: Counter,
+    /// Number of times that another slot has blocked the execution of a batch.
+    pub retries: Counter,
+    /// Intents that this node has resolved while taking over a slot.
+    pub resolved_intents: Counter,
+}
+
+impl Default for Slots {
+    fn default() -> Self {
+        Self {
+            all: (0..SLOTS).map(|_| Slot::default()).collect(),
+            participants: Participants::default(),
+            outcomes: Outcomes::default(),
+            sender: Sender::default(),
+            started: Instant::now(),
+            statistics: Statistics::default(),
+        }
+    }
+}
+
+impl Coordinator {
+    /// Applies a change to one key atomically.
+    pub async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError> {
+        self.check_key(&key)?;
+        self.check_value(change.bytes())?;
+        let outcome = self.run_transaction(vec![key], Transaction::change(change, options)).await?;
+        Outcome::decode(outcome).map_err(decode_error)
+    }
+
+    /// Runs a program as a transaction, and returns its reply.
+    pub async fn transact(
+        &self,
+        keys: Vec<Bytes>,
+        program: Bytes,
+        options: Consistency,
+    ) -> Result<Bytes, RequestError> {
+        // Client numbers are unique only within a node, so add this node's incarnation.
+        let to_queue_position =
+            |WaitPosition { since_ms, number: client }| (since_ms, (self.parts.ring.incarnation(), client));
+        let transaction = Transaction {
+            queue_position: options.wait_position.map(to_queue_position),
+            ..Transaction::program(program, options)
+        };
+        self.run_transaction(keys, transaction).await
+    }
+
+    /// Returns the counters for transactions.
+    pub fn slot_statistics(&self) -> &Statistics {
+        &self.parts.slots.statistics
+    }
+
+    /// Waits until this node runs no transaction on a slot, and delays further ones until the result is dropped.
+    pub(super) async fn lock_slot(&self, slot: u16) -> impl Send + '_ {
+        self.slot(slot).lock.lock().await
+    }
+
+    fn slot(&self, slot: u16) -> &Slot {
+        &self.parts.slots.all[usize::from(slot)]
+    }
+
+    fn is_me(&self, member: MemberIndex) -> bool {
+        self.parts.ring.with_current(|installed| installed.me == Some(member)).unwrap_or(false)
+    }
+
+    /// Returns the slot's first replica that is up. If none is up, returns the first replica to which this node is connecting.
+    fn leader_of(&self, slot: u16) -> Result<MemberIndex, RequestError> {
+        let installed = self.installed()?;
+        let peer = |member: &MemberIndex| self.parts.peers.by_index(*member);
+        let is_up = |member: &&MemberIndex| {
+            installed.me == Some(**member) || peer(member).is_some_and(|peer| peer.is_up())
+        };
+        let is_connecting = |member: &&MemberIndex| peer(member).is_some_and(|peer| peer.is_connecting());
+        let replicas = preference_list(&installed, slot);
+        let leader = replicas.iter().find(is_up).or_else(|| replicas.iter().find(is_connecting));
+        leader.copied().ok_or_else(|| unreachable_error(&installed, replicas))
+    }
+
+    /// Returns the node to which this node sends its own transactions: the slot's leader, unless that is this node and
+    /// [its disk is full](Coordinator::leader_while_disk_full).
+    fn acting_leader_of(&self, installed: &InstalledRing, slot: u16) -> Result<MemberIndex, RequestError> {
+        let leader = self.leader_of(slot)?;
+        let substitute = || self.leader_while_disk_full(installed, slot);
+        Ok(if installed.me == Some(leader) { substitute().unwrap_or(leader) } else { leader })
+    }
+
+    /// Executes a transaction on the leader of its home slot, which is the slot of the first key.
+    pub(super) async fn run_transaction(
+        &self,
+        keys: Vec<Bytes>,
+        mut transaction: Transaction,
+    ) -> Result<Bytes, RequestError> {
+        self.check_transaction(&keys)?;
+        let time_limit = transaction.timeout_max(&self.parts);
+        let deadline = Instant::now() + time_limit;
+        transaction.delivery.deadline = Some(deadline);
+        let attempts = self.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
+        timeout_at(deadline, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(time_limit))))
+    }
+
+    /// Makes one attempt on the slot's leader. `repeatable` is set if the transaction executes a plain write, which is safe to
+    /// resend. The `Timestamps` in it track which timestamp each attempt of the write may use.
+    pub(super) async fn try_transaction(
+        &self,
+        keys: &[Bytes],
+        transaction: &Transaction,
+        repeatable: Option<&Timestamps>,
+    ) -> Result<Bytes, AttemptError> {
+        let installed = self.installed()?;
+        let leader = self.acting_leader_of(&installed, slot(&keys[0]))?;
+        if installed.me == Some(leader) {
+            let mut transaction = transaction.clone();
+            if let Some(timestamps) = repeatable {
+                transaction.timestamp_mode = timestamps.start_attempt(&self.parts.replica, &self.parts.limits);
+            }
+            let outcome = self.transact_locally(keys.to_vec(), transaction).await;
+            if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
+                // This attempt has definitely succeeded or failed, so record that it cannot take effect later.
+                repeatable.inspect(|timestamps| timestamps.record_attempt_ended());
+            }
+            return outcome;
+        }
+        // Used only by an injected bug, which resends transactions that are not repeatable.
+        let unconstrained = Timestamps::received(TimestampMode::default());
+        let repeatable = repeatable.or(fault_injection::is_enabled("increment-resent").then_some(&unconstrained));
+        if repeatable.is_none() && installed.view.ring().level >= DATA_LEVEL_RECEIPTS {
+            return self.forward_exactly_once(&installed, leader, keys, transaction).await;
+        }
+        self.forward_transaction(&installed, leader, keys, transaction, repeatable).await
+    }
+
+    async fn forward_transaction(
+        &self,
+        installed: &InstalledRing,
+        leader: MemberIndex,
+        keys: &[Bytes],
+        transaction: &Transaction,
+        repeatable: Option<&Timestamps>,
+    ) -> Result<Bytes, AttemptError> {
+        let request = transaction.to_message(keys, leader, &self.parts);
+        let time_limit = transaction.timeout_max(&self.parts);
+        let coordinated = self.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await?;
+        // If the leader disconnected before the request was sent, retry with the next leader.
+        coordinated.map(|coordinated| coordinated.outcome).ok_or(AttemptError::Retry)
+    }
+
+    fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
+        if keys.is_empty() || keys.len() > KEYS_MAX {
+            return Err(RequestError::Invalid(format!("a transaction must have 1 to {KEYS_MAX} keys")));
+        }
+        keys.iter().try_for_each(|key| self.check_key(key))
+    }
+
+    /// Checks the keys of a transaction, and returns the stored size of the values in its home slot, in bytes. Fails if that size
+    /// exceeds [`READ_SET_BYTES_MAX`].
+    fn check_home_size(&self, home: u16, keys: &[Bytes]) -> Result<usize, RequestError> {
+        self.check_transaction(keys)?;
+        let bytes = self.stored_bytes(keys.iter().filter(|key| slot(key) == home))?;
+        if bytes > READ_SET_BYTES_MAX { Err(read_set_too_large()) } else { Ok(bytes) }
+    }
+
+    /// Returns the total size of the local copies of some keys. It stops counting above [`READ_SET_BYTES_MAX`].
+    fn stored_bytes<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<usize, ReplicaError> {
+        let mut bytes = 0;
+        for key in keys {
+            bytes += self.parts.replica.local_copy(key)?.item.object.len();
+            if bytes > READ_SET_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// While the local disk is full, returns the replica that leads a slot in place of this node: the next reachable one in the
+    /// preference list. This node cannot lead, because it cannot store new batches. Returns `None` if the disk has space, or if
+    /// there is no such replica.
+    pub fn leader_while_disk_full(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
+        if self.parts.replica.committer().has_disk_space() {
+            return None;
+        }
+        let mut replicas = preference_list(installed, slot).iter().copied();
+        // Skip past this node. Only later replicas are considered, so that forwarding cannot loop.
+        replicas.find(|&member| installed.me == Some(member));
+        replicas.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
+    }
+
+    /// Executes another node's transaction as the leader of its home slot, or forwards it
+    /// [if the disk is full](Coordinator::leader_while_disk_full).
+    pub(super) async fn transact_as_leader(
+        &self,
+        installed: &InstalledRing,
+        keys: Vec<Bytes>,
+        transaction: Transaction,
+    ) -> Result<Bytes, AttemptError> {
+        if let Some(next) = self.leader_while_disk_full(installed, slot(&keys[0])) {
+            // The next leader sees only this node as the sender.
+            if transaction.delivery.caller.has_given_up() {
+                return Err(AttemptError::Retry);
+            }
+            return self.forward_transaction(installed, next, &keys, &transaction, NOT_REPEATABLE).await;
+        }
+        self.transact_locally(keys, transaction).await
+    }
+}
+
+impl Transaction {
+    pub(super) fn new(body: Body, required_acks: Option<u8>) -> Self {
+        let (timestamp_mode, delivery) = (TimestampMode::default(), Delivery::default());
+        Self { body, required_acks, timestamp_mode, queue_position: None, delivery }
+    }
+
+    pub(super) fn program(program: Bytes, options: Consistency) -> Self {
+        Self::new(Body::Program(program), options.write)
+    }
+
+    pub(super) fn change(change: Change, options: Consistency) -> Self {
+        Self::new(Body::Change(Box::new(change)), options.write)
+    }
+
+    /// Returns the maximum time that any node waits for the result. For a program that may span slots, this includes extra time for
+    /// all 16,384 slots. The leader adds time only for the slots that the program needs, so the leader usually times out sooner.
+    pub(super) fn timeout_max(&self, parts: &CoordinatorParts) -> Duration {
+        let can_span_slots =
+            parts.ring.with_current(|installed| installed.view.ring().level >= DATA_LEVEL_ATOMIC) == Some(true);
+        let slots = if can_span_slots && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
+        parts.limits.request_timeout + extra_timeout(slots)
+    }
+
+    /// Returns the request for `leader`, which also acknowledges that leader's earlier replies.
+    fn to_message(&self, keys: &[Bytes], leader: MemberIndex, parts: &CoordinatorParts) -> Operation {
+        let (program, change) = match &self.body {
+            Body::Program(program) => (program.clone(), None),
+            Body::Change(change) => (Bytes::new(), Some(change.encode())),
+        };
+        // In the message, 0 means the default quorum.
+        let required_acks = self.required_acks.unwrap_or(0).into();
+        let queue_position = self.queue_position.map(|(since_ms, (node, number))| Wait {
+            since_ms,
+            node: uuid_bytes(node),
+            number,
+            ..Wait::default()
+        });
+        let TimestampFields { after, until, timestamp, is_final } = self.timestamp_mode.into();
+        Operation::Transact(Transact {
+            keys: keys.to_vec(),
+            program,
+            change,
+            required_acks,
+            queue_position,
+            after,
+            until,
+            timestamp,
+            is_final,
+            deadline_us: self.delivery.deadline.map_or(0, |deadline| parts.peers.clock.reading_at(deadline)),
+            id: self.delivery.id.map(|id| id_to_message(id, slot(&keys[0]))),
+            is_resent: self.delivery.is_resent,
+            acknowledged: parts.slots.sender.take_acknowledgements(leader),
+        })
+    }
+}
+
+/// Returns the time added to the request timeout of a transaction that needs this many other slots.
+fn extra_timeout(slots: usize) -> Duration {
+    TIME_PER_SLOT * u32::try_from(slots).unwrap_or(SLOTS.into())
+}
+
+/// Backs off after another leader has preempted this one. The delay grows with the number of preemptions.
+async fn back_off(preemptions: u32) {
+    let delay_max = BACKOFF * 2_u32.pow(preemptions.min(BACKOFF_DOUBLINGS_MAX));
+    tokio::time::sleep(delay_max.mul_f64(rand::random())).await;
+}
+
+/// Returns the error for a transaction that may have committed.
+fn uncertain(reason: impl Display) -> RequestError {
+    RequestError::Uncertain(format!("{reason}; the transaction may have been committed"))
+}
+
+/// Returns the error for a transaction that has not committed. Its message ends with `reason`.
+fn unavailable(reason: &str) -> RequestError {
+    RequestError::Unavailable { got: 0, need: 1, missing: reason.to_owned() }
+}
+
+/// Returns the preference list that currently serves a slot.
+pub fn preference_list(installed: &InstalledRing, slot: u16) -> &[MemberIndex] {
+    &installed.placement(slot_token(slot)).preference
+}

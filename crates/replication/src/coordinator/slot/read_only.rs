@@ -1,0 +1,66 @@
+//! Lock-free execution of read-only programs across hash slots. The client's node reads the keys in two passes, each time from a
+//! majority.
+//!
+//! Each read is linearizable, and waits for the outcome of any transaction that is committing a write to its key. A key's object can
+//! return to an earlier state only if a tombstone is collected, and collection is delayed while the passes run. So if both passes find
+//! the same objects, all keys had those values at one moment between the passes.
+
+use crate::coordinator::{Consistency, Coordinator, RequestError};
+use crate::fault_injection;
+use annulus_store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot, placeholder_actor};
+use bytes::Bytes;
+use dynamo::object::Object;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Maximum number of keys that are read concurrently.
+const CONCURRENT_READS_MAX: usize = 64;
+
+impl Coordinator {
+    /// Runs a program without locks, and returns its reply. Returns `None` if it must execute as a transaction instead: because
+    /// keys have changed, because it writes, or because it reads too much.
+    pub async fn run_without_locks(&self, keys: &[Bytes], program: &Bytes) -> Result<Option<Bytes>, RequestError> {
+        self.check_transaction(keys)?;
+        let replica = &self.parts.replica;
+        // Delays the collection of tombstones until this function returns.
+        let _guard = replica.grace_period_guard();
+        let majority = Consistency::majority(self.installed()?.view.ring().quorums);
+        // First pass: read the keys and run the program. Repeat while the program asks for keys that have not been read.
+        let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
+        let reply = loop {
+            for keys in unread.chunks(CONCURRENT_READS_MAX) {
+                for (key, object) in keys.iter().zip(self.read_all(keys.to_vec(), majority).await) {
+                    let Ok(object) = object else { return Ok(None) };
+                    bytes += key.len() + object.encoded_len();
+                    if Arc::make_mut(&mut objects).insert(key.clone(), object).is_some()
+                        || bytes > READ_SET_BYTES_MAX
+                    {
+                        return Ok(None);
+                    }
+                }
+            }
+            // Any writes are discarded, so the writer's identity (its actor) and the timestamp are only placeholders.
+            let write_context =
+                replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
+            // `slot: None` means that the program is not confined to one hash slot.
+            let snapshot = Snapshot { objects: objects.clone(), slot: None, write_context };
+            match self.run_on_snapshot(program, snapshot).await? {
+                ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
+                ProgramOutcome::Done { .. } => return Ok(None),
+                ProgramOutcome::NeedsKeys(missing) => unread = missing,
+            }
+        };
+        // Second pass: check that no object has changed. Test builds can skip this pass, to verify that tests catch the bug.
+        let first_pass: Vec<(&Bytes, &Object)> = objects.iter().collect();
+        for chunk in first_pass
+            .chunks(CONCURRENT_READS_MAX)
+            .filter(|_| !fault_injection::is_enabled("lock-free-reads-not-validated"))
+        {
+            let reread = self.read_all(chunk.iter().map(|(key, _)| Bytes::clone(key)).collect(), majority).await;
+            if !chunk.iter().zip(&reread).all(|((_, first), second)| second.as_ref() == Ok(first)) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(reply))
+    }
+}

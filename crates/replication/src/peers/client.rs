@@ -1,0 +1,546 @@
+//! The client side of the stream to one peer. It connects, sends queued requests in batches, dispatches replies, and detects
+//! timeouts.
+//!
+//! The *stream* is a long-lived connection that carries requests, replies, heartbeats and ring updates in *frames*. Each end first
+//! sends a handshake (`Hello`). Bulk transfers use a separate gRPC connection.
+
+use super::Peers;
+use super::caller::PeerClock;
+use super::frames::{FrameError, FrameReader, FrameWriter, handshake_frame, ring_frame};
+use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
+use super::pending::{OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply};
+use super::probe::Probe;
+use crate::net::{self, BoxedIo};
+use crate::replica::NodeId;
+use annulus_proto::uuid_from;
+use annulus_proto::v1::{Frame, Hello, Read, Reply, Request, request::Operation};
+use annulus_store::config::Limits;
+use bytes::Bytes;
+use dynamo::ring::Member;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use uuid::Uuid;
+
+/// How long a peer may take to send its handshake after accepting a connection. The peer may be busy opening many connections.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for opening the gRPC connection for bulk transfers.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long requests wait for the first connection to a peer, when that peer or this node has only just started or joined.
+const FIRST_CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long requests wait for a new stream after the previous stream has closed. The peer is not necessarily down: if this node
+/// was paused, all its peers have closed their streams, and reconnecting is quick.
+const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// Maximum number of keyspace events (Redis notifications) that the peer has not acknowledged yet. Further events are dropped.
+const EVENTS_MAX: u32 = 10_000;
+/// Maximum total size of the large replies in flight from one peer. This bounds how long they delay the peer's other replies.
+/// A single reply may exceed the limit, but is then the only large reply in flight.
+const LARGE_REPLY_BYTES_MAX: u32 = 2 << 20;
+/// Maximum number of requests in one frame.
+const BATCH_REQUESTS_MAX: usize = 512;
+/// Size at which no more requests are added to a frame. The last request may take the frame beyond this size.
+pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The reason why a request to a peer got no reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PeerError {
+    /// There is no stream to the peer. The request was not sent.
+    #[error("not connected")]
+    Down,
+    /// The stream broke before the reply arrived. The request may have been executed.
+    #[error("connection lost")]
+    Lost,
+    /// The peer has too many outstanding requests. The request was not sent.
+    #[error("the send queue is full")]
+    Overloaded,
+    /// The peer sent an invalid reply.
+    #[error("protocol error")]
+    Protocol,
+}
+
+/// Another member of the ring.
+pub struct Peer {
+    incarnation: Uuid,
+    name: String,
+    address: String,
+    queue: mpsc::Sender<Request>,
+    outstanding_bytes: Arc<OutstandingBytes>,
+    requests_max: usize,
+    /// One permit for each unacknowledged keyspace event.
+    event_permits: Arc<Semaphore>,
+    /// One permit for each byte of large replies in flight.
+    large_reply_permits: Arc<Semaphore>,
+    pub(super) pending: PendingRequests,
+    /// The gRPC connection for bulk transfers, such as anti-entropy. It is separate from the stream, so that bulk transfers do
+    /// not delay requests.
+    bulk: OnceCell<Channel>,
+    /// Whether a stream is open and its handshake is complete.
+    has_stream: AtomicBool,
+    /// The peer's handshake on the most recent stream.
+    hello: parking_lot::Mutex<Hello>,
+    /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
+    leaving: AtomicBool,
+    pub(super) health: PeerHealth,
+    clock: PeerClock,
+    /// While no stream is open, requests wait for one until this time.
+    connect_deadline: parking_lot::Mutex<Instant>,
+    /// State shared with the probes that confirm an outage of the peer. A probe can request an immediate reconnect.
+    pub(super) probe: Probe,
+    closed: CancellationToken,
+}
+
+impl Peer {
+    /// Creates a peer, and the receiver of its send queue. `outstanding_bytes` is the counter that all peers share.
+    pub(super) fn new(
+        member: &Member,
+        limits: &Limits,
+        outstanding_bytes: Arc<AtomicUsize>,
+        closed: CancellationToken,
+    ) -> (Arc<Self>, mpsc::Receiver<Request>) {
+        let (queue, queue_rx) = mpsc::channel(limits.peer_requests_max);
+        let peer = Arc::new(Self {
+            incarnation: member.incarnation,
+            name: member.name.clone(),
+            address: member.peer_address.clone(),
+            queue,
+            outstanding_bytes: OutstandingBytes::new(outstanding_bytes, limits.peer_queue_bytes_max),
+            requests_max: limits.peer_requests_max,
+            event_permits: Arc::new(Semaphore::new(EVENTS_MAX as usize)),
+            large_reply_permits: Arc::new(Semaphore::new(LARGE_REPLY_BYTES_MAX as usize)),
+            pending: PendingRequests::default(),
+            bulk: OnceCell::new(),
+            has_stream: AtomicBool::new(false),
+            hello: parking_lot::Mutex::default(),
+            leaving: AtomicBool::new(false),
+            health: PeerHealth::new(),
+            clock: PeerClock::default(),
+            connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
+            probe: Probe::default(),
+            closed,
+        });
+        (peer, queue_rx)
+    }
+
+    /// Reserves capacity for this many keyspace events. Hold the permit until all of them are acknowledged. Returns `None` if the
+    /// peer is not keeping up.
+    #[must_use]
+    pub fn reserve_events(&self, count: usize) -> Option<Arc<OwnedSemaphorePermit>> {
+        // Cap the count, so that the events of one large command can still be sent together.
+        let permits = u32::try_from(count).map_or(EVENTS_MAX, |count| count.min(EVENTS_MAX));
+        self.event_permits.clone().try_acquire_many_owned(permits).ok().map(Arc::new)
+    }
+
+    /// Waits, in order of arrival, until the stream has capacity for a large reply. Hold the permit until that reply has arrived.
+    pub async fn reserve_large_reply(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(LARGE_REPLY_BYTES_MAX);
+        self.large_reply_permits.clone().acquire_many_owned(permits).await.ok()
+    }
+
+    /// Returns the UUID of the peer's data directory.
+    #[must_use]
+    pub fn incarnation(&self) -> Uuid {
+        self.incarnation
+    }
+
+    /// Returns the low 64 bits of the peer's incarnation.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.incarnation.as_u64_pair().1
+    }
+
+    /// Returns the peer's human-readable name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the peer's address, as `host:port`.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Whether requests should be routed to the peer: it is connected, its heartbeats are not overdue, and its replies have not
+    /// stalled. This is only the local node's view.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        self.is_connected() && self.health.is_alive()
+    }
+
+    /// Whether there is a stream to the peer that accepts requests. Unlike [`Self::is_up`], this is also true for a peer that
+    /// the failure detector suspects, and that may therefore not reply.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.has_stream.load(Ordering::Acquire) && !self.leaving.load(Ordering::Acquire)
+    }
+
+    /// Returns the peer's capabilities, from its handshake on the most recent stream.
+    #[must_use]
+    pub fn hello(&self) -> Hello {
+        self.hello.lock().clone()
+    }
+
+    /// Returns the failure detector for the peer.
+    #[must_use]
+    pub fn health(&self) -> &PeerHealth {
+        &self.health
+    }
+
+    /// Returns whether the peer is reachable now. An idle peer that has not been heard from recently is pinged.
+    pub(crate) async fn check_reachable(self: &Arc<Self>) -> bool {
+        if !self.is_up() || self.health.was_heard_within(SUSPECTED_AFTER) {
+            return self.is_up();
+        }
+        matches!(tokio::time::timeout(SUSPECTED_AFTER, self.ping()).await, Ok(Ok(_)))
+    }
+
+    /// Sends a no-op request, and waits for the reply.
+    pub(super) async fn ping(self: &Arc<Self>) -> PeerResult {
+        // A read of no keys.
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        self.request(no_key, no_placement_epoch, Operation::Read(Read::default())).await
+    }
+
+    /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
+    #[must_use]
+    pub fn is_connecting(&self) -> bool {
+        !self.has_stream.load(Ordering::Acquire) && Instant::now() < *self.connect_deadline.lock()
+    }
+
+    /// Sends a request and waits for its reply. `placement_epoch` is the ring epoch in which the key's preference lists last
+    /// changed, as far as this node knows.
+    ///
+    /// The caller must apply a timeout, because a peer may keep the stream alive without ever replying.
+    ///
+    /// # Errors
+    /// Fails with a [`PeerError`], whose variant says whether the request may have been executed.
+    pub async fn request(self: &Arc<Self>, key: Bytes, placement_epoch: u64, operation: Operation) -> PeerResult {
+        let (reply_tx, reply) = oneshot::channel();
+        // The result of `reply_tx.send` is ignored, because the caller may have stopped waiting.
+        self.send(key, placement_epoch, operation, move |response| drop(reply_tx.send(response)))?;
+        reply.await.unwrap_or(Err(PeerError::Lost))
+    }
+
+    /// Sends a request that names no key, and waits for its reply. Stops waiting as soon as the peer is suspected, which is before the
+    /// stream is closed.
+    ///
+    /// # Errors
+    /// Fails as [`request`](Self::request) does.
+    pub async fn request_until_suspected(self: &Arc<Self>, operation: Operation) -> PeerResult {
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        tokio::select! {
+            biased;
+            response = self.request(no_key, no_placement_epoch, operation) => response,
+            () = self.health.wait_until_suspected() => Err(PeerError::Lost),
+        }
+    }
+
+    /// Waits until the failure detector suspects the peer. A request must be outstanding meanwhile.
+    pub async fn wait_until_suspected(&self) {
+        self.health.wait_until_suspected().await;
+    }
+
+    /// Sends a request without waiting. `on_reply` is called with the reply, or with an error if the stream closes first. The
+    /// callback must be fast.
+    ///
+    /// # Errors
+    /// Fails with a [`PeerError`] if the request was not sent. `on_reply` is then never called.
+    pub fn send(
+        self: &Arc<Self>,
+        key: Bytes,
+        placement_epoch: u64,
+        operation: Operation,
+        on_reply: impl FnOnce(PeerResult) + Send + 'static,
+    ) -> Result<(), PeerError> {
+        if !self.is_connected() && !self.is_connecting() {
+            return Err(PeerError::Down);
+        }
+        // A *prompt* reply is one that a healthy peer sends quickly, because it does not have to wait for other nodes.
+        let is_prompt = has_prompt_reply(&operation);
+        // The ID is assigned below, by `register`.
+        let request =
+            Request { id: 0, key, placement_epoch, supports_lease_holders: true, operation: Some(operation) };
+        let reservation = self.outstanding_bytes.reserve(request_bytes(&request)).ok_or(PeerError::Overloaded)?;
+        // Count the request before anything can complete it. Otherwise the failure detector could wait for a request that has
+        // already completed.
+        self.health.record_request(is_prompt);
+        let pending = Pending { is_prompt, on_reply: Box::new(on_reply), _reservation: reservation };
+        let id = self.pending.register(pending, self.requests_max);
+        if id.is_some_and(|id| self.queue.try_send(Request { id, ..request }).is_ok()) {
+            return Ok(());
+        }
+        self.health.record_abandoned(is_prompt);
+        // The request was not queued. If it was registered but is no longer pending, the stream has closed and `on_reply` has
+        // received that error, so no second error is returned.
+        match id {
+            Some(id) if self.pending.take(id).is_none() => Ok(()),
+            _ => Err(PeerError::Overloaded),
+        }
+    }
+
+    /// Passes a reply to the callback of its request.
+    fn dispatch_reply(&self, reply: Reply) {
+        let Some(Pending { is_prompt, on_reply, _reservation }) = self.pending.take(reply.id) else { return };
+        self.health.record_response(is_prompt);
+        self.probe.record_response();
+        on_reply(reply.result.ok_or(PeerError::Protocol));
+    }
+
+    /// Returns the gRPC connection for bulk transfers. It is opened on first use, and reconnects automatically.
+    ///
+    /// # Errors
+    /// Fails if the peer cannot be connected to.
+    pub async fn bulk_channel(&self, connector: &net::Connector) -> Result<Channel, net::ChannelError> {
+        let connect = || net::channel(connector, &self.address, CONNECT_TIMEOUT);
+        self.bulk.get_or_try_init(connect).await.cloned()
+    }
+
+    /// Closes the stream permanently.
+    pub fn close(&self) {
+        self.closed.cancel();
+    }
+
+    /// Fails all outstanding requests, including those that are still queued.
+    fn fail_all(&self, queue_rx: &mut mpsc::Receiver<Request>, error: &PeerError) {
+        while queue_rx.try_recv().is_ok() {}
+        let ended = self.pending.take_all();
+        // Reset the failure detector first, because the callbacks may resend their requests.
+        self.health.reset();
+        for Pending { on_reply, .. } in ended {
+            on_reply(Err(error.clone()));
+        }
+    }
+}
+
+/// Estimates the encoded size of a request. The literals are rough allowances for fixed-size fields.
+fn request_bytes(request: &Request) -> usize {
+    let bytes = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
+    let operation = match &request.operation {
+        Some(Operation::Store(object)) => object.len(),
+        Some(Operation::Hint(hint)) => hint.object.len() + 16,
+        Some(Operation::Coordinate(write)) => bytes(&write.value) + bytes(&write.change) + 64,
+        Some(Operation::Publish(message)) => message.channel.len() + message.payload.len(),
+        Some(Operation::Expired(expired)) => expired.keys.iter().map(|expired| expired.key.len() + 16).sum(),
+        Some(Operation::Transact(transact)) => {
+            let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
+            keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
+        }
+        Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
+        Some(Operation::Paxos(paxos)) => paxos.message.len(),
+        Some(Operation::Read(read)) => read.items.iter().map(|item| item.key.len() + 32).sum(),
+        Some(Operation::GrantLease(grant)) => grant.slots.len() * 12,
+        _ => 16,
+    };
+    32 + request.key.len() + operation
+}
+
+/// Maintains a stream to the peer, reconnecting as needed, until the peer is closed.
+pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>, mut queue_rx: mpsc::Receiver<Request>) {
+    peer.closed.run_until_cancelled(maintain_stream(&peer, &peers, &mut queue_rx)).await;
+    peer.fail_all(&mut queue_rx, &PeerError::Lost);
+}
+
+async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mpsc::Receiver<Request>) {
+    let mut backoff = BACKOFF_MIN;
+    loop {
+        let result = run_stream(peer, peers, queue_rx).await;
+        if peer.has_stream.load(Ordering::Acquire) {
+            tracing::info!(peer = peer.name, "peer is unreachable");
+            *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
+            peer.has_stream.store(false, Ordering::Release);
+            peer.leaving.store(false, Ordering::Release);
+            // A peer that shut down gracefully has replied to everything that it was sent, so the remaining requests were never sent.
+            let has_shut_down = matches!(result, Err(StreamError::ShutDown));
+            peer.fail_all(queue_rx, if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
+            backoff = BACKOFF_MIN;
+        }
+        if let Err(error) = result {
+            tracing::debug!(peer = peer.name, address = peer.address, %error, "cannot connect to peer");
+        }
+        // Add jitter, so that nodes that disconnected together do not all reconnect at the same moment.
+        peer.probe.back_off(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+}
+
+/// The reason why a stream ended.
+#[derive(Debug, thiserror::Error)]
+enum StreamError {
+    #[error("connecting: {0}")]
+    Connect(std::io::Error),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("a different incarnation responded: {0}")]
+    OtherIncarnation(Uuid),
+    #[error("the handshake is missing")]
+    NoHello,
+    #[error("the peer stopped responding")]
+    Silent,
+    #[error("the stream ended")]
+    Ended,
+    #[error("the peer is stopping, and has responded to all requests")]
+    ShutDown,
+}
+
+/// An open stream.
+struct Stream {
+    incoming: FrameReader<ReadHalf<BoxedIo>>,
+    outgoing: FrameWriter<WriteHalf<BoxedIo>>,
+    /// The peer's handshake.
+    hello: Hello,
+    /// Signals new ring epochs that have not been announced to the peer yet.
+    epochs: watch::Receiver<u64>,
+}
+
+/// Runs one stream, from connecting until it closes.
+async fn run_stream(
+    peer: &Arc<Peer>,
+    peers: &Arc<Peers>,
+    queue_rx: &mut mpsc::Receiver<Request>,
+) -> Result<(), StreamError> {
+    let Stream { mut incoming, outgoing, hello, epochs } = open_or_fail_queued(peer, peers, queue_rx).await?;
+    let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
+    *peer.hello.lock() = hello;
+    peer.health.record_connect(idle_mode);
+    peer.probe.record_response();
+    peer.has_stream.store(true, Ordering::Release);
+    tracing::info!(peer = peer.name, "peer is reachable");
+    // Tells `send_frames` that the peer has asked for this node's ring.
+    let (ring_wanted_tx, ring_wanted) = mpsc::channel(1);
+    // Run both directions in one task. A queued request then also wakes `receive_frames`, whose timeout depends on
+    // whether a reply is outstanding.
+    tokio::select! {
+        ended = send_frames(peer, peers, queue_rx, outgoing, idle_mode, epochs, ring_wanted) => ended,
+        ended = receive_frames(peer, peers, &mut incoming, idle_mode, &ring_wanted_tx) => ended,
+    }
+}
+
+/// Opens a stream. If the stream is not open by `connect_deadline`, fails the queued requests and keeps trying to connect.
+async fn open_or_fail_queued(
+    peer: &Peer,
+    peers: &Peers,
+    queue_rx: &mut mpsc::Receiver<Request>,
+) -> Result<Stream, StreamError> {
+    let opening = peer.probe.connect_with_restarts(|| open(peer, peers));
+    tokio::pin!(opening);
+    let connect_deadline = *peer.connect_deadline.lock();
+    tokio::select! {
+        opened = &mut opening => opened,
+        () = tokio::time::sleep_until(connect_deadline) => {
+            peer.fail_all(queue_rx, &PeerError::Down);
+            opening.await
+        }
+    }
+}
+
+async fn open(peer: &Peer, peers: &Peers) -> Result<Stream, StreamError> {
+    let io = (peers.connector)(peer.address.clone()).await.map_err(StreamError::Connect)?;
+    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(peer, peers, io)).await;
+    result.map_err(|_| StreamError::Silent)?
+}
+
+async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, StreamError> {
+    let (reader, writer) = tokio::io::split(io);
+    let (mut incoming, mut outgoing) = (FrameReader::new(reader), FrameWriter::new(writer));
+    let epochs = peers.ring.watch();
+    outgoing.write_preface();
+    outgoing.add(&handshake_frame(&peers.ring, peer.incarnation))?;
+    outgoing.flush().await?;
+    // Check the peer's incarnation against the ring. A node with a different data directory does not have the member's data.
+    let first = incoming.next().await?.ok_or(StreamError::Ended)?;
+    peer.clock.restart(&first);
+    let hello = first.hello.ok_or(StreamError::NoHello)?;
+    let incarnation = uuid_from("incarnation", &hello.incarnation).map_err(|_| StreamError::NoHello)?;
+    if incarnation != peer.incarnation {
+        return Err(StreamError::OtherIncarnation(incarnation));
+    }
+    // `flushed` reports when databases were emptied by `FLUSHDB` or `FLUSHALL`.
+    peers.record_flushes(&first.flushed).await;
+    Ok(Stream { incoming, outgoing, hello, epochs })
+}
+
+async fn send_frames<W: AsyncWrite + Unpin>(
+    peer: &Peer,
+    peers: &Peers,
+    queue_rx: &mut mpsc::Receiver<Request>,
+    mut outgoing: FrameWriter<W>,
+    idle_mode: IdleMode,
+    mut epochs: watch::Receiver<u64>,
+    mut ring_wanted: mpsc::Receiver<()>,
+) -> Result<(), StreamError> {
+    let mut heartbeats = peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
+    let mut batch: Vec<Request> = Vec::new();
+    loop {
+        let mut frame = Frame::default();
+        tokio::select! {
+            biased;
+            Some(()) = ring_wanted.recv() => frame = ring_frame(&peers.ring),
+            request = queue_rx.recv() => {
+                let Some(request) = request else { return Err(StreamError::Ended) };
+                batch.push(request);
+                // Yield, so that other tasks on this thread can add requests. A larger batch costs less per request.
+                tokio::task::yield_now().await;
+                let mut bytes = 0;
+                while batch.len() < BATCH_REQUESTS_MAX && bytes < BATCH_BYTES_MAX {
+                    bytes += batch.last().map_or(0, request_bytes);
+                    let Ok(request) = queue_rx.try_recv() else { break };
+                    batch.push(request);
+                }
+                // Drop requests that have already failed. That can happen if they were queued while the previous stream was closing.
+                peer.pending.retain_waiting(&mut batch);
+                frame.requests = std::mem::take(&mut batch);
+                peer.clock.stamp(&mut frame, peers.clock, peer.health.outstanding_since());
+            }
+            // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.
+            Ok(()) = epochs.changed() => {}
+            // An empty frame is a heartbeat. While a reply is outstanding, heartbeats are sent every `HEARTBEAT_INTERVAL`.
+            () = heartbeats.next(|| peer.health.outstanding_since().is_some()) => {}
+        }
+        frame.epoch = frame.epoch.max(peers.ring.epoch());
+        outgoing.add(&frame)?;
+        // Requests that queue up while the socket is full go out as one batch.
+        outgoing.flush().await?;
+    }
+}
+
+async fn receive_frames<R: AsyncRead + Unpin>(
+    peer: &Peer,
+    peers: &Arc<Peers>,
+    incoming: &mut FrameReader<R>,
+    idle_mode: IdleMode,
+    ring_wanted: &mpsc::Sender<()>,
+) -> Result<(), StreamError> {
+    let mut idle_timeout = IdleTimeout::new(idle_mode);
+    loop {
+        let frame = tokio::select! {
+            biased;
+            frame = incoming.next() => frame?.ok_or(StreamError::Ended)?,
+            () = idle_timeout.expired(|| peer.health.outstanding_since()) => return Err(StreamError::Silent),
+        };
+        idle_timeout.record_message();
+        peer.health.record_message();
+        peer.clock.observe(&frame);
+        if frame.ring_wanted {
+            // If the channel is full, the ring is already about to be sent.
+            let _ = ring_wanted.try_send(());
+        }
+        if let Some(ring) = frame.ring {
+            peers.install_ring_if_newer(frame.epoch, ring).await;
+        }
+        if frame.leaving {
+            peer.leaving.store(true, Ordering::Release);
+        }
+        peers.record_flushes(&frame.flushed).await;
+        frame.replies.into_iter().for_each(|reply| peer.dispatch_reply(reply));
+        if frame.leaving && peer.pending.len() == 0 {
+            return Err(StreamError::ShutDown);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Finds the keys that have just expired, and queues one `expired` event for each.
+
+use super::collector::Collector;
+use super::cursor::Cursor;
+use super::expiry::{DeadKey, EVENT_AGE_MAX_MS, Expiry, Watermarks};
+use super::scan::OwnedSlots;
+use annulus_redis::last_fields_event;
+use annulus_replication::replica::{Follower, Section};
+use annulus_replication::storage::EngineError;
+use bytes::Bytes;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+/// Interval between searches for expired keys, if their events are enabled explicitly. Redis has the same default.
+const PROMPT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Follows the index as the clock advances, and queues the events.
+pub(super) struct Announcer<'a> {
+    collector: &'a Collector,
+    /// For each section of the index, in the order of their declaration.
+    cursors: [Cursor; 2],
+    announced_deletions: Watermarks,
+}
+
+impl<'a> Announcer<'a> {
+    pub fn new(collector: &'a Collector) -> Self {
+        let cursors = [Section::Expiring, Section::Deleted].map(|section| Cursor::new(section, Follower::Events));
+        Self { collector, cursors, announced_deletions: Watermarks::since(collector.replica.now_ms()) }
+    }
+
+    /// Waits for the collector's next pass. If an application has enabled `expired` events, queues them meanwhile.
+    pub async fn wait_for_next_pass(&mut self) {
+        let Collector { ring, replica, broker, interval, .. } = self.collector;
+        let next_pass = Instant::now() + *interval;
+        while broker.events.classes().0.has_expired() && Instant::now() + PROMPT_INTERVAL < next_pass {
+            // Stay one interval behind, so that a write that has just extended an expiry can still reach this replica.
+            let until_ms = replica.now_ms();
+            sleep(PROMPT_INTERVAL).await;
+            // A transaction that is still executing may extend an expiry too.
+            if timeout_at(next_pass, replica.grace_period().wait_for_in_flight()).await.is_ok()
+                && let Some(installed) = ring.load()
+            {
+                self.announce_until(&self.collector.owned_slots(&installed), until_ms).await;
+            }
+        }
+        sleep_until(next_pass).await;
+    }
+
+    /// Queues the events of the keys in the owned slots that have expired by `now_ms`.
+    ///
+    /// While the ring has nodes of version 0.4.0 or earlier, commands do not publish events. Deletions are then reported here too.
+    pub async fn announce_until(&mut self, owned: &OwnedSlots, now_ms: u64) {
+        let peers = self.collector.leader.peers.all();
+        let has_old_peer = peers.iter().any(|peer| peer.is_up() && !peer.hello().supports_keyspace_events);
+        // A slot's events must be in order, so wait for the entries that are still being committed. Failed commits are found later.
+        let _ = self.collector.replica.committer().barrier().await;
+        for section in [Section::Expiring].into_iter().chain(has_old_peer.then_some(Section::Deleted)) {
+            if let Err(error) = self.follow(section, owned, now_ms).await {
+                tracing::warn!(%error, "cannot read expired keys");
+                self.cursors[section as usize].revisit(0);
+            }
+        }
+        if !has_old_peer {
+            self.announced_deletions = Watermarks::since(now_ms);
+        }
+    }
+
+    async fn follow(&mut self, section: Section, owned: &OwnedSlots, now_ms: u64) -> Result<(), EngineError> {
+        let Collector { replica, broker, announced_expiries, dead_keys, stats, .. } = self.collector;
+        let (cursor, is_expiry) = (&mut self.cursors[section as usize], section == Section::Expiring);
+        let watermarks = if is_expiry { announced_expiries } else { &self.announced_deletions };
+        cursor.start_cycle(replica, owned, now_ms.saturating_sub(EVENT_AGE_MAX_MS), now_ms);
+        while let Some(entries) = cursor.next_batch(replica).await? {
+            for entry in entries.iter().filter(|entry| owned.contains(entry.token.slot())) {
+                let expiry = Expiry { at_ms: entry.position.at_ms, token: entry.token };
+                // Usually the entry says all that is needed, and the object is not read.
+                if (replica.index.is_stale() || replica.may_have_flushed(entry.token.slot()))
+                    && watermarks.is_new(expiry, now_ms)
+                {
+                    replica.prefetch_digests([entry.storage_key.clone()]).await;
+                    let digest = entry.digest(replica)?;
+                    if digest.is_none_or(|digest| replica.are_stats_flushed(entry.key(), digest.stats)) {
+                        continue;
+                    }
+                }
+                // Read the object first, because it may be removed once the watermark has advanced.
+                let mut fields_event = None;
+                if is_expiry && broker.events.has_hash_subscribers() && watermarks.is_new(expiry, now_ms) {
+                    replica.prefetch_stored([entry.storage_key.clone()]).await;
+                    if let Some(object) = entry.object(replica)? {
+                        fields_event = last_fields_event(entry.key(), &object, expiry.at_ms).map(Box::new);
+                    }
+                }
+                if watermarks.advance(expiry, now_ms) {
+                    stats.lock().expired += u64::from(is_expiry);
+                    // Invalidate client-side caches.
+                    replica.change_tracker.record(entry.key());
+                    let key = Bytes::copy_from_slice(entry.key());
+                    dead_keys.push(DeadKey {
+                        key,
+                        expired_at_ms: is_expiry.then_some(expiry.at_ms),
+                        fields_event,
+                    });
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+}

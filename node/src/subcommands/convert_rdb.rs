@@ -1,0 +1,44 @@
+//! `annulus-node convert-rdb`: converts a Redis RDB file to the Redis commands that recreate its data, for migration from Redis.
+
+use annulus_redis::rdb::{ConversionStats, convert};
+use annulus_replication::storage::now_ms;
+use anyhow::Context;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read};
+use std::path::PathBuf;
+
+/// Size of the input buffer and of the output buffer.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Flags of `convert-rdb`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// The RDB file, such as dump.rdb, or `-` for standard input.
+    file: PathBuf,
+    /// Replace existing keys instead of leaving them unchanged.
+    #[arg(long)]
+    replace: bool,
+}
+
+/// Writes the commands to standard output, and reports on standard error any data that cannot be converted.
+pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
+    let path = &arguments.file;
+    let input: Box<dyn Read> = match path.to_str() {
+        Some("-") => Box::new(io::stdin().lock()),
+        _ => Box::new(File::open(path).with_context(|| format!("opening {}", path.display()))?),
+    };
+    let result = convert(
+        BufReader::with_capacity(BUFFER_BYTES, input),
+        BufWriter::with_capacity(BUFFER_BYTES, io::stdout().lock()),
+        arguments.replace,
+        now_ms(),
+        |key, warning| eprintln!("key {:?}: {warning}", String::from_utf8_lossy(key)),
+    );
+    let stats = result.with_context(|| format!("reading {}", path.display()))?;
+    let ConversionStats { keys, lost_expiries, expired, unsupported, libraries } = stats;
+    eprintln!(
+        "{keys} keys converted, of which {lost_expiries} lost the expiry of their fields or members; \
+         {libraries} function libraries converted; skipped: {expired} expired keys, {unsupported} that cannot be stored"
+    );
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! `annulus-node copy`: live migration from a running Redis. The command connects to the cluster as a guest.
+
+use crate::subcommands::backup::{self, GuestArguments, environment};
+use annulus_backup::{Error, wait_for_all_members};
+use annulus_copy::{Options, SourceConfig, copy};
+use annulus_node::config::Limits;
+use std::time::Duration;
+
+/// If this environment variable is `true`, the command may delete data that is left over from an incomplete restore or migration.
+/// The operator sets the variable.
+const MAY_REPLACE_VARIABLE: &str = "ANNULUS_RESTORE_ANEW";
+
+/// Flags of `copy`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// The source: redis://HOST:PORT, or rediss://HOST:PORT for TLS. For a Redis Cluster, specify any node. Credentials are read
+    /// from the environment: REDIS_PASSWORD, optionally REDIS_USERNAME, and for TLS, REDIS_CA, REDIS_CERT and REDIS_KEY in PEM
+    /// format.
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Exit as soon as all keys are copied and verified, even if clients are still writing to the source. By default, the command
+    /// runs until the key annulus:switch is set on the source.
+    #[arg(long)]
+    once: bool,
+    /// Copy into a cluster that has already completed a migration, or that contains other keys. Keys that the source does not
+    /// have are deleted.
+    #[arg(long = "anew")]
+    overwrite: bool,
+    /// Maximum value size that the cluster accepts, in bytes.
+    #[arg(long, env = "ANNULUS_VALUE_BYTES_MAX", default_value_t = Limits::default().value_bytes_max)]
+    value_bytes_max: usize,
+    #[command(flatten)]
+    guest: GuestArguments,
+}
+
+/// Runs the migration until cutover (the key `annulus:switch` is set on the source), or with `--once` until all keys are verified.
+pub async fn run(arguments: Arguments) -> Result<(), Error> {
+    let Arguments { from, once, overwrite, value_bytes_max, guest } = arguments;
+    guest
+        .run_with_progress(async |progress| {
+            let source = SourceConfig::parse(&from, &environment());
+            let source = source.map_err(|error| Error::Invalid(format!("--from: {error:#}")))?;
+            // The migration reads whole collections, which may exceed the reply limit for clients.
+            let connection_reply_bytes_max = usize::MAX;
+            let limits = Limits { value_bytes_max, connection_reply_bytes_max, ..Limits::default() };
+            let cluster = guest.join(limits).await?;
+            let timeout = Duration::from_secs(guest.wait);
+            wait_for_all_members(&*cluster, timeout, progress).await?;
+            let may_replace = std::env::var(MAY_REPLACE_VARIABLE).is_ok_and(|value| value == "true");
+            // `run` is the UID of the Kubernetes Job, if any. It distinguishes a retry of the same Job from a new Job.
+            copy(
+                &source,
+                cluster.store(),
+                Options { once, overwrite, may_replace, run: backup::run_id() },
+                progress,
+            )
+            .await
+        })
+        .await
+}
