@@ -31,9 +31,14 @@ pub(super) enum AttemptError {
 pub(super) enum BallotError {
     /// The leader must start a higher ballot, because another leader has taken over or a local disk write has failed.
     Preempted,
-    /// The batch must run again on keys read from a quorum. Either the leader's copies differ from those of other replicas, or a
-    /// `FLUSHDB` has removed keys that the batch read.
+    /// The leader's copies of the keys differ from those of other replicas, or it lacks a page.
     CopiesDiffer,
+    /// A flush may have removed keys since the batch read them.
+    Flushed,
+    /// A value expired while a program waited for a thread. A plain write may have replaced the value before it expired.
+    ValueExpired,
+    /// The sender of a transaction has stopped waiting since the transaction executed, so its writes must not be proposed.
+    Abandoned,
     /// Too many disks are full. `reason` is the error from one of the replicas. `is_accepted` is true if some replica has accepted
     /// the batch, which may then still be decided.
     DiskFull { reason: String, is_accepted: bool },

@@ -133,9 +133,9 @@ impl Coordinator {
         let Run { copies, local_hashes, written, newest_timestamp, replies, receipts, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
         newest_timestamp.into_iter().for_each(|newest| self.parts.replica.observe(newest));
-        // The writes may have been computed from keys that a flush has removed meanwhile. `CopiesDiffer` makes the batch run again.
+        // The writes may have been computed from keys that a flush has removed meanwhile. The batch then runs again.
         if copies.is_flushed_since(flush_version) {
-            return Err(BallotError::CopiesDiffer);
+            return Err(BallotError::Flushed);
         }
         let mut objects = std::mem::take(&mut *copies.objects.lock());
         let objects = written.iter().filter_map(|key| objects.remove_entry(key));
@@ -160,9 +160,9 @@ impl Coordinator {
             None if other_writes.is_empty() => {}
             None => return Err(RequestError::Invalid(String::from("a key was written without its lock")).into()),
         }
-        // This node may have been paused since the transactions executed. `CopiesDiffer` makes the batch run again.
+        // This node may have been paused since the transactions executed.
         if batch.requests.iter().zip(&replies).any(is_abandoned) {
-            return Err(BallotError::CopiesDiffer);
+            return Err(BallotError::Abandoned);
         }
         let written =
             home_writes.iter().map(|(key, object)| (key.clone(), object.progress_of(ballot.actor))).collect();
@@ -200,7 +200,7 @@ impl Coordinator {
                 // A read-only batch makes no proposal, so no other replica would compare the copies. Compare them with a quorum
                 // read.
                 Ok(run) if run.written.is_empty() && !run.is_confirmed_by_quorum(leader).await? => None,
-                Err(BallotError::CopiesDiffer) => None,
+                Err(BallotError::CopiesDiffer | BallotError::ValueExpired) => None,
                 outcome => Some(outcome?),
             };
         }
@@ -375,7 +375,7 @@ impl Coordinator {
         let current = current_snapshot();
         // A plain write may have replaced such a value before it expired, so read it again.
         if copies.has_plain_expiry_between(snapshot.write_context.now_ms, current.write_context.now_ms) {
-            return Err(BallotError::CopiesDiffer);
+            return Err(BallotError::ValueExpired);
         }
         copies.begin_program(may_block);
         Ok(Ok(self.run_on_thread(thread, program, current).await))

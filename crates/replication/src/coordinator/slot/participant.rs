@@ -384,17 +384,18 @@ impl HeldSlot<'_> {
         leader.keep_ballot();
         // A flush hides objects without changing them. This node may have learned of it only from the quorum, after the home node
         // has made its own check.
-        let mut is_current = coordinator.parts.replica.flush_version() == copies.flush_version;
+        let is_flushed = coordinator.parts.replica.flush_version() != copies.flush_version;
+        let mut result = if is_flushed { Err(BallotError::Flushed) } else { Ok(()) };
         for (key, object) in found {
             let copy = copies.objects.get(&key).cloned().unwrap_or_default();
             if decode_object(copy).map_err(decode_error)? != object {
-                is_current = false;
+                result = Err(BallotError::CopiesDiffer);
                 // Without read repair, a stale key that transactions only read would fail every first attempt.
                 let (token, epoch) = (self.placement.installed.view.token(&key), self.placement.placement_epoch);
                 let _ = coordinator.parts.replica.merge(token, &key, object.encode(), epoch).await;
             }
         }
-        if is_current { Ok(()) } else { Err(BallotError::CopiesDiffer) }
+        result
     }
 
     async fn confirm_ballot(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {

@@ -247,8 +247,11 @@ impl Coordinator {
                 _ = self.parts.ring.wait_for_epoch(epoch).await
             }
             BallotError::Failed(_) => sleep(RETRY_DELAY * 10).await,
-            // The leader's copies of the keys may be stale.
-            BallotError::CopiesDiffer => batch.needs_quorum_read = true,
+            // What the batch has read may be stale, so it runs again on keys read from a quorum.
+            BallotError::CopiesDiffer
+            | BallotError::Flushed
+            | BallotError::ValueExpired
+            | BallotError::Abandoned => batch.needs_quorum_read = true,
             BallotError::Preempted => {
                 batch.preemptions += 1;
                 back_off(batch.preemptions).await;

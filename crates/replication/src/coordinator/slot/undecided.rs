@@ -55,7 +55,12 @@ impl Coordinator {
             match error {
                 // The slot has prepared writes of a cross-slot transaction. Ask the transaction's home slot for the outcome.
                 BallotError::InDoubt(condition) => Box::pin(self.learn_outcome(condition)).await?,
-                BallotError::Preempted | BallotError::CopiesDiffer | BallotError::Blocked(_) => {
+                BallotError::Preempted
+                | BallotError::CopiesDiffer
+                | BallotError::Flushed
+                | BallotError::ValueExpired
+                | BallotError::Abandoned
+                | BallotError::Blocked(_) => {
                     preemptions += 1;
                     back_off(preemptions).await;
                 }
