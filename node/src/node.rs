@@ -277,7 +277,7 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(Handover::new(puller.clone()).run().boxed());
     start(collector.clone().run().boxed());
     start(HintedHandoff { interval: limits.hint_delivery_interval, puller: puller.clone() }.run().boxed());
-    start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.clone()).boxed());
+    start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()).boxed());
     start(dispatcher.keyspace_events.clone().publish_removed_keys(dispatcher.clone()).boxed());
     start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());
     // Exchanges the invalidations for `CLIENT TRACKING` with the other nodes.

@@ -98,7 +98,7 @@ impl CommandStore for Dispatcher {
     }
 
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError> {
-        self.coordinator.change(key, change, options).await
+        self.coordinator.transactions.change(key, change, options).await
     }
 
     async fn publish(&self, message: Message) -> u64 {
@@ -138,7 +138,7 @@ impl KeyValue for Dispatcher {
     }
 
     async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {
-        self.coordinator.run_on_snapshot(program, snapshot).await
+        self.coordinator.transactions.run_on_snapshot(program, snapshot).await
     }
 
     async fn transact(
@@ -147,7 +147,7 @@ impl KeyValue for Dispatcher {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
-        self.coordinator.transact(keys, program, options).await
+        self.coordinator.transactions.transact(keys, program, options).await
     }
 
     async fn read_atomically(
@@ -156,7 +156,7 @@ impl KeyValue for Dispatcher {
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
-        match self.coordinator.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
+        match self.coordinator.cluster.with_timeout(self.coordinator.run_without_locks(&keys, &program)).await? {
             Some(reply) => Ok(reply),
             // The program needs locks, for example because it writes, or because its keys changed while it read them.
             None => self.transact(keys, program, options).await,
@@ -230,7 +230,7 @@ impl KeyValue for Dispatcher {
     }
 
     async fn key_count(&self, database: Database) -> Result<Option<u64>, RequestError> {
-        self.coordinator.with_timeout(self.key_counter.count_keys(database)).await
+        self.coordinator.cluster.with_timeout(self.key_counter.count_keys(database)).await
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

@@ -4,6 +4,7 @@
 use super::Dispatcher;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{Request, Stored, failure, reply, request::Operation};
+use annulus_replication::coordinator::Coordinator;
 use annulus_replication::fault_injection;
 use annulus_replication::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
 use annulus_replication::storage::StorageError;
@@ -22,7 +23,7 @@ impl RequestHandler for Dispatcher {
             Err(_) if fault_injection::is_enabled("failed-commit-acknowledged") => {
                 reply::Result::Stored(Stored::default())
             }
-            Err(error) => self.coordinator.error_reply(error.into()),
+            Err(error) => self.coordinator.cluster.error_reply(error.into()),
         }
     }
 }
@@ -33,10 +34,11 @@ impl Dispatcher {
         // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
         let (coordinator, ring) = (&self.coordinator, self.parts.ring.load());
+        let Coordinator { cluster, transactions } = coordinator;
         let ring = &ring.ok_or_else(|| failure_reply(failure::Code::NotAReplica, "no ring yet"))?;
-        coordinator.check_key(&key).map_err(invalid_request)?;
+        cluster.check_key(&key).map_err(invalid_request)?;
         let token = ring.view.token(&key);
-        let (replica, error_reply) = (&self.parts.replica, |error| coordinator.error_reply(error));
+        let (replica, error_reply) = (&self.parts.replica, |error| cluster.error_reply(error));
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
             Some(Operation::Store(object)) => {
@@ -44,33 +46,32 @@ impl Dispatcher {
                 return store.await;
             }
             Some(Operation::RevokeLeases(_)) => {
-                let exempt_holder = None;
-                Box::pin(coordinator.revoke_leases(token.slot(), exempt_holder)).await;
+                Box::pin(cluster.revoke_leases(token.slot(), /* exempt_holder */ None)).await;
                 Ok(reply::Result::Stored(Stored::default()))
             }
             Some(Operation::DropLease(slot)) => {
                 u16::try_from(slot).into_iter().for_each(|slot| replica.read_leases.drop_slot(slot));
                 Ok(reply::Result::Stored(Stored::default()))
             }
-            Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(coordinator.grant_lease(&lease).await)),
+            Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(cluster.grant_lease(&lease).await)),
             Some(Operation::Read(read)) => coordinator.handle_read(ring, &read).await.map_err(error_reply),
             Some(Operation::Paxos(paxos)) => {
-                return Box::pin(coordinator.handle_paxos(&paxos, placement_epoch)).await;
+                return Box::pin(transactions.handle_paxos(&paxos, placement_epoch)).await;
             }
             Some(Operation::Hint(hint)) => return coordinator.handle_hint(ring, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => coordinator.handle_read_hint(token, &key, &hint.incarnation).await,
             Some(Operation::RecoverPartition(partition)) => {
-                Box::pin(coordinator.handle_recover_partition(ring, partition, placement_epoch)).await
+                Box::pin(transactions.handle_recover_partition(ring, partition, placement_epoch)).await
             }
             // A plain write, forwarded by a node that is not a replica of the key.
             Some(Operation::Coordinate(message)) => {
                 Box::pin(coordinator.handle_coordinate(ring, &key, message)).await
             }
-            Some(Operation::Transact(body)) => Box::pin(coordinator.handle_transact(ring, body, caller)).await,
+            Some(Operation::Transact(body)) => Box::pin(transactions.handle_transact(ring, body, caller)).await,
             // One step of a cross-slot transaction, in which this node participates.
-            Some(Operation::Attempt(attempt)) => coordinator.handle_attempt(attempt, &caller).await,
+            Some(Operation::Attempt(attempt)) => transactions.handle_attempt(attempt, &caller).await,
             // Asks whether a cross-slot transaction has committed.
-            Some(Operation::Outcome(condition)) => Box::pin(coordinator.handle_outcome(condition)).await,
+            Some(Operation::Outcome(condition)) => Box::pin(transactions.handle_outcome(condition)).await,
             Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(&message)),
             Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),

@@ -5,7 +5,7 @@ use super::statistics::Statistics;
 use crate::parts::NodeParts;
 use crate::reclamation;
 use annulus_redis::database::Database;
-use annulus_replication::coordinator::Coordinator;
+use annulus_replication::coordinator::Transactions;
 use annulus_replication::peers::ClockSkew;
 use annulus_replication::replica::Replica;
 use annulus_replication::sync::{AntiEntropy, Puller};
@@ -25,7 +25,7 @@ pub(crate) struct NodeMetrics {
     puller: Arc<Puller>,
     anti_entropy: Arc<AntiEntropy>,
     tombstone_collector: Arc<reclamation::Collector>,
-    coordinator: Coordinator,
+    transactions: Arc<Transactions>,
     statistics: Arc<Statistics>,
     clock_skew: Arc<ClockSkew>,
 }
@@ -37,7 +37,7 @@ impl NodeMetrics {
             puller: parts.puller.clone(),
             anti_entropy: parts.anti_entropy.clone(),
             tombstone_collector: parts.collector.clone(),
-            coordinator: parts.coordinator.clone(),
+            transactions: parts.coordinator.transactions.clone(),
             statistics,
             clock_skew: parts.clock_skew.clone(),
         }
@@ -95,7 +95,7 @@ impl fmt::Debug for NodeMetrics {
 
 impl Collector for NodeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let (node, slots) = (self.statistics.overview(), self.coordinator.slot_statistics());
+        let (node, slots) = (self.statistics.overview(), self.transactions.statistics());
         let (replica, repair, gc) = (&self.replica, self.anti_entropy.stats(), self.tombstone_collector.stats());
         let oldest_hint_ms = replica.hints.oldest_ms().unwrap_or_else(|| replica.now_ms());
         let hint_age_seconds = replica.now_ms().saturating_sub(oldest_hint_ms) / 1000;

@@ -12,7 +12,7 @@ use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Stored, Wait, reply, request::Operation, wait};
 use annulus_redis::available_items;
 use annulus_redis::store::{AwaitedKey, WaitPosition};
-use annulus_replication::coordinator::{Coordinator, preference_list};
+use annulus_replication::coordinator::{Transactions, preference_list};
 use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::ring_state::RingState;
@@ -35,7 +35,7 @@ pub(crate) struct WaitQueues {
     ring: Arc<RingState>,
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    coordinator: Coordinator,
+    transactions: Arc<Transactions>,
 }
 
 impl WaitQueues {
@@ -44,7 +44,7 @@ impl WaitQueues {
             ring: parts.ring.clone(),
             replica: parts.replica.clone(),
             peers: parts.peers.clone(),
-            coordinator: parts.coordinator.clone(),
+            transactions: parts.coordinator.transactions.clone(),
         }
     }
 
@@ -152,7 +152,7 @@ impl WaitQueues {
     fn forward_if_disk_full(&self, awaited: &AwaitedKey, wait: &Wait) -> bool {
         let installed = self.ring.load().filter(|_| !awaited.is_slot_lock());
         let next = installed
-            .and_then(|installed| self.coordinator.leader_while_disk_full(&installed, slot(&awaited.key)));
+            .and_then(|installed| self.transactions.leader_while_disk_full(&installed, slot(&awaited.key)));
         let next =
             next.and_then(|next| self.peers.by_index(next)).filter(|next| next.hello().supports_wait_queues);
         let AwaitedKey { key, condition } = awaited.clone();

@@ -1,7 +1,7 @@
 //! Request retries, and the errors that cause them. Each *attempt* executes a request against the current ring. The request is
 //! retried if the preference lists of its keys change before the request takes effect.
 
-use super::{Coordinator, RequestError};
+use super::{Cluster, RequestError};
 use crate::replica::ReplicaError;
 use annulus_store::config::Limits;
 use dynamo::hlc::Hlc;
@@ -115,13 +115,13 @@ impl From<ReplicaError> for AttemptError {
     }
 }
 
-impl Coordinator {
+impl Cluster {
     /// Executes a request, and retries it after each retryable error until the request timeout expires.
     pub(super) async fn retry_on_new_ring<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, AttemptError>>,
     {
-        let time_limit = self.parts.limits.request_timeout;
+        let time_limit = self.limits.request_timeout;
         let deadline = Instant::now() + time_limit;
         loop {
             match attempt().await {
@@ -130,7 +130,7 @@ impl Coordinator {
                 Err(AttemptError::TimestampRejected(_)) => {}
                 Err(AttemptError::Retry) => tokio::time::sleep(RETRY_DELAY).await,
                 Err(AttemptError::RingChanged(epoch)) => {
-                    let _ = timeout_at(deadline, self.parts.ring.wait_for_epoch(epoch)).await;
+                    let _ = timeout_at(deadline, self.ring.wait_for_epoch(epoch)).await;
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }

@@ -35,8 +35,8 @@ impl WriteAttempt<'_> {
         let expiry = Expiry::At(write.expires_at_ms);
         let change = Change::Replace { bytes, expiry, only: Condition::Always, read: false };
         let (keys, transaction) = ([key.clone()], Transaction::change(change, options));
-        let transaction = coordinator.retry_on_new_ring(|| async {
-            match coordinator.try_transaction(&keys, &transaction, Some(timestamps)).await {
+        let transaction = coordinator.cluster.retry_on_new_ring(|| async {
+            match coordinator.transactions.try_transaction(&keys, &transaction, Some(timestamps)).await {
                 // Leave this retry loop, so that the whole write restarts.
                 Err(AttemptError::TimestampRejected(latest)) => Ok(Err(latest)),
                 // The write keeps its timestamp, so it takes effect only once.
@@ -63,8 +63,8 @@ impl WriteAttempt<'_> {
     pub(super) async fn wait_for_transactions(&self) -> Result<(), AttemptError> {
         let Self { coordinator, key, .. } = *self;
         let empty = Transaction::program(Bytes::new(), Consistency::default());
-        let finished = coordinator.retry_on_new_ring(|| async {
-            match coordinator.run_transaction(vec![key.clone()], empty.clone()).await {
+        let finished = coordinator.cluster.retry_on_new_ring(|| async {
+            match coordinator.transactions.run_transaction(vec![key.clone()], empty.clone()).await {
                 Err(RequestError::Uncertain(_)) => Err(AttemptError::Retry),
                 finished => Ok(finished?),
             }
@@ -77,7 +77,7 @@ impl WriteAttempt<'_> {
     pub(super) fn replicas_up(&self) -> impl Iterator<Item = MemberIndex> {
         let is_up = |member: &MemberIndex| {
             self.installed.me == Some(*member)
-                || self.coordinator.parts.peers.by_index(*member).is_some_and(|peer| peer.is_up())
+                || self.coordinator.cluster.peers.by_index(*member).is_some_and(|peer| peer.is_up())
         };
         self.installed.placement(self.token).preference.iter().copied().filter(is_up)
     }
@@ -92,14 +92,14 @@ impl WriteAttempt<'_> {
         let majority_is_down = async {
             let majority = installed.placement(token).preference.len() / 2 + 1;
             // Give replicas time to reconnect, but finish before a node that has forwarded the write tries another replica.
-            sleep(forward_timeout(&coordinator.parts.limits) * 3 / 4).await;
+            sleep(forward_timeout(&coordinator.cluster.limits) * 3 / 4).await;
             while self.replicas_up().count() >= majority {
                 sleep(CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            result = coordinator.with_timeout(transaction) => match result {
+            result = coordinator.cluster.with_timeout(transaction) => match result {
                 // The leader has found too few replicas.
                 Err(RequestError::Unavailable { .. }) if is_sloppy => Ok(None),
                 result => result.map(Some),

@@ -48,7 +48,7 @@ impl WriteAttempt<'_> {
     /// Coordinates a deletion as the first reachable replica of its key. If it declines, nothing was written.
     pub(super) async fn delete(&self) -> Result<StepResult, AttemptError> {
         let Self { coordinator, key, timestamps, .. } = *self;
-        let (replica, mode) = (&coordinator.parts.replica, timestamps.local_mode());
+        let (replica, mode) = (&coordinator.cluster.replica, timestamps.local_mode());
         let not_found =
             |timestamp| StepResult::Written(Written { timestamp, context: Context::default(), existed: false });
         for _ in 0..ATTEMPTS_MAX {
@@ -63,7 +63,7 @@ impl WriteAttempt<'_> {
                 Lookup::Claimed => break,
             };
             // The lock excludes other deletions, and a first transaction on the key, such as `GETDEL` or `SET NX`.
-            let lock = timeout(LOCK_TIMEOUT, coordinator.lock_slot(slot(key))).await;
+            let lock = timeout(LOCK_TIMEOUT, coordinator.transactions.lock_slot(slot(key))).await;
             if lock.is_err() && self.are_all_replicas_up() {
                 return Ok(StepResult::Locked);
             }
@@ -86,7 +86,7 @@ impl WriteAttempt<'_> {
     /// Finds out whether a key exists. If only other replicas have its value, stores that value locally.
     async fn look_up(&self, mode: TimestampMode) -> Result<Lookup, AttemptError> {
         let Self { coordinator, installed, key, token, .. } = *self;
-        let replica = &coordinator.parts.replica;
+        let replica = &coordinator.cluster.replica;
         let now = replica.now();
         replica.prefetch([key]).await;
         match self.local_object()? {
@@ -118,7 +118,7 @@ impl WriteAttempt<'_> {
     }
 
     fn local_object(&self) -> Result<Object, ReplicaError> {
-        let replica = &self.coordinator.parts.replica;
+        let replica = &self.coordinator.cluster.replica;
         Ok(replica.without_flushed(self.key, decode_object(replica.local_copy(self.key)?.item.object)?))
     }
 
@@ -132,6 +132,6 @@ impl WriteAttempt<'_> {
             return None;
         }
         let read = self.coordinator.read(self.key.clone(), Consistency::all_replicas());
-        timeout(self.coordinator.parts.limits.replica_timeout / TIMEOUT_DIVISOR, read).await.ok()?.ok()
+        timeout(self.coordinator.cluster.limits.replica_timeout / TIMEOUT_DIVISOR, read).await.ok()?.ok()
     }
 }

@@ -55,7 +55,7 @@ impl Coordinator {
     /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
     /// the ring's data level is below 4, or if a node's clock is far ahead.
     pub async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        if self.installed()?.view.ring().level < DATA_LEVEL_4 {
+        if self.cluster.installed()?.view.ring().level < DATA_LEVEL_4 {
             return Ok(false);
         }
         let is_flushed = |candidate: Database| match database {
@@ -63,7 +63,7 @@ impl Coordinator {
             // `TRANSFERS` is the internal database for data in transit between hash slots.
             None => candidate.is_client_database() || candidate == Database::TRANSFERS,
         };
-        let (id, limits) = (rand::random(), &self.parts.limits);
+        let (id, limits) = (rand::random(), &self.cluster.limits);
         let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
         // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
         let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
@@ -77,8 +77,8 @@ impl Coordinator {
         let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
         let flush = Flush { id, until: until.collect() };
         // The broadcast reaches only members of the ring. If this node is not a member, it applies the flush here.
-        if self.installed()?.me.is_none() {
-            self.parts.replica.flush(&flush.until).await?;
+        if self.cluster.installed()?.me.is_none() {
+            self.cluster.replica.flush(&flush.until).await?;
         }
         let mut flushed = self.broadcast(&Operation::Flush(flush), forward_timeout(limits)).await?;
         // Do not count nodes that missed the first phase. A transaction that read from such a node may have a timestamp after the
@@ -101,7 +101,7 @@ impl Coordinator {
     /// of any one list overlaps that majority, so this function waits for only that many replies. If too few peers respond, the
     /// caller continues with the flushes that this node knows of.
     pub async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
-        let (peers, is_me) = (&self.parts.peers, |member: &&MemberIndex| installed.me == Some(**member));
+        let (peers, is_me) = (&self.cluster.peers, |member: &&MemberIndex| installed.me == Some(**member));
         let is_up =
             |member: &&MemberIndex| is_me(member) || peers.by_index(**member).is_some_and(|peer| peer.is_up());
         let half = |list: &[MemberIndex]| list.len().div_ceil(2);
@@ -112,12 +112,12 @@ impl Coordinator {
         let others = list.iter().filter(|member| !is_me(member)).filter_map(|member| peers.by_index(*member));
         let responses =
             others.map(ping).collect::<FuturesUnordered<_>>().filter(|has_responded| ready(*has_responded));
-        let _ = timeout(self.parts.limits.replica_timeout, responses.take(needed).count()).await;
+        let _ = timeout(self.cluster.limits.replica_timeout, responses.take(needed).count()).await;
     }
 
     /// Sends a message to all reachable members, and collects their responses.
     async fn broadcast(&self, message: &Operation, wait_max: Duration) -> Result<Responses, RequestError> {
-        let installed = self.installed()?;
+        let installed = self.cluster.installed()?;
         let send = async |member: &Member| {
             let clock = timeout(wait_max, self.send_to_member(&installed, member, message.clone())).await;
             (member.index, clock.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
@@ -138,7 +138,7 @@ impl Coordinator {
     /// quorum then includes one of these replicas. A node that did not respond learns of the flush with the first reply that it
     /// gets from an informed node.
     fn check_majorities(&self, Responses { clocks, missing }: &Responses) -> Result<(), RequestError> {
-        let installed = self.installed()?;
+        let installed = self.cluster.installed()?;
         let ring = installed.view.ring();
         for AcceptQuorum { list, required: need, .. } in
             ring.partitions.iter().flat_map(|placement| ReplicaLists::of(ring, placement).accepting)
@@ -164,7 +164,7 @@ impl Coordinator {
             Operation::AnnounceFlush(announcement) if is_local => self.handle_announce_flush(announcement),
             Operation::Flush(flush) if is_local => self.handle_flush(&flush).await,
             message => {
-                let peer = self.parts.peers.by_incarnation(member.incarnation);
+                let peer = self.cluster.peers.by_incarnation(member.incarnation);
                 let peer = peer.ok_or_else(|| PeerError::Down.to_string())?;
                 if !peer.is_up() {
                     // Send `Flush` anyway. A peer that is merely paused may receive `AnnounceFlush` when it resumes. Without
@@ -186,14 +186,14 @@ impl Coordinator {
 
     /// Handles the first phase: blocks transactions, and returns this node's clock.
     pub fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
-        let (replica, deadline) = (&self.parts.replica, Instant::now() + forward_timeout(&self.parts.limits));
+        let (replica, deadline) = (&self.cluster.replica, Instant::now() + forward_timeout(&self.cluster.limits));
         replica.announced_flushes().announce(id, database.and_then(Database::from_number), deadline);
         reply::Result::Now(replica.now().0)
     }
 
     /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.
     pub async fn handle_flush(&self, flush: &Flush) -> reply::Result {
-        let replica = &self.parts.replica;
+        let replica = &self.cluster.replica;
         let stored = replica.flush(&flush.until).await;
         let was_still_blocking = replica.announced_flushes().end(flush.id);
         match stored {
@@ -201,7 +201,7 @@ impl Coordinator {
             Ok(()) => {
                 failure_reply(failure::Code::Unavailable, "the flush arrived too late: modified keys may remain")
             }
-            Err(error) => self.error_reply(error),
+            Err(error) => self.cluster.error_reply(error),
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use super::attempt::{AttemptError, forward_timeout};
 use super::timestamps::{TimestampFields, Timestamps};
-use super::{Coordinator, RequestError};
+use super::{Cluster, RequestError};
 use crate::peers::{PeerError, PeerResult};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Coordinate, Coordinated, Failure, Transact, failure, reply, request::Operation};
@@ -20,7 +20,7 @@ use tokio::time::sleep;
 /// Interval at which an overdue deletion checks that its member is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Coordinator {
+impl Cluster {
     /// Forwards a request to `members`, one at a time. Tries the connected members first, and then waits for members that are
     /// expected to reconnect shortly. Returns `None` if no member has responded.
     ///
@@ -38,8 +38,7 @@ impl Coordinator {
         repeatable: Option<&Timestamps>,
         timeout: Duration,
     ) -> Result<Option<Box<Coordinated>>, AttemptError> {
-        let (limits, placement_epoch) =
-            (&self.parts.limits, installed.view.placement_epoch(installed.view.token(key)));
+        let (limits, placement_epoch) = (&self.limits, installed.view.placement_epoch(installed.view.token(key)));
         let time_limit = if repeatable.is_some() { forward_timeout(limits) } else { timeout };
         // A deletion may be waiting for a long transaction. A second copy of it would find the key missing, and return the wrong count.
         // So only the failure of the member, or the caller's timeout, ends the wait.
@@ -47,13 +46,13 @@ impl Coordinator {
             repeatable.is_some() && installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE && is_deletion(request)
         };
         let (mut last_error, mut may_have_executed) = (None, false);
-        let peers = members.iter().filter_map(|&member| self.parts.peers.by_index(member));
+        let peers = members.iter().filter_map(|&member| self.peers.by_index(member));
         let (mut peers, disconnected): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.is_up());
         peers.extend(disconnected.into_iter().filter(|peer| peer.is_connecting()));
         for peer in peers {
             let mut request = request.clone();
             if let Some(timestamps) = repeatable {
-                set_timestamp_mode(&mut request, timestamps.start_attempt(&self.parts.replica, limits));
+                set_timestamp_mode(&mut request, timestamps.start_attempt(&self.replica, limits));
             }
             let timed_out = async {
                 sleep(time_limit).await;
@@ -86,9 +85,8 @@ impl Coordinator {
                 Ok(reply::Result::Coordinated(coordinated)) => {
                     // Fail if the write was retried and this node's clock lags the member's. The write's timestamp may be so low
                     // that the write has lost to an older value.
-                    repeatable.map_or(Ok(()), |timestamps| {
-                        timestamps.check_skew(&self.parts.replica, Hlc(coordinated.now))
-                    })?;
+                    repeatable
+                        .map_or(Ok(()), |timestamps| timestamps.check_skew(&self.replica, Hlc(coordinated.now)))?;
                     return Ok(Some(coordinated.into()));
                 }
                 Ok(reply::Result::StaleEpoch(stale)) => return Err(AttemptError::RingChanged(stale.epoch)),
@@ -180,6 +178,11 @@ pub(super) fn failure_code(error: &RequestError) -> failure::Code {
             failure::Code::Invalid
         }
     }
+}
+
+/// Decodes the number of acknowledgements that a request requires. Zero means the cluster's default.
+pub(super) fn decode_required_acks(required_acks: u32) -> Option<u8> {
+    u8::try_from(required_acks).ok().filter(|&count| count > 0)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ mod repair;
 pub(super) use leaseholder::LeasePredictor;
 
 use super::attempt::AttemptError;
-use super::{Consistency, Coordinator, RequestError};
+use super::{Cluster, Consistency, Coordinator, RequestError};
 use crate::fault_injection;
 use crate::peers::Peer;
 use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReadPermit};
@@ -57,7 +57,7 @@ struct KeyRead {
 
 /// A read of keys that have the same replicas, almost always a single key. It lives until the last replica has responded.
 struct QuorumRead {
-    coordinator: Coordinator,
+    cluster: Arc<Cluster>,
     installed: Arc<InstalledRing>,
     keys: Vec<KeyRead>,
     /// Whether fallbacks may respond in place of replicas. Set only in reads of a single key, because keys with the same
@@ -112,7 +112,7 @@ struct State {
 impl Coordinator {
     /// Reads a key from r replicas, and returns the object as clients see it.
     pub async fn read(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
-        self.retry_on_new_ring(|| self.attempt_read(&key, options, None)).await
+        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, None)).await
     }
 
     /// Like [`Self::read`]. If this node is not a replica, also fetches the pages for `read_ahead`.
@@ -122,7 +122,7 @@ impl Coordinator {
         options: Consistency,
         read_ahead: &dyn ReadAhead,
     ) -> Result<Object, RequestError> {
-        self.retry_on_new_ring(|| self.attempt_read(&key, options, Some(read_ahead))).await
+        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, Some(read_ahead))).await
     }
 
     async fn attempt_read(
@@ -131,17 +131,17 @@ impl Coordinator {
         options: Consistency,
         read_ahead: Option<&dyn ReadAhead>,
     ) -> Result<Object, AttemptError> {
-        self.parts.replica.prefetch([key]).await;
-        let read_permit = self.parts.replica.wait_until_readable(key).await.ok();
-        self.check_key(key)?;
-        let installed = self.installed()?;
+        self.cluster.replica.prefetch([key]).await;
+        let read_permit = self.cluster.replica.wait_until_readable(key).await.ok();
+        self.cluster.check_key(key)?;
+        let installed = self.cluster.installed()?;
         let mut key_read = self.key_read(&installed, key, options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
             return Ok(object);
         }
         let read_ahead = read_ahead.filter(|_| key_read.read_permit.is_none());
         key_read.program = read_ahead.map(ReadAhead::program).unwrap_or_default();
-        let quorum_read = QuorumRead::start(self, installed, vec![key_read], options);
+        let quorum_read = QuorumRead::start(&self.cluster, installed, vec![key_read], options);
         quorum_read.wait_for_quorum().await?;
         if let Some(read_ahead) = read_ahead {
             quorum_read.supply_pages(read_ahead);
@@ -152,17 +152,17 @@ impl Coordinator {
 
     /// Reads a key locally, if that needs no quorum and no waiting.
     pub fn try_read(&self, key: &Bytes, options: Consistency) -> Option<Object> {
-        let read_permit = self.parts.replica.wait_until_readable(key).now_or_never()?.ok();
-        self.check_key(key).ok()?;
+        let read_permit = self.cluster.replica.wait_until_readable(key).now_or_never()?.ok();
+        self.cluster.check_key(key).ok()?;
         let read = |installed: &_| {
             let key_read = self.key_read(installed, key, options, read_permit);
-            if self.parts.replica.needs_prefetch(key_read.token, key) {
+            if self.cluster.replica.needs_prefetch(key_read.token, key) {
                 None
             } else {
                 self.read_locally(installed, &key_read)
             }
         };
-        self.parts.ring.with_current(read)?
+        self.cluster.ring.with_current(read)?
     }
 
     /// Reads keys concurrently and independently of each other.
@@ -171,10 +171,10 @@ impl Coordinator {
             // Most requests have a single key, and need no grouping.
             return vec![self.read(key.clone(), options).await];
         }
-        self.parts.replica.prefetch(&keys).await;
+        self.cluster.replica.prefetch(&keys).await;
         let mut read_permits = Vec::with_capacity(keys.len());
         for key in &keys {
-            read_permits.push(self.parts.replica.wait_until_readable(key).await.ok());
+            read_permits.push(self.cluster.replica.wait_until_readable(key).await.ok());
         }
         let mut results: Vec<_> = keys.iter().map(|_| None).collect();
         let mut merged = Vec::new();
@@ -218,9 +218,9 @@ impl Coordinator {
         options: Consistency,
         results: &mut [Option<Result<Object, RequestError>>],
     ) -> Vec<(Vec<usize>, Arc<QuorumRead>)> {
-        let Ok(installed) = self.installed() else { return Vec::new() };
+        let Ok(installed) = self.cluster.installed() else { return Vec::new() };
         let mut groups: BTreeMap<_, Vec<(usize, KeyRead)>> = BTreeMap::new();
-        for (index, key) in keys.iter().enumerate().filter(|(_, key)| self.check_key(key).is_ok()) {
+        for (index, key) in keys.iter().enumerate().filter(|(_, key)| self.cluster.check_key(key).is_ok()) {
             let key_read = self.key_read(&installed, key, options, read_permits[index]);
             if let Some(object) = self.read_locally(&installed, &key_read) {
                 results[index] = Some(Ok(object));
@@ -233,7 +233,7 @@ impl Coordinator {
         }
         let start = |keys: Vec<(usize, KeyRead)>| {
             let (positions, keys) = keys.into_iter().unzip();
-            (positions, QuorumRead::start(self, installed.clone(), keys, options))
+            (positions, QuorumRead::start(&self.cluster, installed.clone(), keys, options))
         };
         groups.into_values().map(start).collect()
     }
@@ -252,15 +252,15 @@ impl Coordinator {
         let read_permit = read_permit.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
         // Use no lease if the client specifies r, or asks for strict reads, which must not rely on clocks. Also use none if the key
         // may have an *unreplicated* write: a write that this node has coordinated and stored, but that no quorum has stored yet.
-        let allows_lease = options.read.is_none() && !options.strict && self.parts.limits.read_leases;
+        let allows_lease = options.read.is_none() && !options.strict && self.cluster.limits.read_leases;
         let may_use_lease =
-            read_permit.is_some() && allows_lease && !self.parts.replica.may_be_unreplicated(token);
+            read_permit.is_some() && allows_lease && !self.cluster.replica.may_be_unreplicated(token);
         KeyRead {
             key: key.clone(),
             token,
             placement_epoch: placement.epoch,
             needed,
-            is_lease_eligible: may_use_lease && self.is_lease_eligible(installed, list, needed),
+            is_lease_eligible: may_use_lease && self.cluster.is_lease_eligible(installed, list, needed),
             accepts_lease: allows_lease && needed == 2 && installed.me.is_some_and(|me| !list.contains(&me)),
             program: Bytes::new(),
             read_permit,
@@ -269,10 +269,10 @@ impl Coordinator {
 
     /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.
     fn read_locally(&self, installed: &InstalledRing, key_read: &KeyRead) -> Option<Object> {
-        let (replica, permit) = (&self.parts.replica, key_read.read_permit?);
+        let (replica, permit) = (&self.cluster.replica, key_read.read_permit?);
         let lease_state = HolderState { epoch: installed.view.epoch(), mark: permit.mark() };
         if key_read.needed > 1
-            && !(key_read.is_lease_eligible && self.has_lease(key_read.token.slot(), lease_state))
+            && !(key_read.is_lease_eligible && self.cluster.has_lease(key_read.token.slot(), lease_state))
         {
             return None;
         }

@@ -6,7 +6,8 @@
 //!   reachable replica (`forward`). That replica also coordinates all deletions (`delete`). If a transaction has written or
 //!   claimed the key, the write runs as a transaction (`claimed`).
 //! * A read queries replicas until r have responded (`get`). With a read lease, it reads only the local copy (`read_leases`).
-//! * An atomic read-modify-write command, such as `INCR`, goes to the leader of the key's hash slot (`slot`).
+//! * An atomic read-modify-write command, such as `INCR`, goes to the leader of the key's hash slot ([`Transactions`], in `slot`).
+//! * A read-only program across hash slots reads its keys twice instead of locking them (`read_only`).
 //!
 //! Among the other submodules, `attempt` retries requests, `flush` implements `FLUSHDB` and `FLUSHALL`, `handlers` serves the requests
 //! of other nodes, `occupied` finds the hash slots that contain keys, and `put_all` writes several keys, as for `MSET`.
@@ -19,48 +20,45 @@ mod forward;
 mod get;
 mod handlers;
 mod occupied;
-mod programs;
 mod put;
 mod put_all;
 mod read_leases;
+mod read_only;
 mod replicate;
+mod replies;
 mod scan;
 mod slot;
 mod timestamps;
 
-pub use slot::{preference_list, recover_pending_transactions};
+pub use slot::{Transactions, preference_list, recover_pending_transactions};
 
 use crate::peers::Peers;
 use crate::replica::{Replica, ReplicaError};
 use crate::ring_state::{InstalledRing, RingState};
-use crate::storage::{Reader, StorageError};
+use crate::storage::StorageError;
 use annulus_store::config::Limits;
 use annulus_store::{Causality, Consistency, ProgramRunner, RequestError, ScanPage, Write, Written};
 use get::LeasePredictor;
-use slot::Slots;
 use std::future::Future;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 
-/// Executes quorum reads, writes and transactions, and handles the requests of other nodes' coordinators.
+/// Executes quorum reads and writes, and handles the requests of other nodes' coordinators.
 #[derive(Clone)]
 pub struct Coordinator {
-    parts: Arc<CoordinatorParts>,
+    /// Access to the replicas.
+    pub cluster: Arc<Cluster>,
+    /// Executes transactions, including the plain writes of claimed keys.
+    pub transactions: Arc<Transactions>,
 }
 
-/// The state that the clones of a coordinator share.
-pub(crate) struct CoordinatorParts {
+/// This node's access to the replicas of the cluster. It provides what reads, writes and transactions all need: limits, retries,
+/// forwarding and read leases.
+pub struct Cluster {
     limits: Arc<Limits>,
     ring: Arc<RingState>,
     /// This node's local copy of the data.
     replica: Arc<Replica>,
     peers: Arc<Peers>,
-    /// Executes the programs of transactions.
-    programs: Arc<dyn ProgramRunner>,
-    /// One permit for each thread that runs long programs.
-    program_threads: Arc<Semaphore>,
-    /// Leader state for each hash slot.
-    slots: Slots,
     lease_predictor: LeasePredictor,
 }
 
@@ -73,33 +71,26 @@ impl Coordinator {
         peers: Arc<Peers>,
         programs: Arc<dyn ProgramRunner>,
     ) -> Self {
-        Self {
-            parts: Arc::new(CoordinatorParts {
-                limits,
-                ring,
-                replica,
-                peers,
-                programs,
-                program_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
-                slots: Slots::default(),
-                lease_predictor: LeasePredictor::default(),
-            }),
-        }
+        let cluster =
+            Arc::new(Cluster { limits, ring, replica, peers, lease_predictor: LeasePredictor::default() });
+        Self { transactions: Arc::new(Transactions::new(cluster.clone(), programs)), cluster }
     }
+}
 
+impl Cluster {
     /// Returns the ring that this node currently uses.
     fn installed(&self) -> Result<Arc<InstalledRing>, RequestError> {
-        self.parts.ring.load().ok_or(RequestError::NoRing)
+        self.ring.load().ok_or(RequestError::NoRing)
     }
 
     /// Fails if a key exceeds the size limit.
     pub fn check_key(&self, key: &[u8]) -> Result<(), RequestError> {
-        let (bytes, bytes_max) = (key.len(), self.parts.limits.key_bytes_max);
+        let (bytes, bytes_max) = (key.len(), self.limits.key_bytes_max);
         if bytes > bytes_max { Err(RequestError::KeyTooLong { bytes, bytes_max }) } else { Ok(()) }
     }
 
     fn check_value(&self, bytes: usize) -> Result<(), RequestError> {
-        let bytes_max = self.parts.limits.value_bytes_max;
+        let bytes_max = self.limits.value_bytes_max;
         if bytes > bytes_max { Err(RequestError::ValueTooLong { bytes, bytes_max }) } else { Ok(()) }
     }
 
@@ -108,7 +99,7 @@ impl Coordinator {
     where
         E: From<RequestError>,
     {
-        let time_limit = self.parts.limits.request_timeout;
+        let time_limit = self.limits.request_timeout;
         tokio::time::timeout(time_limit, work)
             .await
             .unwrap_or_else(|_| Err(RequestError::TimedOut(time_limit).into()))

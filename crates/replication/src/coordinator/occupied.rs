@@ -16,8 +16,8 @@ impl Coordinator {
     /// replicas responds, and all that respond report it as empty. Returns `None` if this node has not received a ring yet.
     /// If `database` is set, only its keys count.
     pub async fn find_occupied_slots(&self, database: Option<Database>) -> Option<Vec<bool>> {
-        let installed_ring = self.parts.ring.load()?;
-        let peers = self.parts.peers.all();
+        let installed_ring = self.cluster.ring.load()?;
+        let peers = self.cluster.peers.all();
         // Version 0.4.0 and earlier do not report their occupied slots.
         let queried = peers.iter().filter(|peer| peer.is_up() && peer.hello().supports_occupied_slots);
         // Each node reports one bit for each slot.
@@ -27,7 +27,7 @@ impl Coordinator {
                 .into_iter()
                 .flatten()
                 .collect();
-        bitmaps_by_node.insert(self.parts.ring.incarnation(), self.parts.replica.occupied_slots(database));
+        bitmaps_by_node.insert(self.cluster.ring.incarnation(), self.cluster.replica.occupied_slots(database));
         let (view, ring) = (&installed_ring.view, installed_ring.view.ring());
         let mut occupied = vec![true; usize::from(SLOTS)];
         // A partition is a range of slots. `placement.preference` is its preference list: the nodes that store it.
@@ -51,7 +51,7 @@ impl Coordinator {
     /// Reports this node's occupied slots to a peer.
     pub fn handle_occupied_slots(&self, request: OccupiedSlots) -> reply::Result {
         let database = request.database.and_then(Database::from_number);
-        reply::Result::OccupiedSlots(self.parts.replica.occupied_slots(database))
+        reply::Result::OccupiedSlots(self.cluster.replica.occupied_slots(database))
     }
 
     async fn request_occupied_slots(&self, peer: &Arc<Peer>, database: Option<Database>) -> Option<(Uuid, Bytes)> {
@@ -60,7 +60,7 @@ impl Coordinator {
         let database = database.map(|database| database.number().into());
         let request =
             peer.request(no_key, no_placement_epoch, Operation::OccupiedSlots(OccupiedSlots { database }));
-        match tokio::time::timeout(self.parts.limits.replica_timeout, request).await {
+        match tokio::time::timeout(self.cluster.limits.replica_timeout, request).await {
             Ok(Ok(reply::Result::OccupiedSlots(bits))) => Some((peer.incarnation(), bits)),
             _ => None,
         }

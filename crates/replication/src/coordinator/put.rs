@@ -62,14 +62,14 @@ impl Coordinator {
         options: Consistency,
         shared_timestamp: Option<SharedTimestamp>,
     ) -> Result<Written, RequestError> {
-        self.check_key(key)?;
+        self.cluster.check_key(key)?;
         if let Payload::Bytes(value) = &write.payload {
-            self.check_value(value.len())?;
+            self.cluster.check_value(value.len())?;
         }
-        let replica = &self.parts.replica;
+        let replica = &self.cluster.replica;
         let timestamps = &Timestamps::new(replica, &write.payload, shared_timestamp);
         let attempt = || async {
-            let written = match &self.installed() {
+            let written = match &self.cluster.installed() {
                 Ok(installed) => {
                     let token = installed.view.token(key);
                     let attempt =
@@ -85,11 +85,11 @@ impl Coordinator {
             written
                 .map_err(|error| if timestamps.may_be_applied() { error.after_unknown_outcome() } else { error })
         };
-        let written = self.retry_on_new_ring(attempt).await?;
+        let written = self.cluster.retry_on_new_ring(attempt).await?;
         // Do not acknowledge a write whose timestamp is too old, for example after a long pause of this node. The write may have
         // lost to a transaction that did not see it but has a later timestamp.
         if timestamps.age() >= replica.write_lifetime() {
-            return Err(RequestError::TimedOut(self.parts.limits.request_timeout));
+            return Err(RequestError::TimedOut(self.cluster.limits.request_timeout));
         }
         Ok(written)
     }
@@ -140,13 +140,14 @@ impl WriteAttempt<'_> {
         let is_repeatable =
             write.causality == Causality::Overwrite || fault_injection::is_enabled("write-with-context-resent");
         let (message, repeatable) = (to_message(write, options), is_repeatable.then_some(timestamps));
-        let timeout = coordinator.parts.limits.request_timeout;
-        let forwarded =
-            coordinator.with_timeout(coordinator.forward(installed, replicas, key, &message, repeatable, timeout));
+        let timeout = coordinator.cluster.limits.request_timeout;
+        let forwarded = coordinator
+            .cluster
+            .with_timeout(coordinator.cluster.forward(installed, replicas, key, &message, repeatable, timeout));
         let Some(coordinated) = forwarded.await? else { return Ok(StepResult::Declined) };
         let timestamp = Hlc(coordinated.timestamp);
         // Advance the local clock. If it stayed behind, the replicas would reject this node's next write.
-        coordinator.parts.replica.observe(timestamp);
+        coordinator.cluster.replica.observe(timestamp);
         let context = Context::decode_from_peer(&coordinated.context).map_err(decode_error)?;
         Ok(StepResult::Written(Written { timestamp, context, existed: coordinated.existed }))
     }
@@ -159,7 +160,7 @@ impl WriteAttempt<'_> {
     ) -> Result<Option<StoredWrite<'_>>, AttemptError> {
         let Self { coordinator, installed, key, token, write, .. } = *self;
         let placement_epoch = installed.view.placement_epoch(token);
-        let replica = &coordinator.parts.replica;
+        let replica = &coordinator.cluster.replica;
         replica.prefetch([key]).await;
         let on_transactional_key = match write.causality {
             Causality::Overwrite if on_claim == OnClaim::Bypass => OnTransactionalKey::Overwrite,
@@ -181,7 +182,7 @@ impl WriteAttempt<'_> {
         let (guard, mark) = (replica.grace_period_guard(), replica.mark_before_write());
         let unreplicated = replica.begin_unreplicated(token);
         // This waits only if the commit queue is full.
-        let coordinated = coordinator.with_timeout(async {
+        let coordinated = coordinator.cluster.with_timeout(async {
             match replica
                 .coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode)
                 .await
@@ -211,10 +212,10 @@ impl WriteAttempt<'_> {
         let Self { coordinator, installed, key, token, write, options, .. } = *self;
         let StoredWrite { coordinated, durable, guard, unreplicated, mark, on_claim } = stored;
         let (CoordinatedWrite { encoded, object, timestamp, existed }, replica) =
-            (coordinated, &coordinator.parts.replica);
+            (coordinated, &coordinator.cluster.replica);
         let written = Written { timestamp, context: object.context(), existed };
         let replication = Replication::start(
-            coordinator,
+            &coordinator.cluster,
             installed.clone(),
             key.clone(),
             encoded,
@@ -232,7 +233,7 @@ impl WriteAttempt<'_> {
         if replica.is_timestamp_flushed(key, timestamp) {
             // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
             // either: if this node's clock is behind, the flush may have come first.
-            if replication.started.elapsed() >= coordinator.parts.limits.replica_timeout / 2
+            if replication.started.elapsed() >= coordinator.cluster.limits.replica_timeout / 2
                 && !fault_injection::is_enabled("slow-write-repeated-after-flush")
             {
                 return Err(outcome_unknown().into());
@@ -263,12 +264,12 @@ impl WriteAttempt<'_> {
     async fn store_on_fallbacks(&self) -> Result<StepResult, AttemptError> {
         let Self { coordinator, installed, key, write, options, timestamps, .. } = *self;
         let timestamp_mode = timestamps.local_mode();
-        let guard = coordinator.parts.replica.grace_period_guard();
+        let guard = coordinator.cluster.replica.grace_period_guard();
         let CoordinatedWrite { encoded, object, timestamp, .. } =
-            coordinator.parts.replica.coordinate_blind(key, write, timestamp_mode)?;
+            coordinator.cluster.replica.coordinate_blind(key, write, timestamp_mode)?;
         let (no_local_copy, timestamped_at) = (None, Instant::now());
         let replication = Replication::start(
-            coordinator,
+            &coordinator.cluster,
             installed.clone(),
             key.clone(),
             encoded,

@@ -28,7 +28,7 @@ impl Coordinator {
         // keeps its timestamp across retries (`uses_single_timestamp`).
         let shares_timestamp = |index: &usize| {
             let first = sorted_slots.partition_point(|slot| *slot < slots[*index]);
-            sorted_slots.get(first + 1) == Some(&slots[*index]) && self.parts.replica.uses_single_timestamp()
+            sorted_slots.get(first + 1) == Some(&slots[*index]) && self.cluster.replica.uses_single_timestamp()
         };
         let (timestamp, shares_timestamp) = (&OnceCell::new(), &shares_timestamp);
         let write = |index: usize| async move {
@@ -50,14 +50,14 @@ impl Coordinator {
     /// Reads the keys from a majority of their replicas, and returns a timestamp that is later than all values found. Keys that
     /// cannot be read in time are ignored, so that writes stay available. For those keys, only the clock orders the writes.
     async fn timestamp_after(&self, keys: Vec<Bytes>) -> SharedTimestamp {
-        let majority = self.parts.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
+        let majority = self.cluster.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
         let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);
         for keys in keys.chunks(OPERATIONS_MAX) {
-            let read = timeout(self.parts.limits.replica_timeout, self.read_all(keys.to_vec(), options));
+            let read = timeout(self.cluster.limits.replica_timeout, self.read_all(keys.to_vec(), options));
             let Ok(objects) = read.await else { break };
             newest = objects.iter().flatten().map(|object| object.max_timestamp()).fold(newest, Ord::max);
         }
         let chosen_at = Instant::now();
-        SharedTimestamp { timestamp: self.parts.replica.write_timestamp(newest.unwrap_or_default()), chosen_at }
+        SharedTimestamp { timestamp: self.cluster.replica.write_timestamp(newest.unwrap_or_default()), chosen_at }
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! A *failed commit* is a local disk write that failed. It rolls back data, and so invalidates earlier comparisons.
 
-use super::Coordinator;
+use super::Cluster;
 use crate::fault_injection;
 use crate::peers::Peer;
 use crate::replica::{HolderState, LeaseStatus, NodeId};
@@ -19,7 +19,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-impl Coordinator {
+impl Cluster {
     /// Whether this node is eligible for a lease on the keys of a preference list. Only the first reachable replica is eligible,
     /// because cluster-aware clients send their reads to it.
     pub(super) fn is_lease_eligible(
@@ -29,7 +29,7 @@ impl Coordinator {
         read_quorum: usize,
     ) -> bool {
         let is_reachable = |member: &&MemberIndex| installed.me == Some(**member) || self.is_up(**member);
-        self.parts.limits.read_leases
+        self.limits.read_leases
             // The holder and the grantor must form a read quorum.
             && read_quorum == 2
             // They must also be a majority of the replicas.
@@ -37,20 +37,20 @@ impl Coordinator {
             && installed.me.is_some()
             && preference_list.iter().find(is_reachable) == installed.me.as_ref()
             // While this node's disk is full, its copy stays stale: it misses writes, and cannot accept the hints for them.
-            && self.parts.replica.committer().has_disk_space()
+            && self.replica.committer().has_disk_space()
     }
 
     fn is_up(&self, member: MemberIndex) -> bool {
-        self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up())
+        self.peers.by_index(member).is_some_and(|peer| peer.is_up())
     }
 
     /// Whether this node has a valid lease on a slot, and therefore has all acknowledged writes to that slot. Starts a
     /// renewal if one is due.
-    pub(super) fn has_lease(&self, slot: u16, holder_state: HolderState) -> bool {
+    pub(super) fn has_lease(self: &Arc<Self>, slot: u16, holder_state: HolderState) -> bool {
         let now = Instant::now();
-        let status = self.parts.replica.read_leases.status(slot, holder_state, now);
+        let status = self.replica.read_leases.status(slot, holder_state, now);
         if let LeaseStatus::RenewalDue(grantor) = status
-            && let Some(grantor) = self.parts.peers.by_node_id(grantor)
+            && let Some(grantor) = self.peers.by_node_id(grantor)
         {
             self.request_lease(grantor);
         }
@@ -59,32 +59,32 @@ impl Coordinator {
 
     /// Records a lease miss: a read has to query `grantor`, because this node has no lease from it. Requests a lease after
     /// repeated misses.
-    pub(super) fn record_lease_miss(&self, grantor: &Arc<Peer>) {
-        if self.parts.replica.read_leases.record_miss(grantor.node_id(), Instant::now()) {
+    pub(super) fn record_lease_miss(self: &Arc<Self>, grantor: &Arc<Peer>) {
+        if self.replica.read_leases.record_miss(grantor.node_id(), Instant::now()) {
             self.request_lease(grantor.clone());
         }
     }
 
     /// Requests or renews a lease on the hash slots whose reads this node would send to the grantor. The grantor compares checksums
     /// for the slots that are not leased yet.
-    fn request_lease(&self, grantor: Arc<Peer>) {
+    fn request_lease(self: &Arc<Self>, grantor: Arc<Peer>) {
         // Version 0.4.0 and earlier do not understand this request. `hello` returns the capabilities from a peer's handshake.
         let Some(peers_up) =
             self.peers_up_if_all_support_leases().filter(|_| grantor.hello().supports_read_leases)
         else {
             return;
         };
-        let coordinator = self.clone();
+        let cluster = self.clone();
         tokio::spawn(async move {
-            let replica = &coordinator.parts.replica;
+            let replica = &cluster.replica;
             // Take the mark before the checksums, so that any commit that fails later invalidates the lease.
             let mark = replica.wait_for_rollbacks().await;
-            let Some(installed) = coordinator.parts.ring.load() else { return };
+            let Some(installed) = cluster.ring.load() else { return };
             let (now, leases, grantor_id) = (Instant::now(), &replica.read_leases, grantor.node_id());
             let holder_state = HolderState { epoch: installed.view.epoch(), mark };
             let mut wanted_slots = Vec::new();
             if leases.needs_comparison(grantor_id, holder_state, peers_up, now) {
-                wanted_slots = coordinator.slots_to_lease_from(&installed, &grantor);
+                wanted_slots = cluster.slots_to_lease_from(&installed, &grantor);
                 // If the current lease covers a slot that is no longer wanted, let the lease expire, so that writes to that slot
                 // stop waiting for this node.
                 if leases.abandon_if_covers_other_slots(grantor_id, &wanted_slots, now) {
@@ -93,7 +93,7 @@ impl Coordinator {
             }
             let slots_to_compare = leases.start_request(grantor_id, holder_state, now, wanted_slots);
             let request = GrantLease {
-                holder: coordinator.parts.ring.node_id(),
+                holder: cluster.ring.node_id(),
                 epoch: holder_state.epoch,
                 checksums: slots_to_compare.iter().map(|&slot| replica.slot_checksum(slot)).collect(),
                 slots: slots_to_compare.into_iter().map(u32::from).collect(),
@@ -136,14 +136,14 @@ impl Coordinator {
     /// Returns the number of reachable peers, or `None` if one of them runs a release without read leases. Such a peer could
     /// acknowledge a write that the holder lacks, after storing a hint for the holder on another node.
     fn peers_up_if_all_support_leases(&self) -> Option<usize> {
-        let mut up = self.parts.peers.all().into_iter().filter(|peer| peer.is_up());
+        let mut up = self.peers.all().into_iter().filter(|peer| peer.is_up());
         up.try_fold(0, |count, peer| peer.hello().supports_read_leases.then_some(count + 1))
     }
 
     /// Grants a lease, provided that the holder is reachable for a later revocation. The reply lists the requested slots whose data
     /// differs on this node. If the request is refused, the reply has no lease ID.
     pub async fn grant_lease(&self, request: &GrantLease) -> ReadLease {
-        let replica = &self.parts.replica;
+        let replica = &self.replica;
         let mark = replica.wait_for_rollbacks().await;
         let granted = self.try_grant_lease(request);
         // A failed commit may have rolled back data that the comparison found equal.
@@ -152,10 +152,10 @@ impl Coordinator {
 
     fn try_grant_lease(&self, request: &GrantLease) -> Option<ReadLease> {
         let GrantLease { holder, epoch, slots, checksums } = request;
-        let replica = &self.parts.replica;
-        self.parts.limits.read_leases.then_some(())?;
+        let replica = &self.replica;
+        self.limits.read_leases.then_some(())?;
         // A lease for an unreachable holder would block writes.
-        self.parts.peers.by_node_id(*holder).filter(|peer| peer.is_up())?;
+        self.peers.by_node_id(*holder).filter(|peer| peer.is_up())?;
         self.peers_up_if_all_support_leases()?;
         let slot = |slot: &u32| u16::try_from(*slot).ok().filter(|slot| *slot < SLOTS);
         let slots = slots.iter().map(slot).collect::<Option<Vec<u16>>>()?;
@@ -168,10 +168,7 @@ impl Coordinator {
         let id = replica.read_leases.grant(*holder, same.iter().map(|(slot, _)| *slot), Instant::now)?;
         // Check the epoch only after registering. If a new ring arrives later, this node lets the lease expire before it reports
         // that ring to the operator, so the lease cannot outlive the current preference lists.
-        self.parts
-            .ring
-            .with_current(|installed| installed.view.epoch() == *epoch)
-            .filter(|is_current| *is_current)?;
+        self.ring.with_current(|installed| installed.view.epoch() == *epoch).filter(|is_current| *is_current)?;
         let different = different.into_iter().chain(same.into_iter().filter(|slot| !is_same(slot)));
         Some(ReadLease { id: Some(id), different: different.map(|(slot, _)| slot.into()).collect() })
     }
@@ -186,7 +183,7 @@ impl Coordinator {
         slot: u16,
         coordinator_awaits_holders: bool,
     ) -> Vec<NodeId> {
-        let lease_holders = self.parts.replica.read_leases.holders(slot, Instant::now());
+        let lease_holders = self.replica.read_leases.holders(slot, Instant::now());
         if coordinator_awaits_holders || lease_holders.is_empty() {
             return lease_holders;
         }
@@ -197,7 +194,7 @@ impl Coordinator {
 
     /// Returns the nodes to which this node has granted a lease on any of these keys.
     pub(super) fn lease_holders<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<NodeId> {
-        let (leases, now) = (&self.parts.replica.read_leases, Instant::now());
+        let (leases, now) = (&self.replica.read_leases, Instant::now());
         let mut lease_holders: Vec<NodeId> = keys.flat_map(|key| leases.holders(slot(key), now)).collect();
         lease_holders.sort_unstable();
         lease_holders.dedup();
@@ -206,20 +203,20 @@ impl Coordinator {
 
     /// Revokes the leases that this node has granted on a slot, except the lease of `exempt_holder`, and waits until they have ended.
     pub async fn revoke_leases(&self, slot: u16, exempt_holder: Option<NodeId>) {
-        let lease_holders = self.parts.replica.read_leases.holders(slot, Instant::now());
+        let lease_holders = self.replica.read_leases.holders(slot, Instant::now());
         let others = lease_holders.into_iter().filter(|holder| Some(*holder) != exempt_holder);
         join_all(others.map(|holder| self.revoke_lease(slot, holder))).await;
     }
 
     async fn revoke_lease(&self, slot: u16, holder: NodeId) {
-        let leases = &self.parts.replica.read_leases;
+        let leases = &self.replica.read_leases;
         let Some((id, expires_at)) = leases.start_revocation(holder) else { return };
         // A deliberate bug that tests can enable, to verify that they detect it.
         if fault_injection::is_enabled("lease-revocation-not-awaited") {
             return;
         }
         let request = async {
-            let peer = self.parts.peers.by_node_id(holder)?;
+            let peer = self.peers.by_node_id(holder)?;
             let (no_key, unused_epoch) = (Bytes::new(), 0);
             peer.request(no_key, unused_epoch, Operation::DropLease(slot.into())).await.ok()
         };

@@ -8,7 +8,7 @@
 
 mod hints;
 
-use super::{Consistency, Coordinator, RequestError};
+use super::{Cluster, Consistency, RequestError};
 use crate::fault_injection;
 use crate::peers::{PeerError, PeerResult};
 use crate::replica::{NodeId, OperationGuard, ReplicaError};
@@ -32,7 +32,7 @@ const LEASE_HOLDER_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// The replication of one object. It lives until its last message has completed.
 pub(super) struct Replication {
-    coordinator: Coordinator,
+    cluster: Arc<Cluster>,
     /// The key's position on the ring. Unlike the key's partition number, it does not change when the partition count grows.
     token: Token,
     key: Bytes,
@@ -100,7 +100,7 @@ impl Replication {
     /// Starts to replicate an object. The caller must have acquired the `operation` guard before it created the object.
     /// `local_commit` tracks the commit of the local copy, if there is one.
     pub(super) fn start(
-        coordinator: &Coordinator,
+        cluster: &Arc<Cluster>,
         installed: Arc<InstalledRing>,
         key: Bytes,
         object: Bytes,
@@ -125,7 +125,7 @@ impl Replication {
             waker: None,
         };
         let replication = Arc::new(Self {
-            coordinator: coordinator.clone(),
+            cluster: cluster.clone(),
             token,
             key,
             object,
@@ -153,7 +153,7 @@ impl Replication {
     /// Replicates an object that a read has found, so that later reads find it on any majority. The read must still hold its own
     /// `OperationGuard` when it calls this function.
     pub(super) fn write_back(
-        coordinator: &Coordinator,
+        cluster: &Arc<Cluster>,
         installed: &Arc<InstalledRing>,
         key: &Bytes,
         object: Bytes,
@@ -161,9 +161,9 @@ impl Replication {
         let replicas = installed.placement(installed.view.token(key)).preference.len();
         let consistency =
             Consistency { write: u8::try_from(replicas / 2 + 1).ok(), strict: true, ..Consistency::default() };
-        let operation = coordinator.parts.replica.grace_period_guard();
+        let operation = cluster.replica.grace_period_guard();
         let local_commit = None;
-        Self::start(coordinator, installed.clone(), key.clone(), object, consistency, local_commit, operation)
+        Self::start(cluster, installed.clone(), key.clone(), object, consistency, local_commit, operation)
     }
 
     /// Waits until a majority has the object. Succeeds without a majority if a replica's storage has rejected the object, so that
@@ -175,7 +175,7 @@ impl Replication {
 
     /// Waits until a quorum has stored the object durably, or until that is no longer possible.
     pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), RequestError> {
-        let limits = &self.coordinator.parts.limits;
+        let limits = &self.cluster.limits;
         let (deadline, timed_out) =
             (self.started + limits.request_timeout, RequestError::TimedOut(limits.request_timeout));
         match timeout_at(self.started + limits.replica_timeout, self.wait_for_outcome()).await {
@@ -291,7 +291,7 @@ impl Replication {
     /// This node is exempt as a lease holder if it submitted its local copy before sending the object.
     fn require_lease_holders(&self, state: &mut State, member: MemberIndex, lease_holders: &[NodeId]) {
         let State { installed, quorum, .. } = state;
-        let own_id = self.local_copy_member.map(|_| self.coordinator.parts.ring.node_id());
+        let own_id = self.local_copy_member.map(|_| self.cluster.ring.node_id());
         for &holder in lease_holders.iter().filter(|&&holder| Some(holder) != own_id) {
             // A `NodeId` is the low 64 bits of an incarnation.
             let is_holder = |index: &MemberIndex| {
@@ -306,8 +306,8 @@ impl Replication {
 
     /// Asks a member to revoke the read leases that it has granted, if the lease holders delay the write.
     fn revoke_leases_if_slow(self: &Arc<Self>, state: &mut State, member: MemberIndex) {
-        let (replication, parts) = (self.clone(), self.coordinator.parts.clone());
-        let (is_local, peer) = (state.installed.me == Some(member), parts.peers.by_index(member));
+        let (replication, cluster) = (self.clone(), self.cluster.clone());
+        let (is_local, peer) = (state.installed.me == Some(member), cluster.peers.by_index(member));
         self.spawn(state, async move {
             let mut has_waited = false;
             while !replication.has_timed_out() {
@@ -328,7 +328,7 @@ impl Replication {
                 }
                 if is_local {
                     let exempt_holder = None;
-                    replication.coordinator.revoke_leases(replication.token.slot(), exempt_holder).await;
+                    replication.cluster.revoke_leases(replication.token.slot(), exempt_holder).await;
                     return Event::LeasesRevoked(member);
                 }
                 let Some(peer) = &peer else { return Event::NothingToCount };
@@ -345,7 +345,7 @@ impl Replication {
     }
 
     fn has_timed_out(&self) -> bool {
-        self.started.elapsed() >= self.coordinator.parts.limits.request_timeout
+        self.started.elapsed() >= self.cluster.limits.request_timeout
     }
 
     fn record_failure(self: &Arc<Self>, state: &mut State, member: MemberIndex, reason: String) {
@@ -361,7 +361,7 @@ impl Replication {
     }
 
     fn wait_for_ring(self: &Arc<Self>, state: &mut State, epoch: u64) {
-        let ring = self.coordinator.parts.ring.clone();
+        let ring = self.cluster.ring.clone();
         self.spawn(state, async move {
             ring.wait_for_epoch(epoch).await;
             Event::RingInstalled
@@ -371,7 +371,7 @@ impl Replication {
     /// Switches to the current ring. Copies that are already stored still count, and new members of the lists are also sent the
     /// object.
     fn follow_ring(self: &Arc<Self>, state: &mut State) {
-        let Some(installed) = self.coordinator.parts.ring.load() else { return };
+        let Some(installed) = self.cluster.ring.load() else { return };
         if installed.view.epoch() > state.installed.view.epoch() {
             state.quorum = state.quorum.replace_lists(&write_lists(&installed, self.token, self.consistency));
             state.fallbacks_used = 0;
@@ -398,7 +398,7 @@ impl Replication {
             // The caller submitted no local copy: for example, this is a write-back, or this node has only just become a replica.
             return self.store_locally(state, member, placement_epoch);
         }
-        let Some(peer) = self.coordinator.parts.peers.by_index(member) else {
+        let Some(peer) = self.cluster.peers.by_index(member) else {
             return self.record_failure(state, member, PeerError::Down.to_string());
         };
         let (store, replication) = (Operation::Store(self.object.clone()), self.clone());
@@ -414,13 +414,13 @@ impl Replication {
     }
 
     fn store_locally(self: &Arc<Self>, state: &mut State, member: MemberIndex, placement_epoch: u64) {
-        let (replication, replica) = (self.clone(), self.coordinator.parts.replica.clone());
+        let (replication, replica) = (self.clone(), self.cluster.replica.clone());
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
             match replica.store(token, &key, object, placement_epoch).await {
                 Ok(()) => replication.local_stored_event(member),
                 Err(ReplicaError::RingChanged) => {
-                    Event::RingChanged { member, epoch: replication.coordinator.parts.ring.epoch() }
+                    Event::RingChanged { member, epoch: replication.cluster.ring.epoch() }
                 }
                 Err(error) => Event::Refused { member, reason: error.to_string() },
             }
@@ -428,7 +428,7 @@ impl Replication {
     }
 
     fn local_stored_event(&self, member: MemberIndex) -> Event {
-        let lease_holders = self.coordinator.parts.replica.read_leases.holders(self.token.slot(), Instant::now());
+        let lease_holders = self.cluster.replica.read_leases.holders(self.token.slot(), Instant::now());
         Event::Stored { member, lease_holders, future_timestamp: Hlc::default(), is_claimed: false }
     }
 }

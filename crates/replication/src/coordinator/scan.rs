@@ -35,9 +35,9 @@ impl Coordinator {
         items_max: usize,
         filter: &ScanFilter,
     ) -> Result<ScanPage, RequestError> {
-        let mut page = self.with_timeout(self.scan_partition(partition, after, items_max, filter)).await?;
+        let mut page = self.cluster.with_timeout(self.scan_partition(partition, after, items_max, filter)).await?;
         for (key, object) in &mut page.items {
-            *object = self.parts.replica.without_flushed(key, std::mem::take(object));
+            *object = self.cluster.replica.without_flushed(key, std::mem::take(object));
         }
         Ok(page)
     }
@@ -51,7 +51,7 @@ impl Coordinator {
         items_max: usize,
         filter: &ScanFilter,
     ) -> Result<ScanPage, RequestError> {
-        let installed = self.installed()?;
+        let installed = self.cluster.installed()?;
         let Some(placement) = installed.view.placement(partition) else {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
         };
@@ -76,7 +76,9 @@ impl Coordinator {
                 Ok(Some(Err(error))) => failures.push(error),
                 Ok(None) => break,
                 // Stop waiting for the remaining replicas after three replica timeouts, provided that one replica has responded.
-                Err(_) if !pages.is_empty() && started.elapsed() >= self.parts.limits.replica_timeout * 3 => break,
+                Err(_) if !pages.is_empty() && started.elapsed() >= self.cluster.limits.replica_timeout * 3 => {
+                    break;
+                }
                 Err(_) => hedge_at += HEDGE_DELAY,
             }
             // Query the next replica, either to replace a failed replica or to hedge against a slow one.
@@ -93,7 +95,7 @@ impl Coordinator {
     fn query_order(&self, installed: &InstalledRing, replicas: &[MemberIndex]) -> Vec<MemberIndex> {
         let mut members = replicas.to_vec();
         members.rotate_left(replicas.iter().position(|member| installed.me == Some(*member)).unwrap_or(0));
-        let is_up = |member: &MemberIndex| self.parts.peers.by_index(*member).is_some_and(|peer| peer.is_up());
+        let is_up = |member: &MemberIndex| self.cluster.peers.by_index(*member).is_some_and(|peer| peer.is_up());
         members.sort_by_key(|member| installed.me != Some(*member) && !is_up(member));
         members
     }
@@ -114,16 +116,16 @@ impl Coordinator {
         if installed.me == Some(member) {
             // Before the first page, wait until all acknowledged writes have reached the storage engine, which the scan reads.
             if after.is_none() {
-                let stored = sync::wait_until_stored(&self.parts.replica, first, last).await;
+                let stored = sync::wait_until_stored(&self.cluster.replica, first, last).await;
                 stored.map_err(|error| error.to_string())?;
             }
             let range = ScanRange { after, ..ScanRange::tokens(first.0, last.0) };
             let page =
-                sync::read_page(&self.parts.replica, range, filter.clone(), items_max, PAGE_BYTES_MAX).await;
+                sync::read_page(&self.cluster.replica, range, filter.clone(), items_max, PAGE_BYTES_MAX).await;
             return page.map_err(|error| error.to_string());
         }
         let request = PageRequest {
-            cluster: uuid_bytes(self.parts.ring.cluster()),
+            cluster: uuid_bytes(self.cluster.ring.cluster()),
             epoch: installed.view.epoch(),
             first_token: first.0,
             last_token: last.0,
@@ -135,7 +137,7 @@ impl Coordinator {
             database: filter.database.map(|database| database.number().into()),
             slots: filter.slots.iter().copied().map(u32::from).collect(),
         };
-        let page = sync::fetch_page(&self.parts.peers, member, request).await;
+        let page = sync::fetch_page(&self.cluster.peers, member, request).await;
         let mut page = page.map_err(|error| error.to_string())?;
         // A peer returns keys without their tokens.
         for (key, _) in &mut page.items {

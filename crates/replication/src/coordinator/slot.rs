@@ -15,46 +15,48 @@
 mod batch;
 mod copies;
 mod exactly_once;
+mod handlers;
 mod home;
 mod leader;
 mod lock;
 mod outcome;
 mod participant;
+mod programs;
 mod queue;
-mod read_only;
 mod replicas;
 mod request;
 mod run;
 mod undecided;
 
-pub(super) use exactly_once::{Delivery, id_from_message};
-pub(super) use undecided::RECOVERY_CONCURRENCY;
 pub use undecided::recover_pending_transactions;
 
 use super::attempt::AttemptError;
 use super::forward::unreachable_error;
 use super::get::decode_error;
 use super::timestamps::{TimestampFields, Timestamps};
-use super::{Consistency, Coordinator, CoordinatorParts, RequestError};
+use super::{Cluster, Consistency, RequestError};
 use crate::fault_injection;
 use crate::replica::{QueuePosition, ReplicaError, slot_token};
 use crate::ring_state::InstalledRing;
+use crate::storage::Reader;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
-use annulus_store::{READ_SET_BYTES_MAX, WaitPosition, read_set_too_large};
+use annulus_store::{ProgramRunner, READ_SET_BYTES_MAX, WaitPosition, read_set_too_large};
 use bytes::Bytes;
 use dynamo::object::{Change, Outcome};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DATA_LEVEL_ATOMIC, DATA_LEVEL_RECEIPTS};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::{SLOTS, slot};
-use exactly_once::{Sender, id_to_message};
+use exactly_once::{Delivery, Sender, id_to_message};
 use outcome::Outcomes;
 use participant::Participants;
 use prometheus_client::metrics::counter::Counter;
 use queue::Slot;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of keys in a transaction.
@@ -71,28 +73,34 @@ const NOT_REPEATABLE: Option<&Timestamps> = None;
 /// A transaction, in the form in which nodes forward it.
 #[derive(Clone)]
 pub(super) struct Transaction {
-    pub(super) body: Body,
+    body: Body,
     /// Number of replicas that must store its writes. `None` means the default quorum for transactions.
-    pub(super) required_acks: Option<u8>,
+    required_acks: Option<u8>,
     /// The constraints on its timestamp, if it executes a plain write.
-    pub(super) timestamp_mode: TimestampMode,
+    timestamp_mode: TimestampMode,
     /// The client's position in the wait queue, if it was blocked (for example in `BLPOP`) and has been woken.
-    pub(super) queue_position: Option<QueuePosition>,
-    pub(super) delivery: Delivery,
+    queue_position: Option<QueuePosition>,
+    delivery: Delivery,
 }
 
 /// The operation that a transaction executes.
 #[derive(Clone)]
-pub(super) enum Body {
+enum Body {
     /// Runs a program. The result is the program's reply.
     Program(Bytes),
     /// Applies a read-modify-write, such as an increment, to a single key. The result is the encoded [`Outcome`].
     Change(Box<Change>),
 }
 
-/// This node's leader state for all hash slots.
-pub(crate) struct Slots {
-    all: Vec<Slot>,
+/// Executes transactions: as their sender, as the leader of a hash slot, and as one of its replicas.
+pub struct Transactions {
+    cluster: Arc<Cluster>,
+    /// Executes the programs of transactions.
+    pub(super) programs: Arc<dyn ProgramRunner>,
+    /// One permit for each thread that runs long programs.
+    program_threads: Arc<Semaphore>,
+    /// Leader state for each hash slot.
+    slots: Vec<Slot>,
     /// The state of this node as a participant in the two-phase commits of other slots.
     participants: Participants,
     /// A cache of whether recent cross-slot batches have committed.
@@ -116,10 +124,13 @@ pub struct Statistics {
     pub resolved_intents: Counter,
 }
 
-impl Default for Slots {
-    fn default() -> Self {
+impl Transactions {
+    pub(super) fn new(cluster: Arc<Cluster>, programs: Arc<dyn ProgramRunner>) -> Self {
         Self {
-            all: (0..SLOTS).map(|_| Slot::default()).collect(),
+            cluster,
+            programs,
+            program_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
+            slots: (0..SLOTS).map(|_| Slot::default()).collect(),
             participants: Participants::default(),
             outcomes: Outcomes::default(),
             sender: Sender::default(),
@@ -127,27 +138,30 @@ impl Default for Slots {
             statistics: Statistics::default(),
         }
     }
-}
 
-impl Coordinator {
     /// Applies a change to one key atomically.
-    pub async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError> {
-        self.check_key(&key)?;
-        self.check_value(change.bytes())?;
+    pub async fn change(
+        self: &Arc<Self>,
+        key: Bytes,
+        change: Change,
+        options: Consistency,
+    ) -> Result<Outcome, RequestError> {
+        self.cluster.check_key(&key)?;
+        self.cluster.check_value(change.bytes())?;
         let outcome = self.run_transaction(vec![key], Transaction::change(change, options)).await?;
         Outcome::decode(outcome).map_err(decode_error)
     }
 
     /// Runs a program as a transaction, and returns its reply.
     pub async fn transact(
-        &self,
+        self: &Arc<Self>,
         keys: Vec<Bytes>,
         program: Bytes,
         options: Consistency,
     ) -> Result<Bytes, RequestError> {
         // Client numbers are unique only within a node, so add this node's incarnation.
         let to_queue_position =
-            |WaitPosition { since_ms, number: client }| (since_ms, (self.parts.ring.incarnation(), client));
+            |WaitPosition { since_ms, number: client }| (since_ms, (self.cluster.ring.incarnation(), client));
         let transaction = Transaction {
             queue_position: options.wait_position.map(to_queue_position),
             ..Transaction::program(program, options)
@@ -156,8 +170,8 @@ impl Coordinator {
     }
 
     /// Returns the counters for transactions.
-    pub fn slot_statistics(&self) -> &Statistics {
-        &self.parts.slots.statistics
+    pub fn statistics(&self) -> &Statistics {
+        &self.statistics
     }
 
     /// Waits until this node runs no transaction on a slot, and delays further ones until the result is dropped.
@@ -166,17 +180,17 @@ impl Coordinator {
     }
 
     fn slot(&self, slot: u16) -> &Slot {
-        &self.parts.slots.all[usize::from(slot)]
+        &self.slots[usize::from(slot)]
     }
 
     fn is_me(&self, member: MemberIndex) -> bool {
-        self.parts.ring.with_current(|installed| installed.me == Some(member)).unwrap_or(false)
+        self.cluster.ring.with_current(|installed| installed.me == Some(member)).unwrap_or(false)
     }
 
     /// Returns the slot's first replica that is up. If none is up, returns the first replica to which this node is connecting.
     fn leader_of(&self, slot: u16) -> Result<MemberIndex, RequestError> {
-        let installed = self.installed()?;
-        let peer = |member: &MemberIndex| self.parts.peers.by_index(*member);
+        let installed = self.cluster.installed()?;
+        let peer = |member: &MemberIndex| self.cluster.peers.by_index(*member);
         let is_up = |member: &&MemberIndex| {
             installed.me == Some(**member) || peer(member).is_some_and(|peer| peer.is_up())
         };
@@ -187,7 +201,7 @@ impl Coordinator {
     }
 
     /// Returns the node to which this node sends its own transactions: the slot's leader, unless that is this node and
-    /// [its disk is full](Coordinator::leader_while_disk_full).
+    /// [its disk is full](Transactions::leader_while_disk_full).
     fn acting_leader_of(&self, installed: &InstalledRing, slot: u16) -> Result<MemberIndex, RequestError> {
         let leader = self.leader_of(slot)?;
         let substitute = || self.leader_while_disk_full(installed, slot);
@@ -196,32 +210,33 @@ impl Coordinator {
 
     /// Executes a transaction on the leader of its home slot, which is the slot of the first key.
     pub(super) async fn run_transaction(
-        &self,
+        self: &Arc<Self>,
         keys: Vec<Bytes>,
         mut transaction: Transaction,
     ) -> Result<Bytes, RequestError> {
         self.check_transaction(&keys)?;
-        let time_limit = transaction.timeout_max(&self.parts);
+        let time_limit = transaction.timeout_max(&self.cluster);
         let deadline = Instant::now() + time_limit;
         transaction.delivery.deadline = Some(deadline);
-        let attempts = self.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
+        let attempts =
+            self.cluster.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
         timeout_at(deadline, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(time_limit))))
     }
 
     /// Makes one attempt on the slot's leader. `repeatable` is set if the transaction executes a plain write, which is safe to
     /// resend. The `Timestamps` in it track which timestamp each attempt of the write may use.
     pub(super) async fn try_transaction(
-        &self,
+        self: &Arc<Self>,
         keys: &[Bytes],
         transaction: &Transaction,
         repeatable: Option<&Timestamps>,
     ) -> Result<Bytes, AttemptError> {
-        let installed = self.installed()?;
+        let installed = self.cluster.installed()?;
         let leader = self.acting_leader_of(&installed, slot(&keys[0]))?;
         if installed.me == Some(leader) {
             let mut transaction = transaction.clone();
             if let Some(timestamps) = repeatable {
-                transaction.timestamp_mode = timestamps.start_attempt(&self.parts.replica, &self.parts.limits);
+                transaction.timestamp_mode = timestamps.start_attempt(&self.cluster.replica, &self.cluster.limits);
             }
             let outcome = self.transact_locally(keys.to_vec(), transaction).await;
             if !matches!(outcome, Err(AttemptError::Request(RequestError::Uncertain(_)))) {
@@ -247,18 +262,19 @@ impl Coordinator {
         transaction: &Transaction,
         repeatable: Option<&Timestamps>,
     ) -> Result<Bytes, AttemptError> {
-        let request = transaction.to_message(keys, leader, &self.parts);
-        let time_limit = transaction.timeout_max(&self.parts);
-        let coordinated = self.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await?;
+        let request = transaction.to_message(keys, leader, self);
+        let time_limit = transaction.timeout_max(&self.cluster);
+        let coordinated =
+            self.cluster.forward(installed, &[leader], &keys[0], &request, repeatable, time_limit).await?;
         // If the leader disconnected before the request was sent, retry with the next leader.
         coordinated.map(|coordinated| coordinated.outcome).ok_or(AttemptError::Retry)
     }
 
-    fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
+    pub(super) fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
         if keys.is_empty() || keys.len() > KEYS_MAX {
             return Err(RequestError::Invalid(format!("a transaction must have 1 to {KEYS_MAX} keys")));
         }
-        keys.iter().try_for_each(|key| self.check_key(key))
+        keys.iter().try_for_each(|key| self.cluster.check_key(key))
     }
 
     /// Checks the keys of a transaction, and returns the stored size of the values in its home slot, in bytes. Fails if that size
@@ -273,7 +289,7 @@ impl Coordinator {
     fn stored_bytes<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<usize, ReplicaError> {
         let mut bytes = 0;
         for key in keys {
-            bytes += self.parts.replica.local_copy(key)?.item.object.len();
+            bytes += self.cluster.replica.local_copy(key)?.item.object.len();
             if bytes > READ_SET_BYTES_MAX {
                 break;
             }
@@ -285,19 +301,19 @@ impl Coordinator {
     /// preference list. This node cannot lead, because it cannot store new batches. Returns `None` if the disk has space, or if
     /// there is no such replica.
     pub fn leader_while_disk_full(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
-        if self.parts.replica.committer().has_disk_space() {
+        if self.cluster.replica.committer().has_disk_space() {
             return None;
         }
         let mut replicas = preference_list(installed, slot).iter().copied();
         // Skip past this node. Only later replicas are considered, so that forwarding cannot loop.
         replicas.find(|&member| installed.me == Some(member));
-        replicas.find(|&member| self.parts.peers.by_index(member).is_some_and(|peer| peer.is_up()))
+        replicas.find(|&member| self.cluster.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
 
     /// Executes another node's transaction as the leader of its home slot, or forwards it
-    /// [if the disk is full](Coordinator::leader_while_disk_full).
-    pub(super) async fn transact_as_leader(
-        &self,
+    /// [if the disk is full](Transactions::leader_while_disk_full).
+    async fn transact_as_leader(
+        self: &Arc<Self>,
         installed: &InstalledRing,
         keys: Vec<Bytes>,
         transaction: Transaction,
@@ -314,7 +330,7 @@ impl Coordinator {
 }
 
 impl Transaction {
-    pub(super) fn new(body: Body, required_acks: Option<u8>) -> Self {
+    fn new(body: Body, required_acks: Option<u8>) -> Self {
         let (timestamp_mode, delivery) = (TimestampMode::default(), Delivery::default());
         Self { body, required_acks, timestamp_mode, queue_position: None, delivery }
     }
@@ -329,15 +345,15 @@ impl Transaction {
 
     /// Returns the maximum time that any node waits for the result. For a program that may span slots, this includes extra time for
     /// all 16,384 slots. The leader adds time only for the slots that the program needs, so the leader usually times out sooner.
-    pub(super) fn timeout_max(&self, parts: &CoordinatorParts) -> Duration {
+    fn timeout_max(&self, cluster: &Cluster) -> Duration {
         let can_span_slots =
-            parts.ring.with_current(|installed| installed.view.ring().level >= DATA_LEVEL_ATOMIC) == Some(true);
+            cluster.ring.with_current(|installed| installed.view.ring().level >= DATA_LEVEL_ATOMIC) == Some(true);
         let slots = if can_span_slots && matches!(self.body, Body::Program(_)) { SLOTS.into() } else { 0 };
-        parts.limits.request_timeout + extra_timeout(slots)
+        cluster.limits.request_timeout + extra_timeout(slots)
     }
 
     /// Returns the request for `leader`, which also acknowledges that leader's earlier replies.
-    fn to_message(&self, keys: &[Bytes], leader: MemberIndex, parts: &CoordinatorParts) -> Operation {
+    fn to_message(&self, keys: &[Bytes], leader: MemberIndex, transactions: &Transactions) -> Operation {
         let (program, change) = match &self.body {
             Body::Program(program) => (program.clone(), None),
             Body::Change(change) => (Bytes::new(), Some(change.encode())),
@@ -361,10 +377,13 @@ impl Transaction {
             until,
             timestamp,
             is_final,
-            deadline_us: self.delivery.deadline.map_or(0, |deadline| parts.peers.clock.reading_at(deadline)),
+            deadline_us: self
+                .delivery
+                .deadline
+                .map_or(0, |deadline| transactions.cluster.peers.clock.reading_at(deadline)),
             id: self.delivery.id.map(|id| id_to_message(id, slot(&keys[0]))),
             is_resent: self.delivery.is_resent,
-            acknowledged: parts.slots.sender.take_acknowledgements(leader),
+            acknowledged: transactions.sender.take_acknowledgements(leader),
         })
     }
 }

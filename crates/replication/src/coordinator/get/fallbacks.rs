@@ -26,7 +26,7 @@ impl QuorumRead {
         if fault_injection::is_enabled("fallbacks-for-live-replicas") {
             return Some(Outage::Confirmed);
         }
-        let peers = &self.coordinator.parts.peers;
+        let peers = &self.cluster.peers;
         let unresponsive: Vec<_> = {
             let state = self.state.lock();
             // A replica that cannot read its disk counts as down, so it needs no probe.
@@ -61,19 +61,19 @@ impl QuorumRead {
     /// Returns the hint that `fallback` stores for the key on behalf of the `target` replica. Returns empty bytes if the fallback has
     /// no such hint, and `None` if it cannot be read.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
-        let (parts, key_read) = (&self.coordinator.parts, &self.keys[0]);
+        let (cluster, key_read) = (&self.cluster, &self.keys[0]);
         // Hints are stored under their target's incarnation: the ID of its data directory.
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {
-            parts.replica.hints.prefetch(incarnation, key_read.token, &key_read.key).await;
-            let stored = parts.replica.hints.read(incarnation, key_read.token, &key_read.key);
+            cluster.replica.hints.prefetch(incarnation, key_read.token, &key_read.key).await;
+            let stored = cluster.replica.hints.read(incarnation, key_read.token, &key_read.key);
             return Some(stored.ok()?.unwrap_or_default());
         }
-        let peer = parts.peers.by_index(fallback).filter(|peer| peer.is_up())?;
+        let peer = cluster.peers.by_index(fallback).filter(|peer| peer.is_up())?;
         let operation = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
         // The placement epoch is the version of the key's replica list.
         let response = peer.request(key_read.key.clone(), key_read.placement_epoch, operation);
-        match timeout(parts.limits.replica_timeout, response).await {
+        match timeout(cluster.limits.replica_timeout, response).await {
             Ok(Ok(reply::Result::Found(mut found))) => found.objects.pop().map(|found| found.object),
             _ => None,
         }

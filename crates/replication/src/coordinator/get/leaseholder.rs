@@ -56,15 +56,16 @@ impl Coordinator {
             return false;
         }
         if self
+            .cluster
             .has_lease(key_read.token.slot(), HolderState { epoch: installed.view.epoch(), mark: permit.mark() })
         {
             return true;
         }
         let replicas = installed.placement(key_read.token).preference.iter();
         if let Some(grantor) =
-            replicas.filter_map(|&member| self.parts.peers.by_index(member)).find(|peer| peer.is_up())
+            replicas.filter_map(|&member| self.cluster.peers.by_index(member)).find(|peer| peer.is_up())
         {
-            self.record_lease_miss(&grantor);
+            self.cluster.record_lease_miss(&grantor);
         }
         false
     }

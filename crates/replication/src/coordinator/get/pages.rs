@@ -53,7 +53,7 @@ impl Coordinator {
         key: &Bytes,
         head: Bytes,
     ) -> Vec<KeyObject> {
-        let (replica, head) = (&self.parts.replica, decode_object(head).unwrap_or_default());
+        let (replica, head) = (&self.cluster.replica, decode_object(head).unwrap_or_default());
         if referenced_collections(&head).next().is_none() {
             return Vec::new();
         }
@@ -62,7 +62,7 @@ impl Coordinator {
         let write_context =
             replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
         let snapshot = Snapshot { objects: recorder.clone(), slot: Some(slot(key)), write_context };
-        let (programs, program) = (self.parts.programs.clone(), program.clone());
+        let (programs, program) = (self.transactions.programs.clone(), program.clone());
         let run = move || drop(programs.run(&program, &snapshot));
         match replica.reader().is_slow() {
             true => replica.reader().run(Work::Lookup, move |_| run()).await,

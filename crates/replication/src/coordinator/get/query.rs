@@ -3,7 +3,7 @@
 
 use super::{KeyRead, QuorumRead, State, large};
 use crate::coordinator::attempt::AttemptError;
-use crate::coordinator::{Consistency, Coordinator, RequestError};
+use crate::coordinator::{Cluster, Consistency, RequestError};
 use crate::fault_injection;
 use crate::peers::{Outage, Peer, PeerError, PeerResult};
 use crate::replica::ReplicaError;
@@ -24,13 +24,13 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl QuorumRead {
     pub(super) fn start(
-        coordinator: &Coordinator,
+        cluster: &Arc<Cluster>,
         installed: Arc<InstalledRing>,
         keys: Vec<KeyRead>,
         options: Consistency,
     ) -> Arc<Self> {
         // Take the guard before reading anything. The read may see a deleted value, whose tombstone must outlive read repair.
-        let operation = coordinator.parts.replica.grace_period_guard();
+        let operation = cluster.replica.grace_period_guard();
         let KeyRead { token, needed, read_permit, .. } = keys[0];
         let list = &installed.placement(token).preference;
         let mut state = State {
@@ -54,19 +54,19 @@ impl QuorumRead {
             waker: None,
         };
         let local_objects = installed.me.zip(read_permit).and_then(|(me, permit)| {
-            let read = coordinator.parts.replica.read(permit, |local| {
+            let read = cluster.replica.read(permit, |local| {
                 keys.iter().map(|read| local.object(read.token, &read.key, read.placement_epoch)).collect()
             });
             match read {
                 Ok(Some(local_objects)) => {
-                    state.lease_holders = coordinator.lease_holders(keys.iter().map(|key_read| &key_read.key));
+                    state.lease_holders = cluster.lease_holders(keys.iter().map(|key_read| &key_read.key));
                     state.responses.push((me, Vec::new()));
                     state.quorum.add_response(me);
                     return Some(local_objects);
                 }
                 // After a failed commit, restart the read as after a ring change.
                 Ok(None) | Err(ReplicaError::RingChanged | ReplicaError::RingBehind) => {
-                    state.newer_epoch = Some(coordinator.parts.ring.epoch());
+                    state.newer_epoch = Some(cluster.ring.epoch());
                 }
                 Err(error) => {
                     state.failures.push(format!("this node ({error})"));
@@ -78,7 +78,7 @@ impl QuorumRead {
         });
         let sloppy = installed.view.ring().quorums.sloppy && keys.len() == 1;
         let quorum_read = Arc::new(Self {
-            coordinator: coordinator.clone(),
+            cluster: cluster.clone(),
             installed,
             keys,
             started: Instant::now(),
@@ -93,8 +93,7 @@ impl QuorumRead {
 
     fn send_first_queries(self: &Arc<Self>) {
         let (mut state, KeyRead { needed, accepts_lease, .. }) = (self.state.lock(), &self.keys[0]);
-        let is_likely_leased =
-            |member| self.coordinator.parts.lease_predictor.predicts_lease(member, self.started);
+        let is_likely_leased = |member| self.cluster.lease_predictor.predicts_lease(member, self.started);
         for _ in state.responses.len()..*needed {
             state.expects_lease = *accepts_lease && state.first_queried.is_some_and(is_likely_leased);
             if !state.expects_lease {
@@ -112,7 +111,7 @@ impl QuorumRead {
 
     /// Waits until enough replicas have responded. If a replica stalls, queries an additional replica.
     pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), AttemptError> {
-        let limits = &self.coordinator.parts.limits;
+        let limits = &self.cluster.limits;
         let deadline = self.started + limits.request_timeout;
         let mut next_check = self.started;
         while next_check < deadline {
@@ -170,7 +169,7 @@ impl QuorumRead {
     /// about to reconnect.
     fn query_next(self: &Arc<Self>, state: &mut State) {
         let Some(&first) = state.unqueried.first() else { return };
-        let peers = &self.coordinator.parts.peers;
+        let peers = &self.cluster.peers;
         let if_up = |(index, &member): (usize, &MemberIndex)| {
             Some((index, peers.by_index(member).filter(|peer| peer.is_up())?))
         };
@@ -184,7 +183,7 @@ impl QuorumRead {
         };
         if self.keys[0].is_lease_eligible {
             // With a lease from this peer, the query would be unnecessary. After repeated misses, the coordinator requests a lease.
-            self.coordinator.record_lease_miss(&peer);
+            self.cluster.record_lease_miss(&peer);
         }
         let (quorum_read, queried) = (self.clone(), peer.clone());
         let on_reply = move |response| match response {
@@ -240,7 +239,7 @@ impl QuorumRead {
         let accepts_lease = self.keys[0].accepts_lease;
         let is_leased = accepts_lease && matches!(&response, Ok(reply::Result::Found(found)) if found.is_leased);
         if accepts_lease && state.first_queried == Some(member) {
-            self.coordinator.parts.lease_predictor.record(member, is_leased, self.started);
+            self.cluster.lease_predictor.record(member, is_leased, self.started);
         }
         if state.is_leased {
             return;

@@ -71,14 +71,13 @@ impl QuorumRead {
         if (!stale.is_empty() || responses.is_lease_holder_missing) && self.installed.me.is_some() {
             let encoded = object.encode();
             if responses.is_strict && object.is_winner_plain_write() {
-                write_back =
-                    Some(Replication::write_back(&self.coordinator, &self.installed, &key_read.key, encoded));
+                write_back = Some(Replication::write_back(&self.cluster, &self.installed, &key_read.key, encoded));
             } else {
                 stale.into_iter().for_each(|member| self.repair(member, key_read, encoded.clone()));
             }
         }
         // Hide the values that `FLUSHDB` or `FLUSHALL` has deleted, but that are still stored.
-        Merged { object: Ok(self.coordinator.parts.replica.without_flushed(&key_read.key, object)), write_back }
+        Merged { object: Ok(self.cluster.replica.without_flushed(&key_read.key, object)), write_back }
     }
 
     /// Returns the merged object and the stale replicas.
@@ -114,12 +113,12 @@ impl QuorumRead {
         // The guard delays tombstone collection until the repair ends, so that the repair cannot resurrect a deleted key.
         let (key, guard) = (key.clone(), self.operation.clone());
         if self.installed.me == Some(member) {
-            let replica = self.coordinator.parts.replica.clone();
+            let replica = self.cluster.replica.clone();
             tokio::spawn(async move {
                 let _ = replica.merge(token, &key, merged, placement_epoch).await;
                 drop(guard);
             });
-        } else if let Some(peer) = self.coordinator.parts.peers.by_index(member) {
+        } else if let Some(peer) = self.cluster.peers.by_index(member) {
             // Ignore errors: anti-entropy repairs a replica that is unreachable now. `placement_epoch` lets the replica reject the
             // write if the key's replicas have changed.
             let _ = peer.send(key, placement_epoch, Operation::Store(merged), |_| drop(guard));

@@ -68,7 +68,7 @@ impl Replication {
             self.store_hint_locally(state, target, Some(fallback));
             return true;
         }
-        let peer = self.coordinator.parts.peers.by_index(fallback).filter(|peer| peer.is_up());
+        let peer = self.cluster.peers.by_index(fallback).filter(|peer| peer.is_up());
         let Some((peer, member)) = peer.zip(state.installed.view.member(target)) else { return false };
         let (replication, is_optional) = (self.clone(), !state.quorum.needs_hints());
         let hint = Hint { incarnation: uuid_bytes(member.incarnation), object: self.object.clone(), is_optional };
@@ -96,7 +96,7 @@ impl Replication {
             return;
         };
         let (replica, is_optional) =
-            (self.coordinator.parts.replica.clone(), as_fallback.is_none() || !state.quorum.needs_hints());
+            (self.cluster.replica.clone(), as_fallback.is_none() || !state.quorum.needs_hints());
         let (token, key, object) = (self.token, self.key.clone(), self.object.clone());
         self.spawn(state, async move {
             let is_stored = match replica.hints.store(incarnation, token, &key, object, is_optional).await {
@@ -116,7 +116,7 @@ impl Replication {
     /// Waits until it is safe to acknowledge a write whose quorum includes hints: either the replicas that lack the object are
     /// confirmed to be down, or enough replicas have stored it after a resend.
     pub(super) async fn confirm_outage(self: &Arc<Self>) {
-        let peers = &self.coordinator.parts.peers;
+        let peers = &self.cluster.peers;
         loop {
             let missing = self.state.lock().quorum.members_without_copy();
             let is_down = |member: MemberIndex| async move {

@@ -14,8 +14,7 @@ use super::leader::{Leader, Leadership};
 use super::replicas::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
 use super::run::{ReadFrom, Run};
-use super::{Body, extra_timeout, uncertain};
-use crate::coordinator::Coordinator;
+use super::{Body, Transactions, extra_timeout, uncertain};
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
 use crate::fault_injection;
 use crate::replica::ReplicaError;
@@ -29,6 +28,7 @@ use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, Item};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -66,13 +66,13 @@ pub(super) struct PendingProposal {
     needs_more_than_quorum: bool,
 }
 
-impl Coordinator {
+impl Transactions {
     /// Executes a batch, and returns the replies. If the batch is too large, only a prefix of its transactions executes. After an
     /// error, the batch may execute again in a later ballot.
     ///
     /// Dropping a `Leader` ends its ballot. `keep_ballot` saves the ballot for the next batch instead.
     pub(super) async fn run_batch(
-        &self,
+        self: &Arc<Self>,
         placement: &SlotPlacement,
         leadership: &mut Leadership,
         batch: &mut Batch,
@@ -99,8 +99,8 @@ impl Coordinator {
             }
         }
         // Wait for any `FLUSHDB` in progress on these keys, because it would force the batch to run again.
-        self.parts.replica.announced_flushes().wait(batch.keys()).await;
-        let flush_version = self.parts.replica.flush_version();
+        self.cluster.replica.announced_flushes().wait(batch.keys()).await;
+        let flush_version = self.cluster.replica.flush_version();
         let run = match self.compute_writes(&mut leader, batch, locks).await {
             Err(blocked @ BallotError::Blocked(_)) => {
                 leader.keep_ballot();
@@ -132,7 +132,7 @@ impl Coordinator {
         let condition = if has_intents { Some(run.write_commit_record(ballot)?) } else { None };
         let Run { copies, local_hashes, written, newest_timestamp, replies, receipts, .. } = run;
         // Advance the clock past these writes, so that any `FLUSHDB` that arrives from now on has a later timestamp.
-        newest_timestamp.into_iter().for_each(|newest| self.parts.replica.observe(newest));
+        newest_timestamp.into_iter().for_each(|newest| self.cluster.replica.observe(newest));
         // The writes may have been computed from keys that a flush has removed meanwhile. The batch then runs again.
         if copies.is_flushed_since(flush_version) {
             return Err(BallotError::Flushed);
@@ -229,7 +229,7 @@ impl Coordinator {
         locks: &mut Locks<'_>,
         from: ReadFrom,
     ) -> Result<Run, BallotError> {
-        let mut run = Run::new(self.parts.replica.clone(), locks.home(), from);
+        let mut run = Run::new(self.cluster.replica.clone(), locks.home(), from);
         locks.read_bytes = 0;
         run.read(leader, locks, batch.keys().cloned().collect()).await?;
         let started = Instant::now();
@@ -264,7 +264,7 @@ impl Coordinator {
         let (mut keys, home) = (request.keys.clone(), locks.home());
         loop {
             if fault_injection::is_enabled("timestamp-chosen-after-read") {
-                run.clock = self.parts.replica.stopped_clock();
+                run.clock = self.cluster.replica.stopped_clock();
             }
             let outcome = match &request.transaction.body {
                 Body::Change(change) => {
@@ -313,7 +313,7 @@ impl Coordinator {
             missing
                 .extract_if(missing.len().min(1).., |key| request.failed_slots.contains(&slot(key)))
                 .for_each(drop);
-            self.parts.replica.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
+            self.cluster.replica.prefetch(missing.iter().filter(|key| slot(key) == home)).await;
             if self.check_home_size(home, &[&keys[..], &missing[..]].concat()).is_err() {
                 missing.truncate(1);
             }
@@ -347,18 +347,18 @@ impl Coordinator {
         actor: Actor,
         latest_start: Instant,
     ) -> Result<Result<ProgramOutcome, RequestError>, BallotError> {
-        let (replica, copies) = (&self.parts.replica, &run.copies);
+        let (replica, copies) = (&self.cluster.replica, &run.copies);
         let mut current_snapshot = || {
             let write_context = replica.transaction_write_context(actor, &mut run.clock, run.newest_timestamp);
             Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context }
         };
         let (snapshot, may_block) = (current_snapshot(), false);
         copies.begin_program(may_block);
-        let outcome = self.parts.programs.run_if_short(program, &snapshot);
+        let outcome = self.programs.run_if_short(program, &snapshot);
         let may_block = true;
         if copies.has_skipped_pages() {
             copies.begin_program(may_block);
-            let (programs, program) = (self.parts.programs.clone(), program.clone());
+            let (programs, program) = (self.programs.clone(), program.clone());
             return Ok(Ok(replica
                 .reader()
                 .run(Work::Transaction, move |_| programs.run(&program, &snapshot))
@@ -393,7 +393,7 @@ impl Coordinator {
         let before = run.copies.get(key).unwrap_or_default();
         // The write may be backdated as far as `earliest`, so that it loses to a concurrent plain write that it has not seen.
         let earliest = run.copies.earliest_timestamp(key);
-        let changed = self.parts.replica.change_in_transaction(
+        let changed = self.cluster.replica.change_in_transaction(
             (key, &before),
             change,
             actor,

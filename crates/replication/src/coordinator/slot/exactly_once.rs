@@ -5,9 +5,9 @@
 //! At every level, a leader refuses a request for which no client waits any more.
 
 use super::request::{QueuedTransaction, Reply};
-use super::{Slots, Transaction, extra_timeout, uncertain};
+use super::{Transaction, Transactions, extra_timeout, uncertain};
+use crate::coordinator::RequestError;
 use crate::coordinator::attempt::AttemptError;
-use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use crate::peers::Caller;
 use crate::ring_state::InstalledRing;
@@ -19,6 +19,7 @@ use dynamo::token::{SLOTS, slot};
 use dynamo::transaction::{Receipts, Retention, TransactionId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -32,14 +33,14 @@ const ACKNOWLEDGEMENTS_MAX: usize = 16_384;
 
 /// How a transaction has reached a node, and for how long its client waits.
 #[derive(Clone, Default)]
-pub(in crate::coordinator) struct Delivery {
+pub(super) struct Delivery {
     /// Set if the sender may resend the transaction.
-    pub(in crate::coordinator) id: Option<TransactionId>,
+    pub(super) id: Option<TransactionId>,
     /// Whether another copy of the request may have executed, or may still reach a leader.
-    pub(in crate::coordinator) is_resent: bool,
+    pub(super) is_resent: bool,
     /// No copy of the request starts to execute after this time.
-    pub(in crate::coordinator) deadline: Option<Instant>,
-    pub(in crate::coordinator) caller: Caller,
+    pub(super) deadline: Option<Instant>,
+    pub(super) caller: Caller,
 }
 
 /// This node's state as a sender of transactions.
@@ -71,16 +72,16 @@ impl Sender {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Forwards a transaction to `leader`, and resends it if the outcome is unknown.
     pub(super) async fn forward_exactly_once(
-        &self,
+        self: &Arc<Self>,
         installed: &InstalledRing,
         leader: MemberIndex,
         keys: &[Bytes],
         transaction: &Transaction,
     ) -> Result<Bytes, AttemptError> {
-        let (sender, started) = (&self.parts.slots.sender, Instant::now());
+        let (sender, started) = (&self.sender, Instant::now());
         let id = TransactionId { sender: sender.id, sequence: sender.next_sequence.fetch_add(1, Relaxed) };
         let mut transaction = transaction.clone();
         transaction.delivery.id = Some(id);
@@ -92,10 +93,10 @@ impl Coordinator {
             Err(AttemptError::Request(RequestError::Uncertain(reason))) => reason,
             Err(error) => return Err(error),
         };
-        let limits = &self.parts.limits;
+        let limits = &self.cluster.limits;
         // If the leader has used up the whole request timeout and is still up, a second copy would only double the wait.
         let has_timed_out = started.elapsed() >= limits.request_timeout
-            && self.parts.peers.by_index(leader).is_some_and(|peer| peer.is_up());
+            && self.cluster.peers.by_index(leader).is_some_and(|peer| peer.is_up());
         if !has_timed_out {
             transaction.delivery.is_resent = true;
             let until = (started + limits.request_timeout).max(Instant::now() + limits.replica_timeout);
@@ -108,12 +109,12 @@ impl Coordinator {
 
     /// Sends a transaction to the current leader until one replies, or until the time `until`. Returns `None` if the outcome is still
     /// unknown. No error can mean that nothing was written, because it describes only one copy of the request.
-    async fn resend(&self, keys: &[Bytes], transaction: &Transaction, until: Instant) -> Option<Bytes> {
-        self.parts.slots.statistics.resent.inc();
+    async fn resend(self: &Arc<Self>, keys: &[Bytes], transaction: &Transaction, until: Instant) -> Option<Bytes> {
+        self.statistics.resent.inc();
         let mut unknown_outcomes = 0;
         while Instant::now() < until && unknown_outcomes < UNKNOWN_OUTCOMES_MAX {
             let attempt = async {
-                let installed = self.installed()?;
+                let installed = self.cluster.installed()?;
                 let leader = self.acting_leader_of(&installed, slot(&keys[0]))?;
                 match installed.me == Some(leader) {
                     true => self.transact_locally(keys.to_vec(), transaction.clone()).await,
@@ -131,28 +132,26 @@ impl Coordinator {
     }
 
     /// Removes the receipts of the transactions whose replies a sender has received.
-    pub(in crate::coordinator) fn acknowledge(&self, installed: &InstalledRing, ids: Vec<proto::TransactionId>) {
+    pub(super) fn acknowledge(&self, installed: &InstalledRing, ids: Vec<proto::TransactionId>) {
         for id in ids {
             let Some(home) = u16::try_from(id.slot).ok().filter(|&home| home < SLOTS) else { continue };
             self.slot(home).receipts.lock().acknowledge(id_from_message(id));
             // This node passes on the slot's transactions while its disk is full, so the receipt is probably on the other leader.
             if let Some(leader) = self.leader_while_disk_full(installed, home) {
-                self.parts.slots.sender.acknowledge(leader, id);
+                self.sender.acknowledge(leader, id);
             }
         }
     }
-}
 
-impl Slots {
     /// Returns the time on the clock that measures the age of receipts.
     pub(super) fn now_ms(&self) -> i64 {
         milliseconds(self.started.elapsed())
     }
 
     /// Removes the expired receipts and replies of some slots. Each batch does so for its own slot, but a slot may stay idle.
-    pub(super) fn expire_receipts(&self, slots: impl Iterator<Item = u16>, limits: &Limits) {
-        let (now_ms, retention) = (self.now_ms(), retention(limits));
-        slots.for_each(|slot| self.all[usize::from(slot)].receipts.lock().expire(now_ms, retention));
+    pub(super) fn expire_receipts(&self, slots: impl Iterator<Item = u16>) {
+        let (now_ms, retention) = (self.now_ms(), retention(&self.cluster.limits));
+        slots.for_each(|slot| self.slots[usize::from(slot)].receipts.lock().expire(now_ms, retention));
     }
 }
 
@@ -219,6 +218,6 @@ pub(super) fn id_to_message(TransactionId { sender, sequence }: TransactionId, h
     proto::TransactionId { sender, sequence, slot: home.into() }
 }
 
-pub(in crate::coordinator) fn id_from_message(id: proto::TransactionId) -> TransactionId {
+pub(super) fn id_from_message(id: proto::TransactionId) -> TransactionId {
     TransactionId { sender: id.sender, sequence: id.sequence }
 }

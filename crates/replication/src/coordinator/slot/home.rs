@@ -5,10 +5,9 @@
 //! slot prepare an *intent*: writes that are replicated, but take effect only if the attempt commits. Finally it sends the outcome
 //! to the participants. Each step sends one request to each participant, for all slots that the participant leads.
 
-use super::extra_timeout;
 use super::lock::Age;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
-use crate::coordinator::Coordinator;
+use super::{Transactions, extra_timeout};
 use crate::coordinator::attempt::Blocked;
 use crate::coordinator::forward::error_from_failure;
 use crate::coordinator::get::{decode_error, decode_object};
@@ -27,6 +26,7 @@ use dynamo::transaction::{CommitCondition, Item};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -42,7 +42,7 @@ const DEFAULT_REQUIRED_ACKS: u8 = 0;
 
 /// The locks that one attempt holds on other slots. Dropping it releases them.
 pub(super) struct Locks<'a> {
-    coordinator: &'a Coordinator,
+    transactions: &'a Arc<Transactions>,
     id: u64,
     /// The batch's priority in wait-die deadlock prevention.
     age: Age,
@@ -78,11 +78,11 @@ pub(super) struct LockedReads {
 
 impl<'a> Locks<'a> {
     /// Creates an attempt that has locked no other slot yet. The caller must hold the lock of the home slot.
-    pub(super) fn new(coordinator: &'a Coordinator, home: u16, requests: &[QueuedTransaction]) -> Self {
+    pub(super) fn new(transactions: &'a Arc<Transactions>, home: u16, requests: &[QueuedTransaction]) -> Self {
         let since_ms = requests.iter().map(|request| request.since_ms).min().unwrap_or_default();
         let retries = requests.iter().map(|request| request.retries).max().unwrap_or_default();
         Self {
-            coordinator,
+            transactions,
             id: rand::random(),
             age: Age { since_ms, home },
             lock_timeout: LOCK_TIMEOUT * (1 << retries.min(LOCK_TIMEOUT_DOUBLINGS_MAX)),
@@ -131,15 +131,15 @@ impl<'a> Locks<'a> {
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
         for &slot in keys_by_slot.keys() {
             if !self.leaders.contains_key(&slot) {
-                let leader = self.coordinator.leader_of(slot).map_err(|error| Blocked::failed([slot], error))?;
+                let leader = self.transactions.leader_of(slot).map_err(|error| Blocked::failed([slot], error))?;
                 self.leaders.insert(slot, leader);
             }
         }
         // This attempt may now wait for other locks, so younger batches that hold locks must not wait for the home slot's lock.
-        self.coordinator.slot(self.age.home).lock.set_age(Some(self.age));
+        self.transactions.slot(self.age.home).lock.set_age(Some(self.age));
         // An attempt that locks so many slots is slow. Extend the timeouts of the transactions that are queued behind it.
         if self.len().max(self.expected_slots) > OTHER_SLOTS_MAX {
-            self.coordinator.extend_timeouts(self.age.home, self.deadline());
+            self.transactions.extend_timeouts(self.age.home, self.deadline());
         }
         let (mut locked, mut bytes_left) =
             (LockedReads::default(), READ_SET_BYTES_MAX.saturating_sub(self.read_bytes));
@@ -189,7 +189,7 @@ impl<'a> Locks<'a> {
             let leader = self.leaders[slot];
             let request = requests.entry(leader).or_insert_with(|| Lock {
                 is_first: self.participants.insert(leader),
-                home_node: self.coordinator.parts.ring.node_id(),
+                home_node: self.transactions.cluster.ring.node_id(),
                 home: self.age.home.into(),
                 since_ms: self.age.since_ms,
                 keys: Vec::new(),
@@ -207,7 +207,7 @@ impl<'a> Locks<'a> {
     /// the slot since it was locked, so all reads reflect the same point in time.
     pub(super) async fn confirm_ballots(&mut self) -> Result<(), Blocked> {
         // This attempt requests no more locks, so any batch may wait for the home slot's lock.
-        self.coordinator.slot(self.age.home).lock.set_age(None);
+        self.transactions.slot(self.age.home).lock.set_age(None);
         let steps = self.participants.iter().map(|&member| (member, Step::Confirm(Confirm {}))).collect();
         self.call_all(steps, self.deadline()).await.map(drop)
     }
@@ -229,7 +229,7 @@ impl<'a> Locks<'a> {
             Box::pin(self.read(items.iter().map(|item| item.key.clone()).collect())).await?;
         }
         // This attempt requests no more locks, so any batch may wait for the home slot's lock.
-        self.coordinator.slot(self.age.home).lock.set_age(None);
+        self.transactions.slot(self.age.home).lock.set_age(None);
         let empty = Prepare {
             condition: condition.encode(),
             items: Vec::new(),
@@ -253,7 +253,7 @@ impl<'a> Locks<'a> {
     /// waits until the intent on its key is resolved.
     pub(super) fn finish(self) {
         if self.outcome == Outcome::Committed && !self.is_empty() {
-            self.coordinator.parts.slots.statistics.commits.inc();
+            self.transactions.statistics.commits.inc();
         }
     }
 
@@ -291,10 +291,10 @@ impl<'a> Locks<'a> {
     /// Sends a request to a participant. Returns `None` if the node is down or has released the locks. This method never
     /// retries, because a repeated request could reacquire locks that were lost in between.
     async fn call(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
-        if self.coordinator.is_me(member) {
-            return self.coordinator.participate(self.build_request(step), &Caller::default()).await.ok();
+        if self.transactions.is_me(member) {
+            return self.transactions.participate(self.build_request(step), &Caller::default()).await.ok();
         }
-        let peer = self.coordinator.parts.peers.by_index(member)?;
+        let peer = self.transactions.cluster.peers.by_index(member)?;
         match peer.request_until_suspected(Operation::Attempt(self.build_request(step))).await {
             Ok(reply::Result::Attempt(reply)) => Some(reply),
             _ => None,
@@ -303,12 +303,12 @@ impl<'a> Locks<'a> {
 
     /// Sends a request without waiting for the reply, and resends it once if the connection breaks.
     fn send(&self, member: MemberIndex, step: Step) {
-        if self.coordinator.is_me(member) {
-            return drop(self.coordinator.participate(self.build_request(step), &Caller::default()));
+        if self.transactions.is_me(member) {
+            return drop(self.transactions.participate(self.build_request(step), &Caller::default()));
         }
-        let Some(peer) = self.coordinator.parts.peers.by_index(member) else { return };
+        let Some(peer) = self.transactions.cluster.peers.by_index(member) else { return };
         // This guard makes a shutdown of this node wait for the reply.
-        let in_flight_guard = self.coordinator.parts.replica.grace_period_guard();
+        let in_flight_guard = self.transactions.cluster.replica.grace_period_guard();
         let request = Operation::Attempt(self.build_request(step));
         let (retry, same_peer) = (request.clone(), peer.clone());
         let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, request, move |response| {
@@ -319,7 +319,7 @@ impl<'a> Locks<'a> {
     }
 
     fn build_request(&self, step: Step) -> Attempt {
-        Attempt { id: self.id, now: self.coordinator.parts.replica.now().0, step: Some(step) }
+        Attempt { id: self.id, now: self.transactions.cluster.replica.now().0, step: Some(step) }
     }
 }
 

@@ -8,8 +8,7 @@
 //! home slot. Until the leader knows that outcome, the intent is *in doubt*.
 
 use super::replicas::SlotPlacement;
-use super::unavailable;
-use crate::coordinator::Coordinator;
+use super::{Transactions, unavailable};
 use crate::coordinator::attempt::BallotError;
 use crate::coordinator::get::decode_error;
 use crate::coordinator::replicate::Replication;
@@ -47,7 +46,7 @@ pub(super) struct Leadership {
 
 /// This node acting as the leader of a slot. Dropping it ends the ballot, unless the ballot is [kept](Leader::keep_ballot).
 pub(super) struct Leader<'a> {
-    coordinator: &'a Coordinator,
+    transactions: &'a Arc<Transactions>,
     placement: &'a SlotPlacement,
     leadership: &'a mut Leadership,
     proposer: Box<Proposer>,
@@ -60,12 +59,12 @@ impl<'a> Leader<'a> {
     /// Continues the current ballot, or takes over with a higher ballot. Also *fences* the ballot `fence`, if given: afterwards, each
     /// batch of that ballot is either decided or can never be decided. Fails if the slot has an in-doubt intent.
     pub(super) async fn begin(
-        coordinator: &'a Coordinator,
+        transactions: &'a Arc<Transactions>,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
         fence: Option<BallotNumber>,
     ) -> Result<Self, BallotError> {
-        match Self::take_over(coordinator, placement, leadership, fence).await? {
+        match Self::take_over(transactions, placement, leadership, fence).await? {
             (leader, None) => Ok(leader),
             (_, Some(condition)) => Err(BallotError::InDoubt(condition)),
         }
@@ -73,24 +72,24 @@ impl<'a> Leader<'a> {
 
     /// Continues a [kept](Leader::keep_ballot) ballot without any checks. The slot must have stayed locked since `keep_ballot`.
     pub(super) fn resume(
-        coordinator: &'a Coordinator,
+        transactions: &'a Arc<Transactions>,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
     ) -> Result<Self, BallotError> {
         let proposer = leadership.proposer.take().ok_or(BallotError::Preempted)?;
-        Ok(Self { coordinator, placement, leadership, proposer })
+        Ok(Self { transactions, placement, leadership, proposer })
     }
 
     /// Fences the ballot `fence`, and then reads a key. Unlike [`Self::begin`], this works while the slot has an in-doubt intent.
     pub(super) async fn fence_and_read(
-        coordinator: &'a Coordinator,
+        transactions: &'a Arc<Transactions>,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
         fence: BallotNumber,
         key: Bytes,
     ) -> Result<Object, BallotError> {
         let fence = Some(fence).filter(|_| !fault_injection::is_enabled("abort-reported-without-fencing"));
-        let (mut leader, in_doubt) = Self::take_over(coordinator, placement, leadership, fence).await?;
+        let (mut leader, in_doubt) = Self::take_over(transactions, placement, leadership, fence).await?;
         if let Some(condition) = in_doubt.filter(|_| fault_injection::is_enabled("home-resolves-own-intent-first"))
         {
             return Err(BallotError::InDoubt(condition));
@@ -111,12 +110,12 @@ impl<'a> Leader<'a> {
     /// Continues the current ballot, or takes over with a higher ballot. If the takeover finds an in-doubt intent, the result also has
     /// the intent's commit condition.
     async fn take_over(
-        coordinator: &'a Coordinator,
+        transactions: &'a Arc<Transactions>,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
         fence: Option<BallotNumber>,
     ) -> Result<(Self, Option<CommitCondition>), BallotError> {
-        let replica = &coordinator.parts.replica;
+        let replica = &transactions.cluster.replica;
         // Load the slot's Paxos state into the cache.
         replica.prefetch_record(placement.slot).await;
         let mark = replica.wait_for_rollbacks().await;
@@ -128,7 +127,7 @@ impl<'a> Leader<'a> {
             && promised <= proposer.ballot()
             && fence.is_none_or(|fence| proposer.has_fenced(fence))
         {
-            let leader = Self { coordinator, placement, leadership, proposer };
+            let leader = Self { transactions, placement, leadership, proposer };
             leader.expire_receipts();
             return Ok((leader, None));
         }
@@ -137,14 +136,14 @@ impl<'a> Leader<'a> {
         leadership.highest = BallotNumber::above(highest, replica.transaction_actor());
         let must_fence = fence.is_some();
         let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, must_fence));
-        let mut leader = Self { coordinator, placement, leadership, proposer };
+        let mut leader = Self { transactions, placement, leadership, proposer };
         let mut step = leader.run_proposer().await?;
         leader.adopt_receipts()?;
         if let Step::InDoubt(condition) = step {
-            let Some(is_committed) = coordinator.known_outcome(condition).await else {
+            let Some(is_committed) = transactions.known_outcome(condition).await else {
                 return Ok((leader, Some(condition)));
             };
-            coordinator.parts.slots.statistics.resolved_intents.inc();
+            transactions.statistics.resolved_intents.inc();
             step = match leader.proposer.resolve(Some(is_committed)).ok_or_else(unexpected_step)? {
                 Step::Send => leader.run_proposer().await?,
                 step => step,
@@ -167,19 +166,18 @@ impl<'a> Leader<'a> {
         if fault_injection::is_enabled("receipts-lost-in-takeover") {
             found.clear();
         }
-        self.receipts().take_over(found, self.coordinator.parts.slots.now_ms()).map_err(decode_error)?;
+        self.receipts().take_over(found, self.transactions.now_ms()).map_err(decode_error)?;
         self.expire_receipts();
         Ok(())
     }
 
     fn expire_receipts(&self) {
-        let parts = &self.coordinator.parts;
-        parts.slots.expire_receipts(std::iter::once(self.placement.slot), &parts.limits);
+        self.transactions.expire_receipts(std::iter::once(self.placement.slot));
     }
 
     /// Returns the receipts of the transactions that this ballot and earlier ones have executed.
     pub(super) fn receipts(&self) -> MutexGuard<'a, Receipts> {
-        self.coordinator.slot(self.placement.slot).receipts.lock()
+        self.transactions.slot(self.placement.slot).receipts.lock()
     }
 
     /// Keeps the ballot for the next batch.
@@ -200,7 +198,7 @@ impl<'a> Leader<'a> {
     /// level 1, where the ring may have nodes of version 0.2.0, which do not support this optimization.
     pub(super) fn may_use_local_copies(&self) -> bool {
         let is_supported = self.placement.installed.view.ring().level > DATA_LEVEL_1;
-        let (lists, peers) = (self.proposer.lists(), &self.coordinator.parts.peers);
+        let (lists, peers) = (self.proposer.lists(), &self.transactions.cluster.peers);
         let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(LAST_CONTACT_MAX);
         let (read_list, _) = &lists.reading;
         let mut other_replicas = read_list.iter().filter_map(|&member| peers.by_index(member));
@@ -219,14 +217,16 @@ impl<'a> Leader<'a> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let (replica, installed) = (&self.coordinator.parts.replica, &self.placement.installed);
+        let (replica, installed) = (&self.transactions.cluster.replica, &self.placement.installed);
         let local_copies = keys.iter().map(|key| replica.local_copy(key)).collect::<Result<Vec<_>, _>>()?;
         self.proposer.read(local_copies);
         let Step::Read(objects) = self.run_proposer().await? else { return Err(unexpected_step()) };
         let differing = self.proposer.differing().iter().map(|&index| &objects[index]);
         let write_backs: Vec<_> = differing
             .filter(|(_, object)| object.is_winner_plain_write())
-            .map(|(key, object)| Replication::write_back(self.coordinator, installed, key, object.encode()))
+            .map(|(key, object)| {
+                Replication::write_back(&self.transactions.cluster, installed, key, object.encode())
+            })
             .collect();
         for write_back in write_backs {
             write_back.wait_for_write_back().await?;
@@ -271,7 +271,7 @@ impl<'a> Leader<'a> {
         let batch = self.new_batch(items, BTreeMap::new()).await?;
         self.proposer.prepare(batch, required_acks, condition);
         let Step::Prepared(intent) = self.run_proposer().await? else { return Err(unexpected_step()) };
-        let (replica, slot) = (&self.coordinator.parts.replica, self.placement.slot);
+        let (replica, slot) = (&self.transactions.cluster.replica, self.placement.slot);
         // The transaction may commit from now on. Reads under a lease wait only for intents that this node has stored, so drop the
         // slot's read lease if this node has not stored the intent.
         if replica.undecided_batch(slot)? != Some(intent)
@@ -284,13 +284,13 @@ impl<'a> Leader<'a> {
 
     /// Applies an intent whose transaction has committed in its home slot.
     pub(super) async fn commit(
-        coordinator: &'a Coordinator,
+        transactions: &'a Arc<Transactions>,
         placement: &'a SlotPlacement,
         leadership: &'a mut Leadership,
         Prepared(mut proposer): Prepared,
     ) -> Result<(), BallotError> {
         let step = proposer.commit().ok_or_else(unexpected_step)?;
-        Self { coordinator, placement, leadership, proposer }.finish(step).await
+        Self { transactions, placement, leadership, proposer }.finish(step).await
     }
 
     /// Applies a batch that has just been decided, and keeps the ballot.
@@ -311,7 +311,7 @@ impl<'a> Leader<'a> {
         replies: BTreeMap<TransactionId, Bytes>,
     ) -> Result<NewBatch, BallotError> {
         let previous_writes = self.previous_writes(&items).await?;
-        let (mut receipts, now_ms) = (self.receipts(), self.coordinator.parts.slots.now_ms());
+        let (mut receipts, now_ms) = (self.receipts(), self.transactions.now_ms());
         replies.into_iter().for_each(|(id, reply)| receipts.add(id, &reply, now_ms));
         Ok(NewBatch { items, previous_writes, receipts: receipts.propose(now_ms) })
     }
@@ -319,7 +319,7 @@ impl<'a> Leader<'a> {
     /// Returns the current objects of the keys that the previous batch wrote. The next proposal carries them, for replicas that have
     /// missed the previous batch. Also prefetches the keys of `items`, the writes of the next batch.
     async fn previous_writes(&self, items: &[Item]) -> Result<Vec<Item>, BallotError> {
-        let replica = &self.coordinator.parts.replica;
+        let replica = &self.transactions.cluster.replica;
         replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.previous_keys())).await;
         let writes = self.proposer.previous_keys().iter().map(|key| Ok(replica.local_copy(key)?.item));
         let writes = writes.collect::<Result<Vec<_>, ReplicaError>>()?;
@@ -328,17 +328,17 @@ impl<'a> Leader<'a> {
     }
 
     async fn run_proposer(&mut self) -> Result<Step, BallotError> {
-        self.coordinator.run_proposer(self.placement, &mut self.leadership.highest, &mut self.proposer).await
+        self.transactions.run_proposer(self.placement, &mut self.leadership.highest, &mut self.proposer).await
     }
 
     /// Applies a decided batch, and notifies the other replicas so that they apply it too. Fails if it could not be applied
     /// locally.
     async fn apply(&self, batch: BatchId, items: Vec<Item>) -> Result<(), ReplicaError> {
-        let (parts, placement) = (&self.coordinator.parts, self.placement);
+        let (cluster, placement) = (&self.transactions.cluster, self.placement);
         let mut applied = pin!(async {
             // The slot may have moved to other nodes since the batch was proposed.
             if placement.installed.me.is_some_and(|me| self.proposer.replicas().contains(&me)) {
-                parts.replica.apply(placement.slot, batch, items).await?;
+                cluster.replica.apply(placement.slot, batch, items).await?;
             }
             Ok(())
         });
@@ -348,14 +348,14 @@ impl<'a> Leader<'a> {
         {
             // The other replicas are notified below, so they may return the batch's values before this node has applied the batch.
             // Drop the slot's read lease, because a local read could then return an older value.
-            parts.replica.read_leases.drop_slot(placement.slot);
+            cluster.replica.read_leases.drop_slot(placement.slot);
         }
-        let decided = placement.paxos_request(&Message::Decided(batch), parts.replica.now());
+        let decided = placement.paxos_request(&Message::Decided(batch), cluster.replica.now());
         // This guard makes a shutdown of this node wait for the replies.
-        let guard = parts.replica.grace_period_guard();
+        let guard = cluster.replica.grace_period_guard();
         for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))
         {
-            if let Some(peer) = parts.peers.by_index(member) {
+            if let Some(peer) = cluster.peers.by_index(member) {
                 // If this message is lost, the replica learns the decision from the next proposal or through recovery.
                 let (guard, no_key) = (guard.clone(), Bytes::new());
                 let _ = peer.send(no_key, placement.placement_epoch, decided.clone(), |_| drop(guard));

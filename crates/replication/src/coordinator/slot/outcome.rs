@@ -5,12 +5,12 @@
 //! Any copy of the commit record can prove a commit. Only the leader of the home slot can prove an abort. It first fences the
 //! attempt's ballot with a higher one, so that the attempt can no longer commit, and then reads the commit record from a quorum.
 
-use super::back_off;
 use super::leader::Leader;
+use super::{Transactions, back_off};
+use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::forward::error_from_failure;
 use crate::coordinator::get::decode_object;
-use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use annulus_proto::v1::{failure, reply, request::Operation};
 use annulus_store::commit_record;
@@ -18,6 +18,7 @@ use dynamo::preference::MemberIndex;
 use dynamo::transaction::CommitCondition;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// Maximum number of cached outcomes.
 const OUTCOMES_MAX: usize = 256;
@@ -41,7 +42,7 @@ impl Outcomes {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Returns whether an attempt has committed, from the cache or the local commit record. Returns `None` if another node must be
     /// asked.
     pub(super) async fn known_outcome(&self, condition: CommitCondition) -> Option<bool> {
@@ -50,10 +51,10 @@ impl Coordinator {
         {
             return Some(fault_injection::is_enabled("takeover-assumes-commit"));
         }
-        if let Some(is_committed) = self.parts.slots.outcomes.get(condition) {
+        if let Some(is_committed) = self.outcomes.get(condition) {
             return Some(is_committed);
         }
-        let (replica, key) = (&self.parts.replica, commit_record(condition.home));
+        let (replica, key) = (&self.cluster.replica, commit_record(condition.home));
         replica.prefetch([&key]).await;
         let record = decode_object(replica.local_copy(&key).ok()?.item.object).ok()?;
         let is_met = condition.is_met_by(&record);
@@ -63,7 +64,7 @@ impl Coordinator {
 
     /// Finds out whether an attempt has committed, if necessary from the leader of its home slot. Caches the result for
     /// [`known_outcome`](Self::known_outcome). The caller must not hold any slot's lock.
-    pub(super) async fn learn_outcome(&self, condition: CommitCondition) -> Result<(), RequestError> {
+    pub(super) async fn learn_outcome(self: &Arc<Self>, condition: CommitCondition) -> Result<(), RequestError> {
         let query = || async {
             match self.known_outcome(condition).await {
                 Some(is_committed) => Ok(is_committed),
@@ -73,8 +74,8 @@ impl Coordinator {
                 },
             }
         };
-        let is_committed = self.with_timeout(self.retry_on_new_ring(query)).await?;
-        self.parts.slots.outcomes.record(condition, is_committed);
+        let is_committed = self.cluster.with_timeout(self.cluster.retry_on_new_ring(query)).await?;
+        self.outcomes.record(condition, is_committed);
         Ok(())
     }
 
@@ -83,7 +84,7 @@ impl Coordinator {
         member: MemberIndex,
         condition: CommitCondition,
     ) -> Result<bool, AttemptError> {
-        let peer = self.parts.peers.by_index(member).ok_or(AttemptError::Retry)?;
+        let peer = self.cluster.peers.by_index(member).ok_or(AttemptError::Retry)?;
         match peer.request_until_suspected(Operation::Outcome(condition.encode())).await {
             Ok(reply::Result::IsCommitted(is_committed)) => Ok(is_committed),
             Ok(reply::Result::Failure(failure)) if failure.code() != failure::Code::NotAReplica => {
@@ -95,11 +96,11 @@ impl Coordinator {
 
     /// Determines whether an attempt has committed, as the leader of its home slot. If the attempt is still running, waits for it
     /// to end.
-    pub(in crate::coordinator) async fn determine_outcome(
-        &self,
+    pub(super) async fn determine_outcome(
+        self: &Arc<Self>,
         condition: CommitCondition,
     ) -> Result<bool, AttemptError> {
-        if let Some(substitute) = self.leader_while_disk_full(&*self.installed()?, condition.home) {
+        if let Some(substitute) = self.leader_while_disk_full(&*self.cluster.installed()?, condition.home) {
             return self.request_outcome(substitute, condition).await;
         }
         let mut preemptions = 0;
@@ -109,13 +110,13 @@ impl Coordinator {
                 return Ok(is_committed);
             }
             // `fence_and_read` may copy old values to other replicas, so delay garbage collection of tombstones until it is done.
-            let _operation = self.parts.replica.grace_period_guard();
+            let _operation = self.cluster.replica.grace_period_guard();
             let placement = self.placement_if_serving(condition.home)?.ok_or(AttemptError::Retry)?;
             let key = commit_record(condition.home);
             match Leader::fence_and_read(self, &placement, &mut guard.leadership, condition.ballot, key).await {
                 Ok(record) => {
                     let is_committed = condition.is_met_by(&record);
-                    self.parts.slots.outcomes.record(condition, is_committed);
+                    self.outcomes.record(condition, is_committed);
                     return Ok(is_committed);
                 }
                 Err(BallotError::DiskFull { reason, .. }) => return Err(RequestError::DiskFull(reason).into()),

@@ -11,12 +11,11 @@
 //! stream that requested the locks closes, or when the home node is down. A timeout never decides an outcome: a leftover intent is
 //! resolved by asking the home slot (`outcome.rs`).
 
-use super::extra_timeout;
 use super::leader::{Leader, Prepared};
 use super::lock::{Age, SlotGuard};
 use super::replicas::SlotPlacement;
 use super::run::ReadFrom;
-use crate::coordinator::Coordinator;
+use super::{Transactions, extra_timeout};
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};
 use crate::coordinator::forward::failure_code;
 use crate::coordinator::get::{decode_error, decode_object, encode_object};
@@ -35,6 +34,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -66,7 +66,7 @@ struct Inbox {
 type Request = (Step, oneshot::Sender<AttemptReply>);
 
 struct Participant<'a> {
-    coordinator: &'a Coordinator,
+    transactions: &'a Arc<Transactions>,
     /// The attempt's priority in wait-die deadlock prevention. An attempt retries instead of waiting for an older attempt that may
     /// still take more locks.
     age: Age,
@@ -95,19 +95,19 @@ struct LocalCopies {
     flush_version: u64,
 }
 
-impl Coordinator {
+impl Transactions {
     /// Passes one step of an attempt to its participant task, which the first `Lock` step starts. Returns a channel for the reply.
     /// If there is no such task, the attempt holds no locks here, and the channel closes without a reply.
-    pub(in crate::coordinator) fn participate(
-        &self,
+    pub(super) fn participate(
+        self: &Arc<Self>,
         attempt: Attempt,
         caller: &Caller,
     ) -> oneshot::Receiver<AttemptReply> {
         let (Attempt { id, now, step }, (reply_tx, reply)) = (attempt, oneshot::channel());
         let Some(step) = step else { return reply };
         // Advance the hybrid logical clock past the home node's time.
-        self.parts.replica.observe(Hlc(now));
-        let mut participants = self.parts.slots.participants.0.lock();
+        self.cluster.replica.observe(Hlc(now));
+        let mut participants = self.participants.0.lock();
         // `fault_injection::is_enabled` is always false in production. It enables deliberate bugs that the simulation must detect.
         if let Step::Lock(lock) = &step
             && (lock.is_first
@@ -132,7 +132,7 @@ impl Coordinator {
     }
 
     async fn serve_attempt(
-        self,
+        self: Arc<Self>,
         id: u64,
         home_node: NodeId,
         age: Age,
@@ -140,9 +140,9 @@ impl Coordinator {
         ended: CancellationToken,
     ) {
         // Delays the removal of tombstones while the attempt may hold older values of their keys.
-        let grace_period_guard = self.parts.replica.grace_period_guard();
+        let grace_period_guard = self.cluster.replica.grace_period_guard();
         let (slots, in_doubt) = (BTreeMap::new(), Vec::new());
-        let mut participant = Participant { coordinator: &self, age, ended, slots, condition: None, in_doubt };
+        let mut participant = Participant { transactions: &self, age, ended, slots, condition: None, in_doubt };
         while let Some((step, reply_tx)) = self.next_request(&mut requests, home_node, &participant.ended).await {
             let is_end = matches!(step, Step::End(_));
             let reply = participant.execute(step).await.unwrap_or_else(refusal_reply);
@@ -152,7 +152,7 @@ impl Coordinator {
                 break;
             }
         }
-        self.parts.slots.participants.0.lock().remove(&id);
+        self.participants.0.lock().remove(&id);
         let Participant { slots, condition, in_doubt, .. } = participant;
         // Consuming `slots` releases the locks, and ends the ballots of slots with intents.
         let slots_with_intents: Vec<u16> = slots.into_keys().filter(|_| condition.is_some()).collect();
@@ -175,14 +175,14 @@ impl Coordinator {
         home_node: NodeId,
         ended: &CancellationToken,
     ) -> Option<Request> {
-        let (peers, may_give_up) = (&self.parts.peers, !fault_injection::is_enabled("lock-outlives-home-node"));
+        let (peers, may_give_up) = (&self.cluster.peers, !fault_injection::is_enabled("lock-outlives-home-node"));
         let home_node_down = async {
             loop {
                 sleep(CHECK_INTERVAL).await;
                 // `peers.is_leaving()` means that this node is shutting down.
                 let is_up = match peers.by_node_id(home_node) {
                     Some(peer) => peer.check_reachable().await && !peers.is_leaving(),
-                    None => home_node == self.parts.ring.node_id(),
+                    None => home_node == self.cluster.ring.node_id(),
                 };
                 if !is_up {
                     return;
@@ -193,7 +193,7 @@ impl Coordinator {
             biased;
             request = requests.recv() => request,
             () = ended.cancelled(), if may_give_up => requests.try_recv().ok(),
-            _ = timeout(self.parts.limits.request_timeout, home_node_down), if may_give_up => None,
+            _ = timeout(self.cluster.limits.request_timeout, home_node_down), if may_give_up => None,
         }
     }
 }
@@ -218,43 +218,43 @@ impl Participant<'_> {
     /// Locks the slots of some keys, and reads the keys.
     async fn lock(&mut self, lock: Lock) -> Result<AttemptReply, Blocked> {
         let Lock { keys, slot_bytes_max, accepts_local_copies, .. } = lock;
-        let (coordinator, mut reply) = (self.coordinator, AttemptReply::default());
+        let (transactions, mut reply) = (self.transactions, AttemptReply::default());
         let mut keys_by_slot: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
         keys.into_iter().for_each(|key| keys_by_slot.entry(slot(&key)).or_default().push(key));
         let to_lock: Vec<u16> =
             keys_by_slot.keys().copied().filter(|slot| !self.slots.contains_key(slot)).collect();
         // While a backup takes its snapshots, replicas refuse new intents, so this attempt could not be prepared.
-        if coordinator.parts.replica.pauses.is_any_active()
+        if transactions.cluster.replica.pauses.is_any_active()
             && !fault_injection::is_enabled("snapshot-without-pausing-intents")
         {
             return Err(Blocked::retry(keys_by_slot.into_keys()));
         }
         // Check all locks before taking any, so that an attempt that must retry does not delay other attempts.
         let held_by_older =
-            to_lock.iter().copied().filter(|&slot| coordinator.slot(slot).lock.is_held_by_older(self.age));
+            to_lock.iter().copied().filter(|&slot| transactions.slot(slot).lock.is_held_by_older(self.age));
         if held_by_older.clone().next().is_some() {
             return Err(Blocked::retry(held_by_older));
         }
         for slot in to_lock {
-            let placement = coordinator.placement_if_serving(slot).ok().flatten();
+            let placement = transactions.placement_if_serving(slot).ok().flatten();
             let placement = placement.ok_or_else(|| Blocked::retry([slot]))?;
             // While this node's disk is full, another replica leads the slot.
-            if let Some(member) = coordinator.leader_while_disk_full(&placement.installed, slot) {
+            if let Some(member) = transactions.leader_while_disk_full(&placement.installed, slot) {
                 reply.slots.push(slot_reply(slot, Found::RedirectTo(member.0.into())));
                 continue;
             }
-            let guard = self.ended.run_until_cancelled(coordinator.slot(slot).lock.lock_for(self.age)).await;
+            let guard = self.ended.run_until_cancelled(transactions.slot(slot).lock.lock_for(self.age)).await;
             let guard = guard.flatten().ok_or_else(|| Blocked::retry([slot]))?;
             self.slots
                 .insert(slot, HeldSlot { guard, placement, has_ballot: false, unverified: None, prepared: None });
         }
-        reply.now = coordinator.parts.replica.now().0;
+        reply.now = transactions.cluster.replica.now().0;
         let bytes_max = usize::try_from(slot_bytes_max).unwrap_or(usize::MAX);
         let from = if accepts_local_copies { ReadFrom::LocalCopies } else { ReadFrom::Quorum };
         let mut reads = Vec::new();
         for (&slot, held) in &mut self.slots {
             reads.extend(
-                keys_by_slot.remove(&slot).map(|keys| (slot, held.read(coordinator, keys, bytes_max, from))),
+                keys_by_slot.remove(&slot).map(|keys| (slot, held.read(transactions, keys, bytes_max, from))),
             );
         }
         let read = for_all_slots(reads, &mut self.in_doubt).await?;
@@ -264,9 +264,9 @@ impl Participant<'_> {
 
     /// Verifies the local copies that the last step has returned, if any. Returns whether the attempt may continue.
     async fn verify_copies(&mut self, requests: &mut mpsc::Receiver<Request>) -> bool {
-        let (coordinator, mut reads) = (self.coordinator, Vec::new());
+        let (transactions, mut reads) = (self.transactions, Vec::new());
         for (&slot, held) in &mut self.slots {
-            reads.extend(held.unverified.take().map(|copies| (slot, held.verify(coordinator, copies))));
+            reads.extend(held.unverified.take().map(|copies| (slot, held.verify(transactions, copies))));
         }
         let time_limit = VERIFY_TIMEOUT + extra_timeout(reads.len());
         let mut verified = pin!(for_all_slots(reads, &mut self.in_doubt));
@@ -282,9 +282,9 @@ impl Participant<'_> {
 
     /// Confirms with quorums that no other leader has taken over any of the locked slots.
     async fn confirm_ballots(&mut self) -> Result<(), Blocked> {
-        let coordinator = self.coordinator;
+        let transactions = self.transactions;
         let confirms =
-            self.slots.iter_mut().map(|(&slot, held)| (slot, held.confirm_ballot(coordinator))).collect();
+            self.slots.iter_mut().map(|(&slot, held)| (slot, held.confirm_ballot(transactions))).collect();
         for_all_slots(confirms, &mut self.in_doubt).await.map(drop)
     }
 
@@ -300,16 +300,16 @@ impl Participant<'_> {
             return Err(Blocked::retry(self.slots.keys().copied().chain(by_slot.into_keys())));
         };
         self.condition = Some(condition);
-        let (coordinator, required_acks) =
-            (self.coordinator, u8::try_from(required_acks).ok().filter(|&count| count > 0));
+        let (transactions, required_acks) =
+            (self.transactions, u8::try_from(required_acks).ok().filter(|&count| count > 0));
         let mut prepares = Vec::new();
         for (&slot, held) in &mut self.slots {
             let items = by_slot.remove(&slot).unwrap_or_default();
-            prepares.push((slot, held.prepare(coordinator, items, condition, required_acks)));
+            prepares.push((slot, held.prepare(transactions, items, condition, required_acks)));
         }
         let Err(blocked) = for_all_slots(prepares, &mut self.in_doubt).await else { return Ok(()) };
         // Preparing has failed, and the attempt cannot commit without this participant. It is therefore safe to record an abort.
-        coordinator.parts.slots.outcomes.record(condition, ABORTED);
+        transactions.outcomes.record(condition, ABORTED);
         Err(match blocked {
             // Nothing was written, and the next attempt may reach enough replicas.
             Blocked::Slots { slots, error: Some(RequestError::Unavailable { .. }) } => Blocked::retry(slots),
@@ -318,11 +318,11 @@ impl Participant<'_> {
     }
 
     async fn end(&mut self, outcome: Outcome) {
-        let coordinator = self.coordinator;
+        let transactions = self.transactions;
         match (outcome, self.condition) {
             (Outcome::Committed, Some(_)) => {
                 let commits =
-                    self.slots.iter_mut().map(|(&slot, held)| (slot, held.commit(coordinator))).collect();
+                    self.slots.iter_mut().map(|(&slot, held)| (slot, held.commit(transactions))).collect();
                 if for_all_slots(commits, &mut self.in_doubt).await.is_ok() {
                     self.condition = None;
                 }
@@ -333,7 +333,7 @@ impl Participant<'_> {
                     held.guard.leadership.proposer = held.prepared.take().map(|prepared| prepared.0);
                 }
             }
-            (Outcome::Aborted, Some(condition)) => coordinator.parts.slots.outcomes.record(condition, ABORTED),
+            (Outcome::Aborted, Some(condition)) => transactions.outcomes.record(condition, ABORTED),
             (Outcome::Unknown, _) | (_, None) => {}
         }
     }
@@ -343,26 +343,26 @@ impl HeldSlot<'_> {
     /// Reads keys. If their stored size exceeds `bytes_max`, returns only that size.
     async fn read(
         &mut self,
-        coordinator: &Coordinator,
+        transactions: &Arc<Transactions>,
         keys: Vec<Bytes>,
         bytes_max: usize,
         from: ReadFrom,
     ) -> Result<Found, BallotError> {
         let (placement, leadership) = (&self.placement, &mut *self.guard.leadership);
-        keys.iter().try_for_each(|key| coordinator.check_key(key))?;
-        coordinator.parts.replica.prefetch(&keys).await;
+        keys.iter().try_for_each(|key| transactions.cluster.check_key(key))?;
+        transactions.cluster.replica.prefetch(&keys).await;
         let ballot_to_fence = None;
         let mut leader = match std::mem::replace(&mut self.has_ballot, true) {
-            false => Leader::begin(coordinator, placement, leadership, ballot_to_fence).await?,
-            true => Leader::resume(coordinator, placement, leadership)?,
+            false => Leader::begin(transactions, placement, leadership, ballot_to_fence).await?,
+            true => Leader::resume(transactions, placement, leadership)?,
         };
         // The home node needs the actor to compute this slot's writes.
-        let (actor, bytes) = (leader.actor(), coordinator.stored_bytes(keys.iter())?);
+        let (actor, bytes) = (leader.actor(), transactions.stored_bytes(keys.iter())?);
         let found = if bytes > bytes_max {
             Found::WithheldBytes(bytes as u64)
         } else {
-            let objects = if from == ReadFrom::LocalCopies && is_quorum_up(coordinator, placement) {
-                let copies = LocalCopies::read(&coordinator.parts.replica, keys).await?;
+            let objects = if from == ReadFrom::LocalCopies && is_quorum_up(transactions, placement) {
+                let copies = LocalCopies::read(&transactions.cluster.replica, keys).await?;
                 self.unverified.insert(copies).objects.clone()
             } else {
                 let objects = leader.read(keys.into_iter().collect()).await?;
@@ -378,13 +378,13 @@ impl HeldSlot<'_> {
     }
 
     /// Fails unless a quorum read returns the same objects as `copies`.
-    async fn verify(&mut self, coordinator: &Coordinator, copies: LocalCopies) -> Result<(), BallotError> {
-        let mut leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
+    async fn verify(&mut self, transactions: &Arc<Transactions>, copies: LocalCopies) -> Result<(), BallotError> {
+        let mut leader = Leader::resume(transactions, &self.placement, &mut self.guard.leadership)?;
         let found = leader.read(copies.objects.keys().cloned().collect()).await?;
         leader.keep_ballot();
         // A flush hides objects without changing them. This node may have learned of it only from the quorum, after the home node
         // has made its own check.
-        let is_flushed = coordinator.parts.replica.flush_version() != copies.flush_version;
+        let is_flushed = transactions.cluster.replica.flush_version() != copies.flush_version;
         let mut result = if is_flushed { Err(BallotError::Flushed) } else { Ok(()) };
         for (key, object) in found {
             let copy = copies.objects.get(&key).cloned().unwrap_or_default();
@@ -392,14 +392,14 @@ impl HeldSlot<'_> {
                 result = Err(BallotError::CopiesDiffer);
                 // Without read repair, a stale key that transactions only read would fail every first attempt.
                 let (token, epoch) = (self.placement.installed.view.token(&key), self.placement.placement_epoch);
-                let _ = coordinator.parts.replica.merge(token, &key, object.encode(), epoch).await;
+                let _ = transactions.cluster.replica.merge(token, &key, object.encode(), epoch).await;
             }
         }
         result
     }
 
-    async fn confirm_ballot(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
-        let mut leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
+    async fn confirm_ballot(&mut self, transactions: &Arc<Transactions>) -> Result<(), BallotError> {
+        let mut leader = Leader::resume(transactions, &self.placement, &mut self.guard.leadership)?;
         leader.confirm_ballot().await?;
         leader.keep_ballot();
         Ok(())
@@ -407,24 +407,24 @@ impl HeldSlot<'_> {
 
     async fn prepare(
         &mut self,
-        coordinator: &Coordinator,
+        transactions: &Arc<Transactions>,
         items: Vec<Item>,
         condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), BallotError> {
         if fault_injection::is_enabled("read-only-slots-not-prepared") && items.is_empty() {
-            return Box::pin(self.confirm_ballot(coordinator)).await;
+            return Box::pin(self.confirm_ballot(transactions)).await;
         }
-        let leader = Leader::resume(coordinator, &self.placement, &mut self.guard.leadership)?;
+        let leader = Leader::resume(transactions, &self.placement, &mut self.guard.leadership)?;
         // Zero means that the usual quorum is enough.
         let required_acks = leader.acks_above_quorum(required_acks).unwrap_or(0);
         self.prepared = Some(leader.prepare(items, condition, required_acks).await?);
         Ok(())
     }
 
-    async fn commit(&mut self, coordinator: &Coordinator) -> Result<(), BallotError> {
+    async fn commit(&mut self, transactions: &Arc<Transactions>) -> Result<(), BallotError> {
         let prepared = self.prepared.take().ok_or(BallotError::Preempted)?;
-        Leader::commit(coordinator, &self.placement, &mut self.guard.leadership, prepared).await
+        Leader::commit(transactions, &self.placement, &mut self.guard.leadership, prepared).await
     }
 }
 
@@ -439,9 +439,9 @@ impl LocalCopies {
 }
 
 /// Whether a quorum read can be expected to succeed. If not, it is better to fail in `Lock`, before other slots have prepared.
-fn is_quorum_up(coordinator: &Coordinator, placement: &SlotPlacement) -> bool {
-    let ((replicas, needed), peers) = (placement.lists().reading, &coordinator.parts.peers);
-    let is_up = |member| coordinator.is_me(member) || peers.by_index(member).is_some_and(|peer| peer.is_up());
+fn is_quorum_up(transactions: &Transactions, placement: &SlotPlacement) -> bool {
+    let ((replicas, needed), peers) = (placement.lists().reading, &transactions.cluster.peers);
+    let is_up = |member| transactions.is_me(member) || peers.by_index(member).is_some_and(|peer| peer.is_up());
     replicas.iter().filter(|&&member| is_up(member)).count() >= needed
 }
 

@@ -9,9 +9,9 @@ use super::batch::{BATCH_BYTES_MAX, Batch};
 use super::home::Locks;
 use super::lock::SlotLock;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
-use super::{Transaction, back_off, extra_timeout, unavailable, uncertain};
+use super::{Transaction, Transactions, back_off, extra_timeout, unavailable, uncertain};
+use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked, RETRY_DELAY};
-use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use annulus_store::read_set_too_large;
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use dynamo::transaction::Receipts;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::pin::pin;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -71,14 +72,14 @@ impl Queue {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Queues a transaction for the next batch of its home slot (the slot of the first key), and waits for its reply.
     pub(super) async fn transact_locally(
-        &self,
+        self: &Arc<Self>,
         keys: Vec<Bytes>,
         transaction: Transaction,
     ) -> Result<Bytes, AttemptError> {
-        let (time_limit, home) = (self.parts.limits.request_timeout, slot(&keys[0]));
+        let (time_limit, home) = (self.cluster.limits.request_timeout, slot(&keys[0]));
         let (mut reply, mut deadline) = (pin!(self.enqueue(keys, transaction)), Instant::now() + time_limit);
         loop {
             if let Ok(reply) = timeout_at(deadline, &mut reply).await {
@@ -94,13 +95,17 @@ impl Coordinator {
     /// the deadline of that batch's locks.
     pub(super) fn extend_timeouts(&self, slot: u16, deadline: Instant) {
         let mut queue = self.slot(slot).queue.lock();
-        queue.busy_until = queue.busy_until.max(Some(deadline + self.parts.limits.request_timeout / 10));
+        queue.busy_until = queue.busy_until.max(Some(deadline + self.cluster.limits.request_timeout / 10));
     }
 
-    async fn enqueue(&self, mut keys: Vec<Bytes>, transaction: Transaction) -> Result<Bytes, AttemptError> {
-        let (replica, home) = (&self.parts.replica, slot(&keys[0]));
+    async fn enqueue(
+        self: &Arc<Self>,
+        mut keys: Vec<Bytes>,
+        transaction: Transaction,
+    ) -> Result<Bytes, AttemptError> {
+        let (replica, home) = (&self.cluster.replica, slot(&keys[0]));
         // Stop waiting for other slots shortly before the request times out, in time to report that nothing was written.
-        let deadline = Instant::now() + self.parts.limits.request_timeout * 9 / 10;
+        let deadline = Instant::now() + self.cluster.limits.request_timeout * 9 / 10;
         keys.sort_unstable();
         keys.dedup();
         replica.prefetch(keys.iter().filter(|key| slot(key) == home)).await;
@@ -139,7 +144,7 @@ impl Coordinator {
     }
 
     /// Modifies the queue of a slot, and schedules a batch if the queue is then not empty.
-    fn update_queue<R>(&self, slot: u16, change: impl FnOnce(&mut Queue) -> R) -> R {
+    fn update_queue<R>(self: &Arc<Self>, slot: u16, change: impl FnOnce(&mut Queue) -> R) -> R {
         let mut queue = self.slot(slot).queue.lock();
         let result = change(&mut queue);
         if !queue.is_scheduled && !queue.waiting.is_empty() {
@@ -152,7 +157,7 @@ impl Coordinator {
     }
 
     /// Puts transactions back at the front of their queue.
-    fn requeue(&self, slot: u16, requests: Vec<QueuedTransaction>) {
+    fn requeue(self: &Arc<Self>, slot: u16, requests: Vec<QueuedTransaction>) {
         if !requests.is_empty() {
             let push = |queue: &mut Queue| {
                 requests.into_iter().rev().for_each(|request| queue.waiting.push_front(request))
@@ -163,7 +168,7 @@ impl Coordinator {
 
     /// Executes one batch of a slot's queued transactions, and replies to them. After a lost ballot it retries with a higher one,
     /// until the batch times out.
-    async fn run_next_batch(self, slot: u16) {
+    async fn run_next_batch(self: Arc<Self>, slot: u16) {
         let mut guard = self.slot(slot).lock.lock().await;
         let requests = self.update_queue(slot, |queue| {
             queue.is_scheduled = false;
@@ -172,7 +177,7 @@ impl Coordinator {
         if requests.is_empty() {
             return;
         }
-        let mut batch = Batch::new(requests, Instant::now() + self.parts.limits.request_timeout);
+        let mut batch = Batch::new(requests, Instant::now() + self.cluster.limits.request_timeout);
         let error = loop {
             // `is_serving` is false if the slot has moved to other replicas. This node then continues only if it has already
             // proposed the batch, to learn whether that proposal was decided.
@@ -244,7 +249,7 @@ impl Coordinator {
             _ if is_expired => return Err(unavailable("the deadline has passed").into()),
             BallotError::Failed(AttemptError::Retry) | BallotError::InDoubt(_) | BallotError::Blocked(_) => {}
             BallotError::Failed(AttemptError::RingChanged(epoch)) => {
-                _ = self.parts.ring.wait_for_epoch(epoch).await
+                _ = self.cluster.ring.wait_for_epoch(epoch).await
             }
             BallotError::Failed(_) => sleep(RETRY_DELAY * 10).await,
             // What the batch has read may be stale, so it runs again on keys read from a quorum.
@@ -262,8 +267,8 @@ impl Coordinator {
 
     /// Handles a batch that was blocked by other slots and has written nothing. The transactions that need those slots fail
     /// if `blocked` has an error, and otherwise retry after a backoff. The remaining transactions retry immediately.
-    fn retry_or_fail_blocked(&self, home: u16, mut requests: Vec<QueuedTransaction>, blocked: Blocked) {
-        self.parts.slots.statistics.retries.inc();
+    fn retry_or_fail_blocked(self: &Arc<Self>, home: u16, mut requests: Vec<QueuedTransaction>, blocked: Blocked) {
+        self.statistics.retries.inc();
         let (slots, error) = match blocked {
             Blocked::Slots { slots, error } => (slots, error),
             // `TooLarge` means that the values exceed what one batch may read. A single transaction fails; a larger batch is split.
@@ -290,10 +295,10 @@ impl Coordinator {
         let timed_out = RequestError::Overloaded("the hash slots of the transaction could not be locked in time");
         expired.into_iter().for_each(|request| request.reply(Err(timed_out.clone().into())));
         retried.iter_mut().for_each(|request| request.retries += 1);
-        let coordinator = self.clone();
+        let transactions = self.clone();
         tokio::spawn(async move {
             sleep(backoff).await;
-            coordinator.requeue(home, retried);
+            transactions.requeue(home, retried);
         });
     }
 }

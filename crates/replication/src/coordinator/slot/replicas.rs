@@ -4,10 +4,10 @@
 //! machine, which performs no I/O. A slot's replicas are the *members* (nodes) in its preference list. While the slot moves to other
 //! nodes, it has two lists: the *serving* list, which answers reads, and a pending list. Both lists must accept a batch.
 
-use super::preference_list;
+use super::{Transactions, preference_list};
+use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::get::encode_object;
-use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use crate::peers::{PeerError, failure_reply, invalid_request};
 use crate::replica::{ReplicaError, slot_token};
@@ -58,7 +58,7 @@ impl SlotPlacement {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Returns the placement with which this node can lead a slot, or `None` if it is not in the serving list.
     pub(super) fn placement_if_serving(&self, slot: u16) -> Result<Option<SlotPlacement>, RequestError> {
         let placement = self.slot_placement(slot)?;
@@ -67,7 +67,7 @@ impl Coordinator {
 
     /// Returns the current placement of a slot, whether or not this node is in the serving list.
     pub(super) fn slot_placement(&self, slot: u16) -> Result<SlotPlacement, RequestError> {
-        let installed = self.installed()?;
+        let installed = self.cluster.installed()?;
         let is_serving = installed.me.is_some_and(|me| preference_list(&installed, slot).contains(&me));
         let placement_epoch = installed.view.placement_epoch(slot_token(slot));
         Ok(SlotPlacement { installed, slot, placement_epoch, is_serving })
@@ -81,7 +81,7 @@ impl Coordinator {
     ///
     /// `DiskFull` is not returned if any replica may have accepted the batch without saying so (`is_uncertain`).
     pub(super) async fn run_proposer(
-        &self,
+        self: &Arc<Self>,
         placement: &SlotPlacement,
         highest_ballot: &mut BallotNumber,
         proposer: &mut Proposer,
@@ -89,7 +89,7 @@ impl Coordinator {
         let (mut newer_epoch, mut failures) = (None, Vec::new());
         loop {
             // Each round of messages gets its own timeout, because both the prepare and the accept phase may wait for slow disks.
-            let mut deadline = Instant::now() + self.parts.limits.replica_timeout * 2;
+            let mut deadline = Instant::now() + self.cluster.limits.replica_timeout * 2;
             let round = proposer.round();
             let requests = proposer
                 .messages()
@@ -163,7 +163,7 @@ impl Coordinator {
     /// Sends a message to a replica, which may be this node, and waits for its answer. `Err` holds a reply that is not a Paxos answer,
     /// such as a failure or `StaleEpoch`.
     async fn send_to_replica(
-        &self,
+        self: &Arc<Self>,
         placement: &SlotPlacement,
         member: MemberIndex,
         message: Message,
@@ -171,9 +171,9 @@ impl Coordinator {
         if placement.installed.me == Some(member) {
             return (member, self.answer_locally(placement, message).await);
         }
-        let answer = match self.parts.peers.by_index(member) {
+        let answer = match self.cluster.peers.by_index(member) {
             Some(peer) => {
-                let request = || placement.paxos_request(&message, self.parts.replica.now());
+                let request = || placement.paxos_request(&message, self.cluster.replica.now());
                 // A Paxos request names a slot, so its key is empty.
                 let send = || peer.request(Bytes::new(), placement.placement_epoch, request());
                 match send().await {
@@ -200,22 +200,26 @@ impl Coordinator {
         (member, answer)
     }
 
-    async fn answer_locally(&self, placement: &SlotPlacement, message: Message) -> Result<Answer, reply::Result> {
-        let coordinator = self.clone();
+    async fn answer_locally(
+        self: &Arc<Self>,
+        placement: &SlotPlacement,
+        message: Message,
+    ) -> Result<Answer, reply::Result> {
+        let transactions = self.clone();
         let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
         // This guard keeps garbage collection from removing tombstones while the task below may still store an older value of a key.
-        let operation = self.parts.replica.grace_period_guard();
+        let operation = self.cluster.replica.grace_period_guard();
         // Use a task, so that the local work completes even if other replicas form a quorum first.
         let answered = tokio::spawn(async move {
             let _operation = operation;
-            let (answer, durable) = coordinator.answer_as_replica(slot, message, placement_epoch).await?;
+            let (answer, durable) = transactions.answer_as_replica(slot, message, placement_epoch).await?;
             if let Some(durable) = durable {
                 durable.await?;
             }
             Ok::<_, ReplicaError>(answer)
         });
         match answered.await {
-            Ok(answer) => answer.map_err(|error| self.error_reply(error)),
+            Ok(answer) => answer.map_err(|error| self.cluster.error_reply(error)),
             Err(error) => Err(failure_reply(failure::Code::Unknown, &error.to_string())),
         }
     }
@@ -224,8 +228,8 @@ impl Coordinator {
     /// write is durable before it sends the answer: see [`Replica::handle_message`].
     ///
     /// [`Replica::handle_message`]: crate::replica::Replica::handle_message
-    pub(in crate::coordinator) async fn answer_as_replica(
-        &self,
+    pub(super) async fn answer_as_replica(
+        self: &Arc<Self>,
         slot: u16,
         mut message: Message,
         placement_epoch: u64,
@@ -233,7 +237,7 @@ impl Coordinator {
         if let Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) = &mut message {
             // The proposal may replace an accepted batch whose outcome this replica has missed. In that case, read that batch's keys
             // from a quorum, so that its writes are not lost.
-            let missing_keys = self.parts.replica.missing_keys(slot, proposal)?;
+            let missing_keys = self.cluster.replica.missing_keys(slot, proposal)?;
             if !missing_keys.is_empty() {
                 let objects = self.read_as_replica(slot, placement_epoch, proposal.ballot, missing_keys).await;
                 proposal.previous_writes.extend(objects.ok_or(ReplicaError::Undecided)?);
@@ -244,11 +248,11 @@ impl Coordinator {
             Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) => Some(proposal.ballot.actor),
             Message::Read { .. } | Message::Decided(_) => None,
         };
-        let answer = self.parts.replica.handle_message(slot, message, placement_epoch).await?;
+        let answer = self.cluster.replica.handle_message(slot, message, placement_epoch).await?;
         // Revoke the read leases that this node has granted. Otherwise a lease holder could miss a decided batch and serve stale
         // values. The leader may keep its lease, because it applies the batch before it replies to any client.
         if let Some(leader) = leader.filter(|_| !fault_injection::is_enabled("batches-ignore-lease-holders")) {
-            self.revoke_leases(slot, Some(leader.node())).await;
+            self.cluster.revoke_leases(slot, Some(leader.node())).await;
         }
         Ok(answer)
     }
@@ -256,18 +260,22 @@ impl Coordinator {
     /// Reads keys from a quorum, using the leader's `ballot` although this node may not be the leader. Returns `None` if too few
     /// replicas are reachable, the lists have changed, or a replica has promised a higher ballot.
     fn read_as_replica(
-        &self,
+        self: &Arc<Self>,
         slot: u16,
         placement_epoch: u64,
         ballot: BallotNumber,
         keys: Vec<Bytes>,
     ) -> BoxFuture<'_, Option<Vec<Item>>> {
         Box::pin(async move {
-            let placement =
-                SlotPlacement { installed: self.installed().ok()?, slot, placement_epoch, is_serving: true };
-            self.parts.replica.prefetch(&keys).await;
+            let placement = SlotPlacement {
+                installed: self.cluster.installed().ok()?,
+                slot,
+                placement_epoch,
+                is_serving: true,
+            };
+            self.cluster.replica.prefetch(&keys).await;
             let local_copies =
-                keys.iter().map(|key| self.parts.replica.local_copy(key)).collect::<Result<Vec<_>, _>>().ok()?;
+                keys.iter().map(|key| self.cluster.replica.local_copy(key)).collect::<Result<Vec<_>, _>>().ok()?;
             let mut reader = Box::new(Proposer::for_catch_up(placement.lists(), ballot, local_copies));
             let Ok(Step::Read(objects)) =
                 self.run_proposer(&placement, &mut BallotNumber::default(), &mut reader).await

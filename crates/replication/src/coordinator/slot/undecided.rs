@@ -5,33 +5,34 @@
 
 use super::exactly_once::reply_retention;
 use super::leader::Leader;
-use super::{back_off, preference_list};
+use super::{Transactions, back_off, preference_list};
+use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError};
-use crate::coordinator::{Coordinator, RequestError};
 use crate::fault_injection;
 use crate::replica::slot_token;
 use dynamo::token::SLOTS;
 use dynamo::transaction::{BallotNumber, BatchId};
 use futures::StreamExt;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between checks for undecided batches.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of checks over which the receipts of all slots are examined once.
 const EXPIRY_ROUNDS: u16 = 32;
-/// Maximum number of slots that are [recovered](Coordinator::recover_slot) concurrently.
-pub(in crate::coordinator) const RECOVERY_CONCURRENCY: usize = 64;
+/// Maximum number of slots that are [recovered](Transactions::recover_slot) concurrently.
+pub(super) const RECOVERY_CONCURRENCY: usize = 64;
 
-impl Coordinator {
+impl Transactions {
     /// Recovers a slot: ensures that its last batch has been decided by the preference lists of `placement_epoch`. Takes over as the
     /// slot's leader if necessary. Does nothing if this node has never accepted a batch for the slot.
-    pub(in crate::coordinator) async fn recover_slot(
-        &self,
+    pub(super) async fn recover_slot(
+        self: &Arc<Self>,
         slot: u16,
         placement_epoch: u64,
     ) -> Result<(), AttemptError> {
-        let is_done = || self.parts.replica.is_decided_in_epoch(slot, placement_epoch);
+        let is_done = || self.cluster.replica.is_decided_in_epoch(slot, placement_epoch);
         let mut preemptions = 0;
         while !is_done()? {
             let mut guard = self.slot(slot).lock.lock().await;
@@ -40,7 +41,7 @@ impl Coordinator {
                 break;
             }
             // Delay garbage collection of tombstones while this node passes values on to other replicas.
-            let _operation = self.parts.replica.grace_period_guard();
+            let _operation = self.cluster.replica.grace_period_guard();
             let placement =
                 self.placement_if_serving(slot)?.filter(|placement| placement.placement_epoch == placement_epoch);
             let placement = placement.ok_or(AttemptError::Retry)?;
@@ -72,11 +73,11 @@ impl Coordinator {
     }
 
     /// Tries to decide the undecided batches of some slots.
-    pub(super) async fn recover_slots(&self, slots: Vec<u16>) {
-        let Ok(installed) = &self.installed() else { return };
+    pub(super) async fn recover_slots(self: &Arc<Self>, slots: Vec<u16>) {
+        let Ok(installed) = &self.cluster.installed() else { return };
         let recover = |slot| async move {
             let placement_epoch = installed.view.placement_epoch(slot_token(slot));
-            let recovered = self.with_timeout(self.recover_slot(slot, placement_epoch)).await;
+            let recovered = self.cluster.with_timeout(self.recover_slot(slot, placement_epoch)).await;
             tracing::debug!(slot, ?recovered, "recovering an undecided batch");
         };
         futures::stream::iter(slots).for_each_concurrent(RECOVERY_CONCURRENCY, recover).await;
@@ -85,15 +86,15 @@ impl Coordinator {
 
 /// Decides batches that remain undecided on this node for longer than a healthy leader takes. The leader may have crashed, or its
 /// decision may not have reached this node. Also drops the stored replies of slots that have become idle.
-pub async fn recover_pending_transactions(coordinator: Coordinator) {
+pub async fn recover_pending_transactions(transactions: Arc<Transactions>) {
     // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that found them unchanged.
     let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
     for round in (0..EXPIRY_ROUNDS).cycle() {
         tokio::time::sleep(RECOVERY_INTERVAL).await;
-        let Some(installed) = coordinator.parts.ring.load() else { continue };
+        let Some(installed) = transactions.cluster.ring.load() else { continue };
         let (mut current, mut overdue) = (HashMap::new(), Vec::new());
-        for (slot, batch) in coordinator.parts.replica.undecided() {
-            let Ok(promised) = coordinator.parts.replica.promised(slot) else { continue };
+        for (slot, batch) in transactions.cluster.replica.undecided() {
+            let Ok(promised) = transactions.cluster.replica.promised(slot) else { continue };
             // A newer promise means that another leader is deciding the batch, so `checks` restarts at 1.
             let state = (batch, promised);
             let checks =
@@ -105,14 +106,13 @@ pub async fn recover_pending_transactions(coordinator: Coordinator) {
             } else if rank.is_none() {
                 // This node no longer serves the slot, so remove the slot's Paxos state. The call does nothing if the node is in the
                 // second list of a moving slot.
-                let _ = coordinator.parts.replica.remove_transaction_record(slot).await;
+                let _ = transactions.cluster.replica.remove_transaction_record(slot).await;
             }
             current.insert(slot, (state, checks));
         }
-        coordinator.recover_slots(overdue).await;
+        transactions.recover_slots(overdue).await;
         previous = current;
-        let parts = &coordinator.parts;
-        parts.slots.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()), &parts.limits);
-        parts.replica.drop_stored_replies(reply_retention(&parts.limits)).await;
+        transactions.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()));
+        transactions.cluster.replica.drop_stored_replies(reply_retention(&transactions.cluster.limits)).await;
     }
 }

@@ -1,17 +1,17 @@
 //! Handles requests from nodes of version 0.2.0. Those nodes send a *change*, an encoded read-modify-write operation such as `INCR`,
 //! to any replica of its key. Later versions send a transaction to the leader of the key's hash slot instead.
 
-use super::decode_required_acks;
-use crate::coordinator::Coordinator;
-use crate::coordinator::slot::Transaction;
+use crate::coordinator::forward::decode_required_acks;
+use crate::coordinator::slot::{Transaction, Transactions};
 use annulus_proto::v1::{Coordinated, reply};
 use bytes::Bytes;
+use std::sync::Arc;
 
-impl Coordinator {
+impl Transactions {
     /// Executes the change in a `Coordinate` request as a transaction. `required_acks` is the write quorum, or 0 for the default.
     /// Both `Ok` and `Err` contain the reply to the requesting node.
-    pub(super) async fn handle_change(
-        &self,
+    pub(in crate::coordinator) async fn handle_change(
+        self: &Arc<Self>,
         key: &Bytes,
         change: Bytes,
         required_acks: u32,
@@ -21,6 +21,6 @@ impl Coordinator {
             let outcome = self.run_transaction(vec![key.clone()], transaction).await?;
             Ok(Coordinated { outcome, ..Coordinated::default() })
         };
-        self.serve_forwarded(execution).await
+        self.cluster.serve_forwarded(execution).await
     }
 }

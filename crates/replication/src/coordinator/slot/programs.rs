@@ -4,31 +4,31 @@
 //! clients and sending heartbeats, and the other nodes would consider this node down. A program therefore starts on the runtime thread.
 //! If it takes too long, it is abandoned and runs again on another thread.
 
-use super::Coordinator;
+use super::Transactions;
 use crate::storage::Work;
 use annulus_store::{ProgramOutcome, RequestError, Snapshot};
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-impl Coordinator {
+impl Transactions {
     /// Runs a program on a snapshot that is entirely in memory.
     pub async fn run_on_snapshot(
         &self,
         program: &Bytes,
         snapshot: Snapshot,
     ) -> Result<ProgramOutcome, RequestError> {
-        if let Some(outcome) = self.parts.programs.run_if_short(program, &snapshot) {
+        if let Some(outcome) = self.programs.run_if_short(program, &snapshot) {
             return Ok(outcome);
         }
         let thread =
-            self.wait_for_thread(self.latest_start(Instant::now() + self.parts.limits.request_timeout)).await?;
+            self.wait_for_thread(self.latest_start(Instant::now() + self.cluster.limits.request_timeout)).await?;
         Ok(self.run_on_thread(thread, program, snapshot).await)
     }
 
     /// Returns the time until which a long program may wait for a thread, and can still expect to commit by `deadline`.
     pub(super) fn latest_start(&self, deadline: Instant) -> Instant {
-        deadline - self.parts.limits.request_timeout / 4
+        deadline - self.cluster.limits.request_timeout / 4
     }
 
     /// Takes a thread for a long program. If none is free, waits until `latest_start`.
@@ -36,7 +36,7 @@ impl Coordinator {
         &self,
         latest_start: Instant,
     ) -> Result<OwnedSemaphorePermit, RequestError> {
-        match timeout_at(latest_start, self.parts.program_threads.clone().acquire_owned()).await {
+        match timeout_at(latest_start, self.program_threads.clone().acquire_owned()).await {
             Ok(Ok(thread)) => Ok(thread),
             _ => Err(RequestError::Overloaded("too many long scripts or transactions are running")),
         }
@@ -49,8 +49,8 @@ impl Coordinator {
         program: &Bytes,
         snapshot: Snapshot,
     ) -> ProgramOutcome {
-        let (programs, program) = (self.parts.programs.clone(), program.clone());
-        let running = self.parts.replica.reader().run(Work::LongProgram, move |_| {
+        let (programs, program) = (self.programs.clone(), program.clone());
+        let running = self.cluster.replica.reader().run(Work::LongProgram, move |_| {
             let _thread = thread;
             programs.run(&program, &snapshot)
         });

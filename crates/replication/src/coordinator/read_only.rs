@@ -5,7 +5,7 @@
 //! return to an earlier state only if a tombstone is collected, and collection is delayed while the passes run. So if both passes find
 //! the same objects, all keys had those values at one moment between the passes.
 
-use crate::coordinator::{Consistency, Coordinator, RequestError};
+use super::{Consistency, Coordinator, RequestError};
 use crate::fault_injection;
 use annulus_store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot, placeholder_actor};
 use bytes::Bytes;
@@ -20,11 +20,11 @@ impl Coordinator {
     /// Runs a program without locks, and returns its reply. Returns `None` if it must execute as a transaction instead: because
     /// keys have changed, because it writes, or because it reads too much.
     pub async fn run_without_locks(&self, keys: &[Bytes], program: &Bytes) -> Result<Option<Bytes>, RequestError> {
-        self.check_transaction(keys)?;
-        let replica = &self.parts.replica;
+        self.transactions.check_transaction(keys)?;
+        let replica = &self.cluster.replica;
         // Delays the collection of tombstones until this function returns.
         let _guard = replica.grace_period_guard();
-        let majority = Consistency::majority(self.installed()?.view.ring().quorums);
+        let majority = Consistency::majority(self.cluster.installed()?.view.ring().quorums);
         // First pass: read the keys and run the program. Repeat while the program asks for keys that have not been read.
         let (mut objects, mut unread, mut bytes) = (Arc::new(BTreeMap::new()), keys.to_vec(), 0);
         let reply = loop {
@@ -44,7 +44,7 @@ impl Coordinator {
                 replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
             // `slot: None` means that the program is not confined to one hash slot.
             let snapshot = Snapshot { objects: objects.clone(), slot: None, write_context };
-            match self.run_on_snapshot(program, snapshot).await? {
+            match self.transactions.run_on_snapshot(program, snapshot).await? {
                 ProgramOutcome::Done { reply, writes } if writes.is_empty() => break reply,
                 ProgramOutcome::Done { .. } => return Ok(None),
                 ProgramOutcome::NeedsKeys(missing) => unread = missing,
