@@ -28,6 +28,7 @@ use annulus_replication::tls::Tls;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DocumentError, RingView, from_json};
+use futures::future::BoxFuture;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,23 +84,25 @@ impl Guest {
     ///
     /// # Errors
     /// [`GuestError`].
-    pub async fn join_with(
+    pub fn join_with(
         nodes: &[String],
         connector: Connector,
         resources: Resources,
         limits: Limits,
-    ) -> Result<Self, GuestError> {
-        let node_connector =
-            resources.tls.as_ref().map_or_else(|| connector.clone(), |tls| tls.connector(connector.clone()));
-        let mut failures = Vec::new();
-        for node in nodes {
-            match fetch_ring(&node_connector, node).await {
-                Ok(Some(ring)) => return Self::with_ring(ring, connector, resources, limits).await,
-                Ok(None) => failures.push(format!("{node} (it has no ring yet)")),
-                Err(error) => failures.push(format!("{node} ({error})")),
+    ) -> BoxFuture<'_, Result<Self, GuestError>> {
+        Box::pin(async move {
+            let node_connector =
+                resources.tls.as_ref().map_or_else(|| connector.clone(), |tls| tls.connector(connector.clone()));
+            let mut failures = Vec::new();
+            for node in nodes {
+                match fetch_ring(&node_connector, node).await {
+                    Ok(Some(ring)) => return Self::with_ring(ring, connector, resources, limits).await,
+                    Ok(None) => failures.push(format!("{node} (it has no ring yet)")),
+                    Err(error) => failures.push(format!("{node} ({error})")),
+                }
             }
-        }
-        Err(GuestError::Unreachable(failures.join(", ")))
+            Err(GuestError::Unreachable(failures.join(", ")))
+        })
     }
 
     async fn with_ring(

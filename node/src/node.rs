@@ -152,7 +152,7 @@ pub fn overlays(limits: &Limits) -> Overlays {
 ///
 /// # Errors
 /// Fails with [`NodeError`] if a component cannot be started or a server fails.
-pub async fn run(
+pub fn run(
     identity: Identity,
     limits: Limits,
     listeners: Listeners,
@@ -160,36 +160,38 @@ pub async fn run(
     resources: Resources,
     ring: Option<SignedRing>,
     shutdown: CancellationToken,
-) -> Result<(), NodeError> {
-    let committer = resources.committer.clone();
-    let background = CancellationToken::new();
-    let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
-    let parts = &dispatcher.parts;
-    // The previous process may have granted read leases that this process does not know about. Wait until they have expired. A node
-    // at epoch 0 has never had a ring, so it has granted no leases. Only tests can enable the fault that skips the wait.
-    if parts.ring.epoch() > 0 && !fault_injection::is_enabled("restart-skips-lease-wait") {
-        tokio::time::sleep(READ_LEASE_TERM).await;
-    }
-    if let Some(ring) = ring {
-        // `fence_writers` waits until the writes that were admitted under the previous ring are in the commit queue.
-        let fence = || parts.replica.fence_writers();
-        if let Err(error) = parts.ring.install(ring, fence).await {
-            tracing::warn!(%error, "cannot install the ring document given at startup");
+) -> BoxFuture<'static, Result<(), NodeError>> {
+    Box::pin(async move {
+        let committer = resources.committer.clone();
+        let background = CancellationToken::new();
+        let dispatcher = Dispatcher::new(assemble(identity, limits, connector, resources, &background)?);
+        let parts = &dispatcher.parts;
+        // The previous process may have granted read leases that this process does not know about. Wait until they have expired. A node
+        // at epoch 0 has never had a ring, so it has granted no leases. Only tests can enable the fault that skips the wait.
+        if parts.ring.epoch() > 0 && !fault_injection::is_enabled("restart-skips-lease-wait") {
+            tokio::time::sleep(READ_LEASE_TERM).await;
         }
-    }
-    let mut tasks = start_background(&dispatcher, &background);
-    // Sweeps are transactions that delete garbage, such as expired hash fields. Unlike the tasks of `start_background`,
-    // `run_sweeps` is not cancelled at an arbitrary await point: it first finishes the transactions that it has started.
-    tasks.spawn(run_sweeps(dispatcher.clone(), parts.collector.clone(), background.clone()));
-    tasks.spawn(parts.evictor.clone().run(dispatcher.clone(), background.clone()));
-    let served = serve(&dispatcher, listeners, &shutdown).await;
-    background.cancel();
-    let have_tasks_finished = join_tasks(tasks).await;
-    committer.close().await;
-    if have_tasks_finished && served.is_ok() {
-        save_counters(parts);
-    }
-    served
+        if let Some(ring) = ring {
+            // `fence_writers` waits until the writes that were admitted under the previous ring are in the commit queue.
+            let fence = || parts.replica.fence_writers();
+            if let Err(error) = parts.ring.install(ring, fence).await {
+                tracing::warn!(%error, "cannot install the ring document given at startup");
+            }
+        }
+        let mut tasks = start_background(&dispatcher, &background);
+        // Sweeps are transactions that delete garbage, such as expired hash fields. Unlike the tasks of `start_background`,
+        // `run_sweeps` is not cancelled at an arbitrary await point: it first finishes the transactions that it has started.
+        tasks.spawn(run_sweeps(dispatcher.clone(), parts.collector.clone(), background.clone()));
+        tasks.spawn(parts.evictor.clone().run(dispatcher.clone(), background.clone()));
+        let served = serve(&dispatcher, listeners, &shutdown).await;
+        background.cancel();
+        let have_tasks_finished = join_tasks(tasks).await;
+        committer.close().await;
+        if have_tasks_finished && served.is_ok() {
+            save_counters(parts);
+        }
+        served
+    })
 }
 
 /// Creates the node's components. Cancelling `background` closes the connections to peers.
@@ -271,13 +273,13 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(dispatcher.parts.replica.clone().rebuild_index().boxed());
     start(dispatcher.parts.replica.clone().run_key_log_trimmer(limits.clone()).boxed());
     start(dispatcher.parts.clock_skew.clone().run(peers.clone()).boxed());
-    start(copier.clone().run().boxed());
-    start(anti_entropy.clone().run().boxed());
+    start(copier.clone().run());
+    start(anti_entropy.clone().run());
     // Hands over the data of key ranges that this node no longer replicates.
-    start(Handover::new(puller.clone()).run().boxed());
+    start(Handover::new(puller.clone()).run());
     start(collector.clone().run().boxed());
-    start(HintedHandoff { interval: limits.hint_delivery_interval, puller: puller.clone() }.run().boxed());
-    start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()).boxed());
+    start(HintedHandoff { interval: limits.hint_delivery_interval, puller: puller.clone() }.run());
+    start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()));
     start(dispatcher.keyspace_events.clone().publish_removed_keys(dispatcher.clone()).boxed());
     start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());
     // Exchanges the invalidations for `CLIENT TRACKING` with the other nodes.

@@ -21,6 +21,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use bytes::Bytes;
 use dynamo::ring::from_json;
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,57 +38,63 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Answers the operator and probes until the operator sends a ring with which the data can be adopted, and returns that ring.
 /// Returns `None` if `shutdown` is cancelled first.
-pub async fn run(
+pub fn run<'a>(
     cluster: Uuid,
-    report: &Report,
+    report: &'a Report,
     peer_listener: Incoming,
     http_listener: Incoming,
     tls: Option<Arc<Tls>>,
-    shutdown: &CancellationToken,
-) -> Option<SignedRing> {
-    tracing::error!(reason = report.reason.as_str_name(), "this node is not serving requests: {}", report.message);
-    let stop = shutdown.child_token();
-    let mut tasks = JoinSet::new();
-    // The peer port must be free when this function returns, because the node then binds it again. `port_closed` signals that it is
-    // free: the listener owns `port_guard`, so dropping the listener cancels the token.
-    let port_closed = CancellationToken::new();
-    let port_guard = port_closed.clone().drop_guard();
-    let peer_listener: Incoming = Box::pin(peer_listener.map(move |connection| {
-        let _owned = &port_guard;
-        connection
-    }));
-    let peer_listener = match &tls {
-        Some(tls) => {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(tls.clone().reload_periodically()).map(drop));
-            tls.accept_members(peer_listener)
-        }
-        None => peer_listener,
-    };
-    // Probes see that the process is alive but not ready. The HTTP port is closed when `serve_routes` returns.
-    let not_ready = (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", report.message));
-    let probes = Router::new().route("/healthz", get(async || "ok\n")).fallback(not_ready);
-    tasks.spawn(serve_routes(http_listener, probes, PROBE_CONNECTIONS_MAX, stop.clone()));
-    let (valid_rings_tx, mut valid_rings) = mpsc::channel(1);
-    let service = Service { cluster, report: report.clone(), tls, valid_rings_tx };
-    let service = ControlServer::new(service).max_decoding_message_size(RING_BYTES_MAX);
-    let server = tonic::transport::Server::builder().add_service(service);
-    let stopped = stop.clone();
-    tasks.spawn(async move {
-        let served = server.serve_with_incoming_shutdown(peer_listener, stopped.cancelled_owned()).await;
-        if let Err(error) = served {
-            tracing::warn!(%error, "the peer server stopped");
-        }
-    });
-    let ring = tokio::select! {
-        () = shutdown.cancelled() => None,
-        ring = valid_rings.recv() => ring,
-    };
-    stop.cancel();
-    let all_finished = async { while tasks.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, all_finished).await;
-    tasks.shutdown().await;
-    port_closed.cancelled().await;
-    ring
+    shutdown: &'a CancellationToken,
+) -> BoxFuture<'a, Option<SignedRing>> {
+    Box::pin(async move {
+        tracing::error!(
+            reason = report.reason.as_str_name(),
+            "this node is not serving requests: {}",
+            report.message
+        );
+        let stop = shutdown.child_token();
+        let mut tasks = JoinSet::new();
+        // The peer port must be free when this function returns, because the node then binds it again. `port_closed` signals that it is
+        // free: the listener owns `port_guard`, so dropping the listener cancels the token.
+        let port_closed = CancellationToken::new();
+        let port_guard = port_closed.clone().drop_guard();
+        let peer_listener: Incoming = Box::pin(peer_listener.map(move |connection| {
+            let _owned = &port_guard;
+            connection
+        }));
+        let peer_listener = match &tls {
+            Some(tls) => {
+                tasks.spawn(stop.clone().run_until_cancelled_owned(tls.clone().reload_periodically()).map(drop));
+                tls.accept_members(peer_listener)
+            }
+            None => peer_listener,
+        };
+        // Probes see that the process is alive but not ready. The HTTP port is closed when `serve_routes` returns.
+        let not_ready = (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", report.message));
+        let probes = Router::new().route("/healthz", get(async || "ok\n")).fallback(not_ready);
+        tasks.spawn(serve_routes(http_listener, probes, PROBE_CONNECTIONS_MAX, stop.clone()));
+        let (valid_rings_tx, mut valid_rings) = mpsc::channel(1);
+        let service = Service { cluster, report: report.clone(), tls, valid_rings_tx };
+        let service = ControlServer::new(service).max_decoding_message_size(RING_BYTES_MAX);
+        let server = tonic::transport::Server::builder().add_service(service);
+        let stopped = stop.clone();
+        tasks.spawn(async move {
+            let served = server.serve_with_incoming_shutdown(peer_listener, stopped.cancelled_owned()).await;
+            if let Err(error) = served {
+                tracing::warn!(%error, "the peer server stopped");
+            }
+        });
+        let ring = tokio::select! {
+            () = shutdown.cancelled() => None,
+            ring = valid_rings.recv() => ring,
+        };
+        stop.cancel();
+        let all_finished = async { while tasks.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, all_finished).await;
+        tasks.shutdown().await;
+        port_closed.cancelled().await;
+        ring
+    })
 }
 
 struct Service {

@@ -56,12 +56,12 @@ impl Dispatcher {
             Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(cluster.grant_lease(&lease).await)),
             Some(Operation::Read(read)) => coordinator.handle_read(ring, &read).await.map_err(error_reply),
             Some(Operation::Paxos(paxos)) => {
-                return Box::pin(transactions.handle_paxos(&paxos, placement_epoch)).await;
+                return transactions.handle_paxos(&paxos, placement_epoch).await;
             }
             Some(Operation::Hint(hint)) => return coordinator.handle_hint(ring, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => coordinator.handle_read_hint(token, &key, &hint.incarnation).await,
             Some(Operation::RecoverPartition(partition)) => {
-                Box::pin(transactions.handle_recover_partition(ring, partition, placement_epoch)).await
+                transactions.handle_recover_partition(ring, partition, placement_epoch).await
             }
             // A plain write, forwarded by a node that is not a replica of the key.
             Some(Operation::Coordinate(message)) => {
@@ -71,7 +71,7 @@ impl Dispatcher {
             // One step of a cross-slot transaction, in which this node participates.
             Some(Operation::Attempt(attempt)) => transactions.handle_attempt(attempt, &caller).await,
             // Asks whether a cross-slot transaction has committed.
-            Some(Operation::Outcome(condition)) => Box::pin(transactions.handle_outcome(condition)).await,
+            Some(Operation::Outcome(condition)) => transactions.handle_outcome(condition).await,
             Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(&message)),
             Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),

@@ -21,6 +21,7 @@ use axum::routing::{get, post};
 use axum::serve::{IncomingStream, Listener};
 use axum::{Extension, Router};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,17 +48,19 @@ pub async fn serve(
 
 /// Serves `routes` until `shutdown` is cancelled. At the connection limit, the oldest connection is closed, so that
 /// probes always get through.
-pub async fn serve_routes(
+pub fn serve_routes(
     incoming: Incoming,
     routes: Router,
     connections_max: usize,
     shutdown: CancellationToken,
-) {
-    let limiter = ConnectionLimiter::new(connections_max);
-    let service = routes.into_make_service_with_connect_info::<RemoteAddress>();
-    let server = axum::serve(Connections { incoming, limiter }, service);
-    // The result is always `Ok`, because `Connections::accept` handles errors itself.
-    let _ = server.with_graceful_shutdown(shutdown.cancelled_owned()).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let limiter = ConnectionLimiter::new(connections_max);
+        let service = routes.into_make_service_with_connect_info::<RemoteAddress>();
+        let server = axum::serve(Connections { incoming, limiter }, service);
+        // The result is always `Ok`, because `Connections::accept` handles errors itself.
+        let _ = server.with_graceful_shutdown(shutdown.cancelled_owned()).await;
+    })
 }
 
 /// Builds the routes `/metrics`, `/healthz`, `/readyz`, and `/ui` with its data.

@@ -13,6 +13,7 @@ use crate::ring_state::InstalledRing;
 use crate::storage::Purpose;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,23 +70,25 @@ impl AntiEntropy {
     }
 
     /// Runs anti-entropy until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let (mut interval, mut last_matches) = (self.interval, BTreeMap::new());
-        loop {
-            tokio::time::sleep(interval).await;
-            let started = Instant::now();
-            let has_in_flight_writes = self.run_pass(&mut last_matches).await;
-            // Under load, some writes are always in flight. Back off, because searching for these writes only adds to the load.
-            interval = if has_in_flight_writes {
-                (interval * 2).min(INTERVAL_MAX.max(self.interval))
-            } else {
-                self.interval
-            };
-            let resume_at = Instant::now() + started.elapsed() * FULL_DISK_BACKOFF_FACTOR;
-            while !self.puller.replica.committer().has_disk_space() && Instant::now() < resume_at {
-                tokio::time::sleep(self.interval).await;
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut interval, mut last_matches) = (self.interval, BTreeMap::new());
+            loop {
+                tokio::time::sleep(interval).await;
+                let started = Instant::now();
+                let has_in_flight_writes = self.run_pass(&mut last_matches).await;
+                // Under load, some writes are always in flight. Back off, because searching for these writes only adds to the load.
+                interval = if has_in_flight_writes {
+                    (interval * 2).min(INTERVAL_MAX.max(self.interval))
+                } else {
+                    self.interval
+                };
+                let resume_at = Instant::now() + started.elapsed() * FULL_DISK_BACKOFF_FACTOR;
+                while !self.puller.replica.committer().has_disk_space() && Instant::now() < resume_at {
+                    tokio::time::sleep(self.interval).await;
+                }
             }
-        }
+        })
     }
 
     /// Pulls once from every neighbour whose data may differ. Returns whether any of them differed, but had nothing new. That is

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::copy_sources_needed;
 use dynamo::ring::{Member, Placement};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -132,20 +133,22 @@ impl PartitionCopier {
     }
 
     /// Watches the ring and copies the partitions that it assigns to this node, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut epochs = self.puller.ring.watch();
-        let mut groups = JoinSet::new();
-        loop {
-            while groups.len() < GROUPS_MAX
-                && let Some(group) = self.next_group()
-            {
-                groups.spawn(self.clone().copy_group(group));
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut epochs = self.puller.ring.watch();
+            let mut groups = JoinSet::new();
+            loop {
+                while groups.len() < GROUPS_MAX
+                    && let Some(group) = self.next_group()
+                {
+                    groups.spawn(self.clone().copy_group(group));
+                }
+                tokio::select! {
+                    changed = epochs.changed() => if changed.is_err() { return },
+                    Some(_) = groups.join_next() => {}
+                }
             }
-            tokio::select! {
-                changed = epochs.changed() => if changed.is_err() { return },
-                Some(_) = groups.join_next() => {}
-            }
-        }
+        })
     }
 
     /// Returns the moves that the current ring assigns to this node.

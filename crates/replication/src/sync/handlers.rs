@@ -14,6 +14,7 @@ use annulus_proto::uuid_from;
 use annulus_proto::v1::{CompareReply, CompareRequest, ItemRange, PullReply, PullRequest, TakeReply, TakeRequest};
 use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
+use futures::future::BoxFuture;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use tonic::Status;
@@ -152,20 +153,22 @@ impl PageBuilder {
 /// # Errors
 /// Fails in the same cases as [`serve_compare`], with `RESOURCE_EXHAUSTED` if the disk is full, and with `UNAVAILABLE` if the
 /// pull fails otherwise.
-pub async fn serve_take(puller: &Puller, request: TakeRequest) -> Result<TakeReply, Status> {
-    let TakeRequest { cluster, incarnation, sender, partition, placement_epoch } = request;
-    let installed = ring_for_request(&puller.ring, &cluster, &incarnation, placement_epoch).await?;
-    if installed.view.placement(partition).is_none_or(|placement| placement.epoch != placement_epoch) {
-        return Err(Status::failed_precondition("the replicas of the partition have changed"));
-    }
-    let sender = uuid_from("sender", &sender)?;
-    let sender = installed.view.ring().member_by_incarnation(sender).map(|member| member.index);
-    let sender = sender.ok_or_else(|| Status::failed_precondition("the sender is not a member"))?;
-    let span = Span::of_partition(&installed.view, partition);
-    let pulled = puller.pull(&installed.view, vec![span], sender, Purpose::Rebalancing, |_progress| {}).await;
-    pulled.map(|()| TakeReply {}).map_err(|error| match error.is_disk_full() {
-        true => Status::resource_exhausted(error.to_string()),
-        false => Status::unavailable(error.to_string()),
+pub fn serve_take(puller: &Puller, request: TakeRequest) -> BoxFuture<'_, Result<TakeReply, Status>> {
+    Box::pin(async move {
+        let TakeRequest { cluster, incarnation, sender, partition, placement_epoch } = request;
+        let installed = ring_for_request(&puller.ring, &cluster, &incarnation, placement_epoch).await?;
+        if installed.view.placement(partition).is_none_or(|placement| placement.epoch != placement_epoch) {
+            return Err(Status::failed_precondition("the replicas of the partition have changed"));
+        }
+        let sender = uuid_from("sender", &sender)?;
+        let sender = installed.view.ring().member_by_incarnation(sender).map(|member| member.index);
+        let sender = sender.ok_or_else(|| Status::failed_precondition("the sender is not a member"))?;
+        let span = Span::of_partition(&installed.view, partition);
+        let pulled = puller.pull(&installed.view, vec![span], sender, Purpose::Rebalancing, |_progress| {}).await;
+        pulled.map(|()| TakeReply {}).map_err(|error| match error.is_disk_full() {
+            true => Status::resource_exhausted(error.to_string()),
+            false => Status::unavailable(error.to_string()),
+        })
     })
 }
 

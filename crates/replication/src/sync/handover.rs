@@ -22,6 +22,7 @@ use dynamo::anti_entropy::leaf_tokens;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{MemberState, Phase, Placement};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,18 +87,21 @@ impl Handover {
     }
 
     /// Hands over unlisted partitions after each ring change, until the node stops.
-    pub async fn run(mut self) {
-        let ring = self.puller.ring.clone();
-        let mut epochs = ring.watch();
-        loop {
-            self.run_pass().await;
-            let has_backlog =
-                ring.load().is_some_and(|installed| handover_backlog(&installed, &ring, &self.puller.replica) > 0);
-            tokio::select! {
-                changed = epochs.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(RETRY_DELAY), if has_backlog => {}
+    pub fn run(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let ring = self.puller.ring.clone();
+            let mut epochs = ring.watch();
+            loop {
+                self.run_pass().await;
+                let has_backlog = ring
+                    .load()
+                    .is_some_and(|installed| handover_backlog(&installed, &ring, &self.puller.replica) > 0);
+                tokio::select! {
+                    changed = epochs.changed() => if changed.is_err() { return },
+                    () = tokio::time::sleep(RETRY_DELAY), if has_backlog => {}
+                }
             }
-        }
+        })
     }
 
     async fn run_pass(&mut self) {

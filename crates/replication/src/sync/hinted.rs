@@ -17,6 +17,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,19 +50,21 @@ struct Handoff {
 
 impl HintedHandoff {
     /// Delivers hints until the node stops.
-    pub async fn run(self) {
-        let (mut backoff, mut passes) = (Backoff::new(self.interval), FuturesUnordered::new());
-        loop {
-            tokio::select! {
-                Some((target, outcome)) = passes.next() => backoff.finish(target, outcome, Instant::now()),
-                () = tokio::time::sleep(self.interval) => {
-                    let due = self.due_targets(&mut backoff, PASSES_MAX - passes.len());
-                    passes.extend(due.into_iter().map(|target| self.run_pass(target)));
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut backoff, mut passes) = (Backoff::new(self.interval), FuturesUnordered::new());
+            loop {
+                tokio::select! {
+                    Some((target, outcome)) = passes.next() => backoff.finish(target, outcome, Instant::now()),
+                    () = tokio::time::sleep(self.interval) => {
+                        let due = self.due_targets(&mut backoff, PASSES_MAX - passes.len());
+                        passes.extend(due.into_iter().map(|target| self.run_pass(target)));
+                    }
                 }
+                // Publish the write time of the oldest undelivered hint.
+                self.puller.replica.hints.set_oldest_ms(backoff.oldest_ms());
             }
-            // Publish the write time of the oldest undelivered hint.
-            self.puller.replica.hints.set_oldest_ms(backoff.oldest_ms());
-        }
+        })
     }
 
     /// Returns up to `passes_max` targets that are due for a pass, and records in `backoff` that their passes have started. Targets

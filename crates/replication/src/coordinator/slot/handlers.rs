@@ -22,31 +22,34 @@ use dynamo::hlc::Hlc;
 use dynamo::object::Change;
 use dynamo::token::{SLOTS, slot, slots};
 use dynamo::transaction::{Answer, CommitCondition, Message};
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 
 impl Transactions {
     /// Handles a Paxos message from the leader of a slot. This node is one of the slot's acceptors.
-    pub async fn handle_paxos(
-        self: &Arc<Self>,
-        paxos: &PaxosMessage,
+    pub fn handle_paxos<'a>(
+        self: &'a Arc<Self>,
+        paxos: &'a PaxosMessage,
         placement_epoch: u64,
-    ) -> Result<Handled, reply::Result> {
-        let slot = u16::try_from(paxos.slot).ok().filter(|slot| *slot < SLOTS);
-        let slot = slot.ok_or_else(|| failure_reply(failure::Code::Invalid, "there is no such hash slot"))?;
-        let message = Message::decode(paxos.message.clone()).map_err(invalid_request)?;
-        // Advance the local hybrid logical clock to the sender's.
-        self.cluster.replica.observe(Hlc(paxos.now));
-        let answered = self.answer_as_replica(slot, message, placement_epoch).await;
-        let (answer, durable) = answered.map_err(|error| self.cluster.error_reply(error))?;
-        // The reply to an accepted proposal is the same `Stored` acknowledgement as for a plain write.
-        if answer == Answer::Accepted {
-            return Ok(reply_when_durable(durable, Stored::default()));
-        }
-        if let Some(durable) = durable {
-            durable.await.map_err(|error| self.cluster.error_reply(error.into()))?;
-        }
-        Ok(Handled::Done(reply::Result::PaxosAnswer(answer.encode())))
+    ) -> BoxFuture<'a, Result<Handled, reply::Result>> {
+        Box::pin(async move {
+            let slot = u16::try_from(paxos.slot).ok().filter(|slot| *slot < SLOTS);
+            let slot = slot.ok_or_else(|| failure_reply(failure::Code::Invalid, "there is no such hash slot"))?;
+            let message = Message::decode(paxos.message.clone()).map_err(invalid_request)?;
+            // Advance the local hybrid logical clock to the sender's.
+            self.cluster.replica.observe(Hlc(paxos.now));
+            let answered = self.answer_as_replica(slot, message, placement_epoch).await;
+            let (answer, durable) = answered.map_err(|error| self.cluster.error_reply(error))?;
+            // The reply to an accepted proposal is the same `Stored` acknowledgement as for a plain write.
+            if answer == Answer::Accepted {
+                return Ok(reply_when_durable(durable, Stored::default()));
+            }
+            if let Some(durable) = durable {
+                durable.await.map_err(|error| self.cluster.error_reply(error.into()))?;
+            }
+            Ok(Handled::Done(reply::Result::PaxosAnswer(answer.encode())))
+        })
     }
 
     /// Executes one step of the two-phase commit of a cross-slot transaction, as a participant. Each try to commit the transaction
@@ -61,33 +64,40 @@ impl Transactions {
     }
 
     /// Reports whether the cross-slot transaction that `condition` identifies has committed. This node leads the home slot.
-    pub async fn handle_outcome(self: &Arc<Self>, condition: Bytes) -> Result<reply::Result, reply::Result> {
-        let outcome = self
-            .cluster
-            .with_timeout(self.determine_outcome(CommitCondition::decode(condition).map_err(invalid_request)?))
-            .await;
-        outcome.map(reply::Result::IsCommitted).map_err(|error| self.cluster.attempt_error_reply(&error))
+    pub fn handle_outcome<'a>(
+        self: &'a Arc<Self>,
+        condition: Bytes,
+    ) -> BoxFuture<'a, Result<reply::Result, reply::Result>> {
+        Box::pin(async move {
+            let outcome = self
+                .cluster
+                .with_timeout(self.determine_outcome(CommitCondition::decode(condition).map_err(invalid_request)?))
+                .await;
+            outcome.map(reply::Result::IsCommitted).map_err(|error| self.cluster.attempt_error_reply(&error))
+        })
     }
 
     /// [Recovers](Self::recover_slot) the slots of a partition: settles their undecided transactions, using the replicas that the
     /// partition has in `placement_epoch`. This lets the transactions survive a change of the partition's replicas.
-    pub async fn handle_recover_partition(
-        self: &Arc<Self>,
-        installed: &InstalledRing,
+    pub fn handle_recover_partition<'a>(
+        self: &'a Arc<Self>,
+        installed: &'a InstalledRing,
         partition: u32,
         placement_epoch: u64,
-    ) -> Result<reply::Result, reply::Result> {
-        let partition_count = installed.view.count();
-        if partition >= partition_count.get() {
-            return Err(failure_reply(failure::Code::Invalid, "there is no such partition"));
-        }
-        let slots = slots(partition, partition_count).filter_map(|slot| u16::try_from(slot).ok());
-        let recovered = slots.map(|slot| self.cluster.with_timeout(self.recover_slot(slot, placement_epoch)));
-        let recovered = futures::stream::iter(recovered).buffer_unordered(RECOVERY_CONCURRENCY);
-        let recovered: Result<(), AttemptError> = recovered.try_collect().await;
-        recovered
-            .map(|()| reply::Result::Stored(Stored::default()))
-            .map_err(|error| self.cluster.attempt_error_reply(&error))
+    ) -> BoxFuture<'a, Result<reply::Result, reply::Result>> {
+        Box::pin(async move {
+            let partition_count = installed.view.count();
+            if partition >= partition_count.get() {
+                return Err(failure_reply(failure::Code::Invalid, "there is no such partition"));
+            }
+            let slots = slots(partition, partition_count).filter_map(|slot| u16::try_from(slot).ok());
+            let recovered = slots.map(|slot| self.cluster.with_timeout(self.recover_slot(slot, placement_epoch)));
+            let recovered = futures::stream::iter(recovered).buffer_unordered(RECOVERY_CONCURRENCY);
+            let recovered: Result<(), AttemptError> = recovered.try_collect().await;
+            recovered
+                .map(|()| reply::Result::Stored(Stored::default()))
+                .map_err(|error| self.cluster.attempt_error_reply(&error))
+        })
     }
 
     /// Executes a transaction that another node has forwarded to this node, the slot's leader.

@@ -150,10 +150,15 @@ impl Transactions {
         if !queue.is_scheduled && !queue.waiting.is_empty() {
             queue.is_scheduled = true;
             drop(queue);
-            // Use a separate task, so that a client's disconnection does not cancel the batch.
-            tokio::spawn(self.clone().run_next_batch(slot));
+            self.spawn_batch(slot);
         }
         result
+    }
+
+    /// Runs the next batch in a separate task, so that a client's disconnection does not cancel it. This function is neither generic
+    /// nor `async`, so that the code of batches is generated only in this crate.
+    fn spawn_batch(self: &Arc<Self>, slot: u16) {
+        tokio::spawn(self.clone().run_next_batch(slot));
     }
 
     /// Puts transactions back at the front of their queue.

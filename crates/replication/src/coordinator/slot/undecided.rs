@@ -13,6 +13,7 @@ use crate::replica::slot_token;
 use dynamo::token::SLOTS;
 use dynamo::transaction::{BallotNumber, BatchId};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,33 +87,36 @@ impl Transactions {
 
 /// Decides batches that remain undecided on this node for longer than a healthy leader takes. The leader may have crashed, or its
 /// decision may not have reached this node. Also drops the stored replies of slots that have become idle.
-pub async fn recover_pending_transactions(transactions: Arc<Transactions>) {
-    // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that found them unchanged.
-    let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
-    for round in (0..EXPIRY_ROUNDS).cycle() {
-        tokio::time::sleep(RECOVERY_INTERVAL).await;
-        let Some(installed) = transactions.cluster.ring.load() else { continue };
-        let (mut current, mut overdue) = (HashMap::new(), Vec::new());
-        for (slot, batch) in transactions.cluster.replica.undecided() {
-            let Ok(promised) = transactions.cluster.replica.promised(slot) else { continue };
-            // A newer promise means that another leader is deciding the batch, so `checks` restarts at 1.
-            let state = (batch, promised);
-            let checks =
-                previous.get(&slot).filter(|(seen, _)| *seen == state).map_or(1, |(_, checks)| checks + 1);
-            let rank = preference_list(&installed, slot).iter().position(|&member| installed.me == Some(member));
-            // Stagger recovery by position in the preference list, so that replicas do not preempt each other.
-            if rank.is_some_and(|rank| checks > 2 * rank + 1) {
-                overdue.push(slot);
-            } else if rank.is_none() {
-                // This node no longer serves the slot, so remove the slot's Paxos state. The call does nothing if the node is in the
-                // second list of a moving slot.
-                let _ = transactions.cluster.replica.remove_transaction_record(slot).await;
+pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        // For each slot: its undecided batch and promised ballot, and the number of consecutive checks that found them unchanged.
+        let mut previous: HashMap<u16, ((BatchId, BallotNumber), usize)> = HashMap::new();
+        for round in (0..EXPIRY_ROUNDS).cycle() {
+            tokio::time::sleep(RECOVERY_INTERVAL).await;
+            let Some(installed) = transactions.cluster.ring.load() else { continue };
+            let (mut current, mut overdue) = (HashMap::new(), Vec::new());
+            for (slot, batch) in transactions.cluster.replica.undecided() {
+                let Ok(promised) = transactions.cluster.replica.promised(slot) else { continue };
+                // A newer promise means that another leader is deciding the batch, so `checks` restarts at 1.
+                let state = (batch, promised);
+                let checks =
+                    previous.get(&slot).filter(|(seen, _)| *seen == state).map_or(1, |(_, checks)| checks + 1);
+                let rank =
+                    preference_list(&installed, slot).iter().position(|&member| installed.me == Some(member));
+                // Stagger recovery by position in the preference list, so that replicas do not preempt each other.
+                if rank.is_some_and(|rank| checks > 2 * rank + 1) {
+                    overdue.push(slot);
+                } else if rank.is_none() {
+                    // This node no longer serves the slot, so remove the slot's Paxos state. The call does nothing if the node is in the
+                    // second list of a moving slot.
+                    let _ = transactions.cluster.replica.remove_transaction_record(slot).await;
+                }
+                current.insert(slot, (state, checks));
             }
-            current.insert(slot, (state, checks));
+            transactions.recover_slots(overdue).await;
+            previous = current;
+            transactions.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()));
+            transactions.cluster.replica.drop_stored_replies(reply_retention(&transactions.cluster.limits)).await;
         }
-        transactions.recover_slots(overdue).await;
-        previous = current;
-        transactions.expire_receipts((round..SLOTS).step_by(EXPIRY_ROUNDS.into()));
-        transactions.cluster.replica.drop_stored_replies(reply_retention(&transactions.cluster.limits)).await;
-    }
+    })
 }
