@@ -28,7 +28,7 @@ pub const fn is_enabled(_bug: &str) -> bool {
 /// corrupts this merge, returns the operation, such as an increment, that the caller must apply to the merged object.
 #[cfg(feature = "planted")]
 #[must_use]
-pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
+pub(crate) fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
     // The integer value of a key that a transaction, such as `INCR`, has written.
     let counter_value = |object: &Object| {
         let counter = object.visible_ignoring_expiry().filter(|_| object.is_transactional())?;
@@ -45,6 +45,6 @@ pub fn after_merge(local: &Object, remote: &Object) -> Option<Change> {
 /// Returns `None`: no bug can alter a merge in this build.
 #[cfg(not(feature = "planted"))]
 #[must_use]
-pub const fn after_merge(_local: &Object, _remote: &Object) -> Option<Change> {
+pub(crate) const fn after_merge(_local: &Object, _remote: &Object) -> Option<Change> {
     None
 }

@@ -100,12 +100,12 @@ impl BoxedIo {
     }
 
     /// Erases the type of a stream whose addresses are known.
-    pub fn with_addresses(io: impl Io, addresses: Endpoints) -> Self {
+    pub(crate) fn with_addresses(io: impl Io, addresses: Endpoints) -> Self {
         Self { io: Box::new(io), addresses, caller: Caller::Unknown, pushed_back: Bytes::new() }
     }
 
     /// Erases the type of a stream whose caller has presented a certificate for `role`.
-    pub fn authenticated(io: impl Io, addresses: Endpoints, role: Role) -> Self {
+    pub(crate) fn authenticated(io: impl Io, addresses: Endpoints, role: Role) -> Self {
         Self { caller: Caller::Authenticated(role), ..Self::with_addresses(io, addresses) }
     }
 

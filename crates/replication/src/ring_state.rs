@@ -111,13 +111,13 @@ impl InstalledRing {
     }
 
     /// Returns the members that share partitions with this node, each with the shared partitions in ascending order.
-    pub fn neighbours(&self) -> impl Iterator<Item = (MemberIndex, &[u32])> {
+    pub(crate) fn neighbours(&self) -> impl Iterator<Item = (MemberIndex, &[u32])> {
         self.shared.iter().map(|(member, partitions)| (*member, partitions.as_slice()))
     }
 
     /// Returns the partitions that both this node and `member` must store, in ascending order.
     #[must_use]
-    pub fn partitions_shared_with(&self, member: MemberIndex) -> &[u32] {
+    pub(crate) fn partitions_shared_with(&self, member: MemberIndex) -> &[u32] {
         self.shared.get(&member).map_or(&[], Vec::as_slice)
     }
 
@@ -267,7 +267,7 @@ impl RingState {
 
     /// Waits up to `RING_WAIT_MAX` until this node has caught up with `epoch`, which another node has already installed. Returns
     /// whether this node has caught up.
-    pub async fn wait_for_epoch(&self, epoch: u64) -> bool {
+    pub(crate) async fn wait_for_epoch(&self, epoch: u64) -> bool {
         let mut watch = self.epoch.subscribe();
         tokio::time::timeout(RING_WAIT_MAX, watch.wait_for(|installed| *installed >= epoch)).await.is_ok()
     }
@@ -338,7 +338,7 @@ impl RingState {
     ///
     /// # Errors
     /// Fails with [`StorageError`], and the node is not retired.
-    pub async fn retire(&self, epoch: u64) -> Result<(), StorageError> {
+    pub(crate) async fn retire(&self, epoch: u64) -> Result<(), StorageError> {
         let _guard = self.installing.lock().await;
         let is_released = |installed: &InstalledRing| {
             installed.view.epoch() == epoch && installed.me.is_some_and(|me| installed.view.ring().is_released(me))

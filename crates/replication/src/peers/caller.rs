@@ -32,7 +32,7 @@ impl Clock {
 
     /// Returns the reading at an instant.
     #[must_use]
-    pub fn reading_at(self, instant: Instant) -> u64 {
+    pub(crate) fn reading_at(self, instant: Instant) -> u64 {
         microseconds(instant.saturating_duration_since(self.origin)).max(NO_READING + 1)
     }
 }
@@ -128,7 +128,7 @@ struct Sent {
 impl Caller {
     /// Whether the peer has closed the stream, or must be assumed to have closed it because of this node's silence.
     #[must_use]
-    pub fn has_given_up(&self) -> bool {
+    pub(crate) fn has_given_up(&self) -> bool {
         let Some(Sent { stream, at, .. }) = &self.0 else { return false };
         let waited_too_long = |silent: &Range<Instant>| is_too_long(silent.end - silent.start.max(*at));
         let silence = stream.silence.lock();
@@ -139,7 +139,7 @@ impl Caller {
 
     /// Converts a deadline on the peer's clock to a local time that is not later. Returns `None` if the peer has set no deadline.
     #[must_use]
-    pub fn local_deadline(&self, reading: u64) -> Option<Instant> {
+    pub(crate) fn local_deadline(&self, reading: u64) -> Option<Instant> {
         let sent = self.0.as_ref().filter(|sent| reading != NO_READING && sent.sender_reading != NO_READING)?;
         sent.at.checked_add(on_slower_clock(Duration::from_micros(reading.saturating_sub(sent.sender_reading))))
     }

@@ -138,7 +138,7 @@ impl Peer {
     }
 
     /// Waits, in order of arrival, until the stream has capacity for a large reply. Hold the permit until that reply has arrived.
-    pub async fn reserve_large_reply(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn reserve_large_reply(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(LARGE_REPLY_BYTES_MAX);
         self.large_reply_permits.clone().acquire_many_owned(permits).await.ok()
     }
@@ -177,7 +177,7 @@ impl Peer {
     /// Whether there is a stream to the peer that accepts requests. Unlike [`Self::is_up`], this is also true for a peer that
     /// the failure detector suspects, and that may therefore not reply.
     #[must_use]
-    pub fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.has_stream.load(Ordering::Acquire) && !self.leaving.load(Ordering::Acquire)
     }
 
@@ -210,7 +210,7 @@ impl Peer {
 
     /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
     #[must_use]
-    pub fn is_connecting(&self) -> bool {
+    pub(crate) fn is_connecting(&self) -> bool {
         !self.has_stream.load(Ordering::Acquire) && Instant::now() < *self.connect_deadline.lock()
     }
 
@@ -233,7 +233,7 @@ impl Peer {
     ///
     /// # Errors
     /// Fails as [`request`](Self::request) does.
-    pub async fn request_until_suspected(self: &Arc<Self>, operation: Operation) -> PeerResult {
+    pub(crate) async fn request_until_suspected(self: &Arc<Self>, operation: Operation) -> PeerResult {
         let (no_key, no_placement_epoch) = (Bytes::new(), 0);
         tokio::select! {
             biased;
@@ -243,7 +243,7 @@ impl Peer {
     }
 
     /// Waits until the failure detector suspects the peer. A request must be outstanding meanwhile.
-    pub async fn wait_until_suspected(&self) {
+    pub(crate) async fn wait_until_suspected(&self) {
         self.health.wait_until_suspected().await;
     }
 

@@ -130,7 +130,7 @@ impl PeerHealth {
 
     /// Returns how long the peer has gone without replying to requests that it should answer quickly, or zero if none is waiting.
     #[must_use]
-    pub fn stalled_for(&self) -> Duration {
+    pub(crate) fn stalled_for(&self) -> Duration {
         self.state.lock().0.stalled_for(self.started.elapsed())
     }
 }

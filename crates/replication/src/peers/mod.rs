@@ -184,7 +184,7 @@ impl Peers {
 
     /// The peer with this node ID, which is the low 64 bits of its incarnation.
     #[must_use]
-    pub fn by_node_id(&self, id: NodeId) -> Option<Arc<Peer>> {
+    pub(crate) fn by_node_id(&self, id: NodeId) -> Option<Arc<Peer>> {
         self.peers.read().values().find(|peer| peer.node_id() == id).cloned()
     }
 

@@ -26,7 +26,7 @@ const PROBE_MAX: Duration = Duration::from_millis(1500);
 impl Peers {
     /// Checks whether a peer is down. Unless the peer is known to be up, this probes it, which takes up to a second. A confirmed
     /// outage is cached until the peer responds again. Returns `Isolated` if this node cannot reach any other peer either.
-    pub async fn check_outage(&self, peer: &Arc<Peer>) -> Outage {
+    pub(crate) async fn check_outage(&self, peer: &Arc<Peer>) -> Outage {
         if peer.is_up() {
             return Outage::Unconfirmed;
         }
@@ -49,7 +49,7 @@ impl Peers {
     }
 
     /// Probes several peers concurrently. The outage is confirmed only if it is confirmed for all of them.
-    pub async fn check_outages(&self, peers: &[Arc<Peer>]) -> Outage {
+    pub(crate) async fn check_outages(&self, peers: &[Arc<Peer>]) -> Outage {
         if peers.iter().any(|peer| peer.is_up()) {
             return Outage::Unconfirmed;
         }

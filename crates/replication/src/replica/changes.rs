@@ -86,7 +86,7 @@ impl ChangeTracker {
     }
 
     /// Records that any key may have changed.
-    pub fn record_any(&self) {
+    pub(crate) fn record_any(&self) {
         if self.has_subscribers.load(Ordering::SeqCst) {
             self.changed.lock()[0] = ChangedKeys { any: true, ..ChangedKeys::default() };
         }

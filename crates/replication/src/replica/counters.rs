@@ -281,7 +281,7 @@ impl Counters {
 
     /// Returns whether a hash slot has live keys in a database, or in any database for `None`. The internal databases count as one.
     #[must_use]
-    pub fn has_live(&self, slot: u16, database: Option<Database>) -> bool {
+    pub(crate) fn has_live(&self, slot: u16, database: Option<Database>) -> bool {
         self.slots.get(usize::from(slot)).is_some_and(|counters| match database {
             None => counters.live.load(Ordering::Relaxed) > 0,
             Some(database) if database.is_client_database() => self.database(database).keys_in(slot.into()) > 0,

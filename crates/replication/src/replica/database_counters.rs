@@ -57,7 +57,7 @@ impl DatabaseCounters {
     /// Returns the number of keys in a hash slot that were written since the last flush. Returns `None` if that is unknown, as when
     /// the slot was written to during the flush.
     #[must_use]
-    pub fn keys_since_flush(&self, slot: usize) -> Option<u64> {
+    pub(crate) fn keys_since_flush(&self, slot: usize) -> Option<u64> {
         let keys = self.keys_in(slot);
         if keys == 0 || self.flush_time.load(SeqCst) == 0 {
             return Some(keys);

@@ -132,13 +132,13 @@ impl Replica {
 
     /// Returns the flush times, in the form that nodes exchange.
     #[must_use]
-    pub fn flush_times(&self) -> Vec<u64> {
+    pub(crate) fn flush_times(&self) -> Vec<u64> {
         self.flushed.times()
     }
 
     /// Returns the flush times if they have changed since version `sent_version`, and an empty list otherwise. Updates
     /// `sent_version`, which the caller initializes to zero.
-    pub fn flush_times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
+    pub(crate) fn flush_times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
         if self.flush_version() == *sent_version || fault_injection::is_enabled("flush-not-propagated") {
             return Vec::new();
         }
@@ -178,7 +178,7 @@ impl Replica {
     }
 
     /// Like [`flush`](Self::flush), but returns as soon as the data is hidden and the times are queued for commit.
-    pub async fn begin_flush(&self, until: &[u64]) -> Submitted {
+    pub(crate) async fn begin_flush(&self, until: &[u64]) -> Submitted {
         // Reserve space in the commit queue before taking the lock, because reserving may have to wait.
         let reservation = self.committer().reserve_maintenance().await;
         let _guard = self.flushed.submit_lock.lock();
@@ -207,7 +207,7 @@ impl Replica {
 
     /// Returns whether a flush hides a value that was written to the key at `written`.
     #[must_use]
-    pub fn is_timestamp_flushed(&self, key: &[u8], written: Hlc) -> bool {
+    pub(crate) fn is_timestamp_flushed(&self, key: &[u8], written: Hlc) -> bool {
         written <= self.flushed.time_of(key)
     }
 

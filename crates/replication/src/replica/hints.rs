@@ -112,7 +112,7 @@ impl Hints {
     }
 
     /// Records the write time of the oldest hint that a delivery pass has left undelivered.
-    pub fn set_oldest_ms(&self, oldest_ms: Option<u64>) {
+    pub(crate) fn set_oldest_ms(&self, oldest_ms: Option<u64>) {
         self.oldest_ms.store(oldest_ms.unwrap_or(0), Ordering::Relaxed);
     }
 

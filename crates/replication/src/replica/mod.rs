@@ -42,7 +42,7 @@ mod wait_queues;
 pub use changes::{ChangeTracker, ChangedKeys};
 pub use counters::{Counters, Delta, ObjectStats, PRUNE_INTERVAL_MS, SlotScan, Totals};
 pub use database_counters::DatabaseCounters;
-pub use future_timestamps::SKEW_TOLERANCE_MS;
+pub(crate) use future_timestamps::SKEW_TOLERANCE_MS;
 pub use grace_period::{GracePeriod, OperationGuard};
 pub use hints::{HintPage, Hints, StoredHint};
 pub use index::{Follower, IndexEntry, IndexState, Position, Section};
@@ -52,8 +52,9 @@ pub use objects::{Digest, HashedValue, Objects, Overlay, Prefetch, RecordChange}
 pub use pause::Pauses;
 pub use read::{LocalRead, ReadPermit, RollbackMark};
 pub use read_leases::{HolderState, LeaseStatus, NodeId, READ_LEASE_TERM, ReadLeases};
-pub use storage_key::{split_storage_key, storage_key, token_and_key};
-pub use timestamps::PROPOSAL_AGE_MAX_MS;
+pub(crate) use storage_key::token_and_key;
+pub use storage_key::{split_storage_key, storage_key};
+pub(crate) use timestamps::PROPOSAL_AGE_MAX_MS;
 pub use transaction::slot_token;
 pub use unreplicated::UnreplicatedWrite;
 pub use update::{CoordinatedWrite, OnTransactionalKey};
@@ -349,7 +350,7 @@ impl Replica {
     /// Returns whether a hash slot's checksum equals `other_checksum`, which another node has reported. Returns `false` if the slot is
     /// undecided here, because the other node might lack the undecided transactions.
     #[must_use]
-    pub fn is_slot_in_sync(&self, slot: u16, other_checksum: u64) -> bool {
+    pub(crate) fn is_slot_in_sync(&self, slot: u16, other_checksum: u64) -> bool {
         let is_undecided =
             self.records.may_be_undecided(slot) && !fault_injection::is_enabled("lease-ignores-undecided-batch");
         !is_undecided && self.slot_checksum(slot) == other_checksum
@@ -403,7 +404,7 @@ impl Replica {
     }
 
     /// Blocks until every change that is being admitted is in the commit queue.
-    pub fn wait_for_writers(&self) {
+    pub(crate) fn wait_for_writers(&self) {
         self.records.objects.overlay.fence();
         self.objects.overlay.fence();
     }

@@ -188,7 +188,7 @@ impl Overlay {
 
     /// Registers the callback for rolled-back writes, which corrects state that is derived from the objects, such as counters.
     /// Only the first call has an effect.
-    pub fn on_rollback(&self, callback: RollbackCallback) {
+    pub(crate) fn on_rollback(&self, callback: RollbackCallback) {
         let _ = self.rollback_callback.set(callback);
     }
 
@@ -222,7 +222,7 @@ impl Overlay {
 
     /// Returns whether any change is pending: neither committed nor rolled back.
     #[must_use]
-    pub fn has_pending(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         self.shards.iter().any(|shard| !shard.lock().pending.is_empty())
     }
 
@@ -324,7 +324,7 @@ impl Objects {
 
     /// Returns whether a key can be read without accessing the engine.
     #[must_use]
-    pub fn is_cached(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_cached(&self, key: &[u8]) -> bool {
         self.overlay.shard(key).lock().get(key).is_some()
     }
 
@@ -404,7 +404,7 @@ impl Objects {
     ///
     /// # Errors
     /// Fails if the engine cannot be read. Nothing is removed in that case.
-    pub fn remove_if(
+    pub(crate) fn remove_if(
         &self,
         key: &Bytes,
         reservation: Reservation,

@@ -46,12 +46,12 @@ impl Pauses {
 
     /// Returns whether any pause is active.
     #[must_use]
-    pub fn is_any_active(&self) -> bool {
+    pub(crate) fn is_any_active(&self) -> bool {
         self.0.lock().values().any(|pause| pause.until > Instant::now())
     }
 
     /// Records whether the snapshot of a pause is due.
-    pub fn set_snapshot_due(&self, snapshot_id: u64, is_due: bool) {
+    pub(crate) fn set_snapshot_due(&self, snapshot_id: u64, is_due: bool) {
         self.0.lock().entry(snapshot_id).and_modify(|pause| pause.is_snapshot_due = is_due);
     }
 

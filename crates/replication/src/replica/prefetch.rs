@@ -38,7 +38,7 @@ impl Replica {
 
     /// Returns whether reading the key might block on the disk unless it is prefetched.
     #[must_use]
-    pub fn needs_prefetch(&self, token: Token, key: &[u8]) -> bool {
+    pub(crate) fn needs_prefetch(&self, token: Token, key: &[u8]) -> bool {
         self.reader().is_slow() && with_storage_key(token, key, |key| !self.objects.is_cached(key))
     }
 
@@ -60,7 +60,7 @@ impl Replica {
     }
 
     /// Prefetches the transaction record of a hash slot.
-    pub fn prefetch_record(&self, slot: u16) -> Prefetch {
+    pub(crate) fn prefetch_record(&self, slot: u16) -> Prefetch {
         self.records.objects.prefetch(std::iter::once(slot).map(slot_key))
     }
 

@@ -25,7 +25,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails with [`ReplicaError::Undecided`] after a timeout, or if the engine fails. The caller must then query other replicas.
-    pub async fn wait_until_readable(&self, key: &[u8]) -> Result<ReadPermit, ReplicaError> {
+    pub(crate) async fn wait_until_readable(&self, key: &[u8]) -> Result<ReadPermit, ReplicaError> {
         let mark = self.wait_for_rollbacks().await;
         self.wait_until_key_is_decided(key).await.map(|()| ReadPermit(mark))
     }
@@ -59,7 +59,7 @@ impl Replica {
     }
 
     /// Returns a mark for the writes that follow. It does not validate reads, because a rollback may be in progress.
-    pub fn mark_before_write(&self) -> RollbackMark {
+    pub(crate) fn mark_before_write(&self) -> RollbackMark {
         RollbackMark(self.committer().failed_batches())
     }
 

@@ -111,7 +111,7 @@ pub enum LeaseStatus {
 
 impl ReadLeases {
     /// Grants or renews a holder's lease, and adds `slots` to it. Returns the lease's ID, or `None` if it is being revoked.
-    pub fn grant(
+    pub(crate) fn grant(
         &self,
         holder: NodeId,
         slots: impl IntoIterator<Item = u16>,
@@ -146,7 +146,7 @@ impl ReadLeases {
 
     /// Suspends renewals of a holder's lease until the holder [confirms](Self::confirm_revocation) that it has dropped a slot. Returns
     /// the lease's ID, and the time at which the lease expires without that confirmation.
-    pub fn start_revocation(&self, holder: NodeId) -> Option<(u64, Instant)> {
+    pub(crate) fn start_revocation(&self, holder: NodeId) -> Option<(u64, Instant)> {
         let mut granted = self.granted.lock();
         let lease = granted.get_mut(&holder)?;
         lease.revoking += 1;
@@ -154,7 +154,7 @@ impl ReadLeases {
     }
 
     /// Records that the holder has confirmed the revocation of a slot.
-    pub fn confirm_revocation(&self, holder: NodeId, id: u64, slot: u16) {
+    pub(crate) fn confirm_revocation(&self, holder: NodeId, id: u64, slot: u16) {
         if let Some(lease) = self.granted.lock().get_mut(&holder).filter(|lease| lease.id == id) {
             lease.slots.remove(slot);
             lease.revoking -= 1;
@@ -177,7 +177,7 @@ impl ReadLeases {
 
     /// Records a lease miss: a read had to query a replica that could have granted a lease. Returns whether to request a lease
     /// now.
-    pub fn record_miss(&self, grantor: NodeId, now: Instant) -> bool {
+    pub(crate) fn record_miss(&self, grantor: NodeId, now: Instant) -> bool {
         let mut held = self.held.lock();
         let lease = held.get_or_insert(grantor, now);
         lease.has_misses = now < lease.miss_window_end;
@@ -190,7 +190,13 @@ impl ReadLeases {
     }
 
     /// Returns whether the next lease request to a grantor must compare slots, rather than only renew the lease.
-    pub fn needs_comparison(&self, grantor: NodeId, state: HolderState, peers_up: usize, now: Instant) -> bool {
+    pub(crate) fn needs_comparison(
+        &self,
+        grantor: NodeId,
+        state: HolderState,
+        peers_up: usize,
+        now: Instant,
+    ) -> bool {
         let mut held = self.held.lock();
         let lease = held.get_or_insert(grantor, now);
         let is_peer_count_unchanged = std::mem::replace(&mut lease.peers_up, peers_up) == peers_up;
@@ -200,7 +206,12 @@ impl ReadLeases {
     /// Abandons the lease if it covers any slot outside `wanted_slots`, for example because that slot's first replica has recovered.
     /// An abandoned lease is no longer used or renewed. It therefore expires, and writes to the unwanted slot stop waiting for this
     /// node. Returns whether the lease was abandoned.
-    pub fn abandon_if_covers_other_slots(&self, grantor: NodeId, wanted_slots: &[u16], now: Instant) -> bool {
+    pub(crate) fn abandon_if_covers_other_slots(
+        &self,
+        grantor: NodeId,
+        wanted_slots: &[u16],
+        now: Instant,
+    ) -> bool {
         let mut held = self.held.lock();
         let lease = held.get_or_insert(grantor, now);
         let is_honored_by_grantor = now < lease.until + (READ_LEASE_TERM - HOLDER_VALIDITY);
@@ -214,7 +225,13 @@ impl ReadLeases {
 
     /// Records a lease request that is sent to a grantor at `now`. Returns the `slots` that the lease does not cover yet, which
     /// the grantor must compare. Call this method before reading the checksums of those slots.
-    pub fn start_request(&self, grantor: NodeId, state: HolderState, now: Instant, slots: Vec<u16>) -> Vec<u16> {
+    pub(crate) fn start_request(
+        &self,
+        grantor: NodeId,
+        state: HolderState,
+        now: Instant,
+        slots: Vec<u16>,
+    ) -> Vec<u16> {
         let mut held = self.held.lock();
         held.0.retain(|lease| now < lease.until.max(lease.renew_at).max(lease.miss_window_end));
         let lease = held.get_or_insert(grantor, now);
@@ -227,7 +244,7 @@ impl ReadLeases {
 
     /// Processes the reply to the lease request that was sent at `sent_at`. `id` is the lease's ID if it was granted, and
     /// `mismatched_slots` lists the slots whose checksums did not match.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &self,
         grantor: NodeId,
         sent_at: Instant,
@@ -269,7 +286,7 @@ impl ReadLeases {
 
     /// Removes all slots from this node's leases and in-flight requests. Call it when this node may have failed to store
     /// a write that other replicas have acknowledged.
-    pub fn drop_all_slots(&self) {
+    pub(crate) fn drop_all_slots(&self) {
         for lease in &mut self.held.lock().0 {
             (lease.slots, lease.request.slots) = Default::default();
         }

@@ -34,7 +34,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read. Nothing is removed in that case.
-    pub async fn remove_leftover(
+    pub(crate) async fn remove_leftover(
         &self,
         storage_key: &Bytes,
         first_leaf: usize,

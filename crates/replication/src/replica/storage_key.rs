@@ -42,7 +42,7 @@ pub fn split_storage_key(bytes: &Bytes) -> Option<(Token, Bytes)> {
 
 /// Like `split_storage_key`, but borrows the key.
 #[must_use]
-pub fn token_and_key(bytes: &[u8]) -> Option<(Token, &[u8])> {
+pub(crate) fn token_and_key(bytes: &[u8]) -> Option<(Token, &[u8])> {
     let (token, key) = bytes.split_first_chunk::<TOKEN_BYTES>()?;
     Some((Token(u64::from_be_bytes(*token)), key))
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 impl Replica {
     /// Drops the large replies in the records that have not changed for `idle_time`.
-    pub async fn drop_stored_replies(&self, idle_time: Duration) {
+    pub(crate) async fn drop_stored_replies(&self, idle_time: Duration) {
         let large = &self.records.large_receipts;
         let idle: Vec<_> = large.lock().extract_if(.., |_, changed| changed.elapsed() >= idle_time).collect();
         for (slot, changed) in idle {

@@ -23,7 +23,7 @@ pub const PROPOSAL_AGE_MAX_MS: u64 = 250;
 impl Replica {
     /// Returns whether a plain write keeps one timestamp across retries. If so, transactions are also backdated.
     #[must_use]
-    pub fn uses_single_timestamp(&self) -> bool {
+    pub(crate) fn uses_single_timestamp(&self) -> bool {
         self.data_level() >= DATA_LEVEL_SINGLE_TIMESTAMP
     }
 
@@ -35,7 +35,7 @@ impl Replica {
 
     /// Returns a timestamp for a plain write that is later than both `after` and this node's clock.
     #[must_use]
-    pub fn write_timestamp(&self, after: Hlc) -> Hlc {
+    pub(crate) fn write_timestamp(&self, after: Hlc) -> Hlc {
         let wall_time = (self.wall)();
         self.clock.lock().next_for_write(wall_time, after, self.member_number())
     }
@@ -43,7 +43,7 @@ impl Replica {
     /// Returns a new timestamp for a plain write whose previous timestamp a replica has rejected. `latest` is the timestamp in the
     /// rejection. The result comes from this node's clock, unless that clock is too far ahead: then the result is just after `latest`.
     #[must_use]
-    pub fn write_timestamp_near(&self, latest: Hlc) -> Hlc {
+    pub(crate) fn write_timestamp_near(&self, latest: Hlc) -> Hlc {
         let from_own_clock = self.write_timestamp(latest);
         if from_own_clock <= latest.plus_ms(Clock::DRIFT_MAX_MS / 2) {
             from_own_clock
@@ -58,7 +58,7 @@ impl Replica {
     /// `started` is the transaction's start time, and must be taken before its first read. A `FLUSHDB` hides all values with earlier
     /// timestamps. This way, a flush that hides the values that were read also hides the result, even if this node stalls in between.
     #[must_use]
-    pub fn earliest_timestamp(&self, key: &[u8], started: Hlc) -> Option<Hlc> {
+    pub(crate) fn earliest_timestamp(&self, key: &[u8], started: Hlc) -> Option<Hlc> {
         let is_backdated = self.uses_single_timestamp()
             && Database::of_key(key).is_client_database()
             && !fault_injection::is_enabled("transactions-not-backdated");

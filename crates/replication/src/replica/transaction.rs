@@ -231,7 +231,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn missing_keys(&self, slot: u16, proposal: &Proposal) -> Result<Vec<Bytes>, ReplicaError> {
+    pub(crate) fn missing_keys(&self, slot: u16, proposal: &Proposal) -> Result<Vec<Bytes>, ReplicaError> {
         if !self.records.may_be_undecided(slot) {
             return Ok(Vec::new());
         }
@@ -374,7 +374,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn is_decided_in_epoch(&self, slot: u16, placement_epoch: u64) -> Result<bool, ReplicaError> {
+    pub(crate) fn is_decided_in_epoch(&self, slot: u16, placement_epoch: u64) -> Result<bool, ReplicaError> {
         self.records.inspect(slot, |record| record.is_decided_in_epoch(placement_epoch))
     }
 
@@ -382,7 +382,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub fn undecided_batch(&self, slot: u16) -> Result<Option<BatchId>, ReplicaError> {
+    pub(crate) fn undecided_batch(&self, slot: u16) -> Result<Option<BatchId>, ReplicaError> {
         self.records.inspect(slot, Record::undecided)
     }
 
@@ -415,7 +415,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the engine cannot be read.
-    pub async fn remove_transaction_record(&self, slot: u16) -> Result<(), ReplicaError> {
+    pub(crate) async fn remove_transaction_record(&self, slot: u16) -> Result<(), ReplicaError> {
         let reservation = self.committer().reserve_maintenance().await;
         self.records.objects.remove_if(&slot_key(slot), reservation, |_| {
             let Some(installed) = self.ring.load() else { return false };
@@ -426,7 +426,7 @@ impl Replica {
 
     /// Returns whether this node may have an undecided batch that writes the key.
     #[must_use]
-    pub fn is_written_by_undecided(&self, token: Token, key: &[u8]) -> bool {
+    pub(crate) fn is_written_by_undecided(&self, token: Token, key: &[u8]) -> bool {
         !matches!(self.undecided_item(token.slot(), key), Ok(None))
     }
 
@@ -459,7 +459,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails with [`ReplicaError::Undecided`] if a batch is still undecided at `deadline`. Also fails if the engine fails.
-    pub async fn wait_until_stored(
+    pub(crate) async fn wait_until_stored(
         &self,
         slots: RangeInclusive<u16>,
         deadline: Instant,

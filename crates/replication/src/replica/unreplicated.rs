@@ -36,14 +36,14 @@ impl Unreplicated {
 impl Replica {
     /// Registers a write as unreplicated. Call it before storing the write locally.
     #[must_use]
-    pub fn begin_unreplicated(&self, token: Token) -> UnreplicatedWrite<'_> {
+    pub(crate) fn begin_unreplicated(&self, token: Token) -> UnreplicatedWrite<'_> {
         self.unreplicated.counter(token).fetch_add(1, SeqCst);
         UnreplicatedWrite { replica: self, token, has_ended: false }
     }
 
     /// Returns whether the local copy of a key may contain an unreplicated write. Call it after reading the copy.
     #[must_use]
-    pub fn may_be_unreplicated(&self, token: Token) -> bool {
+    pub(crate) fn may_be_unreplicated(&self, token: Token) -> bool {
         self.unreplicated.counter(token).load(SeqCst) > 0
     }
 }

@@ -69,7 +69,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is stored in that case.
-    pub async fn merge_for(
+    pub(crate) async fn merge_for(
         &self,
         purpose: Purpose,
         token: Token,
@@ -215,7 +215,7 @@ impl Replica {
 
     /// Whether a transaction has written or claimed a key, or may be about to. Always `false` below [`DATA_LEVEL_CLAIMS`].
     #[must_use]
-    pub fn is_claimed(&self, token: Token, key: &[u8]) -> bool {
+    pub(crate) fn is_claimed(&self, token: Token, key: &[u8]) -> bool {
         let is_stored = || {
             let stored = self.stored(&storage_key(token, key)).ok().flatten();
             stored.and_then(|stored| Object::decode(stored).ok()).is_some_and(|object| object.is_transactional())
@@ -229,7 +229,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError`].
-    pub fn coordinate_blind(
+    pub(crate) fn coordinate_blind(
         &self,
         key: &[u8],
         write: &Write,
@@ -242,14 +242,19 @@ impl Replica {
 
     /// Returns a new actor for the transactions of one Paxos ballot. Plain writes never use that actor.
     #[must_use]
-    pub fn transaction_actor(&self) -> Actor {
+    pub(crate) fn transaction_actor(&self) -> Actor {
         self.actors.new_transaction_actor()
     }
 
     /// Returns the write context for a transaction's actor. Its timestamp comes from a [stopped clock](Replica::stopped_clock),
     /// and is later than `newest`, the newest timestamp among the transaction's keys.
     #[must_use]
-    pub fn transaction_write_context(&self, actor: Actor, clock: &mut Clock, newest: Option<Hlc>) -> WriteContext {
+    pub(crate) fn transaction_write_context(
+        &self,
+        actor: Actor,
+        clock: &mut Clock,
+        newest: Option<Hlc>,
+    ) -> WriteContext {
         let timestamp = clock.next_after(STOPPED_WALL_MS, newest.unwrap_or_default());
         WriteContext { actor, timestamp, now_ms: self.now_ms(), level: self.data_level() }
     }
@@ -262,7 +267,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError::TimestampRejected`].
-    pub fn change_in_transaction(
+    pub(crate) fn change_in_transaction(
         &self,
         (key, before): (&[u8], &Object),
         change: &Change,

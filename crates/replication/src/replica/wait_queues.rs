@@ -89,7 +89,7 @@ impl WaitQueueTable {
     }
 
     /// Marks the queues of these keys for a check, because their values have changed.
-    pub fn mark_changed<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) {
+    pub(crate) fn mark_changed<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) {
         if !self.has_queues.load(Ordering::SeqCst) {
             return;
         }
@@ -173,7 +173,7 @@ impl WaitQueueTable {
 
     /// Delays a woken client's command until the woken clients ahead of it in the queues of `keys` have arrived or timed out. This
     /// preserves FIFO order.
-    pub async fn wait_for_turn(
+    pub(crate) async fn wait_for_turn(
         &self,
         keys: &[Bytes],
         (since_ms, client): QueuePosition,
@@ -194,7 +194,7 @@ impl WaitQueueTable {
     }
 
     /// Records that a woken client has arrived: its command is queued for execution by the leader of the hash slot.
-    pub fn mark_arrived(&self, keys: &[Bytes], (since_ms, client): QueuePosition) {
+    pub(crate) fn mark_arrived(&self, keys: &[Bytes], (since_ms, client): QueuePosition) {
         self.map_queues(keys, |queue| queue.mark_arrived(since_ms, client));
         self.arrived.notify_waiters();
     }

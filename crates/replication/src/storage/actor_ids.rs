@@ -87,7 +87,7 @@ impl ActorIds {
     ///
     /// # Errors
     /// Fails if the engine fails. The current series then stays in use.
-    pub fn enable_monotonic(&self, now_ms: u64) -> Result<bool, EngineError> {
+    pub(crate) fn enable_monotonic(&self, now_ms: u64) -> Result<bool, EngineError> {
         let mut used_series = self.used_series.lock();
         if used_series.last().is_some_and(|&last| last >= MONOTONIC_SERIES_MIN) {
             return Ok(false);
@@ -100,7 +100,7 @@ impl ActorIds {
 
     /// Returns whether this process issued the birth.
     #[must_use]
-    pub fn is_from_this_process(&self, birth: u64) -> bool {
+    pub(crate) fn is_from_this_process(&self, birth: u64) -> bool {
         let series = birth >> self.counter_bits;
         let is_issued = birth < self.next.load(Ordering::Acquire);
         is_issued

@@ -97,7 +97,7 @@ impl KeyLog {
     }
 
     /// Applies a ring's policy and membership. `me` is this node's incarnation.
-    pub fn apply_ring(&self, ring: &Ring, me: Uuid) {
+    pub(crate) fn apply_ring(&self, ring: &Ring, me: Uuid) {
         let mut state = self.0.lock();
         // Enabling also restarts a log that has been used before, so that no cursor spans the time in which it was disabled.
         let was_used = state.is_enabled || state.end > 0;
@@ -129,12 +129,12 @@ impl KeyLog {
 
     /// Returns the mark before which all commits have finished.
     #[must_use]
-    pub fn durable_end(&self) -> KeyLogMark {
+    pub(crate) fn durable_end(&self) -> KeyLogMark {
         self.0.lock().durable_end
     }
 
     /// Returns whether the log has passed through a mark. If so, forgets the earlier runs.
-    pub fn confirm(&self, mark: KeyLogMark) -> bool {
+    pub(crate) fn confirm(&self, mark: KeyLogMark) -> bool {
         let runs = &mut self.0.lock().runs;
         let index = runs.iter().position(|end| end.run == mark.run && end.position >= mark.position);
         runs.drain(..index.unwrap_or(0));
@@ -173,7 +173,7 @@ impl KeyLog {
 
     /// Returns whether this node is departing, and still waits for its log to be archived.
     #[must_use]
-    pub fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.0.lock().departure.is_some_and(|(_, deadline)| Instant::now() < deadline)
             && !fault_injection::is_enabled("archive-departure-not-awaited")
     }
@@ -230,13 +230,13 @@ impl KeyLog {
 
     /// Returns the key of the record at a position.
     #[must_use]
-    pub fn record_key(position: u64) -> Bytes {
+    pub(crate) fn record_key(position: u64) -> Bytes {
         [RECORD_PREFIX, &position.to_be_bytes()].concat().into()
     }
 
     /// Returns the position that follows a stored record.
     #[must_use]
-    pub fn position_after(key: &[u8], record: &[u8]) -> u64 {
+    pub(crate) fn position_after(key: &[u8], record: &[u8]) -> u64 {
         key.last_chunk().copied().map_or(0, u64::from_be_bytes) + record.len() as u64
     }
 

@@ -79,7 +79,7 @@ impl Reader {
 
     /// Returns the size of the pool for [`Work::LongProgram`], which equals the number of runtime threads.
     #[must_use]
-    pub fn long_program_threads() -> usize {
+    pub(crate) fn long_program_threads() -> usize {
         Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers())
     }
 

@@ -31,7 +31,7 @@ impl SummaryLog {
 
     /// Returns the number of the next record, or `None` if the log is disabled.
     #[must_use]
-    pub fn next_number(&self) -> Option<u64> {
+    pub(crate) fn next_number(&self) -> Option<u64> {
         Some(self.next_number.load(SeqCst)).filter(|&number| number > 0)
     }
 

@@ -44,7 +44,11 @@ pub enum PageError {
 ///
 /// # Errors
 /// Fails with a [`PageError`] if the call fails or the page is corrupt.
-pub async fn fetch_page(peers: &Peers, member: MemberIndex, mut request: PageRequest) -> Result<Page, PageError> {
+pub(crate) async fn fetch_page(
+    peers: &Peers,
+    member: MemberIndex,
+    mut request: PageRequest,
+) -> Result<Page, PageError> {
     let (mut client, incarnation) = peers.client(member).await?;
     request.incarnation = uuid_bytes(incarnation);
     let page = call(CALL_TIMEOUT, client.page(request)).await?;
@@ -96,7 +100,7 @@ pub async fn serve_page(ring: &RingState, replica: &Replica, request: PageReques
 ///
 /// # Errors
 /// Fails if the engine cannot be read.
-pub async fn read_page(
+pub(crate) async fn read_page(
     replica: &Replica,
     range: ScanRange,
     filter: ScanFilter,

@@ -116,7 +116,7 @@ impl Objects {
     ///
     /// # Errors
     /// Fails if the engine cannot be read. Nothing is removed in that case.
-    pub fn remove_by_digest(
+    pub(crate) fn remove_by_digest(
         &self,
         key: &[u8],
         reservation: Reservation,

@@ -43,7 +43,7 @@ impl Objects {
     ///
     /// # Errors
     /// Fails if the engine cannot be read, or if `decide` or `merge` fails. Nothing is changed in that case.
-    pub fn update_with<R, E: From<EngineError>>(
+    pub(crate) fn update_with<R, E: From<EngineError>>(
         &self,
         key: Bytes,
         object_space: &Self,

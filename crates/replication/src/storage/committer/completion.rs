@@ -83,7 +83,7 @@ impl Submitted {
     }
 
     /// Registers a listener for the outcome. Calls it immediately if the outcome is already known.
-    pub fn add_listener(self, listener: Arc<dyn CommitListener>) {
+    pub(crate) fn add_listener(self, listener: Arc<dyn CommitListener>) {
         let mut waiters = self.completion.waiters.lock();
         // No notification can be missed, because `complete` sets the outcome before it takes this lock.
         match self.completion.outcome.get() {

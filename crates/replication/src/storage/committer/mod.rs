@@ -82,12 +82,12 @@ pub struct Reservation(Permits);
 impl Reservation {
     /// Marks a write that no caller waits for. Such a write does not start a commit immediately, because the next write
     /// would have to queue behind that commit.
-    pub fn deferred(self) -> Self {
+    pub(crate) fn deferred(self) -> Self {
         Self(Permits { is_urgent: false, ..self.0 })
     }
 
     /// Omits the write from the [`KeyLog`], because it changes nothing that clients can read.
-    pub fn unlogged(self) -> Self {
+    pub(crate) fn unlogged(self) -> Self {
         Self(Permits { is_unlogged: true, ..self.0 })
     }
 }
@@ -148,7 +148,7 @@ impl Committer {
     ///
     /// # Errors
     /// See [`Committer::reserve`].
-    pub async fn reserve_for(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, StorageError> {
+    pub(crate) async fn reserve_for(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, StorageError> {
         let shared = &self.0.shared;
         shared.admit(purpose)?;
         let permit = shared.byte_permits.clone().acquire_many_owned(shared.permits_for(bytes)).await;
@@ -164,7 +164,7 @@ impl Committer {
 
     /// Waits for queue capacity for a maintenance write: a removal, or a small metadata record of the node. These are accepted
     /// even while the queue is full of data, and are the last to be rejected as the disk fills up.
-    pub async fn reserve_maintenance(&self) -> Reservation {
+    pub(crate) async fn reserve_maintenance(&self) -> Reservation {
         let maintenance = self.0.shared.maintenance_permits.clone().acquire_owned().await;
         // If the engine is broken, the semaphore is closed. The submission then reports the error.
         Reservation(Permits { maintenance: maintenance.ok(), is_urgent: true, ..Permits::default() })
@@ -177,7 +177,7 @@ impl Committer {
     }
 
     /// Like `submit`, but also commits entries for the [`SummaryLog`] atomically with the changes.
-    pub fn submit_logged(
+    pub(crate) fn submit_logged(
         &self,
         changes: Vec<Change>,
         summary_entries: &[u8],
@@ -189,7 +189,7 @@ impl Committer {
     /// Returns the log of each commit's effect on the object counts and the anti-entropy checksums. At startup, the node restores
     /// both from this log, without scanning its data.
     #[must_use]
-    pub fn summary_log(&self) -> &SummaryLog {
+    pub(crate) fn summary_log(&self) -> &SummaryLog {
         &self.0.shared.summary_log
     }
 
@@ -242,7 +242,7 @@ impl Committer {
 
     /// Returns whether the disk is believed to have space for new data. Costs one atomic load unless the disk is full.
     #[must_use]
-    pub fn has_disk_space(&self) -> bool {
+    pub(crate) fn has_disk_space(&self) -> bool {
         self.0.shared.guard.admit(Purpose::NewData).is_ok()
     }
 
