@@ -15,6 +15,8 @@ $(shell mkdir -p '$(CARGO_TARGET_DIR)' && cd '$(CURDIR)' && \
 # or a test. Otherwise each command would recompile hundreds of crates.
 BUILD := cargo build --workspace --locked
 TEST := cargo test --workspace --locked
+# The binaries that the process tests run. Cargo does not rebuild them for a test of another package.
+PROGRAMS := --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
@@ -95,9 +97,11 @@ docs: ## Check the binaries for rustdoc warnings too
 
 # Tests that need redis-server, mounts or 9,000 connections, or take about a minute: data of all releases, simultaneous disk
 # losses, and long random histories.
-SYSTEM_TESTS := differential:: from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
+SYSTEM_TESTS := from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
 	failed_restore_starts_over one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
 	every_planted_bug_is_found several_files_is_loaded_by_redis
+# Tests that are marked as ignored, because they need another program or a mount.
+IGNORED_SYSTEM_TESTS := differential:: age_decrypts_our_files full_disk_stays_readable
 # The slowest of EXCLUSIVE_TESTS.
 EXCLUSIVE_SYSTEM_TESTS := atomic::a_backup_during_transfers atomic::script_writes_many_undeclared_keys
 SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS) $(EXCLUSIVE_SYSTEM_TESTS))
@@ -108,6 +112,7 @@ unit: export RUST_TEST_THREADS := $(or $(RUST_TEST_THREADS),$(shell nproc | awk 
 
 .PHONY: unit
 unit: ## Fast unit, property and process tests, or a selection: ONLY="--test processes dev::"
+	$(if $(findstring processes,$(ONLY)),$(BUILD) $(PROGRAMS))
 	status=0; \
 	$(TEST) --no-fail-fast $(or $(ONLY),$(SHORT_TESTS) $(addprefix --skip ,$(EXCLUSIVE_TESTS))) || status=$$?; \
 	$(if $(ONLY),,$(TEST) --no-fail-fast $(SHORT_TESTS) --test-threads=1 $(EXCLUSIVE_TESTS) || status=$$?;) \
@@ -115,8 +120,9 @@ unit: ## Fast unit, property and process tests, or a selection: ONLY="--test pro
 
 .PHONY: unit-system
 unit-system: ## Tests that are slow, need 20,000 open files, or compare with redis-server (which this installs)
-	tests/packages.sh redis-server=redis-server
-	$(TEST) --no-fail-fast --test resp --test nodes --test processes --test operator --test algorithms -- $(SYSTEM_TESTS)
+	tests/packages.sh redis-server=redis-server age=age
+	$(TEST) --no-fail-fast --tests -- --ignored $(IGNORED_SYSTEM_TESTS)
+	$(TEST) --no-fail-fast --tests -- $(SYSTEM_TESTS)
 	$(TEST) --no-fail-fast --test processes -- --test-threads=1 $(EXCLUSIVE_SYSTEM_TESTS)
 
 .PHONY: documentation
@@ -130,7 +136,7 @@ page: ## Test the ring page in a real browser: idle, while data moves, and with 
 
 .PHONY: reference
 reference: ## Regenerate docs/reference from the binaries
-	$(BUILD) -q --bin annulus-node --bin annulus-operator --bin kubectl-annulus
+	$(BUILD) -q $(PROGRAMS)
 	WRITE_REFERENCE=1 $(TEST) -q --test processes reference::
 
 .PHONY: charts-check
@@ -241,6 +247,7 @@ upgrade-oldest: ## The same from the oldest version that supports rolling upgrad
 
 .PHONY: keep-release
 keep-release: ## Record a new release's data and interfaces for compatibility tests: make keep-release COMMIT=ID
+	$(BUILD) -q $(PROGRAMS)
 	program=$$(tests/released/build.sh '$(COMMIT)') && export WRITE_RELEASED=1 && \
 		RELEASE='$(COMMIT)' PROGRAM="$$program" $(TEST) -q --test processes record -- --ignored --nocapture && \
 		$(TEST) -q --test processes interface:: && $(TEST) -q --bins command_line_is_compatible

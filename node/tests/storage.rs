@@ -326,11 +326,9 @@ async fn write_noise(committer: &Committer, number: u64) -> Result<(), StorageEr
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a file system: make unit-system"]
 async fn full_disk_stays_readable_across_restarts_and_accepts_writes_once_freed() {
-    let disk = match SmallDisk::mount(256 << 20) {
-        Ok(disk) => disk,
-        Err(reason) => return println!("skipped: a small file system cannot be mounted here: {reason}"),
-    };
+    let disk = SmallDisk::mount(256 << 20).unwrap();
     let (ballast, data) = (disk.0.path().join("ballast"), disk.0.path().join("data"));
     std::fs::write(&ballast, vec![1; 48 << 20]).unwrap();
     let open = || {

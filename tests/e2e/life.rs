@@ -16,17 +16,7 @@ async fn scaling_and_faults_under_load_lose_no_data() -> anyhow::Result<()> {
     // Loads data, and starts clients that read and write in the background.
     let (addresses, workload) = load(&kvc).await?;
 
-    kvc.scale(5).await?;
-    // Wait for the rebalance to start. Also accept a finished one: on a busy machine, it may start and finish between two polls.
-    let rebalance_seen = kvc.wait_until("moving", WAIT_TIMEOUT, |cluster| {
-        cluster.status.as_ref().is_some_and(|status| {
-            status.rebalance.is_some() || status.last_rebalance.as_ref().is_some_and(|last| last.to == 5)
-        })
-    });
-    if rebalance_seen.await?.status.is_some_and(|status| status.rebalance.is_none()) {
-        println!("the rebalance has already finished, so killing the operator will not interrupt it");
-    }
-    kill_operator().await?;
+    scale_out_and_kill_the_operator(&kvc).await?;
     kvc.wait_until_settled(5, WAIT_TIMEOUT).await?;
     kvc.scale(3).await?;
     let status = kvc.wait_until_settled(3, WAIT_TIMEOUT).await?.status.unwrap_or_default();
@@ -48,6 +38,22 @@ async fn scaling_and_faults_under_load_lose_no_data() -> anyhow::Result<()> {
     // Check that no key is lost or wrong. Some requests may have failed, because the pod was force-deleted.
     verify(&addresses, workload, Failures::Some).await?;
     clean_up(&kvc).await
+}
+
+/// Kills the operator while partitions are moving. Until then, they move at the lowest rate.
+async fn scale_out_and_kill_the_operator(kvc: &Kvc) -> anyhow::Result<()> {
+    let is_moving =
+        async || anyhow::Ok(kvc.ring().await?.partitions.iter().any(|placement| placement.pending.is_some()));
+    kvc.patch(r#"{"spec": {"rebalance": {"maxBytesPerSecond": 65536}}}"#).await?;
+    kvc.scale(5).await?;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !is_moving().await? {
+        ensure!(Instant::now() < deadline, "no partition has started to move");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    kill_operator().await?;
+    ensure!(is_moving().await?, "the rebalance finished before the operator was killed");
+    kvc.patch(r#"{"spec": {"rebalance": null}}"#).await
 }
 
 /// Returns the UID of a pod, if it is ready.

@@ -367,15 +367,15 @@ mod tests {
         assert_eq!(error(X25519_BASEPOINT_BYTES, 32, 70_000), "its header is corrupt");
     }
 
-    /// Skipped if `age` is not installed.
     #[test]
+    #[ignore = "needs age: make unit-system"]
     fn age_decrypts_our_files() {
         let directory = tempfile::tempdir().unwrap();
         let key = directory.path().join("key");
         std::fs::write(&key, SECRET).unwrap();
         let mut age = Command::new("age");
         let age = age.arg("--decrypt").arg("--identity").arg(&key).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let Ok(mut process) = age.spawn() else { return eprintln!("skipped: there is no age on this machine") };
+        let mut process = age.spawn().expect("age must be installed");
         let plain = vec![b'x'; 100_000];
         process.stdin.take().unwrap().write_all(&encrypt(&[&plain])).unwrap();
         let output = process.wait_with_output().unwrap();

@@ -26,13 +26,12 @@ struct Redis {
 }
 
 impl Redis {
-    /// Returns `None` if `redis-server` is not installed.
-    async fn start() -> Option<Self> {
+    async fn start() -> Self {
         Self::start_with(&[]).await
     }
 
     /// Starts a server that loads this RDB file, or an empty server if `file` is empty.
-    async fn start_with(file: &[u8]) -> Option<Self> {
+    async fn start_with(file: &[u8]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         if !file.is_empty() {
             std::fs::write(directory.path().join("dump.rdb"), file).unwrap();
@@ -44,15 +43,12 @@ impl Redis {
             .arg("--dir")
             .arg(directory.path())
             .stdout(Stdio::null())
-            .spawn();
-        let Ok(process) = process else {
-            eprintln!("skipped: there is no redis-server on this machine");
-            return None;
-        };
+            .spawn()
+            .expect("redis-server must be installed");
         let redis = Self { process, directory };
         for _ in 0..500 {
             if UnixStream::connect(&socket).await.is_ok() {
-                return Some(redis);
+                return redis;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -175,8 +171,9 @@ async fn compare<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn replies_match_redis() {
-    let Some(redis_server) = Redis::start().await else { return };
+    let redis_server = Redis::start().await;
     let mut differences = String::new();
     let scripts = Path::new("tests/resp/redis");
     for entry in std::fs::read_dir(scripts).unwrap() {
@@ -272,8 +269,9 @@ async fn compare_events(redis_server: &Redis, flags: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn keyspace_events_match_redis() {
-    let Some(redis_server) = Redis::start().await else { return };
+    let redis_server = Redis::start().await;
     let mut differences = String::new();
     for flags in ["KEA", "EA", "Kg", "K$", "Kl", "Ks", "Kh", "Kz", "Kt", "A"] {
         let found = compare_events(&redis_server, flags).await;
@@ -305,8 +303,9 @@ fn subcommands(command: &Reply) -> BTreeMap<String, Vec<Reply>> {
 
 /// A cluster client uses the key positions to find a command's keys, which determine the node that gets the command.
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn key_positions_match_redis() {
-    let Some(redis_server) = Redis::start().await else { return };
+    let redis_server = Redis::start().await;
     let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     let list = annulus.query("COMMAND LIST").await.items.into_iter().map(|item| item.text);
     let names: Vec<String> = list.filter(|name| !name.contains('|')).collect();
@@ -345,8 +344,9 @@ async fn key_positions_match_redis() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn info_has_the_fields_that_dashboards_read() {
-    let Some(redis_server) = Redis::start().await else { return };
+    let redis_server = Redis::start().await;
     let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     let wanted = "redis_version redis_mode uptime_in_seconds connected_clients blocked_clients maxclients used_memory used_memory_rss \
                   used_memory_peak mem_fragmentation_ratio total_system_memory maxmemory total_connections_received \
@@ -371,8 +371,9 @@ async fn client_fields<S: AsyncRead + AsyncWrite + Unpin>(watcher: &mut Connecti
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn client_list_matches_redis() {
-    let Some(redis_server) = Redis::start().await else { return };
+    let redis_server = Redis::start().await;
     let (server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     let mut redis_watcher = redis_server.connect().await;
     let mut annulus_watcher = Connection(BufReader::new(TcpStream::connect(&server.address).await.unwrap()));
@@ -402,8 +403,9 @@ async fn client_list_matches_redis() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn acl_categories_match_redis() {
-    let Some(redis_server) = Redis::start().await else { return };
+    let redis_server = Redis::start().await;
     let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     let list = [redis.query("COMMAND LIST").await, annulus.query("COMMAND LIST").await];
     let [of_redis, of_annulus] = list.map(|list| list.items.into_iter().map(|item| item.text).collect());
@@ -420,6 +422,7 @@ async fn acl_categories_match_redis() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn function_dumps_are_compatible_with_redis_in_both_directions() {
     let code = |name: &str| {
         let long = "a".repeat(100);
@@ -433,7 +436,7 @@ async fn function_dumps_are_compatible_with_redis_in_both_directions() {
     piece.push_library(code("second").as_bytes());
     let piece = piece.into_bytes();
     writer.add(&piece);
-    let Some(redis_server) = Redis::start_with(&[header, piece, writer.end()].concat()).await else { return };
+    let redis_server = Redis::start_with(&[header, piece, writer.end()].concat()).await;
     let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     assert_eq!(redis.query("GET key").await.text, "value");
     let restore = |dumped: Reply, policy: &str| format!(r#"FUNCTION RESTORE "{}" {policy}"#, dumped.text);
@@ -456,8 +459,9 @@ async fn function_dumps_are_compatible_with_redis_in_both_directions() {
 
 /// Each server must restore the other's `DUMP` payloads. The values vary in size and content, to cover different Redis encodings.
 #[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
 async fn dumps_are_compatible_with_redis_in_both_directions() {
-    let Some(redis_server) = Redis::start().await else { return };
+    let redis_server = Redis::start().await;
     let (_server, mut redis, mut annulus) = connect_to_both(&redis_server).await;
     let long = format!("SET long {}", "abc".repeat(500));
     let fill = [
