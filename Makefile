@@ -4,12 +4,8 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/annulus
-# The target directory is shared, so that another checkout starts with a warm cache. Cargo relies on modification times, so the
-# sources are touched if another checkout built last. Otherwise its artifacts would appear up to date.
+# The target directory is shared, so that another checkout starts with a warm cache.
 export CARGO_TARGET_DIR ?= $(CACHE)/target
-$(shell mkdir -p '$(CARGO_TARGET_DIR)' && cd '$(CURDIR)' && \
-	[ "$$(cat '$(CARGO_TARGET_DIR)/checkout' 2>/dev/null)" = '$(CURDIR)' ] || \
-	{ find . \( -path ./target -o -path ./.git \) -prune -o -type f -exec touch {} + && echo '$(CURDIR)' >'$(CARGO_TARGET_DIR)/checkout'; })
 
 # Cargo resolves the features of shared crates from the selected packages. Always select the whole workspace, and then a binary
 # or a test. Otherwise each command would recompile hundreds of crates.
@@ -20,7 +16,7 @@ PROGRAMS := --bin annulus-node --bin annulus-operator --bin kubectl-annulus
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short outage linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check archive versions upgrade-chart arm64
+TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short outage linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check archive versions upgrade-chart arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/rustc.sh
 # CI builds once, so it needs neither incremental compilation nor debug information. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -29,6 +25,15 @@ $(TESTS): export CARGO_INCREMENTAL := 0
 $(TESTS): export CARGO_PROFILE_DEV_DEBUG := 0
 $(TESTS): export CARGO_PROFILE_DEV_CODEGEN_UNITS := 2
 endif
+
+# The wrapper's path keeps the artifacts of different checkouts apart. The following targets compile without it. Cargo relies on
+# modification times, so they touch the sources if another checkout ran one of them last.
+try demo planted faults-planted bench profile repair-figure release push release-check arm64: own-artifacts
+.PHONY: own-artifacts
+own-artifacts:
+	@mkdir -p '$(CARGO_TARGET_DIR)'
+	@[ "$$(cat '$(CARGO_TARGET_DIR)/checkout' 2>/dev/null)" = '$(CURDIR)' ] || \
+		{ find . \( -path ./target -o -path ./.git \) -prune -o -type f -exec touch {} + && echo '$(CURDIR)' >'$(CARGO_TARGET_DIR)/checkout'; }
 
 # Leave the cluster up after the demo: make demo KEEP=1
 KEEP ?=
@@ -72,7 +77,12 @@ test-all: ## All tests except `make soak`; takes hours
 	tests/run.sh format lint scripts rustdoc docs workflow-check charts-check sim unit unit-system planted faults faults-planted linearizability upgrade upgrade-oldest cluster-check e2e versions upgrade-chart arm64 release-check compat documentation page bench-short
 
 .PHONY: check
-check: format lint unit ## Quick check between edits
+check: format $(if $(CRATE),,lint unit) ## Format, lint and test one crate, or else all: make check CRATE=annulus-redis
+ifdef CRATE
+	tests/lint.sh --package $(CRATE)
+	$(if $(filter annulus-tests,$(CRATE)),$(BUILD) $(PROGRAMS))
+	$(MAKE) --no-print-directory unit TEST='cargo test --locked --package $(CRATE)'
+endif
 
 .PHONY: format
 format: ## Check formatting with rustfmt
@@ -95,11 +105,13 @@ scripts: ## Run shellcheck, ruff, tsc, gofmt, go vet and the Go unit tests
 docs: ## Check the binaries for rustdoc warnings too
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --locked -q
 
+# Tests of the continuous archive, standbys and large backups, which mostly wait for their intervals.
+TOOL_TESTS := point_in_time:: follow:: backup_memory::
 # Tests that need redis-server, mounts or 9,000 connections, or take about a minute: data of all releases, simultaneous disk
 # losses, and long random histories.
 SYSTEM_TESTS := from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
 	failed_restore_starts_over one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
-	every_planted_bug_is_found several_files_is_loaded_by_redis
+	every_planted_bug_is_found several_files_is_loaded_by_redis $(TOOL_TESTS)
 # Tests that are marked as ignored, because they need another program or a mount.
 IGNORED_SYSTEM_TESTS := differential:: age_decrypts_our_files full_disk_stays_readable
 # The slowest of EXCLUSIVE_TESTS.

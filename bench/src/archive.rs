@@ -7,7 +7,7 @@ use crate::ring::Ring;
 use crate::rounds::Rounds;
 use crate::systems::{Process, node_binary};
 use crate::transactions::connect;
-use annulus_backup::archive::WRITE_LIFETIME;
+use annulus_store::config::WRITE_LIFETIME;
 use anyhow::{Context, Result, anyhow, ensure};
 use redis::{Connection, Pipeline, pipe};
 use serde_json::Value;

@@ -2,7 +2,6 @@
 //! earlier releases. All modules form one test binary, so that they are linked once and run in parallel.
 
 mod architecture;
-mod archive; // The continuous archive.
 mod atomic; // Transactions and scripts across hash slots.
 mod backup;
 mod backup_memory;
@@ -18,6 +17,7 @@ mod long_transactions;
 mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
 mod pipelines;
+mod point_in_time; // The continuous archive.
 mod races; // `WATCH` and `DEL` against concurrent writes.
 mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]

@@ -7,7 +7,6 @@ mod outages;
 mod routing;
 
 use annulus_pki::{Authority, Role, Subject, UnixTime};
-use annulus_redis::protocol::encode_request;
 use annulus_tests::kvc::sibling_binary;
 use annulus_tests::ring::{Ring, signal, supervise};
 use anyhow::{Context, ensure};
@@ -232,7 +231,7 @@ fn pending_requests_get_replies_after_a_half_close() -> anyhow::Result<()> {
 #[test]
 fn client_is_disconnected_when_a_node_deliberately_closes_the_connection() -> anyhow::Result<()> {
     let (_users, _ring, sidecar) = ring_and_sidecar()?;
-    let kill = encode_request(&["CLIENT", "KILL", "USER", "app", "SKIPME", "no"]);
+    let kill = redis::cmd("CLIENT").arg(&["KILL", "USER", "app", "SKIPME", "no"]).get_packed_command();
     for (request, expected) in [
         (String::from("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$-1\r\n"), "-ERR Protocol error: invalid bulk length"),
         (String::from_utf8(kill)?, ":1"),

@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// Maximum time from the first stored copy of a write to its acknowledgement: the timeout of a request, plus a margin.
+pub const WRITE_LIFETIME: Duration = Duration::from_secs(6);
+
 /// Limits on everything that could grow. Every queue, buffer and request of a node is bounded by one of these.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {

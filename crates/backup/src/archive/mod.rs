@@ -26,6 +26,6 @@ pub use logs::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
 pub use replay::{Replay, Target};
 pub(crate) use restore::{FlaggedSlots, restore};
 pub use segment::Segment;
-pub use settings::{Options, WRITE_LIFETIME, parse_interval, parse_time_ms};
+pub use settings::{Options, parse_interval, parse_time_ms};
 pub use source::describe_all;
 pub(crate) use source::{backup_directory, find_source, version};

@@ -4,8 +4,8 @@ use crate::encryption::Recipient;
 use std::ops::RangeInclusive;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Maximum time from the first stored copy of a write to its acknowledgement: the timeout of a request, plus a margin.
-pub const WRITE_LIFETIME: Duration = Duration::from_secs(6);
+pub(super) use annulus_redis::config::WRITE_LIFETIME;
+
 /// A departing node waits a minute for its log to be archived, which takes two rounds.
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(30);
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
