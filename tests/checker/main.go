@@ -50,6 +50,7 @@ func parseFlags(arguments []string) (options, error) {
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
 	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")
+	threads := flags.Int("threads", 4, "runtime threads of each node in the scenario annulus; the other scenarios use one")
 	scenarioNames := flags.String("scenarios", "redis,weak,healthy,annulus,failover", "scenarios to run")
 	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair,append,bank,order,watch", "workloads of the scenario annulus")
 	faultNames := flags.String("faults", "pause,long-pause,kill,restart,partition,scale", "faults of the scenarios annulus and failover")
@@ -84,7 +85,7 @@ func parseFlags(arguments []string) (options, error) {
 		},
 		// The actual test.
 		{
-			name: "annulus", system: &ring{program: *node, nodes: ringSize}, workloads: chosenWorkloads, faults: faults,
+			name: "annulus", system: &ring{program: *node, nodes: ringSize, threads: *threads}, workloads: chosenWorkloads, faults: faults,
 			duration: time.Duration(*minutes * float64(time.Minute)), rate: *rate, checker: lenient, consistency: *consistency,
 		},
 		{

@@ -86,6 +86,7 @@ type ring struct {
 	program   string
 	directory string
 	nodes     int
+	threads   int // Runtime threads of each node, at least one.
 	status    ringStatus
 }
 
@@ -107,7 +108,8 @@ func (r *ring) start(directory string) error {
 		return err
 	}
 	r.program, r.directory = program, directory
-	return r.spawn(filepath.Join(directory, "supervisor.log"), r.program,
+	threads := "TOKIO_WORKER_THREADS=" + strconv.Itoa(max(r.threads, 1))
+	return r.spawn(filepath.Join(directory, "supervisor.log"), "env", threads, r.program,
 		"dev", "--nodes", strconv.Itoa(r.nodes), "--resp-port", strconv.Itoa(respPort), "--dir", directory)
 }
 

@@ -87,6 +87,8 @@ pub enum Wrapper {
 /// One node.
 pub struct Node {
     name: String,
+    /// Its number of runtime threads. Nodes differ, because one thread selects another kind of runtime.
+    threads: usize,
     /// Its network.
     pub net: Rc<Net>,
     /// Its disk.
@@ -134,7 +136,8 @@ impl Cluster {
     ) -> anyhow::Result<Self> {
         let node = |(ordinal, net)| {
             let disk = Disk::new(directory, ordinal)?;
-            anyhow::Ok(Node { name: format!("node-{ordinal}"), net, disk, child: None })
+            let threads = if ordinal % 2 == 0 { 4 } else { 1 };
+            anyhow::Ok(Node { name: format!("node-{ordinal}"), threads, net, disk, child: None })
         };
         let nodes: Vec<Node> = nets.into_iter().enumerate().map(node).collect::<anyhow::Result<_>>()?;
         let (program, current_program) = (program.to_owned(), environment.program.clone());
@@ -417,7 +420,9 @@ fn spawn_server(command: &mut Command, node: &Node, directory: &Path) -> anyhow:
     for (name, port) in [("resp", REDIS_PORT), ("grpc", 7379), ("peer", PEER_PORT), ("http", 9090)] {
         command.arg(format!("--{name}")).arg(node.net.endpoint(port));
     }
-    command.args(["--disk-reserve-bytes", DISK_RESERVE_BYTES]).env("TOKIO_WORKER_THREADS", "1");
+    command
+        .args(["--disk-reserve-bytes", DISK_RESERVE_BYTES])
+        .env("TOKIO_WORKER_THREADS", node.threads.to_string());
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     command.spawn().with_context(|| format!("starting {}", node.name))
 }
