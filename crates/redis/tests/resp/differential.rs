@@ -44,7 +44,7 @@ impl Redis {
             .arg(directory.path())
             .stdout(Stdio::null())
             .spawn()
-            .expect("redis-server must be installed");
+            .unwrap_or_else(|error| panic!("cannot start redis-server: {error}"));
         let redis = Self { process, directory };
         for _ in 0..500 {
             if UnixStream::connect(&socket).await.is_ok() {
