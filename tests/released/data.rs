@@ -60,7 +60,7 @@ fn record() -> anyhow::Result<()> {
     let ring = start_ring_in(&temp_dir.path().join("commands"))?;
     std::fs::write(directory.join(COMMANDS), commands::accepted(&ring)?)?;
     // With `WRITE_RELEASED` set, this adds the release's metrics, HTTP paths and settings to `interface/nodes.txt`.
-    list::check_compatibility("nodes", &interface::node_interface(&ring)?);
+    check_interface(&ring, &release)?;
     ring.stop()?;
 
     let dir = temp_dir.path().join("ring");
@@ -150,7 +150,7 @@ fn check_archive(release: &str) -> anyhow::Result<()> {
     }
     check_users(&ring)?;
     // The node must still offer all metrics, HTTP paths and settings that `interface/nodes.txt` lists.
-    list::check_compatibility("nodes", &interface::node_interface(&ring)?);
+    check_interface(&ring, release)?;
     // All the data must still be writable.
     for phase in [Phase::AllUp, Phase::OneDown] {
         let refused = contents::write(&ring, phase)?;
@@ -165,6 +165,19 @@ fn check_archive(release: &str) -> anyhow::Result<()> {
     }
     commands::check(&ring, &directory.join(COMMANDS))?;
     ring.stop()
+}
+
+/// Checks the interface of a ring that `release` has created. No release offers the features of data level 6 at a lower level.
+fn check_interface(ring: &Ring, release: &str) -> anyhow::Result<()> {
+    const LEVEL_6: [&str; 6] =
+        ["INFO module", "command bf.", "command json.", "command increx", "command xcfgset", "command xnack"];
+    let needs_level_6 = |line: &String| LEVEL_6.iter().any(|prefix| line.starts_with(prefix));
+    let (level_6, any_level) = interface::node_interface(ring)?.into_iter().partition(needs_level_6);
+    list::check_compatibility("nodes", &any_level);
+    if ![V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0].contains(&release) {
+        list::check_compatibility("nodes-level-6", &level_6);
+    }
+    Ok(())
 }
 
 /// Opens an archive at data level 5, at which each node splits its store into 16 shards. Checks the data after a restart.
