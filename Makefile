@@ -13,6 +13,8 @@ BUILD := cargo build --workspace --locked
 TEST := cargo test --workspace --locked
 # The binaries that the process tests run. Cargo does not rebuild them for a test of another package.
 PROGRAMS := --bin annulus-node --bin annulus-operator --bin kubectl-annulus
+# Tells those tests that they need not build the binaries themselves.
+export ANNULUS_PROGRAMS_BUILT := 1
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
@@ -105,37 +107,21 @@ scripts: ## Run shellcheck, ruff, tsc, gofmt, go vet and the Go unit tests
 docs: ## Check the binaries for rustdoc warnings too
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private-intra-doc-links' cargo doc --workspace --no-deps --locked -q
 
-# Tests of the continuous archive, standbys and large backups, which mostly wait for their intervals.
-TOOL_TESTS := point_in_time:: follow:: backup_memory::
-# Tests that need redis-server, mounts or 9,000 connections, or take about a minute: data of all releases, simultaneous disk
-# losses, and long random histories.
-SYSTEM_TESTS := from_redis:: full_disk:: same_order_as_by_redis many_connections every_pair_of_changes_converges any_scenario_converges walks:: released::data:: \
-	failed_restore_starts_over one_large_collection two_nodes_that_lose_their_disks any_change_at_any_moment \
-	every_planted_bug_is_found several_files_is_loaded_by_redis $(TOOL_TESTS)
-# Tests that are marked as ignored, because they need another program or a mount.
-IGNORED_SYSTEM_TESTS := differential:: age_decrypts_our_files full_disk_stays_readable
-# The slowest of EXCLUSIVE_TESTS.
-EXCLUSIVE_SYSTEM_TESTS := atomic::a_backup_during_transfers atomic::script_writes_many_undeclared_keys
-SHORT_TESTS := --tests -- $(addprefix --skip ,$(SYSTEM_TESTS) $(EXCLUSIVE_SYSTEM_TESTS))
-# These saturate the CPU and allow no request to time out, so they run one at a time, after the others.
-EXCLUSIVE_TESTS := atomic:: long_transactions::
+# Tests that are marked as ignored, because they need another program or a mount. .config/nextest.toml lists the other system tests.
+IGNORED_SYSTEM_TESTS := differential:: disconnects:: age_decrypts_our_files full_disk_stays_readable
 # Most tests wait more than they compute, so run at least four at a time, even on fewer CPUs.
-unit: export RUST_TEST_THREADS := $(or $(RUST_TEST_THREADS),$(shell nproc | awk '{print ($$1 > 4 ? $$1 : 4)}'))
+unit check: export NEXTEST_TEST_THREADS ?= $(shell nproc | awk '{print ($$1 > 4 ? $$1 : 4)}')
 
 .PHONY: unit
 unit: ## Fast unit, property and process tests, or a selection: ONLY="--test processes dev::"
 	$(if $(findstring processes,$(ONLY)),$(BUILD) $(PROGRAMS))
-	status=0; \
-	$(TEST) --no-fail-fast $(or $(ONLY),$(SHORT_TESTS) $(addprefix --skip ,$(EXCLUSIVE_TESTS))) || status=$$?; \
-	$(if $(ONLY),,$(TEST) --no-fail-fast $(SHORT_TESTS) --test-threads=1 $(EXCLUSIVE_TESTS) || status=$$?;) \
-	exit $$status
+	tests/nextest.sh --workspace $(if $(ONLY),--ignore-default-filter $(ONLY))
 
 .PHONY: unit-system
 unit-system: ## Tests that are slow, need 20,000 open files, or compare with redis-server (which this installs)
 	tests/packages.sh redis-server=redis-server age=age
-	$(TEST) --no-fail-fast --tests -- --ignored $(IGNORED_SYSTEM_TESTS)
-	$(TEST) --no-fail-fast --tests -- $(SYSTEM_TESTS)
-	$(TEST) --no-fail-fast --test processes -- --test-threads=1 $(EXCLUSIVE_SYSTEM_TESTS)
+	tests/nextest.sh --workspace --ignore-default-filter --run-ignored only $(IGNORED_SYSTEM_TESTS)
+	tests/nextest.sh --workspace --ignore-default-filter --filterset 'not default()'
 
 .PHONY: documentation
 documentation: ## Run the commands in the documentation verbatim, locally and on a real Kubernetes: ONLY="quick-start scale"

@@ -1,5 +1,5 @@
 #!/usr/bin/awk -f
-# Reads the output of `cargo test`, and prints the command that reruns each failed test. If `part` is e2e or life, the tests need
+# Reads the output of `cargo test` or nextest, and prints the command that reruns each failed test. If `part` is e2e or life, the tests need
 # a Kubernetes cluster.
 /^failures:$/ { count = 0; listed = 1; next }
 listed && /^    [^ ]+$/ { names[++count] = $1 }
@@ -13,3 +13,5 @@ listed && /^    [^ ]+$/ { names[++count] = $1 }
 	}
 	count = 0
 }
+/^ +Summary \[/ { summary = 1 }
+summary && /^ +(FAIL|TIMEOUT|SIG[A-Z]+) \[/ { printf "  make unit ONLY='-- --exact %s'\n", $NF }

@@ -18,7 +18,6 @@ mod memory;
 mod messages; // Pub/sub and cache invalidation messages.
 mod pipelines;
 mod point_in_time; // The continuous archive.
-mod races; // `WATCH` and `DEL` against concurrent writes.
 mod reference; // The pages in `docs/reference`, and links in the documentation.
 #[path = "../released/mod.rs"]
 mod released; // Compatibility with earlier releases.

@@ -205,7 +205,28 @@ pub fn sibling_binary(name: &str) -> anyhow::Result<std::path::PathBuf> {
     let exe = std::env::current_exe()?;
     let profile_directory =
         exe.parent().and_then(|deps| deps.parent()).context("the test binary is not in a target directory")?;
+    if std::env::var_os("ANNULUS_PROGRAMS_BUILT").is_none() {
+        static IS_BUILT: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+        ensure!(*IS_BUILT.get_or_init(|| build_programs(profile_directory)), "the binaries cannot be built");
+    }
     let path = profile_directory.join(name);
     ensure!(path.exists(), "{} is not built: cargo build --workspace --bin {name}", path.display());
     Ok(path)
+}
+
+/// Brings the binaries up to date, which Cargo does not do for the tests of another package. Returns whether that succeeded.
+fn build_programs(profile_directory: &std::path::Path) -> bool {
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    cargo.args(["build", "--quiet", "--workspace", "--target-dir"]).args(profile_directory.parent());
+    cargo.args(["--bin=annulus-node", "--bin=annulus-operator", "--bin=kubectl-annulus"]);
+    if let Some(profile) = profile_directory.file_name().filter(|&profile| profile != "debug") {
+        cargo.arg("--profile").arg(profile);
+    }
+    // Cargo has set these for the test. Some build scripts would run again because of them.
+    for (name, _) in std::env::vars() {
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
+        }
+    }
+    cargo.status().is_ok_and(|status| status.success())
 }

@@ -4,8 +4,9 @@
 use crate::kvc::sibling_binary;
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::Signal;
+use std::cell::RefCell;
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -103,20 +104,30 @@ pub fn runs(default: usize) -> usize {
 }
 
 /// Finds free ports for a ring of up to ten nodes, and returns the RESP port of its first node. Each node needs a RESP port, and the
-/// gRPC, peer and HTTP ports that are 1,000, 2,000 and 3,000 higher. Successive calls in one process return different ports, even if
-/// the earlier ports are not bound yet.
+/// gRPC, peer and HTTP ports that are 1,000, 2,000 and 3,000 higher. Concurrent tests get different ports, even if they run in
+/// different processes and have not bound their ports yet.
 ///
 /// # Errors
 /// Fails if no such ports are free.
 pub fn free_ports() -> anyhow::Result<u16> {
     const PORT_RANGES: u32 = 100;
+    const RESERVATIONS_MAX: usize = 10;
     static NEXT: AtomicU32 = AtomicU32::new(0);
+    thread_local! {
+        /// A UDP socket reserves the TCP ports from its own number upward, until the test's thread ends.
+        static RESERVATIONS: RefCell<Vec<UdpSocket>> = RefCell::default();
+    }
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..PORT_RANGES {
         // Concurrent processes start their search at different offsets.
         let range = (std::process::id() * 8 + NEXT.fetch_add(1, Ordering::Relaxed)) % PORT_RANGES;
         let first = 21_000 + 10 * u16::try_from(range)?;
+        let Ok(reservation) = UdpSocket::bind(("127.0.0.1", first)) else { continue };
         if (first..first + 10).all(|port| [0, 1000, 2000, 3000].iter().all(|offset| is_free(port + offset))) {
+            RESERVATIONS.with_borrow_mut(|reservations| {
+                reservations.truncate(RESERVATIONS_MAX - 1);
+                reservations.insert(0, reservation);
+            });
             return Ok(first);
         }
     }

@@ -13,7 +13,9 @@ use dynamo::moves::{self, DesiredMember, DesiredRing};
 use dynamo::object::{Actor, Context, Object, Payload, Value};
 use dynamo::ring::{Quorums, Ring, RingView, to_json};
 use dynamo::token::{HashKey, PartitionCount};
+use std::cell::RefCell;
 use std::io;
+use std::net::UdpSocket;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -95,10 +97,16 @@ impl OperatorKeys {
 /// Returns a free port below the ephemeral range, so that no outgoing connection takes it before the node binds it.
 fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
+    thread_local! {
+        /// A UDP socket keeps tests in other processes from choosing the TCP port with its number.
+        static RESERVATIONS: RefCell<Vec<UdpSocket>> = RefCell::default();
+    }
     loop {
         let step = NEXT.fetch_add(1, Ordering::Relaxed) as u32 + std::process::id() * 64;
-        let port = 12_000 + u16::try_from(step % 16_000).unwrap();
+        let port = 12_000 + u16::try_from(step % 9000).unwrap();
+        let Ok(reservation) = UdpSocket::bind(("127.0.0.1", port)) else { continue };
         if std::net::TcpListener::bind(("127.0.0.1", port)).is_ok() {
+            RESERVATIONS.with_borrow_mut(|reservations| reservations.push(reservation));
             return port;
         }
     }

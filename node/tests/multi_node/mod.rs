@@ -44,6 +44,7 @@ mod outage;
 mod partitions;
 mod peer_auth;
 mod quorum;
+mod races;
 mod rollout;
 mod round_trips;
 mod scans;

@@ -1,5 +1,5 @@
 //! Tests that nothing is popped for a worker that has disconnected. A *worker* is a client in a blocking command such as `BLPOP`.
-//! Each test runs against Annulus with an in-memory store, and also against Redis if it is installed.
+//! Each check runs against Annulus with an in-memory store, and against Redis.
 
 use crate::memory::{MemoryStore, TestServer, serve};
 use annulus_redis::config::Limits;
@@ -20,20 +20,18 @@ enum Server {
 }
 
 impl Server {
-    /// Starts Annulus, and Redis if it is installed.
-    async fn start_both() -> Vec<Self> {
-        let mut servers = vec![Self::Annulus(Box::new(serve(MemoryStore::new(Limits::default())).await))];
+    async fn annulus() -> Self {
+        Self::Annulus(Box::new(serve(MemoryStore::new(Limits::default())).await))
+    }
+
+    fn redis() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let redis = Command::new("redis-server")
             .args(["--port", "0", "--save", "", "--unixsocket", "redis.sock"])
             .current_dir(directory.path())
             .stdout(Stdio::null())
             .spawn();
-        match redis {
-            Ok(redis) => servers.push(Self::Redis(redis, directory)),
-            Err(_) => eprintln!("skipping Redis: redis-server is not installed"),
-        }
-        servers
+        Self::Redis(redis.unwrap(), directory)
     }
 
     async fn connect(&self) -> Box<dyn Stream> {
@@ -115,66 +113,71 @@ const BLOCKING_CASES: [BlockingCase; 9] = [
     ("XREADGROUP GROUP g me BLOCK 0 STREAMS KEY >", "XADD KEY 1-1 f job", "XPENDING KEY g", "*4\r\n:0\r\n"),
 ];
 
-#[tokio::test]
-async fn nothing_is_popped_for_a_disconnected_worker() {
+async fn nothing_is_popped_for_a_disconnected_worker(server: Server) {
     let long_pipeline = "GET KEY2\r\n".repeat(1100);
     // What a blocked worker sends just before it disconnects: nothing, `QUIT`, a long pipeline, a malformed request, an incomplete
     // request, a write, or the blocking command again (`AGAIN`). `KEY` stands for the worker's key.
     let suffixes =
         ["", "QUIT\r\n", &long_pipeline, "*1\r\n:1\r\n", "*2\r\n$3\r\nGET\r\n$1", "DEL KEY\r\n", "AGAIN\r\n"];
-    for server in Server::start_both().await {
-        let mut workers = Vec::new();
-        for (suffix, case) in suffixes.iter().flat_map(|suffix| BLOCKING_CASES.map(|case| (suffix, case))) {
-            let key = format!("q{}", workers.len());
-            let (block, ..) = case;
-            if block.starts_with("XREADGROUP") {
-                server.query(&format!("XGROUP CREATE {key} g 0 MKSTREAM"), "+").await;
-            }
-            let mut worker = server.connect().await;
-            worker.write_all(format!("{}\r\n", block.replace("KEY", &key)).as_bytes()).await.unwrap();
-            workers.push((worker, key, *suffix, case));
+    let mut workers = Vec::new();
+    for (suffix, case) in suffixes.iter().flat_map(|suffix| BLOCKING_CASES.map(|case| (suffix, case))) {
+        let key = format!("q{}", workers.len());
+        let (block, ..) = case;
+        if block.starts_with("XREADGROUP") {
+            server.query(&format!("XGROUP CREATE {key} g 0 MKSTREAM"), "+").await;
         }
-        // `XREAD` pops nothing, but its client must also stop counting as blocked after a disconnect.
-        let mut reader = server.connect().await;
-        reader.write_all(b"XREAD BLOCK 0 STREAMS s $\r\n").await.unwrap();
-        server.wait_for_blocked(workers.len() + 1).await;
-        reader.write_all(b"QUIT\r\n").await.unwrap();
-        drop(reader);
-        let disconnects =
-            workers.into_iter().map(async |(mut worker, key, suffix, (block, add, check, expected))| {
-                let expand = |text: &str| text.replace("AGAIN", block).replace("KEY", &key);
-                worker.write_all(expand(suffix).as_bytes()).await.unwrap();
-                drop(worker);
-                tokio::time::sleep(server.disconnect_delay()).await;
-                server.query(&expand(add), ":").await;
-                tokio::time::sleep(Duration::from_millis(300)).await;
-                let found = server.query(&expand(check), expected).await;
-                assert_eq!(found, expected, "{block}, then {suffix:.20}");
-            });
-        join_all(disconnects).await;
-        server.wait_for_blocked(0).await;
+        let mut worker = server.connect().await;
+        worker.write_all(format!("{}\r\n", block.replace("KEY", &key)).as_bytes()).await.unwrap();
+        workers.push((worker, key, *suffix, case));
     }
+    // `XREAD` pops nothing, but its client must also stop counting as blocked after a disconnect.
+    let mut reader = server.connect().await;
+    reader.write_all(b"XREAD BLOCK 0 STREAMS s $\r\n").await.unwrap();
+    server.wait_for_blocked(workers.len() + 1).await;
+    reader.write_all(b"QUIT\r\n").await.unwrap();
+    drop(reader);
+    let disconnects = workers.into_iter().map(async |(mut worker, key, suffix, (block, add, check, expected))| {
+        let expand = |text: &str| text.replace("AGAIN", block).replace("KEY", &key);
+        worker.write_all(expand(suffix).as_bytes()).await.unwrap();
+        drop(worker);
+        tokio::time::sleep(server.disconnect_delay()).await;
+        server.query(&expand(add), ":").await;
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        let found = server.query(&expand(check), expected).await;
+        assert_eq!(found, expected, "{block}, then {suffix:.20}");
+    });
+    join_all(disconnects).await;
+    server.wait_for_blocked(0).await;
 }
 
-#[tokio::test]
-async fn commands_pipelined_after_a_blocking_command_wait_for_it() {
-    for server in Server::start_both().await {
-        let mut worker = server.connect().await;
-        worker.write_all(b"BRPOP q 0\r\nSET behind 1\r\nQUIT\r\n").await.unwrap();
-        server.wait_for_blocked(1).await;
-        assert_eq!(server.query("EXISTS behind", ":0\r\n").await, ":0\r\n");
-        assert_eq!(server.query("RPUSH q job", ":1\r\n").await, ":1\r\n");
-        assert_eq!(read(&mut *worker, 100).await, "*2\r\n$1\r\nq\r\n$3\r\njob\r\n+OK\r\n+OK\r\n");
-    }
+async fn commands_pipelined_after_a_blocking_command_wait_for_it(server: Server) {
+    let mut worker = server.connect().await;
+    worker.write_all(b"BRPOP q 0\r\nSET behind 1\r\nQUIT\r\n").await.unwrap();
+    server.wait_for_blocked(1).await;
+    assert_eq!(server.query("EXISTS behind", ":0\r\n").await, ":0\r\n");
+    assert_eq!(server.query("RPUSH q job", ":1\r\n").await, ":1\r\n");
+    assert_eq!(read(&mut *worker, 100).await, "*2\r\n$1\r\nq\r\n$3\r\njob\r\n+OK\r\n+OK\r\n");
 }
 
 /// A connection is half-closed when, for example, a shell script pipes its commands into it.
+async fn available_element_is_popped_for_a_half_closed_connection(server: Server) {
+    let mut client = server.connect().await;
+    client.write_all(b"RPUSH q job\r\nBLPOP q 0\r\nXREAD COUNT 1 STREAMS s 0\r\n").await.unwrap();
+    client.shutdown().await.unwrap();
+    assert_eq!(read(&mut *client, 100).await, ":1\r\n*2\r\n$1\r\nq\r\n$3\r\njob\r\n*-1\r\n");
+}
+
 #[tokio::test]
-async fn available_element_is_popped_for_a_half_closed_connection() {
-    for server in Server::start_both().await {
-        let mut client = server.connect().await;
-        client.write_all(b"RPUSH q job\r\nBLPOP q 0\r\nXREAD COUNT 1 STREAMS s 0\r\n").await.unwrap();
-        client.shutdown().await.unwrap();
-        assert_eq!(read(&mut *client, 100).await, ":1\r\n*2\r\n$1\r\nq\r\n$3\r\njob\r\n*-1\r\n");
-    }
+async fn annulus_passes() {
+    nothing_is_popped_for_a_disconnected_worker(Server::annulus().await).await;
+    commands_pipelined_after_a_blocking_command_wait_for_it(Server::annulus().await).await;
+    available_element_is_popped_for_a_half_closed_connection(Server::annulus().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server: make unit-system"]
+async fn redis_passes() {
+    nothing_is_popped_for_a_disconnected_worker(Server::redis()).await;
+    commands_pipelined_after_a_blocking_command_wait_for_it(Server::redis()).await;
+    available_element_is_popped_for_a_half_closed_connection(Server::redis()).await;
 }
