@@ -20,11 +20,10 @@ export ANNULUS_PROGRAMS_BUILT := 1
 # benchmarks are compiled by rustc.
 TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short outage linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check archive versions upgrade-chart arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/rustc.sh
-# CI builds once, so it needs neither incremental compilation nor debug information. Fewer codegen units mean less work, but
+# CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
 ifdef CI
 $(TESTS): export CARGO_INCREMENTAL := 0
-$(TESTS): export CARGO_PROFILE_DEV_DEBUG := 0
 $(TESTS): export CARGO_PROFILE_DEV_CODEGEN_UNITS := 2
 endif
 

@@ -28,19 +28,16 @@ pub struct Progress {
 /// Computes the progress of the ring's rebalance.
 #[must_use]
 pub fn progress(ring: &Ring) -> Progress {
-    let target_lists =
-        ring.target.as_ref().map(|target| membership::lists(ring, &target.owners, usize::from(ring.quorums.n)));
     let mut progress = Progress {
         partitions: ring.partitions.len(),
         replica_moves_left: incoming_replicas(ring).values().sum(),
         ..Progress::default()
     };
-    for (partition, placement) in ring.partitions.iter().enumerate() {
+    for (placement, target_list) in ring.partitions.iter().zip(membership::target_lists(ring)) {
         let phase = placement.pending.as_ref().map(|pending| pending.phase);
         progress.filling += usize::from(phase == Some(Phase::Filling));
         progress.retiring += usize::from(phase == Some(Phase::Retiring));
-        let target_list = target_lists.as_ref().and_then(|lists| lists.get(partition));
-        let is_at_target = target_list.is_none_or(|list| same_set(list, &placement.preference));
+        let is_at_target = same_set(&target_list, &placement.preference);
         progress.left += usize::from(!is_at_target || phase.is_some());
     }
     progress
@@ -51,9 +48,7 @@ pub fn progress(ring: &Ring) -> Progress {
 #[must_use]
 pub fn incoming_replicas(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
     let mut incoming_replicas = BTreeMap::new();
-    let Some(target) = &ring.target else { return incoming_replicas };
-    let target_lists = membership::lists(ring, &target.owners, usize::from(ring.quorums.n));
-    for (placement, target_list) in ring.partitions.iter().zip(&target_lists) {
+    for (placement, target_list) in ring.partitions.iter().zip(membership::target_lists(ring)) {
         for member in target_list.iter().filter(|member| !placement.preference.contains(member)) {
             *incoming_replicas.entry(*member).or_default() += 1;
         }

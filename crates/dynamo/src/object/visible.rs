@@ -70,7 +70,7 @@ impl Object {
     pub fn visible(&self, now_ms: u64) -> Option<Visible<'_>> {
         let string_timestamp = self.string_timestamp(now_ms);
         // A plain object has no cells and no tallies.
-        let (newest, kind) = if self.is_plain() {
+        let (_, kind) = if self.is_plain() {
             (string_timestamp?, Kind::String)
         } else {
             let expired = self
@@ -85,7 +85,6 @@ impl Object {
             ];
             kinds.into_iter().filter_map(|(newest, kind)| newest.map(|newest| (newest, kind))).max()?
         };
-        debug_assert!(newest >= Hlc::default());
         // The `winner` is the sibling with the latest timestamp.
         let expires_at_ms = match kind {
             Kind::String => {
