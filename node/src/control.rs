@@ -147,6 +147,7 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         rejected_users: users.refused.into_iter().collect(),
         // Only a node that cannot serve, for example because its data is corrupt, sets this field.
         quarantine: None,
+        symptoms: service.peers.symptoms(),
         hint_targets: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
     }
 }

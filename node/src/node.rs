@@ -16,11 +16,12 @@ use annulus_proto::v1::peer_server::PeerServer;
 use annulus_redis::Acl;
 use annulus_redis::broker::Broker;
 use annulus_redis::clients::metrics::FrontEndMetrics;
+use annulus_replication::clock::SystemClock;
 use annulus_replication::coordinator::{self, Coordinator};
 use annulus_replication::fault_injection;
 use annulus_replication::net::{self, Connector, Incoming};
-use annulus_replication::peers::{ClockSkew, FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
-use annulus_replication::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica, WallClock};
+use annulus_replication::peers::{Diagnosis, FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
+use annulus_replication::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica};
 use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
 use annulus_replication::sync::{AntiEntropy, Handover, HintedHandoff, PartitionCopier, Puller, Snapshots};
@@ -88,8 +89,8 @@ pub struct Resources {
     pub overlays: Overlays,
     /// Source of unique IDs for new actors, the writers in version vectors.
     pub actor_ids: ActorIds,
-    /// Wall clock.
-    pub wall: WallClock,
+    /// The system clock.
+    pub wall: SystemClock,
     /// TLS credentials for connections with other members, the operator and clients. With `None`, nothing is encrypted, rings are
     /// not signed, and any process that can reach the peer port has full access.
     pub tls: Option<Arc<Tls>>,
@@ -221,7 +222,6 @@ pub(crate) fn assemble(
     let anti_entropy = AntiEntropy::new(puller.clone(), limits.anti_entropy_interval);
     let broker = Arc::new(Broker::default());
     let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), broker.clone(), &limits);
-    let clock_skew = Arc::<ClockSkew>::default();
     let client_metrics = Arc::new(FrontEndMetrics::new(&limits));
     Ok(NodeParts {
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
@@ -230,11 +230,10 @@ pub(crate) fn assemble(
         evictor: Evictor::new(
             collector.clone(),
             Backpressure::new(peers.clone(), limits.request_timeout),
-            clock_skew.clone(),
+            peers.clone(),
             &limits,
         ),
         broker,
-        clock_skew,
         coordinator: Coordinator::new(
             limits.clone(),
             ring.clone(),
@@ -266,13 +265,17 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     if let Some(tls) = tls {
         start(tls.clone().reload_periodically().boxed());
     }
+    start(peers.clone().guard_clock());
     start(peers.clone().follow_ring().boxed());
+    let tls = tls.clone();
+    start(peers.clone().monitor(Box::new(move |diagnosis: Diagnosis| {
+        tls.iter().for_each(|tls| tls.is_sick.store(diagnosis.turns_sidecars_away(), Relaxed));
+    })));
     // The engine needs the size of the live data to decide when to reclaim space.
     start(dispatcher.parts.replica.clone().run_live_data_reporter(limits.disk_reserve_bytes).boxed());
     start(dispatcher.parts.replica.clone().run_checkpointer(limits.disk_reserve_bytes).boxed());
     start(dispatcher.parts.replica.clone().rebuild_index().boxed());
     start(dispatcher.parts.replica.clone().run_key_log_trimmer(limits.clone()).boxed());
-    start(dispatcher.parts.clock_skew.clone().run(peers.clone()).boxed());
     start(copier.clone().run());
     start(anti_entropy.clone().run());
     // Hands over the data of key ranges that this node no longer replicates.
@@ -444,6 +447,8 @@ async fn wait_for_storage_failure(parts: &NodeParts) {
     while !parts.replica.committer().is_broken() {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
+    // Unlike in a normal shutdown, the node cannot serve its peers while its clients finish.
+    parts.peers.announce_shutdown();
 }
 
 /// Waits up to five seconds for the tasks to finish. Returns whether all have finished.

@@ -6,7 +6,7 @@ use annulus_redis::Acl;
 use annulus_redis::broker::Broker;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_replication::coordinator::Coordinator;
-use annulus_replication::peers::{ClockSkew, Peers};
+use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::ring_state::RingState;
 use annulus_replication::sync::{AntiEntropy, PartitionCopier, Puller, Snapshots};
@@ -30,8 +30,6 @@ pub(crate) struct NodeParts {
     pub replica: Arc<Replica>,
     /// Connections to the other members of the ring.
     pub peers: Arc<Peers>,
-    /// How far this node's wall clock differs from those of the other members.
-    pub clock_skew: Arc<ClockSkew>,
     /// Pulls data from other members, and serves their pulls.
     pub puller: Arc<Puller>,
     /// Snapshots that backups read.

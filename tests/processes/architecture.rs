@@ -123,7 +123,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
     let crates: [(&str, &[&str]); 3] = [
         (
             "../crates/replication/src",
-            &["net", "storage", "tls", "ring_state", "replica", "peers", "sync", "coordinator"],
+            &["clock", "net", "storage", "tls", "ring_state", "replica", "peers", "sync", "coordinator"],
         ),
         ("../node/src", &["reclamation", "parts", "services", "server", "control", "dispatcher", "node"]),
         (

@@ -153,6 +153,36 @@ fn node_with_one_thread_serves_clients_while_a_script_computes() -> anyhow::Resu
 }
 
 #[test]
+fn node_serves_clients_between_many_short_scripts() -> anyhow::Result<()> {
+    const SCRIPTS: usize = 200;
+    let ring = Ring::start_with_env(
+        &[("TOKIO_WORKER_THREADS", "1")],
+        &["--nodes", "1", "--replication-factor", "1", "--partitions", "64"],
+    )?;
+    let mut clients = (0..SCRIPTS).map(|_| connect(&ring, 0)).collect::<Result<Vec<_>, _>>()?;
+    let (mut observer, mut served_at) = (connect(&ring, 0)?, Vec::<(u64, u64)>::new());
+    let started_at: Vec<(u64, u64)> = std::thread::scope(|scope| {
+        let scripts = scope.spawn(|| {
+            for (key, client) in clients.iter_mut().enumerate() {
+                let script =
+                    "while os.clock() < 0.01 do end redis.call('INCR', KEYS[1]) return redis.call('TIME')";
+                client.send_packed_command(&cmd("EVAL").arg(script).arg(1).arg(key).get_packed_command())?;
+            }
+            let replies = clients.iter_mut().map(|client| Ok(redis::from_redis_value(client.recv_response()?)?));
+            replies.collect::<anyhow::Result<_>>()
+        });
+        while !scripts.is_finished() {
+            served_at.push(cmd("TIME").query(&mut observer)?);
+        }
+        scripts.join().map_err(|_| anyhow!("the client panicked"))?
+    })?;
+    let scripts_between = |times: &[_]| started_at.iter().filter(|&at| (times[0]..times[1]).contains(at)).count();
+    let most = served_at.windows(2).map(scripts_between).max().unwrap_or(SCRIPTS);
+    ensure!(most <= SCRIPTS / 8, "a request has waited for {most} scripts");
+    Ok(())
+}
+
+#[test]
 fn burst_of_long_scripts_either_commits_or_is_refused() -> anyhow::Result<()> {
     const CLIENTS: usize = 24;
     let ring = Ring::start_with_env(&[("TOKIO_WORKER_THREADS", "1")], &["--nodes", "3", "--partitions", "64"])?;

@@ -5,6 +5,7 @@
 
 mod outages;
 mod routing;
+mod sick;
 
 use annulus_pki::{Authority, Role, Subject, UnixTime};
 use annulus_tests::kvc::sibling_binary;
@@ -38,12 +39,16 @@ impl Sidecar {
     }
 
     fn start_with_flags(ring: &Ring, flags: &[&str]) -> anyhow::Result<Self> {
+        Self::start_for_nodes(ring, 0..3, flags)
+    }
+
+    fn start_for_nodes(ring: &Ring, nodes: std::ops::Range<u16>, flags: &[&str]) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir()?;
         symlink(ring.dir.path().join("tls/ca.crt"), directory.path().join("ca.crt"))?;
         std::fs::write(directory.path().join("user"), "app")?;
         std::fs::write(directory.path().join("password"), FIRST_PASSWORD)?;
         let (port, http_port) = (free_port()?, free_port()?);
-        let nodes: Vec<String> = (0..3).map(|node| ring.address(node)).collect();
+        let nodes: Vec<String> = nodes.map(|node| ring.address(node)).collect();
         let process = Command::new(sibling_binary("annulus-node")?)
             .args(["sidecar", "--port", &port.to_string(), "--http", &format!("127.0.0.1:{http_port}")])
             .args(["--store", &nodes.join(",")])

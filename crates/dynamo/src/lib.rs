@@ -6,6 +6,7 @@
 //! [`collect`] removes tombstones, [`detector`] detects failed nodes, and [`limiter`] throttles the copying of data between nodes.
 //! [`hlc`] is a hybrid logical clock, and [`timestamping`] uses it to order plain writes. [`wait_queue`] orders blocked clients.
 //! [`mod@write`] chooses the steps of a plain write, and [`availability`] finds the partitions that an outage affects.
+//! With [`fitness`] and [`clock_vote`], a node finds out that it is sick, and [`ranking`] then chooses other leaders.
 //!
 //! The crate performs no I/O and uses no clock, environment variable or entropy source. The caller passes in time and
 //! randomness, and carries out the actions that the functions return.
@@ -14,14 +15,17 @@
 pub mod anti_entropy;
 pub mod availability;
 pub mod claim;
+pub mod clock_vote;
 pub mod collect;
 pub mod detector;
+pub mod fitness;
 pub mod hlc;
 pub mod limiter;
 pub mod moves;
 pub mod object;
 pub mod preference;
 pub mod quorum;
+pub mod ranking;
 pub mod ring;
 pub mod timestamping;
 pub mod token;

@@ -102,14 +102,14 @@ pub struct Route<'a> {
 }
 
 impl Route<'_> {
-    /// Returns the first step of a client's write. Even a replica forwards the write if its disk is full, or if it is still copying
-    /// the partition and does not have the values to replace.
+    /// Returns the first step of a client's write. Even a replica forwards the write if its disk is full, if it is sick, or if it is
+    /// still copying the partition and does not have the values to replace.
     pub fn start(
         &self,
-        has_disk_space: impl FnOnce() -> bool,
+        may_coordinate: impl FnOnce() -> bool,
         first_replica_up: impl FnOnce() -> Option<MemberIndex>,
     ) -> Step {
-        if !self.me.is_some_and(|me| self.placement.serves(me)) || !has_disk_space() {
+        if !self.me.is_some_and(|me| self.placement.serves(me)) || !may_coordinate() {
             return Step::Forward;
         }
         match self.coordinate() {

@@ -328,6 +328,11 @@ pub trait Engine: Send + Sync + 'static {
         Some(Duration::ZERO)
     }
 
+    /// Returns how much longer than usual a simulated commit takes. The result may change while that commit waits.
+    fn simulated_commit_delay(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Returns the number of threads with which a full scan is fastest.
     fn scan_concurrency(&self) -> usize {
         1

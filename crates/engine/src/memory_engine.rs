@@ -5,6 +5,7 @@ use super::engine::{Change, DiskSpace, Engine, EngineError, Keyspace, Page, Scan
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const KEYSPACE_COUNT: usize = Keyspace::ALL.len();
 
@@ -63,6 +64,8 @@ struct State {
     disk: DiskSpace,
     commits_to_fail: u32,
     broken: bool,
+    commit_delay: Duration,
+    read_time: Duration,
     commits: u64,
     scanned: [ScanStats; KEYSPACE_COUNT],
 }
@@ -92,6 +95,8 @@ impl MemoryEngine {
             disk,
             commits_to_fail: 0,
             broken: false,
+            commit_delay: Duration::ZERO,
+            read_time: Duration::ZERO,
             commits: 0,
             scanned: Default::default(),
         }))
@@ -110,6 +115,16 @@ impl MemoryEngine {
     /// With `true`, marks the engine as broken. With `false`, simulates reopening it. Committed data is preserved.
     pub fn set_broken(&self, broken: bool) {
         self.0.lock().broken = broken;
+    }
+
+    /// Sets the result of [`Engine::simulated_commit_delay`].
+    pub fn set_commit_delay(&self, delay: Duration) {
+        self.0.lock().commit_delay = delay;
+    }
+
+    /// Sets the result of [`Engine::simulated_read_time`].
+    pub fn set_read_time(&self, time: Duration) {
+        self.0.lock().read_time = time;
     }
 
     /// Returns the number of successful commits.
@@ -175,6 +190,14 @@ impl Engine for MemoryEngine {
 
     fn disk(&self) -> Result<DiskSpace, EngineError> {
         Ok(self.0.lock().disk)
+    }
+
+    fn simulated_read_time(&self) -> Option<Duration> {
+        Some(self.0.lock().read_time)
+    }
+
+    fn simulated_commit_delay(&self) -> Duration {
+        self.0.lock().commit_delay
     }
 
     fn health(&self) -> Result<(), EngineError> {

@@ -39,6 +39,9 @@ pub(crate) fn server_configuration(
 /// The ALPN protocol that identifies a sidecar. Sidecars speak the Redis protocol, and fail over when their node stops. They trust
 /// only the cluster's CA, so nodes always present the cluster's own certificate to them.
 pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
+/// A sidecar offers this protocol too if it would rather try another node than use a sick one. It is never selected. A sick node
+/// refuses such a handshake with the alert `no_application_protocol`.
+pub const HEALTHY_NODE_PROTOCOL: &[u8] = b"annulus-healthy";
 
 /// Returns the TLS configuration for a sidecar. `authorities` has the CA certificates to trust, in PEM format: the contents of
 /// `ca.crt` in the `ConfigMap` that the operator publishes for clients.

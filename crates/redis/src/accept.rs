@@ -13,7 +13,7 @@ use crate::state::monitors::Monitors;
 use crate::state::server::Server;
 use crate::state::slots::SlotsCache;
 use crate::state::slow_log::SlowLog;
-use crate::store::KeyValue;
+use crate::store::{Health, KeyValue};
 use crate::users::acl::Acl;
 use futures::future::Abortable;
 use futures::{FutureExt, Stream, StreamExt};
@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 /// When the server closes a connection, how long the client may take to read the last reply and to close its side.
@@ -37,6 +37,8 @@ const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of periodic work, such as sampling traffic rates and closing the connections of removed or changed users.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node is unready before it closes its connections. By then it has left the Service, so clients reconnect to other nodes.
+const UNREADY_CLOSE_DELAY: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent keyspace scans. Each connection runs at most one scan. Scans beyond this limit wait.
 const SCANS_MAX: usize = 16;
 
@@ -81,7 +83,7 @@ pub async fn serve<I, IO>(
     let drain_timeout = server.store.limits().request_timeout + REPLY_TIMEOUT;
     let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
     maintenance.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut connections = JoinSet::new();
+    let (mut connections, mut evacuation) = (JoinSet::new(), Evacuation::default());
     let mut incoming = pin!(incoming);
     loop {
         let accepted = tokio::select! {
@@ -90,6 +92,7 @@ pub async fn serve<I, IO>(
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
             _ = maintenance.tick() => {
                 server.metrics.update_rates();
+                evacuation.advance(&server);
                 // Forget the addresses of cluster-aware clients that disconnected long ago.
                 server.broker.expire_cluster_clients(|| server.clients.addresses());
                 if server.acl.is_configured() {
@@ -113,6 +116,29 @@ pub async fn serve<I, IO>(
     if drained.await.is_err() {
         tracing::warn!(connections = connections.len(), "closing RESP connections that did not finish in time");
         connections.shutdown().await;
+    }
+}
+
+/// Sends the clients of a sick node elsewhere. Each step happens only once, because a client that returns has no better node.
+#[derive(Default)]
+struct Evacuation {
+    health: Health,
+    close_at: Option<Instant>,
+}
+
+impl Evacuation {
+    fn advance(&mut self, server: &Server) {
+        let previous = std::mem::replace(&mut self.health, server.store.health());
+        if self.health != previous {
+            self.close_at = (self.health == Health::Unready).then(|| Instant::now() + UNREADY_CLOSE_DELAY);
+            if previous == Health::Healthy {
+                server.clients.move_sidecars();
+            }
+        }
+        if self.close_at.take_if(|at| *at <= Instant::now()).is_some() {
+            tracing::warn!("closing all client connections, because this node is not ready");
+            server.clients.stop_all();
+        }
     }
 }
 

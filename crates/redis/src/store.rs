@@ -10,6 +10,7 @@ use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome};
+use dynamo::ranking::Ranking;
 use dynamo::ring::{Policy, RingView};
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
@@ -229,9 +230,15 @@ pub trait KeyValue: CommandStore {
         self.ring().map(|view| view.ring().policy).unwrap_or_default()
     }
 
-    /// If key eviction is falling behind, returns a future that a client's write must await first. The wait is bounded.
+    /// If key eviction is falling behind or the clock is in doubt, returns a future that a client's write must await first. The wait
+    /// is bounded.
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
         None
+    }
+
+    /// Returns whether clients would be better served by another node.
+    fn health(&self) -> Health {
+        Health::Healthy
     }
 
     /// Returns the node status that `INFO` and `CLUSTER` report.
@@ -249,6 +256,18 @@ pub(crate) fn write_quorum(store: &dyn KeyValue) -> u32 {
 /// The value of `maxmemory-policy`.
 pub(crate) fn eviction_policy(store: &dyn KeyValue) -> &'static str {
     store.policy().eviction.map_or("noeviction", |eviction| eviction.order.name())
+}
+
+/// How well a node can serve clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Health {
+    /// No worse than the other nodes.
+    #[default]
+    Healthy,
+    /// Clients should move to another node if they can do so without an error.
+    Sick,
+    /// All clients should move.
+    Unready,
 }
 
 /// The status that a node reports to its clients. Values that are only exported as metrics do not belong here.
@@ -282,6 +301,8 @@ pub struct Overview {
     pub ready: bool,
     /// Names of members that this node cannot reach now.
     pub unreachable: Vec<String>,
+    /// The order in which the replicas of a key should be used.
+    pub ranking: Ranking,
     /// Free bytes of the file system that holds the data.
     pub disk_bytes_free: u64,
     /// Total bytes of that file system.

@@ -1,11 +1,12 @@
 //! The replicated store of an Annulus node. It depends on no front end: the programs of transactions are opaque to it.
 //!
 //! The [`coordinator`] executes each request on the key's replicas: locally through [`replica`], and on other nodes through
-//! [`peers`], which connects with [`net`] and [`tls`]. A replica keeps its data in [`storage`].
+//! [`peers`], which connects with [`net`] and [`tls`]. A replica keeps its data in [`storage`], and takes its time from [`clock`].
 //!
 //! [`ring_state`] holds the current ring, which assigns partitions to nodes. [`sync`] moves data to the assigned nodes, and repairs
 //! replicas.
 
+pub mod clock;
 pub mod coordinator;
 pub mod fault_injection;
 pub mod net;

@@ -41,7 +41,8 @@ impl Ticker {
         Ticks { ticker: *self, short_period, long_period, timer, timer_is_short: false }
     }
 
-    fn next_tick(&self, period: Duration, now: Instant) -> Instant {
+    /// Returns the first multiple of `period` after `now`.
+    pub(crate) fn next_tick(&self, period: Duration, now: Instant) -> Instant {
         now + period.saturating_sub(self.time_since_tick(period, now))
     }
 

@@ -3,6 +3,7 @@
 
 use super::credentials::{ConnectSettings, Credentials, Login};
 use super::session::{ReplayBudget, RoutingSettings, Session};
+use annulus_pki::HEALTHY_NODE_PROTOCOL;
 use annulus_redis::protocol::encode_request;
 use anyhow::{Context, bail, ensure};
 use futures::FutureExt;
@@ -34,6 +35,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long a node that has failed is used only as a last resort.
 const AVOID_DURATION: Duration = Duration::from_secs(10);
+/// How often a sick node may refuse a connection before the sidecar accepts any node. Behind the address of a Service, each attempt
+/// reaches a random node.
+const REFUSALS_MAX: u32 = 8;
 /// Maximum number of pooled connections.
 const IDLE_CONNECTIONS_MAX: usize = 32;
 /// A pooled connection is closed after it has been unused for this long.
@@ -50,6 +54,13 @@ const TLS_CACHE_NODES_MAX: usize = 1000;
 const TLS_SESSIONS_PER_NODE: usize = 8;
 /// Maximum size of the reply to `AUTH`, in bytes.
 const REPLY_BYTES_MAX: usize = 4096;
+
+/// The nodes that may accept a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Acceptable {
+    Healthy,
+    Any,
+}
 
 /// An authenticated connection to a node.
 pub struct NodeConnection {
@@ -155,6 +166,7 @@ impl ConnectionPool {
         if let Some(node) = self.take_idle() {
             return node;
         }
+        let mut refusals = 0;
         loop {
             let mut retry_lock = None;
             if self.outage.lock().backoff().is_some() {
@@ -166,7 +178,10 @@ impl ConnectionPool {
                     None => retry_lock = None,
                 }
             }
-            match self.try_connect().await {
+            match self
+                .try_connect(if refusals < REFUSALS_MAX { Acceptable::Healthy } else { Acceptable::Any })
+                .await
+            {
                 Ok(node) => {
                     let outage = std::mem::take(&mut *self.outage.lock());
                     let was_outage_logged = outage.backoff > BACKOFF_MIN;
@@ -175,6 +190,7 @@ impl ConnectionPool {
                     }
                     return node;
                 }
+                Err(error) if refusals < REFUSALS_MAX && is_refusal(&error) => refusals += 1,
                 Err(error) => self.record_failure(format!("{error:#}"), retry_lock.is_some()),
             }
         }
@@ -185,7 +201,8 @@ impl ConnectionPool {
         let settings = self.credentials.settings()?;
         let connected = async {
             let address = lookup_host(node).await?.next().context("the name does not resolve to an address")?;
-            self.open(&settings, settings.addresses.first().context("the store has no address")?, address).await
+            let name = settings.addresses.first().context("the store has no address")?;
+            self.open(&settings, name, address, Acceptable::Healthy).await
         };
         let mut node = tokio::time::timeout(CONNECT_TIMEOUT, connected).await??;
         ensure!(node.user() == routing.user, "the sidecar's user has changed");
@@ -258,10 +275,11 @@ impl ConnectionPool {
         idle.pop()
     }
 
-    async fn try_connect(&self) -> anyhow::Result<NodeConnection> {
+    async fn try_connect(&self, acceptable: Acceptable) -> anyhow::Result<NodeConnection> {
         let settings = self.credentials.settings()?;
         let (name, address) = self.choose_address(&settings.addresses).await?;
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.open(&settings, name, address)).await;
+        let connected =
+            tokio::time::timeout(CONNECT_TIMEOUT, self.open(&settings, name, address, acceptable)).await;
         let connected = connected.unwrap_or_else(|_| bail!("no response within {CONNECT_TIMEOUT:?}"));
         if connected.is_err() {
             self.avoid_address(address);
@@ -317,6 +335,7 @@ impl ConnectionPool {
         settings: &ConnectSettings,
         name: &str,
         address: SocketAddr,
+        acceptable: Acceptable,
     ) -> anyhow::Result<NodeConnection> {
         let host = name.rsplit_once(':').context("the port is missing")?.0;
         let stream = TcpStream::connect(address).await?;
@@ -325,14 +344,25 @@ impl ConnectionPool {
         let keepalive = TcpKeepalive::new().with_time(DEAD_PEER_TIMEOUT / 3).with_interval(DEAD_PEER_TIMEOUT / 3);
         socket.set_tcp_keepalive(&keepalive)?;
         socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
-        let connector = TlsConnector::from(self.tls_for(address, &settings.tls));
+        let (mut tls, mut lifetime) = (self.tls_for(address, &settings.tls), AVOID_DURATION);
+        if acceptable == Acceptable::Healthy {
+            Arc::make_mut(&mut tls).alpn_protocols.push(HEALTHY_NODE_PROTOCOL.to_vec());
+            lifetime = LIFETIME_MIN;
+        }
+        let connector = TlsConnector::from(tls);
         let mut stream = connector.connect(ServerName::try_from(host.to_owned())?, stream).await?;
         let login = log_in(&mut stream, &settings.logins).await?;
         self.credentials.record_success(settings, login.as_ref());
         let now = Instant::now();
-        let expires_at = now + LIFETIME_MIN.mul_f64(1.0 + rand::random::<f64>());
+        let expires_at = now + lifetime.mul_f64(1.0 + rand::random::<f64>());
         Ok(NodeConnection { stream, address, login, expires_at, idle_since: now })
     }
+}
+
+/// Whether a node has refused a connection because it is sick.
+fn is_refusal(error: &anyhow::Error) -> bool {
+    let tls_error = error.downcast_ref::<std::io::Error>().and_then(|error| error.get_ref()?.downcast_ref());
+    tls_error == Some(&rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol))
 }
 
 /// Tries each login in turn, and returns the first that the node accepts. A login may be outdated if the cluster's users have

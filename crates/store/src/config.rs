@@ -64,6 +64,8 @@ pub struct Limits {
     pub replica_timeout: Duration,
     /// Whether the node holds and grants read leases. Without them, no read depends on the rates of clocks.
     pub read_leases: bool,
+    /// Whether the node corrects its clock by the majority's. Only tests disable this, to keep a skew that they have injected.
+    pub guards_clock: bool,
     /// Access control and RESP settings.
     pub redis: RedisSettings,
 }
@@ -155,6 +157,7 @@ impl Default for Limits {
             request_timeout: Duration::from_secs(5),
             replica_timeout: Duration::from_secs(1),
             read_leases: true,
+            guards_clock: true,
             redis: RedisSettings::default(),
         }
     }

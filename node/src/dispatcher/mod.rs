@@ -16,8 +16,8 @@ use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::store::{
-    AwaitedKey, CommandStore, Consistency, KeyValue, Overview, ProgramOutcome, ReadAhead, RequestError, ScanPage,
-    Snapshot, WaitPosition, Write, Written,
+    AwaitedKey, CommandStore, Consistency, Health, KeyValue, Overview, ProgramOutcome, ReadAhead, RequestError,
+    ScanPage, Snapshot, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use annulus_replication::coordinator::Coordinator;
@@ -242,7 +242,15 @@ impl KeyValue for Dispatcher {
     }
 
     fn write_delay(&self) -> Option<BoxFuture<'static, ()>> {
-        self.parts.evictor.backpressure().write_delay()
+        self.parts.replica.wall.pending_vote().or_else(|| self.parts.evictor.backpressure().write_delay())
+    }
+
+    fn health(&self) -> Health {
+        match self.parts.peers.diagnosis() {
+            diagnosis if diagnosis.is_unready => Health::Unready,
+            diagnosis if diagnosis.turns_sidecars_away() => Health::Sick,
+            _ => Health::Healthy,
+        }
     }
 
     fn overview(&self) -> Overview {

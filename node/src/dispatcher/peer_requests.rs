@@ -29,13 +29,21 @@ impl RequestHandler for Dispatcher {
 }
 
 impl Dispatcher {
+    fn reply_without_ring(&self, operation: Option<&Operation>) -> reply::Result {
+        match operation {
+            // The first node that receives a new cluster's ring needs the clocks of the others.
+            Some(Operation::ReadClock(request)) => self.parts.peers.handle_read_clock(*request),
+            _ => failure_reply(failure::Code::NotAReplica, "no ring yet"),
+        }
+    }
+
     /// Executes a request. `Err` holds the error reply for the peer: `reply::Result` is the Protobuf body of a reply, not a `Result`.
     async fn execute(&self, request: Request, caller: Caller) -> Result<Handled, reply::Result> {
         // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
         let (coordinator, ring) = (&self.coordinator, self.parts.ring.load());
         let Coordinator { cluster, transactions } = coordinator;
-        let ring = &ring.ok_or_else(|| failure_reply(failure::Code::NotAReplica, "no ring yet"))?;
+        let ring = &ring.ok_or_else(|| self.reply_without_ring(operation.as_ref()))?;
         cluster.check_key(&key).map_err(invalid_request)?;
         let token = ring.view.token(&key);
         let (replica, error_reply) = (&self.parts.replica, |error| cluster.error_reply(error));
@@ -76,7 +84,7 @@ impl Dispatcher {
             Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
-            Some(Operation::ReadClock(_)) => Ok(reply::Result::WallClockMs(replica.now_ms())),
+            Some(Operation::ReadClock(request)) => Ok(self.parts.peers.handle_read_clock(request)),
             Some(Operation::GetIdleTimes(request)) => Ok(self.parts.evictor.handle_idle_times(&request)),
             Some(Operation::DelayWrites(_)) => {
                 self.parts.evictor.backpressure().handle_request();

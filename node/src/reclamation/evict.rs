@@ -16,7 +16,7 @@ use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::collections::PageKey;
 use annulus_redis::eviction::{Version, evict};
 use annulus_redis::store::{KeyValue, READ_SET_BYTES_MAX};
-use annulus_replication::peers::ClockSkew;
+use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::ring_state::InstalledRing;
 use bytes::Bytes;
@@ -51,7 +51,7 @@ pub struct Evictor {
     /// The free disk space below which the node rejects writes.
     reserve_bytes: u64,
     backpressure: Arc<Backpressure>,
-    clock_skew: Arc<ClockSkew>,
+    peers: Arc<Peers>,
     evicted: AtomicU64,
     /// Whether the last pass over all data found nothing to evict. Delaying writes does not help then.
     is_exhausted: AtomicBool,
@@ -73,7 +73,7 @@ impl Evictor {
     pub fn new(
         collector: Arc<Collector>,
         backpressure: Arc<Backpressure>,
-        clock_skew: Arc<ClockSkew>,
+        peers: Arc<Peers>,
         limits: &Limits,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -82,7 +82,7 @@ impl Evictor {
             tombstone_bytes: AtomicU64::new(0),
             reserve_bytes: limits.disk_reserve_bytes,
             backpressure,
-            clock_skew,
+            peers,
             evicted: AtomicU64::new(0),
             is_exhausted: AtomicBool::new(false),
         })
@@ -191,7 +191,8 @@ impl Evictor {
         unswept: &mut Vec<Unswept>,
     ) -> bool {
         // A tombstone is not collected before the time of its eviction, so that time must not come from a clock that is ahead.
-        let now_ms = self.replica.now_ms().saturating_sub(self.clock_skew.ahead_ms().max(0).unsigned_abs());
+        let now_ms =
+            self.replica.now_ms().saturating_sub(self.peers.clock_status().ahead_ms.max(0).unsigned_abs());
         let (mut to_delete, mut to_shrink) = (Vec::new(), Vec::new());
         for candidate in &candidates {
             match &candidate.method {

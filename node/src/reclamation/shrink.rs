@@ -55,9 +55,9 @@ impl Collector {
         objects: &[DeadObject],
         is_selected: impl Fn(&DeadObject) -> bool,
     ) -> Vec<Shrunk> {
-        let up = self.reachable_members(installed);
+        let (up, ranking) = (self.reachable_members(installed), self.leader.peers.ranking());
         let reachable_replicas = |object: &DeadObject| {
-            let mut replicas = installed.placement(installed.view.token(&object.key)).replicas();
+            let mut replicas = ranking.order(&installed.placement(installed.view.token(&object.key)).replicas());
             replicas.retain(|member| up.contains(member) && is_selected(object));
             replicas
         };

@@ -9,6 +9,7 @@ use super::limited_connection::LimitedConnection;
 use super::metrics::Metrics;
 use crate::services::ClusterStatistics;
 use annulus_redis::clients::connection_limiter::ConnectionLimiter;
+use annulus_redis::store::Health;
 use annulus_redis::{Acl, User};
 use annulus_replication::net::Incoming;
 use axum::body::Body;
@@ -119,6 +120,9 @@ async fn readyz(State(store): State<Arc<dyn ClusterStatistics>>) -> Response {
         None => String::from("not ready: no ring has been received yet\n"),
         Some(view) if view.ring().member_by_incarnation(overview.incarnation).is_none() => {
             format!("not ready: the ring of epoch {} does not include this node\n", view.epoch())
+        }
+        Some(_) if store.health() == Health::Unready => {
+            String::from("not ready: its storage hangs or fails, or it cannot connect to any member\n")
         }
         Some(view) => format!("not ready: starting up or shutting down, at epoch {}\n", view.epoch()),
     };

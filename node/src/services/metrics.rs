@@ -6,7 +6,7 @@ use crate::parts::NodeParts;
 use crate::reclamation;
 use annulus_redis::database::Database;
 use annulus_replication::coordinator::Transactions;
-use annulus_replication::peers::ClockSkew;
+use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::sync::{AntiEntropy, Puller};
 use dynamo::token::SLOTS;
@@ -17,6 +17,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A node's metrics, computed on each scrape.
 pub(crate) struct NodeMetrics {
@@ -27,7 +28,7 @@ pub(crate) struct NodeMetrics {
     tombstone_collector: Arc<reclamation::Collector>,
     transactions: Arc<Transactions>,
     statistics: Arc<Statistics>,
-    clock_skew: Arc<ClockSkew>,
+    peers: Arc<Peers>,
 }
 
 impl NodeMetrics {
@@ -39,7 +40,7 @@ impl NodeMetrics {
             tombstone_collector: parts.collector.clone(),
             transactions: parts.coordinator.transactions.clone(),
             statistics,
-            clock_skew: parts.clock_skew.clone(),
+            peers: parts.peers.clone(),
         }
     }
 
@@ -61,10 +62,30 @@ impl NodeMetrics {
         Ok(())
     }
 
+    fn encode_symptoms(&self, encoder: &mut DescriptorEncoder) -> Result<(), fmt::Error> {
+        let help = "Whether this node has found a fault of this kind in itself";
+        let mut family = encoder.encode_descriptor("annulus_sick", help, None, MetricType::Gauge)?;
+        for (reason, message) in self.peers.check_symptoms() {
+            ConstGauge::new(i64::from(message.is_some())).encode(family.encode_family(&[("reason", reason)])?)?;
+        }
+        Ok(())
+    }
+
     /// Encodes the gauges that may be fractional, negative or infinite.
     fn encode_times(&self, encoder: &mut DescriptorEncoder) -> Result<(), fmt::Error> {
         let blockage = self.tombstone_collector.blockage();
+        let diagnosis = self.peers.diagnosis();
         let gauges = [
+            (
+                "annulus_delay_seconds",
+                "The longest recent delay of this node's disk, CPU or network. Infinite after a storage error",
+                if diagnosis.delay == Duration::MAX { f64::INFINITY } else { diagnosis.delay.as_secs_f64() },
+            ),
+            (
+                "annulus_commit_age_seconds",
+                "How long the current commit has taken so far",
+                diagnosis.commit_age.as_secs_f64(),
+            ),
             (
                 "annulus_collect_blocked_seconds",
                 "How long deleted or expired keys could not be removed, usually because a member is unreachable",
@@ -77,8 +98,8 @@ impl NodeMetrics {
             ),
             (
                 "annulus_clock_skew_seconds",
-                "How far this node's wall clock is ahead of the median of the reachable members, or behind if negative",
-                self.clock_skew.ahead_ms() as f64 / 1000.0,
+                "How far this node's system clock is ahead of the median of the reachable members, or behind if negative",
+                self.peers.clock_status().system_ahead_ms as f64 / 1000.0,
             ),
         ];
         gauges.into_iter().try_for_each(|(name, help, value)| {
@@ -164,6 +185,7 @@ impl Collector for NodeMetrics {
             counter.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
         self.encode_databases(&mut encoder, &node.databases)?;
+        self.encode_symptoms(&mut encoder)?;
         self.encode_times(&mut encoder)
     }
 }

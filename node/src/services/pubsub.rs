@@ -20,13 +20,15 @@ impl PubSub {
         Self { broker: parts.broker.clone(), peers: parts.peers.clone() }
     }
 
-    /// Delivers a message on this node and on every reachable node, and returns the total number of deliveries. A node that does
-    /// not respond in time is not counted, but may have delivered the message.
+    /// Delivers a message on this node and on every reachable node, and returns the total number of deliveries. A node that is
+    /// slow or does not respond in time is not counted, but may have delivered the message.
     pub(crate) async fn publish_to_cluster(&self, message: Message) -> u64 {
         let local = self.broker.deliver(&message);
         let Message { channel, payload, sharded, tenant } = message;
-        let responses =
-            self.peers.broadcast(&Operation::Publish(Publish { channel, payload, sharded, tenant })).await;
+        let responses = self
+            .peers
+            .broadcast_without_delay(&Operation::Publish(Publish { channel, payload, sharded, tenant }))
+            .await;
         let counts = responses
             .into_iter()
             .map(|response| if let reply::Result::Delivered(count) = response { count } else { 0 });

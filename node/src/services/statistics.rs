@@ -115,6 +115,7 @@ impl Statistics {
             disk_bytes_total,
             keys_including_unreachable,
             database,
+            symptoms: self.peers.symptoms(),
             requests: metrics.map(FrontEndMetrics::requests),
             latency_buckets: metrics.map(|metrics| metrics.latency_buckets().into()).unwrap_or_default(),
         }
@@ -158,7 +159,10 @@ impl Statistics {
             expired: self.collector.stats().expired,
             evicted: self.evictor.evicted(),
             // `me` is `None` unless this node is a member of the ring.
-            ready: installed_ring.is_some_and(|ring| ring.me.is_some()) && self.has_enough_peers(),
+            ready: installed_ring.is_some_and(|ring| ring.me.is_some())
+                && self.has_enough_peers()
+                && !self.peers.diagnosis().is_unready,
+            ranking: Arc::unwrap_or_clone(self.peers.ranking()),
             unreachable: down.map(|peer| peer.name().to_owned()).collect(),
             disk_bytes_free: disk.bytes_free,
             disk_bytes_total: disk.bytes_total,

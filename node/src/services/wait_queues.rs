@@ -104,10 +104,11 @@ impl WaitQueues {
     fn notify_queue_owners(&self, awaited: &[AwaitedKey], position: WaitPosition, is_leaving: bool) -> bool {
         let Some(installed) = self.ring.load() else { return false };
         let peer = |member: MemberIndex| self.peers.by_index(member).filter(|peer| peer.is_up());
-        let is_up = |member: &&MemberIndex| installed.me == Some(**member) || peer(**member).is_some();
         let mut by_owner: BTreeMap<MemberIndex, Vec<wait::Key>> = BTreeMap::new();
         for AwaitedKey { key, condition } in awaited.iter().cloned() {
-            let Some(&owner) = preference_list(&installed, slot(&key)).iter().find(is_up) else { return false };
+            let Some(owner) = self.peers.first_replica(&installed, preference_list(&installed, slot(&key))) else {
+                return false;
+            };
             by_owner.entry(owner).or_default().push(wait::Key { key, condition });
         }
         let WaitPosition { since_ms, number } = position;

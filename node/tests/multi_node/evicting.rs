@@ -208,6 +208,7 @@ async fn evict_on_first_node(ring: &VirtualRing) -> usize {
 #[tokio::test(start_paused = true)]
 async fn keys_evicted_by_a_node_whose_clock_is_ahead_are_collected() {
     let mut ring = virtual_cache(&with_value(&Object::default(), 1, START_MS, &[7; VALUE_BYTES]));
+    ring.limits.guards_clock = false;
     ring.start().await;
     *ring.stopped_clock.lock().unwrap() = Some((0, START_MS + 86_400_000));
     // Let the node measure its skew.

@@ -33,6 +33,8 @@ struct Scenario {
 impl Scenario {
     async fn start() -> Self {
         let mut ring = VirtualRing::with_size(NODES, PARTITIONS);
+        // These guarantees hold even if no majority corrects a clock.
+        ring.limits.guards_clock = false;
         ring.start().await;
         let partition = ring.view.partition(ring.view.token(b"k"));
         let list = &ring.view.placement(partition).unwrap().preference;

@@ -31,6 +31,7 @@ async fn set_keys(client: &mut MultiplexedConnection, prefix: &str, options: &st
 async fn expired_values_and_their_pages_shrink_while_a_node_is_down_and_do_not_return_with_it() {
     let mut ring = VirtualRing::with_size(3, 16);
     ring.limits.anti_entropy_interval = 2 * SECOND;
+    ring.limits.guards_clock = false;
     ring.start().await;
     let mut client = ring.client(0).await;
     set_keys(&mut client, "session", " EX 20").await;

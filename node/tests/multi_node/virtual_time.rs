@@ -4,20 +4,20 @@
 use super::cluster::{CLUSTER, incarnation};
 use annulus_node::config::Limits;
 use annulus_node::node::{self, Identity, Listeners, Resources};
-use annulus_proto::v1::SignedRing;
 use annulus_proto::v1::control_client::ControlClient;
+use annulus_proto::v1::{SignedRing, StatusRequest};
 use annulus_replication::net::{self, BoxedIo, Connector, Incoming};
 use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{ActorIds, Change, Committer, Engine, Keyspace, MemoryEngine};
 use dynamo::moves::{self, DesiredMember, DesiredRing};
 use dynamo::object::Object;
-use dynamo::ring::{RingView, to_json};
+use dynamo::ring::{Quorums, RingView, to_json};
 use dynamo::token::{HashKey, PartitionCount};
 use futures::StreamExt;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo};
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split};
@@ -44,13 +44,16 @@ pub struct VirtualRing {
     pub network: Arc<Network>,
     /// The node that is cut off from all other nodes.
     pub isolated: watch::Sender<Option<usize>>,
-    /// A node whose wall clock is stopped, and the time that it shows.
+    /// A node whose system clock is stopped, and the time that it shows. The node uses that time only without `limits.guards_clock`.
     pub stopped_clock: Arc<Mutex<Option<(usize, u64)>>>,
+    /// How far each node's system clock is ahead, in milliseconds.
+    pub clock_offsets_ms: Vec<Arc<AtomicI64>>,
     /// The ring with which the nodes start.
     pub view: RingView,
     started: Instant,
     client_ports: Vec<Port>,
     peer_ports: Vec<Port>,
+    http_ports: Vec<Port>,
     running: Vec<(CancellationToken, JoinHandle<()>)>,
 }
 
@@ -65,6 +68,10 @@ pub struct Network {
     pub bytes: AtomicU64,
     /// The links on which messages are held back, each given as sender and receiver.
     pub cut: watch::Sender<Vec<[usize; 2]>>,
+    /// The nodes whose outgoing connections are held back. Connections that other nodes open to them still work.
+    pub cannot_connect: watch::Sender<Vec<usize>>,
+    /// The nodes whose messages each take 200 ms longer.
+    pub distant: Mutex<Vec<usize>>,
 }
 
 impl VirtualRing {
@@ -74,6 +81,10 @@ impl VirtualRing {
     }
 
     pub fn with_size(nodes: usize, partitions: u32) -> Self {
+        Self::with_quorums(nodes, partitions, DesiredRing::default().quorums)
+    }
+
+    pub fn with_quorums(nodes: usize, partitions: u32, quorums: Quorums) -> Self {
         let member = |node: usize| DesiredMember {
             // `CLUSTER` is the UUID of the test cluster.
             incarnation: incarnation(node),
@@ -85,6 +96,7 @@ impl VirtualRing {
         let desired = DesiredRing {
             members: (0..nodes).map(member).collect(),
             partitions: PartitionCount::new(partitions).unwrap(),
+            quorums,
             ..DesiredRing::default()
         };
         let ring = moves::create_ring(CLUSTER.parse().unwrap(), HashKey([9; 16]), &desired).unwrap();
@@ -99,10 +111,12 @@ impl VirtualRing {
             network: Arc::default(),
             isolated: watch::Sender::new(None),
             stopped_clock: Arc::default(),
+            clock_offsets_ms: (0..nodes).map(|_| Arc::default()).collect(),
             view: RingView::new(ring).unwrap(),
             started: Instant::now(),
             client_ports: (0..nodes).map(|_| Port::default()).collect(),
             peer_ports: (0..nodes).map(|_| Port::default()).collect(),
+            http_ports: (0..nodes).map(|_| Port::default()).collect(),
             running: Vec::new(),
         }
     }
@@ -130,7 +144,7 @@ impl VirtualRing {
                 resp: listen(&self.client_ports[node]),
                 grpc: Box::pin(futures::stream::pending()),
                 peer: listen(&self.peer_ports[node]),
-                http: Box::pin(futures::stream::pending()),
+                http: listen(&self.http_ports[node]),
             };
             let (connector, resources) = (self.connector(node), self.resources(node, &limits));
             let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
@@ -178,6 +192,20 @@ impl VirtualRing {
         ControlClient::new(self.channel(node).await)
     }
 
+    /// Returns the reasons of the symptoms in a node's status.
+    pub async fn symptoms(&self, node: usize) -> Vec<String> {
+        let status = self.control(node).await.status(StatusRequest::default()).await.unwrap().into_inner();
+        status.symptoms.into_iter().map(|symptom| symptom.reason).collect()
+    }
+
+    /// Returns whether a node's readiness probe succeeds.
+    pub async fn is_ready(&self, node: usize) -> bool {
+        let (mut socket, mut response) = (connect(&self.http_ports[node]).unwrap(), String::new());
+        socket.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
+        socket.read_to_string(&mut response).await.unwrap();
+        response.split(' ').nth(1).unwrap() == "200"
+    }
+
     /// Opens a channel to a node's peer port for any service, outside the `Network`.
     pub async fn channel(&self, node: usize) -> Channel {
         let port = self.peer_ports[node].clone();
@@ -194,9 +222,10 @@ impl VirtualRing {
             overlays_to_notify.committed(changes, result.is_ok());
         });
         let (started, stopped_clock) = (self.started, self.stopped_clock.clone());
+        let offset_ms = self.clock_offsets_ms[node].clone();
         let wall = Arc::new(move || match *stopped_clock.lock().unwrap() {
             Some((stopped, at_ms)) if stopped == node => Duration::from_millis(at_ms),
-            _ => Duration::from_millis(wall_ms(started)),
+            _ => Duration::from_millis(wall_ms(started).saturating_add_signed(offset_ms.load(Relaxed))),
         });
         // Issues the IDs under which this node's writes appear in version vectors.
         let actor_ids = ActorIds::open(engine.clone(), rand::random()).unwrap();
@@ -212,8 +241,8 @@ impl VirtualRing {
             let connected = connect(&ports[peer]).map(|far| {
                 let (node_end, near) = duplex(PIPE_BYTES);
                 let ((from_near, to_near), (from_far, to_far)) = (split(near), split(far));
-                tokio::spawn(relay(from_near, to_far, [node, peer], isolated.clone(), network.clone()));
-                tokio::spawn(relay(from_far, to_near, [peer, node], isolated.clone(), network.clone()));
+                tokio::spawn(relay(from_near, to_far, [node, peer], node, isolated.clone(), network.clone()));
+                tokio::spawn(relay(from_far, to_near, [peer, node], node, isolated.clone(), network.clone()));
                 BoxedIo::new(node_end)
             });
             Box::pin(std::future::ready(connected))
@@ -243,6 +272,7 @@ async fn relay(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     ends: [usize; 2],
+    opener: usize,
     mut isolated: watch::Receiver<Option<usize>>,
     network: Arc<Network>,
 ) -> io::Result<()> {
@@ -252,6 +282,10 @@ async fn relay(
         if let latency_ms @ 1.. = network.latency_ms.load(Relaxed) {
             sleep(Duration::from_millis(latency_ms)).await;
         }
+        if network.distant.lock().unwrap().contains(&ends[0]) {
+            sleep(Duration::from_millis(200)).await;
+        }
+        let _ = network.cannot_connect.subscribe().wait_for(|nodes| !nodes.contains(&opener)).await.is_ok();
         let _ = network.cut.subscribe().wait_for(|cut| !cut.contains(&ends)).await.is_ok();
         let is_open = isolated.wait_for(|node| node.is_none_or(|node| !ends.contains(&node))).await.is_ok();
         if bytes == 0 || !is_open {

@@ -345,9 +345,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Whether the server is shutting down and this connection has nothing in flight.
+    /// Whether the server is shutting down or sick, and this connection has nothing in flight.
     fn is_ready_to_close(&self) -> bool {
-        self.client.closes_after_reply()
+        (self.client.closes_after_reply() || (self.client.should_move.load(Relaxed) && self.session.is_movable()))
             && self.scheduler.commands == 0
             && self.replies.count() == 0
             && !self.input.has_partial_request()

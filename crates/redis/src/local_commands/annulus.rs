@@ -97,11 +97,11 @@ fn describe_ring(server: &Server) -> Result<Reply, CommandError> {
 fn routes(server: &Server) -> Result<Reply, CommandError> {
     let view = server.store.ring().ok_or(RequestError::NoRing)?;
     let quorums = view.ring().quorums;
-    let unreachable = server.store.overview().unreachable;
-    if quorums.r.saturating_add(quorums.w) <= quorums.n || unreachable.len() > 1 {
+    let overview = server.store.overview();
+    if quorums.r.saturating_add(quorums.w) <= quorums.n || overview.unreachable.len() > 1 {
         return Ok(Reply::Bulk(Bytes::new()));
     }
-    let lines = slot_ranges(&view, &unreachable).into_iter().filter_map(|range| {
+    let lines = slot_ranges(&view, &overview).into_iter().filter_map(|range| {
         let member = view.member(*range.members.first()?)?;
         Some(format!("{} {} {}\n", range.first, range.last, member.client_address))
     });

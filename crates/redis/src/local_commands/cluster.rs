@@ -14,14 +14,13 @@ use crate::protocol::reply::Reply;
 use crate::state::clients::Client;
 use crate::state::server::Server;
 use crate::state::slots::{host_and_port, node_id, slot_ranges};
-use crate::store::RequestError;
+use crate::store::{Overview, RequestError};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Member, RingView};
 use dynamo::token::{SLOTS, slot};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use uuid::Uuid;
 
 /// `CLUSTER subcommand …`
 pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -35,14 +34,14 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
     }
     let ring = || server.store.ring().ok_or(RequestError::NoRing);
     match (subcommand.as_slice(), &arguments[2..]) {
-        (b"slots", []) => Ok(Reply::Encoded(server.slots.get(&*ring()?, &server.store.overview().unreachable))),
+        (b"slots", []) => Ok(Reply::Encoded(server.slots.get(&*ring()?, &server.store.overview()))),
         (b"shards", []) => {
             let tls = server.store.limits().redis.tls;
-            Ok(shards(&*ring()?, &server.store.overview().unreachable, tls))
+            Ok(shards(&*ring()?, &server.store.overview(), tls))
         }
         (b"nodes", []) => {
             let overview = server.store.overview();
-            Ok(Reply::verbatim(nodes(&*ring()?, &overview.unreachable, overview.incarnation)))
+            Ok(Reply::verbatim(nodes(&*ring()?, &overview)))
         }
         (b"info", []) => Ok(Reply::verbatim(cluster_info(server))),
         (b"myid", []) => Ok(Reply::Text(node_id(server.store.overview().incarnation))),
@@ -75,9 +74,9 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
 
 /// `CLUSTER SHARDS`: reports all slot ranges of a master as one shard, because some clients keep only one shard per master. The
 /// shard's replicas are the replicas of any of those ranges.
-fn shards(view: &RingView, unreachable: &[String], tls: ClientTls) -> Reply {
+fn shards(view: &RingView, overview: &Overview, tls: ClientTls) -> Reply {
     let mut shards: BTreeMap<MemberIndex, (Vec<Reply>, Vec<MemberIndex>)> = BTreeMap::new();
-    for range in slot_ranges(view, unreachable) {
+    for range in slot_ranges(view, overview) {
         let Some((&master, replicas)) = range.members.split_first() else { continue };
         let (slots, shard_replicas) = shards.entry(master).or_default();
         slots.extend([Reply::Integer(i64::from(range.first)), Reply::Integer(i64::from(range.last))]);
@@ -90,8 +89,8 @@ fn shards(view: &RingView, unreachable: &[String], tls: ClientTls) -> Reply {
     let shard = |(master, (slots, replicas)): (MemberIndex, (Vec<Reply>, Vec<MemberIndex>))| {
         let members =
             [(master, "master")].into_iter().chain(replicas.into_iter().map(|replica| (replica, "replica")));
-        let nodes =
-            members.filter_map(|(index, role)| Some(shard_node(view.member(index)?, role, unreachable, tls)));
+        let nodes = members
+            .filter_map(|(index, role)| Some(shard_node(view.member(index)?, role, &overview.unreachable, tls)));
         Reply::Map(vec![
             (Reply::Word("slots"), Reply::Array(slots)),
             (Reply::Word("nodes"), Reply::Array(nodes.collect())),
@@ -119,9 +118,9 @@ fn shard_node(member: &Member, role: &'static str, unreachable: &[String], tls: 
 }
 
 /// `CLUSTER NODES`: returns one line for each member. All members are reported as masters, because no member is a dedicated replica.
-fn nodes(view: &RingView, unreachable: &[String], own_incarnation: Uuid) -> String {
+fn nodes(view: &RingView, overview: &Overview) -> String {
     let mut slots: BTreeMap<MemberIndex, String> = BTreeMap::new();
-    for range in slot_ranges(view, unreachable) {
+    for range in slot_ranges(view, overview) {
         let Some(master) = range.members.first() else { continue };
         let text = slots.entry(*master).or_default();
         // Writing to a string cannot fail.
@@ -134,8 +133,8 @@ fn nodes(view: &RingView, unreachable: &[String], own_incarnation: Uuid) -> Stri
     let mut text = String::new();
     for member in &view.ring().members {
         let (host, port) = host_and_port(&member.client_address);
-        let myself = if member.incarnation == own_incarnation { "myself," } else { "" };
-        let (flags, link) = if unreachable.contains(&member.name) {
+        let myself = if member.incarnation == overview.incarnation { "myself," } else { "" };
+        let (flags, link) = if overview.unreachable.contains(&member.name) {
             ("master,fail?", "disconnected")
         } else {
             ("master", "connected")

@@ -61,6 +61,8 @@ pub(crate) struct Client {
     killed: AtomicBool,
     /// Whether the connection closes once all its requests are answered.
     closes_after_reply: AtomicBool,
+    /// Whether the connection closes as soon as its sidecar can continue it on another node.
+    pub(crate) should_move: AtomicBool,
     /// Whether the client has closed its sending side.
     read_closed: AtomicBool,
     /// Whether the client is a sidecar: the proxy in an application's pod.
@@ -157,6 +159,7 @@ impl Clients {
             stop: AtomicBool::new(false),
             killed: AtomicBool::new(false),
             closes_after_reply: AtomicBool::new(false),
+            should_move: AtomicBool::new(false),
             read_closed: AtomicBool::new(false),
             sidecar: AtomicBool::new(false),
         });
@@ -211,6 +214,14 @@ impl Clients {
     /// keep reading, so a client that pipelines continuously may stay connected.
     pub(crate) fn close_all_after_reply(&self) {
         self.all().iter().for_each(|client| client.closes_after_reply.store(true, SeqCst));
+    }
+
+    /// Makes the sidecars move their connections to other nodes, between two requests.
+    pub(crate) fn move_sidecars(&self) {
+        for client in self.all().iter().filter(|client| client.sidecar.load(Relaxed)) {
+            client.should_move.store(true, Relaxed);
+            client.mailbox.wake();
+        }
     }
 
     /// Stops all connections.

@@ -24,6 +24,11 @@ pub(crate) struct MultiState {
 }
 
 impl MultiState {
+    /// Whether there has been no MULTI or WATCH since the last transaction.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queued.is_none() && self.bytes == 0
+    }
+
     /// Whether a command has to be queued until EXEC.
     pub(crate) fn must_queue(&self, id: Id) -> bool {
         let is_immediate = matches!(id, Id::Multi | Id::Exec | Id::Discard | Id::Watch | Id::Quit | Id::Reset);

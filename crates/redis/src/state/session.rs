@@ -56,6 +56,14 @@ pub(crate) enum ReplyMode {
 }
 
 impl Session {
+    /// Whether a sidecar can recreate this state on another node.
+    pub(crate) fn is_movable(&self) -> bool {
+        self.transaction.is_empty()
+            && self.subscriptions.is_empty()
+            && self.tracking.options.mode.is_none()
+            && self.reply_mode == ReplyMode::On
+    }
+
     /// Returns whether the current reply is suppressed, and advances the state to the next command.
     pub(crate) fn advance_reply_mode(&mut self) -> bool {
         let is_suppressed = self.reply_mode != ReplyMode::On;

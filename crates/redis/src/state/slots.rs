@@ -3,8 +3,10 @@
 //! Each partition of the ring is a range of hash slots. Its first reachable replica is presented as the master.
 
 use crate::protocol::reply::{Protocol, Reply};
+use crate::store::Overview;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
+use dynamo::ranking::Ranking;
 use dynamo::ring::{Member, RingView};
 use dynamo::token::SLOTS;
 use parking_lot::Mutex;
@@ -13,23 +15,21 @@ use uuid::Uuid;
 /// Caches the reply to `CLUSTER SLOTS`, because clients request it on every connect.
 #[derive(Debug, Default)]
 pub(crate) struct SlotsCache {
-    /// The ring's epoch (version), the names of the unreachable members, and the reply that was built from these two inputs.
-    cached: Mutex<Option<(u64, Vec<String>, Bytes)>>,
+    cached: Mutex<Option<(Inputs, Bytes)>>,
 }
 
+/// What a reply was built from: the ring's epoch, the names of the unreachable members, and the ranking.
+type Inputs = (u64, Vec<String>, Ranking);
+
 impl SlotsCache {
-    /// Returns the encoded reply for this ring and these unreachable members.
-    pub(crate) fn get(&self, view: &RingView, unreachable: &[String]) -> Bytes {
+    /// Returns the encoded reply.
+    pub(crate) fn get(&self, view: &RingView, overview: &Overview) -> Bytes {
+        let inputs = (view.epoch(), overview.unreachable.clone(), overview.ranking.clone());
         let mut cached = self.cached.lock();
-        if let Some((epoch, cached_unreachable, reply)) = &*cached
-            && *epoch == view.epoch()
-            && cached_unreachable == unreachable
-        {
-            return reply.clone();
-        }
-        let reply = slots_reply(view, unreachable).encoded(Protocol::default());
-        *cached = Some((view.epoch(), unreachable.to_vec(), reply.clone()));
-        reply
+        cached.take_if(|(cached, _)| *cached != inputs);
+        let (_, reply) =
+            cached.get_or_insert_with(|| (inputs, slots_reply(view, overview).encoded(Protocol::default())));
+        reply.clone()
     }
 }
 
@@ -40,15 +40,17 @@ pub(crate) struct SlotRange {
     pub(crate) members: Vec<MemberIndex>,
 }
 
-/// Returns the slot ranges, each with its reachable replicas, or with all its replicas if none is reachable.
-pub(crate) fn slot_ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRange> {
+/// Returns the slot ranges, each with its reachable replicas by rank, or with all its replicas if none is reachable.
+pub(crate) fn slot_ranges(view: &RingView, overview: &Overview) -> Vec<SlotRange> {
     let partition_count = view.count().get();
     let slots_per_partition = u32::from(SLOTS) / partition_count;
-    let reachable =
-        |index: &MemberIndex| view.member(*index).is_some_and(|member| !unreachable.contains(&member.name));
+    let reachable = |index: &MemberIndex| {
+        view.member(*index).is_some_and(|member| !overview.unreachable.contains(&member.name))
+    };
     let mut ranges: Vec<SlotRange> = Vec::new();
     for (partition, placement) in (0..).zip(&view.ring().partitions) {
-        let mut members: Vec<MemberIndex> = placement.preference.iter().copied().filter(reachable).collect();
+        let mut members = overview.ranking.order(&placement.preference);
+        members.retain(reachable);
         if members.is_empty() {
             members.clone_from(&placement.preference);
         }
@@ -61,7 +63,7 @@ pub(crate) fn slot_ranges(view: &RingView, unreachable: &[String]) -> Vec<SlotRa
     ranges
 }
 
-fn slots_reply(view: &RingView, unreachable: &[String]) -> Reply {
+fn slots_reply(view: &RingView, overview: &Overview) -> Reply {
     let node = |member: &Member| {
         let (host, port) = host_and_port(&member.client_address);
         let (host, id) = (Reply::Text(host.to_owned()), Reply::Text(node_id(member.incarnation)));
@@ -73,7 +75,7 @@ fn slots_reply(view: &RingView, unreachable: &[String]) -> Reply {
         let members = range.members.iter().filter_map(|&index| view.member(index));
         Reply::Array(bounds.into_iter().chain(members.map(node)).collect())
     };
-    Reply::Array(slot_ranges(view, unreachable).into_iter().map(range).collect())
+    Reply::Array(slot_ranges(view, overview).into_iter().map(range).collect())
 }
 
 /// Returns a member's Redis node ID. It is the incarnation, padded from 32 to 40 hexadecimal digits.

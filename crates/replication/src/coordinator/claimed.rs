@@ -75,10 +75,7 @@ impl WriteAttempt<'_> {
 
     /// Returns the replicas of a key that appear to be up, in the order of the preference list.
     pub(super) fn replicas_up(&self) -> impl Iterator<Item = MemberIndex> {
-        let is_up = |member: &MemberIndex| {
-            self.installed.me == Some(*member)
-                || self.coordinator.cluster.peers.by_index(*member).is_some_and(|peer| peer.is_up())
-        };
+        let is_up = |member: &MemberIndex| self.coordinator.cluster.peers.is_up(self.installed, *member);
         self.installed.placement(self.token).preference.iter().copied().filter(is_up)
     }
 

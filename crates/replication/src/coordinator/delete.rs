@@ -126,9 +126,10 @@ impl WriteAttempt<'_> {
         self.replicas_up().count() == self.installed.placement(self.token).preference.len()
     }
 
-    /// Returns the merged copies of all replicas, or `None` if one of them does not respond in time.
+    /// Returns the merged copies of all replicas, or `None` if one of them is unfit or does not respond in time.
     async fn read_all_replicas(&self) -> Option<Object> {
-        if !self.are_all_replicas_up() {
+        let ranking = self.coordinator.cluster.peers.ranking();
+        if !self.are_all_replicas_up() || self.replicas_up().any(|member| ranking.is_unfit(member)) {
             return None;
         }
         let read = self.coordinator.read(self.key.clone(), Consistency::all_replicas());

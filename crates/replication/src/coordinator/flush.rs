@@ -102,8 +102,7 @@ impl Coordinator {
     /// caller continues with the flushes that this node knows of.
     pub async fn catch_up_on_flushes(&self, installed: &InstalledRing) {
         let (peers, is_me) = (&self.cluster.peers, |member: &&MemberIndex| installed.me == Some(**member));
-        let is_up =
-            |member: &&MemberIndex| is_me(member) || peers.by_index(**member).is_some_and(|peer| peer.is_up());
+        let is_up = |member: &&MemberIndex| peers.is_up(installed, **member);
         let half = |list: &[MemberIndex]| list.len().div_ceil(2);
         let mut lists = installed.view.ring().partitions.iter().map(|placement| &placement.preference);
         let reachable = lists.clone().find(|list| list.iter().filter(is_up).count() >= half(list));
@@ -188,7 +187,7 @@ impl Coordinator {
     pub fn handle_announce_flush(&self, AnnounceFlush { id, database }: AnnounceFlush) -> reply::Result {
         let (replica, deadline) = (&self.cluster.replica, Instant::now() + forward_timeout(&self.cluster.limits));
         replica.announced_flushes().announce(id, database.and_then(Database::from_number), deadline);
-        reply::Result::Now(replica.now().0)
+        reply::Result::Now(replica.time_for_flush().0)
     }
 
     /// Handles the second phase: hides the values up to the cutoff, and unblocks transactions.

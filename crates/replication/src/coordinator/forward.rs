@@ -5,7 +5,7 @@
 use super::attempt::{AttemptError, forward_timeout};
 use super::timestamps::{TimestampFields, Timestamps};
 use super::{Cluster, RequestError};
-use crate::peers::{PeerError, PeerResult};
+use crate::peers::{Peer, PeerError, PeerResult};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Coordinate, Coordinated, Failure, Transact, failure, reply, request::Operation};
 use bytes::Bytes;
@@ -14,6 +14,8 @@ use dynamo::object::Change;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
+use dynamo::token::slot;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -21,7 +23,7 @@ use tokio::time::sleep;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Cluster {
-    /// Forwards a request to `members`, one at a time. Tries the connected members first, and then waits for members that are
+    /// Forwards a request to `members`, one at a time. Tries the connected members by rank, and then waits for members that are
     /// expected to reconnect shortly. Returns `None` if no member has responded.
     ///
     /// A member that fails after it was sent the request may have executed it, or may do so later. After such a failure, the next
@@ -46,10 +48,7 @@ impl Cluster {
             repeatable.is_some() && installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE && is_deletion(request)
         };
         let (mut last_error, mut may_have_executed) = (None, false);
-        let peers = members.iter().filter_map(|&member| self.peers.by_index(member));
-        let (mut peers, disconnected): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.is_up());
-        peers.extend(disconnected.into_iter().filter(|peer| peer.is_connecting()));
-        for peer in peers {
+        for (member, peer) in self.recipients(members) {
             let mut request = request.clone();
             if let Some(timestamps) = repeatable {
                 set_timestamp_mode(&mut request, timestamps.start_attempt(&self.replica, limits));
@@ -60,9 +59,16 @@ impl Cluster {
                     sleep(CHECK_INTERVAL).await;
                 }
             };
+            let sent = async {
+                let sent = peer.request(key.clone(), placement_epoch, request);
+                match repeatable {
+                    Some(_) => self.unless_demoted(member, slot(key), sent).await.unwrap_or(Err(PeerError::Lost)),
+                    None => sent.await,
+                }
+            };
             let response = tokio::select! {
                 biased;
-                response = peer.request(key.clone(), placement_epoch, request) => response,
+                response = sent => response,
                 () = timed_out => Err(PeerError::Lost),
                 // Even replicas forward these, so they must not wait until the stream to a silent member is closed.
                 () = peer.wait_until_suspected(), if is_counted() => Err(PeerError::Lost),
@@ -106,6 +112,14 @@ impl Cluster {
         let Some(last_error) = last_error.map(AttemptError::from) else { return Ok(None) };
         // `after_unknown_outcome` replaces an error that would imply that nothing was executed.
         Err(if may_have_executed { last_error.after_unknown_outcome() } else { last_error })
+    }
+
+    fn recipients(&self, members: &[MemberIndex]) -> Vec<(MemberIndex, Arc<Peer>)> {
+        let ranked = self.peers.ranked(members).into_iter();
+        let peers = ranked.filter_map(|member| Some((member, self.peers.by_index(member)?)));
+        let (mut peers, disconnected): (Vec<_>, Vec<_>) = peers.partition(|(_, peer)| peer.is_up());
+        peers.extend(disconnected.into_iter().filter(|(_, peer)| peer.is_connecting()));
+        peers
     }
 }
 

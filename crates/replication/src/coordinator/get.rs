@@ -51,7 +51,7 @@ struct KeyRead {
     accepts_lease: bool,
     /// A program whose pages the first queried replica should return too. Empty if there is none.
     program: Bytes,
-    /// `None` if this node is not a replica, or if it has not learned in time whether a transaction on the key has committed.
+    /// `None` if this node is not a replica, is sick, or has not learned in time whether a transaction on the key has committed.
     read_permit: Option<ReadPermit>,
 }
 
@@ -131,8 +131,11 @@ impl Coordinator {
         options: Consistency,
         read_ahead: Option<&dyn ReadAhead>,
     ) -> Result<Object, AttemptError> {
-        self.cluster.replica.prefetch([key]).await;
-        let read_permit = self.cluster.replica.wait_until_readable(key).await.ok();
+        let mut read_permit = None;
+        if self.uses_local_copies(options) {
+            self.cluster.replica.prefetch([key]).await;
+            read_permit = self.cluster.replica.wait_until_readable(key).await.ok();
+        }
         self.cluster.check_key(key)?;
         let installed = self.cluster.installed()?;
         let mut key_read = self.key_read(&installed, key, options, read_permit);
@@ -171,10 +174,12 @@ impl Coordinator {
             // Most requests have a single key, and need no grouping.
             return vec![self.read(key.clone(), options).await];
         }
-        self.cluster.replica.prefetch(&keys).await;
-        let mut read_permits = Vec::with_capacity(keys.len());
-        for key in &keys {
-            read_permits.push(self.cluster.replica.wait_until_readable(key).await.ok());
+        let mut read_permits = vec![None; keys.len()];
+        if self.uses_local_copies(options) {
+            self.cluster.replica.prefetch(&keys).await;
+            for (permit, key) in read_permits.iter_mut().zip(&keys) {
+                *permit = self.cluster.replica.wait_until_readable(key).await.ok();
+            }
         }
         let mut results: Vec<_> = keys.iter().map(|_| None).collect();
         let mut merged = Vec::new();
@@ -236,6 +241,11 @@ impl Coordinator {
             (positions, QuorumRead::start(&self.cluster, installed.clone(), keys, options))
         };
         groups.into_values().map(start).collect()
+    }
+
+    /// A sick node leaves reads to the other replicas, unless the client has asked for a quorum that may need it.
+    fn uses_local_copies(&self, options: Consistency) -> bool {
+        options.read.is_some() || !self.cluster.peers.diagnosis().is_dispensable
     }
 
     fn key_read(

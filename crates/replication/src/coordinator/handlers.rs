@@ -180,6 +180,7 @@ impl Coordinator {
         let (write, options) = write_from_message(message).map_err(invalid_request)?;
         let (write, timestamps) = (&write, &Timestamps::received(timestamp_mode));
         let written = async {
+            self.cluster.replica.wall.settled().await;
             let attempt = WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
             let written = attempt.run(|route| route.coordinate()).await;
             let written = written.map_err(|error| match (error, timestamps.local_mode()) {

@@ -9,12 +9,14 @@
 //! * An atomic read-modify-write command, such as `INCR`, goes to the leader of the key's hash slot ([`Transactions`], in `slot`).
 //! * A read-only program across hash slots reads its keys twice instead of locking them (`read_only`).
 //!
-//! Among the other submodules, `attempt` retries requests, `flush` implements `FLUSHDB` and `FLUSHALL`, `handlers` serves the requests
+//! Among the other submodules, `attempt` retries requests, and `failover` stops them from waiting for a sick replica.
+//! `flush` implements `FLUSHDB` and `FLUSHALL`, `handlers` serves the requests
 //! of other nodes, `occupied` finds the hash slots that contain keys, and `put_all` writes several keys, as for `MSET`.
 
 mod attempt;
 mod claimed;
 mod delete;
+mod failover;
 mod flush;
 mod forward;
 mod get;

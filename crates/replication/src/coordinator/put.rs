@@ -8,7 +8,7 @@ use super::forward::unreachable_error;
 use super::get::decode_error;
 use super::replicate::Replication;
 use super::timestamps::{BACKDATING_MS, SharedTimestamp, Timestamps, outcome_unknown};
-use super::{Causality, Consistency, Coordinator, RequestError, Write, Written};
+use super::{Causality, Cluster, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
 use crate::replica::{
     CoordinatedWrite, OnTransactionalKey, OperationGuard, ReplicaError, RollbackMark, UnreplicatedWrite,
@@ -66,7 +66,8 @@ impl Coordinator {
         if let Payload::Bytes(value) = &write.payload {
             self.cluster.check_value(value.len())?;
         }
-        let replica = &self.cluster.replica;
+        let Cluster { replica, peers, .. } = &*self.cluster;
+        replica.wall.settled().await;
         let timestamps = &Timestamps::new(replica, &write.payload, shared_timestamp);
         let attempt = || async {
             let written = match &self.cluster.installed() {
@@ -74,8 +75,10 @@ impl Coordinator {
                     let token = installed.view.token(key);
                     let attempt =
                         WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
-                    let has_disk_space = || replica.committer().has_disk_space();
-                    attempt.run(|route| route.start(has_disk_space, || attempt.replicas_up().next())).await
+                    let may_coordinate =
+                        || replica.committer().has_disk_space() && !peers.diagnosis().is_dispensable;
+                    let first_replica = || peers.first_replica(installed, &installed.placement(token).preference);
+                    attempt.run(|route| route.start(may_coordinate, first_replica)).await
                 }
                 Err(error) => Err(error.clone().into()),
             };
@@ -254,9 +257,29 @@ impl WriteAttempt<'_> {
             && !fault_injection::is_enabled("future-timestamp-ignored")
         {
             replica.observe(future);
-            return Ok(StepResult::Outdated(written, timestamp_mode, future));
+            let fetched = Box::pin(self.fetch_distant_value(future)).await;
+            if fetched.map_err(AttemptError::after_unknown_outcome)? {
+                return Ok(StepResult::Outdated(written, timestamp_mode, future));
+            }
         }
         Ok(StepResult::Written(written))
+    }
+
+    /// Ensures that the next write of the key gets a later timestamp than `future`. The clock ignores a timestamp beyond its drift limit,
+    /// so this node then needs the value itself. Returns `false` if a read finds no such value, which therefore was not acknowledged.
+    async fn fetch_distant_value(&self, future: Hlc) -> Result<bool, AttemptError> {
+        let Self { coordinator, installed, key, token, .. } = *self;
+        let replica = &coordinator.cluster.replica;
+        if replica.now() > future {
+            return Ok(true);
+        }
+        let _operation = replica.grace_period_guard();
+        let found = coordinator.read(key.clone(), Consistency::majority(installed.view.ring().quorums)).await?;
+        let is_found = found.max_timestamp() > Some(replica.now());
+        if is_found {
+            replica.merge(token, key, found.encode(), installed.view.placement_epoch(token)).await?;
+        }
+        Ok(is_found)
     }
 
     /// Stores a write on fallbacks when no replica is reachable. The write is *blind*: this node has no copy of the key, so the

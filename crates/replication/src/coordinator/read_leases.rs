@@ -28,20 +28,15 @@ impl Cluster {
         preference_list: &[MemberIndex],
         read_quorum: usize,
     ) -> bool {
-        let is_reachable = |member: &&MemberIndex| installed.me == Some(**member) || self.is_up(**member);
         self.limits.read_leases
             // The holder and the grantor must form a read quorum.
             && read_quorum == 2
             // They must also be a majority of the replicas.
             && preference_list.len() <= 3
             && installed.me.is_some()
-            && preference_list.iter().find(is_reachable) == installed.me.as_ref()
+            && self.peers.first_replica(installed, preference_list) == installed.me
             // While this node's disk is full, its copy stays stale: it misses writes, and cannot accept the hints for them.
             && self.replica.committer().has_disk_space()
-    }
-
-    fn is_up(&self, member: MemberIndex) -> bool {
-        self.peers.by_index(member).is_some_and(|peer| peer.is_up())
     }
 
     /// Whether this node has a valid lease on a slot, and therefore has all acknowledged writes to that slot. Starts a
@@ -83,7 +78,7 @@ impl Cluster {
             let (now, leases, grantor_id) = (Instant::now(), &replica.read_leases, grantor.node_id());
             let holder_state = HolderState { epoch: installed.view.epoch(), mark };
             let mut wanted_slots = Vec::new();
-            if leases.needs_comparison(grantor_id, holder_state, peers_up, now) {
+            if leases.needs_comparison(grantor_id, holder_state, (peers_up, cluster.peers.ranking()), now) {
                 wanted_slots = cluster.slots_to_lease_from(&installed, &grantor);
                 // If the current lease covers a slot that is no longer wanted, let the lease expire, so that writes to that slot
                 // stop waiting for this node.
@@ -121,10 +116,9 @@ impl Cluster {
         let Some(grantor) = ring.member_by_incarnation(grantor.incarnation()) else { return Vec::new() };
         let is_wanted = |partition: &&u32| {
             let list = &ring.partitions[**partition as usize].preference;
-            let mut others = list.iter().filter(|&&member| installed.me != Some(member));
             let (read_quorum, _) = ring.quorums.for_list(list.len());
             self.is_lease_eligible(installed, list, read_quorum)
-                && others.find(|&&member| self.is_up(member)) == Some(&grantor.index)
+                && self.peers.first_other_replica(list) == Some(grantor.index)
         };
         let wanted = installed.partitions_shared_with(grantor.index).iter().filter(is_wanted);
         wanted

@@ -91,12 +91,12 @@ impl Coordinator {
     }
 
     /// Returns the replicas in query order. The list is rotated so that this node comes first, if it is a replica. Replicas that
-    /// are down come last.
+    /// are unfit or down come last.
     fn query_order(&self, installed: &InstalledRing, replicas: &[MemberIndex]) -> Vec<MemberIndex> {
         let mut members = replicas.to_vec();
         members.rotate_left(replicas.iter().position(|member| installed.me == Some(*member)).unwrap_or(0));
-        let is_up = |member: &MemberIndex| self.cluster.peers.by_index(*member).is_some_and(|peer| peer.is_up());
-        members.sort_by_key(|member| installed.me != Some(*member) && !is_up(member));
+        let (peers, ranking) = (&self.cluster.peers, self.cluster.peers.ranking());
+        members.sort_by_key(|&member| (!peers.is_up(installed, member), ranking.is_unfit(member)));
         members
     }
 

@@ -51,6 +51,7 @@ use dynamo::token::{SLOTS, slot};
 use exactly_once::{Delivery, Sender, id_to_message};
 use outcome::Outcomes;
 use participant::Participants;
+use programs::Turns;
 use prometheus_client::metrics::counter::Counter;
 use queue::Slot;
 use std::fmt::Display;
@@ -99,6 +100,9 @@ pub struct Transactions {
     pub(super) programs: Arc<dyn ProgramRunner>,
     /// One permit for each thread that runs long programs.
     program_threads: Arc<Semaphore>,
+    /// The same for programs that read pages from the disk.
+    reading_threads: Arc<Semaphore>,
+    turns: Turns,
     /// Leader state for each hash slot.
     slots: Vec<Slot>,
     /// The state of this node as a participant in the two-phase commits of other slots.
@@ -130,6 +134,8 @@ impl Transactions {
             cluster,
             programs,
             program_threads: Arc::new(Semaphore::new(Reader::long_program_threads())),
+            reading_threads: Arc::new(Semaphore::new(Reader::TRANSACTION_THREADS)),
+            turns: Turns::new(Reader::long_program_threads()),
             slots: (0..SLOTS).map(|_| Slot::default()).collect(),
             participants: Participants::default(),
             outcomes: Outcomes::default(),
@@ -191,13 +197,12 @@ impl Transactions {
     fn leader_of(&self, slot: u16) -> Result<MemberIndex, RequestError> {
         let installed = self.cluster.installed()?;
         let peer = |member: &MemberIndex| self.cluster.peers.by_index(*member);
-        let is_up = |member: &&MemberIndex| {
-            installed.me == Some(**member) || peer(member).is_some_and(|peer| peer.is_up())
-        };
         let is_connecting = |member: &&MemberIndex| peer(member).is_some_and(|peer| peer.is_connecting());
         let replicas = preference_list(&installed, slot);
-        let leader = replicas.iter().find(is_up).or_else(|| replicas.iter().find(is_connecting));
-        leader.copied().ok_or_else(|| unreachable_error(&installed, replicas))
+        let leader = self.cluster.peers.first_replica(&installed, replicas);
+        leader
+            .or_else(|| replicas.iter().find(is_connecting).copied())
+            .ok_or_else(|| unreachable_error(&installed, replicas))
     }
 
     /// Returns the node to which this node sends its own transactions: the slot's leader, unless that is this node and
@@ -233,6 +238,31 @@ impl Transactions {
     ) -> Result<Bytes, AttemptError> {
         let installed = self.cluster.installed()?;
         let leader = self.acting_leader_of(&installed, slot(&keys[0]))?;
+        let result = self.try_on_leader(&installed, leader, keys, transaction, repeatable).await;
+        if let Err(AttemptError::Request(error)) = &result
+            // After a storage error, the outcome is unknown.
+            && (repeatable.is_some() || !matches!(error, RequestError::Storage(_)))
+            && Box::pin(self.may_fail_over(leader, keys, error)).await
+        {
+            return Err(AttemptError::Retry);
+        }
+        result
+    }
+
+    /// Whether another leader takes over from one on which a transaction has failed, and can reach the transaction's slots.
+    async fn may_fail_over(&self, leader: MemberIndex, keys: &[Bytes], error: &RequestError) -> bool {
+        keys.iter().all(|key| self.cluster.has_majority_without(leader, slot(key)))
+            && self.cluster.may_fail_over(leader, slot(&keys[0]), error).await
+    }
+
+    async fn try_on_leader(
+        self: &Arc<Self>,
+        installed: &InstalledRing,
+        leader: MemberIndex,
+        keys: &[Bytes],
+        transaction: &Transaction,
+        repeatable: Option<&Timestamps>,
+    ) -> Result<Bytes, AttemptError> {
         if installed.me == Some(leader) {
             let mut transaction = transaction.clone();
             if let Some(timestamps) = repeatable {
@@ -249,9 +279,9 @@ impl Transactions {
         let unconstrained = Timestamps::received(TimestampMode::default());
         let repeatable = repeatable.or(fault_injection::is_enabled("increment-resent").then_some(&unconstrained));
         if repeatable.is_none() && installed.view.ring().level >= DATA_LEVEL_RECEIPTS {
-            return self.forward_exactly_once(&installed, leader, keys, transaction).await;
+            return self.forward_exactly_once(installed, leader, keys, transaction).await;
         }
-        self.forward_transaction(&installed, leader, keys, transaction, repeatable).await
+        self.forward_transaction(installed, leader, keys, transaction, repeatable).await
     }
 
     async fn forward_transaction(
@@ -298,13 +328,13 @@ impl Transactions {
     }
 
     /// While the local disk is full, returns the replica that leads a slot in place of this node: the next reachable one in the
-    /// preference list. This node cannot lead, because it cannot store new batches. Returns `None` if the disk has space, or if
+    /// ranking. This node cannot lead, because it cannot store new batches. Returns `None` if the disk has space, or if
     /// there is no such replica.
     pub fn leader_while_disk_full(&self, installed: &InstalledRing, slot: u16) -> Option<MemberIndex> {
         if self.cluster.replica.committer().has_disk_space() {
             return None;
         }
-        let mut replicas = preference_list(installed, slot).iter().copied();
+        let mut replicas = self.cluster.peers.ranked(preference_list(installed, slot)).into_iter();
         // Skip past this node. Only later replicas are considered, so that forwarding cannot loop.
         replicas.find(|&member| installed.me == Some(member));
         replicas.find(|&member| self.cluster.peers.by_index(member).is_some_and(|peer| peer.is_up()))

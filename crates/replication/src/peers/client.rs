@@ -8,17 +8,20 @@ use super::Peers;
 use super::caller::PeerClock;
 use super::frames::{FrameError, FrameReader, FrameWriter, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
-use super::pending::{OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply};
+use super::pending::{
+    OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply, is_write, request_bytes,
+};
 use super::probe::Probe;
 use crate::net::{self, BoxedIo};
 use crate::replica::NodeId;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Frame, Hello, Read, Reply, Request, request::Operation};
+use annulus_proto::v1::{Frame, Hello, Read, Reply, Request, Standing, request::Operation};
 use annulus_store::config::Limits;
 use bytes::Bytes;
+use dynamo::preference::MemberIndex;
 use dynamo::ring::Member;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -36,6 +39,8 @@ const FIRST_CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long requests wait for a new stream after the previous stream has closed. The peer is not necessarily down: if this node
 /// was paused, all its peers have closed their streams, and reconnecting is quick.
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long the other nodes may take to confirm that a peer is down, once this node has reported it.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of keyspace events (Redis notifications) that the peer has not acknowledged yet. Further events are dropped.
@@ -68,6 +73,7 @@ pub enum PeerError {
 /// Another member of the ring.
 pub struct Peer {
     incarnation: Uuid,
+    pub(super) index: MemberIndex,
     name: String,
     address: String,
     queue: mpsc::Sender<Request>,
@@ -88,6 +94,9 @@ pub struct Peer {
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
     leaving: AtomicBool,
     pub(super) health: PeerHealth,
+    /// What the peer has reported about itself on the open stream.
+    pub(super) standing: parking_lot::Mutex<Standing>,
+    pub(super) delay_ms: AtomicU32,
     clock: PeerClock,
     /// While no stream is open, requests wait for one until this time.
     connect_deadline: parking_lot::Mutex<Instant>,
@@ -107,6 +116,7 @@ impl Peer {
         let (queue, queue_rx) = mpsc::channel(limits.peer_requests_max);
         let peer = Arc::new(Self {
             incarnation: member.incarnation,
+            index: member.index,
             name: member.name.clone(),
             address: member.peer_address.clone(),
             queue,
@@ -120,6 +130,8 @@ impl Peer {
             hello: parking_lot::Mutex::default(),
             leaving: AtomicBool::new(false),
             health: PeerHealth::new(),
+            standing: parking_lot::Mutex::default(),
+            delay_ms: AtomicU32::new(0),
             clock: PeerClock::default(),
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
@@ -178,7 +190,16 @@ impl Peer {
     /// the failure detector suspects, and that may therefore not reply.
     #[must_use]
     pub(crate) fn is_connected(&self) -> bool {
-        self.has_stream.load(Ordering::Acquire) && !self.leaving.load(Ordering::Acquire)
+        self.has_stream() && !self.leaving.load(Ordering::Acquire)
+    }
+
+    pub(super) fn has_stream(&self) -> bool {
+        self.has_stream.load(Ordering::Acquire)
+    }
+
+    /// Whether there has been no stream for so long that the other nodes would have noticed if the peer were down.
+    pub(super) fn is_long_unlinked(&self) -> bool {
+        !self.has_stream() && self.connect_deadline.lock().elapsed() > CONFIRMATION_TIME
     }
 
     /// Returns the peer's capabilities, from its handshake on the most recent stream.
@@ -208,10 +229,16 @@ impl Peer {
         self.request(no_key, no_placement_epoch, Operation::Read(Read::default())).await
     }
 
+    /// Sends a no-op request without waiting, so that the peer either reports its delay, or is soon found to be down.
+    pub(super) fn send_ping(self: &Arc<Self>) {
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let _ = self.send(no_key, no_placement_epoch, Operation::Read(Read::default()), drop);
+    }
+
     /// Whether there is no stream to the peer, but one is expected shortly. Requests then wait for it.
     #[must_use]
     pub(crate) fn is_connecting(&self) -> bool {
-        !self.has_stream.load(Ordering::Acquire) && Instant::now() < *self.connect_deadline.lock()
+        !self.has_stream() && Instant::now() < *self.connect_deadline.lock()
     }
 
     /// Sends a request and waits for its reply. `placement_epoch` is the ring epoch in which the key's preference lists last
@@ -267,12 +294,15 @@ impl Peer {
         // The ID is assigned below, by `register`.
         let request =
             Request { id: 0, key, placement_epoch, supports_lease_holders: true, operation: Some(operation) };
-        let reservation = self.outstanding_bytes.reserve(request_bytes(&request)).ok_or(PeerError::Overloaded)?;
+        // Writes leave some of the capacity to reads and Pub/Sub, which a peer with a slow disk can still serve.
+        let share = if is_write(&request) { |capacity| capacity - capacity / 16 } else { |capacity| capacity };
+        let reservation =
+            self.outstanding_bytes.reserve(request_bytes(&request), share).ok_or(PeerError::Overloaded)?;
         // Count the request before anything can complete it. Otherwise the failure detector could wait for a request that has
         // already completed.
         self.health.record_request(is_prompt);
         let pending = Pending { is_prompt, on_reply: Box::new(on_reply), _reservation: reservation };
-        let id = self.pending.register(pending, self.requests_max);
+        let id = self.pending.register(pending, share(self.requests_max));
         if id.is_some_and(|id| self.queue.try_send(Request { id, ..request }).is_ok()) {
             return Ok(());
         }
@@ -319,28 +349,6 @@ impl Peer {
     }
 }
 
-/// Estimates the encoded size of a request. The literals are rough allowances for fixed-size fields.
-fn request_bytes(request: &Request) -> usize {
-    let bytes = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
-    let operation = match &request.operation {
-        Some(Operation::Store(object)) => object.len(),
-        Some(Operation::Hint(hint)) => hint.object.len() + 16,
-        Some(Operation::Coordinate(write)) => bytes(&write.value) + bytes(&write.change) + 64,
-        Some(Operation::Publish(message)) => message.channel.len() + message.payload.len(),
-        Some(Operation::Expired(expired)) => expired.keys.iter().map(|expired| expired.key.len() + 16).sum(),
-        Some(Operation::Transact(transact)) => {
-            let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
-            keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
-        }
-        Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
-        Some(Operation::Paxos(paxos)) => paxos.message.len(),
-        Some(Operation::Read(read)) => read.items.iter().map(|item| item.key.len() + 32).sum(),
-        Some(Operation::GrantLease(grant)) => grant.slots.len() * 12,
-        _ => 16,
-    };
-    32 + request.key.len() + operation
-}
-
 /// Maintains a stream to the peer, reconnecting as needed, until the peer is closed.
 pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>, mut queue_rx: mpsc::Receiver<Request>) {
     peer.closed.run_until_cancelled(maintain_stream(&peer, &peers, &mut queue_rx)).await;
@@ -351,11 +359,12 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mp
     let mut backoff = BACKOFF_MIN;
     loop {
         let result = run_stream(peer, peers, queue_rx).await;
-        if peer.has_stream.load(Ordering::Acquire) {
+        if peer.has_stream() {
             tracing::info!(peer = peer.name, "peer is unreachable");
             *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
             peer.has_stream.store(false, Ordering::Release);
             peer.leaving.store(false, Ordering::Release);
+            peers.set_standing(peer, Standing::default());
             // A peer that shut down gracefully has replied to everything that it was sent, so the remaining requests were never sent.
             let has_shut_down = matches!(result, Err(StreamError::ShutDown));
             peer.fail_all(queue_rx, if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
@@ -395,6 +404,7 @@ struct Stream {
     outgoing: FrameWriter<WriteHalf<BoxedIo>>,
     /// The peer's handshake.
     hello: Hello,
+    standing: Standing,
     /// Signals new ring epochs that have not been announced to the peer yet.
     epochs: watch::Receiver<u64>,
 }
@@ -405,12 +415,15 @@ async fn run_stream(
     peers: &Arc<Peers>,
     queue_rx: &mut mpsc::Receiver<Request>,
 ) -> Result<(), StreamError> {
-    let Stream { mut incoming, outgoing, hello, epochs } = open_or_fail_queued(peer, peers, queue_rx).await?;
+    let Stream { mut incoming, outgoing, hello, standing, epochs } =
+        open_or_fail_queued(peer, peers, queue_rx).await?;
     let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
     *peer.hello.lock() = hello;
     peer.health.record_connect(idle_mode);
     peer.probe.record_response();
     peer.has_stream.store(true, Ordering::Release);
+    peers.set_standing(peer, standing);
+    peers.vote_after_connecting();
     tracing::info!(peer = peer.name, "peer is reachable");
     // Tells `send_frames` that the peer has asked for this node's ring.
     let (ring_wanted_tx, ring_wanted) = mpsc::channel(1);
@@ -463,7 +476,8 @@ async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, St
     }
     // `flushed` reports when databases were emptied by `FLUSHDB` or `FLUSHALL`.
     peers.record_flushes(&first.flushed).await;
-    Ok(Stream { incoming, outgoing, hello, epochs })
+    peer.delay_ms.store(first.delay_ms, Ordering::Relaxed);
+    Ok(Stream { incoming, outgoing, hello, standing: first.standing.unwrap_or_default(), epochs })
 }
 
 async fn send_frames<W: AsyncWrite + Unpin>(
@@ -527,6 +541,10 @@ async fn receive_frames<R: AsyncRead + Unpin>(
         idle_timeout.record_message();
         peer.health.record_message();
         peer.clock.observe(&frame);
+        peer.delay_ms.store(frame.delay_ms, Ordering::Relaxed);
+        if let Some(standing) = frame.standing {
+            peers.set_standing(peer, standing);
+        }
         if frame.ring_wanted {
             // If the channel is full, the ring is already about to be sent.
             let _ = ring_wanted.try_send(());

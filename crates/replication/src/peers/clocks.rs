@@ -1,89 +1,162 @@
-//! Reads the wall clocks of the peers, to report clock skew and to decide by majority whether a key has expired.
+//! Reads the system clocks of the peers, to [vote](dynamo::clock_vote) on this node's time, and to decide by majority whether a key
+//! has expired.
 
-use super::Peers;
-use annulus_proto::v1::{ReadClock, reply, request::Operation};
+use super::{Peer, Peers};
+use crate::clock::STEP_WAIT_MAX;
+use annulus_proto::v1::{ReadClock, failure, reply, request::Operation};
 use bytes::Bytes;
-use futures::future::join_all;
-use parking_lot::Mutex;
+use dynamo::clock_vote::Vote;
+use dynamo::ring::Ring;
+use futures::StreamExt;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::timeout;
 use uuid::Uuid;
 
-/// Interval between measurements of the skew.
-const SKEW_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between votes while the majority agrees with the system clock.
+const VOTE_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval otherwise.
+const DISPUTED_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the first vote may take, and delay writes. It includes the time to connect to the peers.
+const FIRST_VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Delay before the first measurement, in which the node connects to its peers.
-const FIRST_SKEW_DELAY: Duration = Duration::from_secs(2);
-
-/// One reading of a peer's wall clock.
+/// One reading of a peer's system clock.
 pub struct ClockReading {
     /// The peer.
     pub incarnation: Uuid,
     /// In milliseconds since 1970.
     pub wall_ms: u64,
-    /// How far this node's clock is at least ahead of the peer's. Negative if it is behind.
-    ahead_ms: i64,
 }
 
-/// The latest measurement of this node's clock skew.
-#[derive(Default)]
-pub struct ClockSkew(Mutex<i64>);
+/// The result of the votes so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClockStatus {
+    /// No vote since startup has found a majority, so the node's time may be arbitrarily wrong.
+    pub is_unconfirmed: bool,
+    /// The majority has overruled the system clock.
+    pub is_overruled: bool,
+    /// How far the system clock is ahead of the median of the clocks that were read. Negative if it is behind.
+    pub system_ahead_ms: i64,
+    /// The same for the time that the node uses.
+    pub ahead_ms: i64,
+}
 
 impl Peers {
     /// Returns the clocks of the peers that respond in time.
     pub async fn read_clocks(&self) -> Vec<ClockReading> {
         let peers = self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_read_clock);
         let readings = peers.map(|peer| async move {
-            let (sent_ms, no_key, no_placement_epoch) = (self.replica.now_ms(), Bytes::new(), 0);
-            let request = peer.request(no_key, no_placement_epoch, Operation::ReadClock(ReadClock {}));
-            let reply = tokio::time::timeout(self.limits.replica_timeout, request).await;
-            let Ok(Ok(reply::Result::WallClockMs(wall_ms))) = reply else { return None };
-            // The peer read its clock at some time during the request. Assume the time that gives the least skew, so that a slow
-            // network is not reported as skew.
-            let own_ms = wall_ms.max(sent_ms).min(self.replica.now_ms());
-            let ahead_ms = own_ms.wrapping_sub(wall_ms).cast_signed();
-            Some(ClockReading { incarnation: peer.incarnation(), wall_ms, ahead_ms })
+            match read_clock(&peer, ReadClock::default(), self.limits.replica_timeout).await? {
+                reply::Result::WallClockMs(wall_ms) => {
+                    Some(ClockReading { incarnation: peer.incarnation(), wall_ms })
+                }
+                _ => None,
+            }
         });
         join_all(readings).await.into_iter().flatten().collect()
     }
-}
 
-impl ClockSkew {
-    /// Measures the skew periodically, until the future is dropped.
-    pub async fn run(self: Arc<Self>, peers: Arc<Peers>) {
-        for delay in std::iter::once(FIRST_SKEW_DELAY).chain(std::iter::repeat(SKEW_INTERVAL)) {
-            tokio::time::sleep(delay).await;
-            let readings = peers.read_clocks().await;
-            *self.0.lock() = ahead_of_median_ms(readings.iter().map(|reading| reading.ahead_ms).collect());
+    /// Answers a peer's request for this node's system clock.
+    pub fn handle_read_clock(&self, request: ReadClock) -> reply::Result {
+        let clock = &self.replica.wall;
+        if request.has_stepped {
+            clock.vote_wanted.notify_one();
         }
+        reply::Result::WallClockMs(clock.system_time().as_millis().try_into().unwrap_or(u64::MAX))
     }
 
-    /// Returns how many milliseconds this node's clock is ahead of the median of all reachable members. Negative if it is behind.
+    /// Returns the result of the votes on this node's clock.
     #[must_use]
-    pub fn ahead_ms(&self) -> i64 {
-        *self.0.lock()
+    pub fn clock_status(&self) -> ClockStatus {
+        *self.clock_status.lock()
+    }
+
+    /// Starts a vote because a peer has connected: this node may have been suspended, or the peer may complete a majority.
+    pub(super) fn vote_after_connecting(&self) {
+        if self.clock_status().is_unconfirmed {
+            self.replica.wall.await_vote(STEP_WAIT_MAX);
+        }
+        self.replica.wall.vote_wanted.notify_one();
+    }
+
+    /// Holds votes on this node's clock, from its first ring until the future is dropped.
+    pub fn guard_clock(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let _ = self.ring.watch().wait_for(|&epoch| epoch > 0).await;
+            let (clock, mut is_first) = (&self.replica.wall, true);
+            if self.limits.guards_clock {
+                clock.await_vote(FIRST_VOTE_TIMEOUT);
+            }
+            self.update_peers();
+            while let Some(installed) = self.ring.load() {
+                let is_agreed = self.vote(installed.view.ring(), std::mem::take(&mut is_first)).await;
+                let interval = if is_agreed { VOTE_INTERVAL } else { DISPUTED_INTERVAL };
+                let _ = timeout(interval, clock.vote_wanted.notified()).await;
+            }
+        })
+    }
+
+    /// Holds one vote, and applies its result. Returns whether the majority agrees with the system clock.
+    async fn vote(&self, ring: &Ring, is_first: bool) -> bool {
+        let (clock, previous) = (&self.replica.wall, self.clock_status());
+        let system = clock.measure_system_offset();
+        let (in_use, request) =
+            (clock.offset().unwrap_or(system), ReadClock { has_stepped: clock.has_stepped(system) });
+        let mut vote = Vote::new(system, in_use);
+        let time_limit = if is_first { FIRST_VOTE_TIMEOUT } else { STEP_WAIT_MAX };
+        let result = self.poll_clocks(ring, request, time_limit, &mut vote).await;
+        let ahead_ms = |offset: i64| offset.saturating_sub(vote.median()) / 1000;
+        let mut status = ClockStatus { system_ahead_ms: ahead_ms(system), ahead_ms: ahead_ms(system), ..previous };
+        if self.limits.guards_clock {
+            let offset = result.unwrap_or(in_use);
+            clock.set(system, offset);
+            if result.is_some() {
+                self.replica.rewind_logical_clock(!is_first);
+            }
+            status.is_unconfirmed = result.is_none() && (is_first || previous.is_unconfirmed);
+            status.is_overruled = result.map_or(previous.is_overruled, |offset| offset != system);
+            status.ahead_ms = ahead_ms(offset);
+        }
+        *self.clock_status.lock() = status;
+        self.update_own_standing();
+        clock.end_vote();
+        result == Some(system)
+    }
+
+    /// Adds the clocks of peers to a vote, until it has a result.
+    async fn poll_clocks(
+        &self,
+        ring: &Ring,
+        request: ReadClock,
+        time_limit: Duration,
+        vote: &mut Vote,
+    ) -> Option<i64> {
+        let others =
+            ring.members.iter().filter(|member| !member.gone && member.incarnation != self.ring.incarnation());
+        let (clock, mut voters) = (&self.replica.wall, others.clone().count() + 1);
+        let (sent, mut replies) = (clock.monotonic(), FuturesUnordered::new());
+        for peer in others.filter_map(|member| self.by_incarnation(member.incarnation)) {
+            replies.push(async move { read_clock(&peer, request, time_limit).await });
+        }
+        while vote.result(voters).is_none() {
+            match replies.next().await? {
+                Some(reply::Result::WallClockMs(wall_ms)) => {
+                    // The peer read its clock at some time during the request, and dropped the microseconds.
+                    let wall = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_mul(1000);
+                    vote.add(wall - clock.monotonic()..=wall.saturating_add(999) - sent);
+                }
+                // Version 0.6.0 and earlier do not know the request, and so have no vote.
+                Some(reply::Result::Failure(failure)) if failure.code() == failure::Code::Invalid => voters -= 1,
+                _ => {}
+            }
+        }
+        vote.result(voters)
     }
 }
 
-/// Compares with the median, so that one wrong clock is reported only by its own node. Of two middle clocks, uses the more distant.
-fn ahead_of_median_ms(mut ahead_of_peers_ms: Vec<i64>) -> i64 {
-    let ahead_of_own_clock_ms = 0;
-    ahead_of_peers_ms.push(ahead_of_own_clock_ms);
-    ahead_of_peers_ms.sort_unstable();
-    let count = ahead_of_peers_ms.len();
-    let (lower, upper) = (ahead_of_peers_ms[(count - 1) / 2], ahead_of_peers_ms[count / 2]);
-    if lower.unsigned_abs() > upper.unsigned_abs() { lower } else { upper }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_node_with_the_wrong_clock_reports_skew() {
-        assert_eq!(ahead_of_median_ms(vec![900, 902]), 900);
-        assert_eq!(ahead_of_median_ms(vec![-900, 2]), 0);
-        assert_eq!(ahead_of_median_ms(vec![-900]), -900, "of two nodes, either may be wrong");
-        assert_eq!(ahead_of_median_ms(Vec::new()), 0);
-    }
+async fn read_clock(peer: &Arc<Peer>, request: ReadClock, time_limit: Duration) -> Option<reply::Result> {
+    let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+    timeout(time_limit, peer.request(no_key, no_placement_epoch, Operation::ReadClock(request))).await.ok()?.ok()
 }

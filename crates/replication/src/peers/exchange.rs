@@ -7,13 +7,15 @@ use super::caller::{Caller, Inbound};
 use super::client::BATCH_BYTES_MAX;
 use super::frames::{FrameReader, FrameWriter, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, SILENCE_MAX};
-use super::{Peer, Peers};
+use super::pending::is_write;
+use super::write_budget::WriteBudget;
+use super::{Peer, Peers, failure_reply};
 use crate::net::BoxedIo;
 use crate::replica::OperationGuard;
 use crate::storage::{StorageError, Submitted};
 use crate::ticker::Ticks;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Frame, Reply, Request, Stored, reply, request::Operation};
+use annulus_proto::v1::{Frame, Reply, Request, Standing, Stored, failure, reply};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -23,15 +25,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::AsyncRead;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use uuid::Uuid;
 
-/// Maximum number of unfinished frames per peer. A frame is unfinished while it waits for a newer ring, or for its writes to be
-/// stored.
-const FRAMES_IN_FLIGHT_MAX: usize = 64;
 /// Maximum number of reply frames that are queued for writing.
 const REPLY_FRAMES_MAX: usize = 8;
 /// How long a node that has just started waits for its peers to connect, and the interval at which it checks.
@@ -88,10 +87,11 @@ impl PeerService {
             // The sender expected another incarnation at this address. Send only the handshake, which identifies this node. Do not
             // register the stream: that would close any stream that the sender has opened to this node's real incarnation.
             drop(replies);
-            let no_flush_times = Vec::new;
-            let _ =
-                tokio::time::timeout(SILENCE_MAX, FrameWriter::new(writer).write_all(outgoing, no_flush_times))
-                    .await;
+            let _ = tokio::time::timeout(
+                SILENCE_MAX,
+                FrameWriter::new(writer).write_all(outgoing, std::convert::identity),
+            )
+            .await;
             return;
         }
         let closed = self.register_stream(sender);
@@ -105,16 +105,25 @@ impl PeerService {
             inbound: Inbound::new(self.peers.clock, closed.child_token()),
         };
         let _close_on_return = closed.drop_guard();
+        // The `WriteBudget` bounds this channel.
+        let (writes_tx, writes_rx) = mpsc::unbounded_channel();
         // Spawn these futures instead of selecting on them, so that a write error cannot cancel `run` halfway through a frame.
-        let (writes_tx, writes_rx) = mpsc::channel(FRAMES_IN_FLIGHT_MAX);
         let session = Arc::new(session);
         tokio::spawn(session.clone().acknowledge_writes(writes_rx));
+        tokio::spawn(session.clone().announce_changes(self.peers.own_standing.subscribe()));
         tokio::spawn(session.run(incoming, idle_mode, writes_tx));
         // Send the times of the latest `FLUSHDB`s with the replies. A sender that missed a flush could otherwise return flushed
         // values that it reads from this node, or compute new values from them.
         let (replica, mut sent_flush_version) = (&self.peers.replica, 0);
-        let new_flush_times = || replica.flush_times_if_changed(&mut sent_flush_version);
-        if let Err(error) = FrameWriter::new(writer).write_all(outgoing, new_flush_times).await {
+        let mut standing = self.peers.own_standing.subscribe();
+        standing.mark_changed();
+        let complete = |frame| Frame {
+            flushed: replica.flush_times_if_changed(&mut sent_flush_version),
+            standing: standing.has_changed().unwrap_or(false).then(|| standing.borrow_and_update().clone()),
+            delay_ms: self.peers.delay_ms.load(Relaxed),
+            ..frame
+        };
+        if let Err(error) = FrameWriter::new(writer).write_all(outgoing, complete).await {
             tracing::debug!(%error, "peer stream failed");
         }
     }
@@ -194,29 +203,19 @@ impl Session {
         self: Arc<Self>,
         mut incoming: FrameReader<R>,
         idle_mode: IdleMode,
-        writes_tx: mpsc::Sender<PendingWrites>,
+        writes_tx: mpsc::UnboundedSender<PendingWrites>,
     ) {
         let (_close_on_return, session) = (self.inbound.closed.clone().drop_guard(), self);
         // Each frame with unfinished requests holds a clone of `outstanding`.
-        let (frame_permits, outstanding) = (Arc::new(Semaphore::new(FRAMES_IN_FLIGHT_MAX)), Arc::new(()));
+        let (budget, outstanding) = (WriteBudget::new(session.peers.clone()), Arc::new(()));
         let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
         let (stream_started, mut idle_timeout) = (Instant::now(), IdleTimeout::new(idle_mode));
         let has_outstanding = || Arc::strong_count(&outstanding) > 1;
-        let leaving = session.peers.leaving.cancelled();
-        tokio::pin!(leaving);
-        let mut has_announced_shutdown = false;
         loop {
             let mut frame = tokio::select! {
                 biased;
                 // Heartbeats use the short interval while the closure returns true.
                 () = heartbeats.next(|| has_outstanding() || session.has_older_ring()) => {
-                    session.send_heartbeat();
-                    continue;
-                }
-                // Announce the shutdown immediately, in a heartbeat: the sender closes the stream only after it has seen the
-                // announcement.
-                () = &mut leaving, if !has_announced_shutdown => {
-                    has_announced_shutdown = true;
                     session.send_heartbeat();
                     continue;
                 }
@@ -238,11 +237,14 @@ impl Session {
                 continue;
             }
             let permit = tokio::select! {
-                permit = frame_permits.clone().acquire_owned() => permit,
+                biased;
+                permit = budget.reserve(&frame.requests) => permit,
                 // Keep sending heartbeats: a node that is slow, for example because of its disk, is still alive.
                 () = session.send_heartbeats(&mut heartbeats) => return,
             };
-            let Ok(permit) = permit else { return };
+            if permit.is_none() {
+                session.refuse_writes(&mut frame.requests).await;
+            }
             // Reset the timeout only now, so that the wait for the permit does not count as silence of the sender.
             idle_timeout.record_message();
             let grace_period_guard = session.peers.replica.grace_period_guard();
@@ -255,12 +257,35 @@ impl Session {
             let (requests, need_new_ring) = split_by_epoch(frame.requests, session.peers.ring.epoch());
             let requests_guard =
                 Arc::new(RequestsGuard { _grace_period: grace_period_guard, _outstanding: outstanding.clone() });
-            let frame_guard = FrameGuard { _permit: Arc::new(permit), requests_guard, caller };
+            let frame_guard = FrameGuard { _permit: permit.map(Arc::new), requests_guard, caller };
             session.start_requests(requests, &writes_tx, &frame_guard).await;
             if !need_new_ring.is_empty() {
                 tokio::spawn(session.clone().start_after_new_ring(need_new_ring, writes_tx.clone(), frame_guard));
             }
         }
+    }
+
+    /// Sends a heartbeat as soon as this node's standing changes or its shutdown starts, because the sender must then route requests
+    /// differently.
+    async fn announce_changes(self: Arc<Self>, mut standing: watch::Receiver<Standing>) {
+        let mut is_leaving = false;
+        while !is_leaving {
+            tokio::select! {
+                biased;
+                () = self.inbound.closed.cancelled() => return,
+                () = self.peers.leaving.cancelled() => is_leaving = true,
+                Ok(()) = standing.changed() => {}
+            }
+            self.send_heartbeat();
+        }
+    }
+
+    /// Removes the writes from `requests`, and refuses them. A storage error would let hints replace this replica without a probe.
+    async fn refuse_writes(&self, requests: &mut Vec<Request>) {
+        let refusal = failure_reply(failure::Code::Overloaded, "its disk cannot keep up");
+        let refused = requests.extract_if(.., |request| is_write(request));
+        let mut replies = refused.map(|request| Reply { id: request.id, result: Some(refusal.clone()) }).collect();
+        self.send(&mut replies).await;
     }
 
     /// Sends a heartbeat, which may also request the sender's newer ring.
@@ -312,7 +337,7 @@ impl Session {
     async fn start_after_new_ring(
         self: Arc<Self>,
         requests: Vec<Request>,
-        writes_tx: mpsc::Sender<PendingWrites>,
+        writes_tx: mpsc::UnboundedSender<PendingWrites>,
         frame_guard: FrameGuard,
     ) {
         let Some(newest) = requests.iter().map(|request| request.placement_epoch).max() else { return };
@@ -325,7 +350,7 @@ impl Session {
     async fn start_requests(
         self: &Arc<Self>,
         requests: Vec<Request>,
-        writes_tx: &mpsc::Sender<PendingWrites>,
+        writes_tx: &mpsc::UnboundedSender<PendingWrites>,
         frame_guard: &FrameGuard,
     ) {
         let (mut done, mut done_bytes) = (Vec::new(), 0);
@@ -353,7 +378,7 @@ impl Session {
         }
         self.send(&mut done).await;
         if !committing.is_empty() {
-            let _ = writes_tx.send(PendingWrites { committing, _frame_guard: frame_guard.clone() }).await;
+            let _ = writes_tx.send(PendingWrites { committing, _frame_guard: frame_guard.clone() });
         }
         if !waiting_writes.is_empty() {
             tokio::spawn(self.clone().reply_when_done(waiting_writes, frame_guard.clone()));
@@ -364,7 +389,7 @@ impl Session {
     }
 
     /// Acknowledges writes when they are durable. The replies to all writes of one disk sync are sent in one frame.
-    async fn acknowledge_writes(self: Arc<Self>, mut frames: mpsc::Receiver<PendingWrites>) {
+    async fn acknowledge_writes(self: Arc<Self>, mut frames: mpsc::UnboundedReceiver<PendingWrites>) {
         let mut replies = Vec::new();
         loop {
             let frame = match frames.try_recv() {
@@ -436,13 +461,6 @@ fn split_by_epoch(requests: Vec<Request>, epoch: u64) -> (Vec<Request>, Vec<Requ
     requests.into_iter().partition(|request| request.placement_epoch <= epoch)
 }
 
-/// Whether a request contains data that this node must store. Only such requests count against `FRAMES_IN_FLIGHT_MAX` while they
-/// run. Any other request may be waiting for a later message on the same stream, so counting it could block the stream and
-/// cause a deadlock. Only the sender limits the number of those other requests.
-fn is_write(request: &Request) -> bool {
-    matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Paxos(_)))
-}
-
 /// The ID and the future of a request that has started but not completed.
 type Waiting = (u64, BoxFuture<'static, Handled>);
 
@@ -456,7 +474,7 @@ struct PendingWrites {
 /// Held until all writes of a frame are stored.
 #[derive(Clone)]
 struct FrameGuard {
-    _permit: Arc<OwnedSemaphorePermit>,
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
     requests_guard: Arc<RequestsGuard>,
     caller: Caller,
 }

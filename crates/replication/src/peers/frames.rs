@@ -71,6 +71,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_expired_events: true,
         supports_list_clients: true,
         supports_read_clock: true,
+        supports_ranking: true,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }
@@ -186,7 +187,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         let Err(FrameError::Length { bytes }) = added else { return added };
         if frame.replies.len() > 1 {
             let replies = frame.replies.split_off(frame.replies.len() / 2);
-            let rest = Frame { epoch: frame.epoch, replies, ..Frame::default() };
+            let rest = Frame { epoch: frame.epoch, delay_ms: frame.delay_ms, replies, ..Frame::default() };
             self.add_replies(frame)?;
             return self.add_replies(rest);
         }
@@ -197,22 +198,21 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.add(&frame)
     }
 
-    /// Writes reply frames until the channel closes, and combines queued frames into one write. `database_flush_times` is called
-    /// for each frame. It returns the time of each database's last `FLUSHDB` or `FLUSHALL`, or an empty list if these times have
-    /// already been sent to the peer.
+    /// Writes reply frames until the channel closes, and combines queued frames into one write. `complete` adds to each
+    /// frame what the peer must learn before it receives the replies.
     ///
     /// # Errors
     /// Fails with a [`FrameError`] if a frame cannot be written.
     pub(super) async fn write_all(
         mut self,
         mut frames: mpsc::Receiver<Frame>,
-        mut database_flush_times: impl FnMut() -> Vec<u64>,
+        mut complete: impl FnMut(Frame) -> Frame,
     ) -> Result<(), FrameError> {
         while let Some(frame) = frames.recv().await {
-            self.add_replies(Frame { flushed: database_flush_times(), ..frame })?;
+            self.add_replies(complete(frame))?;
             while self.buffer.len() < WRITE_BYTES_MAX {
                 let Ok(frame) = frames.try_recv() else { break };
-                self.add_replies(Frame { flushed: database_flush_times(), ..frame })?;
+                self.add_replies(complete(frame))?;
             }
             let written = tokio::time::timeout(WRITE_TIMEOUT, self.flush()).await;
             written.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
@@ -238,8 +238,7 @@ mod tests {
         let sizes = [0, 1, 100, READ_BYTES, 3 * READ_BYTES + 1, 5, RESERVE_BYTES_MAX * 2, 0];
         let (near, far) = tokio::io::duplex(1000);
         let (sender, frames) = mpsc::channel(2);
-        let no_flush_times = Vec::new;
-        let writing = tokio::spawn(FrameWriter::new(near).write_all(frames, no_flush_times));
+        let writing = tokio::spawn(FrameWriter::new(near).write_all(frames, std::convert::identity));
         let sending = tokio::spawn(async move {
             for (id, bytes) in (0..).zip(sizes) {
                 sender.send(frame(id, bytes)).await.unwrap();
@@ -264,8 +263,7 @@ mod tests {
             sender.send(frame).await.unwrap();
         }
         drop(sender);
-        let no_flush_times = Vec::new;
-        tokio::spawn(FrameWriter::new(near).write_all(frames, no_flush_times));
+        tokio::spawn(FrameWriter::new(near).write_all(frames, std::convert::identity));
         let (mut reader, mut replies) = (FrameReader::new(far), Vec::new());
         while let Some(frame) = reader.next().await.unwrap() {
             replies.extend(frame.replies);
@@ -292,8 +290,7 @@ mod tests {
         let (near, _far) = tokio::io::duplex(100);
         let (frames, outgoing) = mpsc::channel(1);
         frames.send(frame(1, 1000)).await.unwrap();
-        let no_flush_times = Vec::new;
-        let written = FrameWriter::new(near).write_all(outgoing, no_flush_times).await;
+        let written = FrameWriter::new(near).write_all(outgoing, std::convert::identity).await;
         assert!(matches!(written, Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::TimedOut));
     }
 }

@@ -3,6 +3,8 @@
 //!
 //! `client` is the side of a stream that sends requests, and `exchange` is the side that answers them. `outage` and `probe` confirm
 //! that a silent peer is really down. `caller` detects requests whose sender no longer waits.
+//!
+//! `monitor` and `clocks` compare this node with its peers to find out whether it is sick, and `standings` ranks replicas accordingly.
 
 mod caller;
 mod client;
@@ -13,17 +15,22 @@ mod frames;
 mod fuzz;
 mod health;
 mod incoming;
+mod monitor;
 mod outage;
 mod pending;
 mod probe;
+mod standings;
+mod symptoms;
+mod write_budget;
 
 pub use caller::{Caller, Clock};
 pub use client::{Peer, PeerError};
-pub use clocks::{ClockReading, ClockSkew};
+pub use clocks::{ClockReading, ClockStatus};
 pub use exchange::{Handled, PeerService, RequestHandler};
 pub use frames::FRAME_BYTES_MAX;
 pub use health::PeerHealth;
 pub use incoming::split_protocols;
+pub use monitor::Diagnosis;
 pub use pending::PeerResult;
 pub use probe::Outage;
 
@@ -33,17 +40,20 @@ use crate::ring_state::RingState;
 use crate::storage::{EngineError, StorageError};
 use crate::ticker::Ticker;
 use annulus_proto::v1::peer_client::PeerClient;
-use annulus_proto::v1::{Failure, SignedRing, failure, reply, request::Operation};
+use annulus_proto::v1::{Failure, SignedRing, Standing, failure, reply, request::Operation};
 use annulus_store::config::Limits;
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
+use dynamo::ranking::Ranking;
 use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -68,6 +78,12 @@ pub struct Peers {
     outstanding_bytes: Arc<AtomicUsize>,
     /// When a peer was last asked for its ring, and this node's epoch at that time.
     last_ring_request: Mutex<Option<(Instant, u64)>>,
+    diagnosis: ArcSwap<Diagnosis>,
+    clock_status: Mutex<ClockStatus>,
+    /// The standing and the delay that this node reports.
+    own_standing: watch::Sender<Standing>,
+    delay_ms: AtomicU32,
+    ranking: ArcSwap<Ranking>,
     /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
     /// Cancelled to close the streams to all peers.
@@ -141,6 +157,11 @@ impl Peers {
             clock: Clock::start(),
             outstanding_bytes: Arc::default(),
             last_ring_request: Mutex::default(),
+            diagnosis: ArcSwap::default(),
+            clock_status: Mutex::default(),
+            own_standing: watch::Sender::default(),
+            delay_ms: AtomicU32::new(0),
+            ranking: ArcSwap::default(),
             leaving: CancellationToken::new(),
             shutdown,
         })
@@ -271,12 +292,13 @@ impl Peers {
 
     /// Connects to the new members of the ring, and closes the streams to members that have left or changed their address.
     fn update_peers(self: &Arc<Self>) {
+        let mut peers = self.peers.write();
         let Some(installed) = self.ring.load() else { return };
         let members = &installed.view.ring().members;
-        let mut peers = self.peers.write();
         peers.retain(|incarnation, peer| {
             let member = members.iter().find(|member| member.incarnation == *incarnation);
-            let is_current = member.is_some_and(|member| member.peer_address == peer.address());
+            let is_current =
+                member.is_some_and(|member| member.peer_address == peer.address() && member.index == peer.index);
             if !is_current {
                 peer.close();
             }
@@ -294,11 +316,27 @@ impl Peers {
                 peer
             });
         }
+        drop(peers);
+        self.update_standings(true);
     }
 
     /// Sends a request to every reachable peer, and returns the replies that arrive in time.
     pub async fn broadcast(&self, operation: &Operation) -> Vec<reply::Result> {
         self.broadcast_to(operation, |_| true).await
+    }
+
+    /// Sends a request to every connected peer, but waits only for those that are [responsive](Peer::is_responsive).
+    pub async fn broadcast_without_delay(&self, operation: &Operation) -> Vec<reply::Result> {
+        let requests = self.all().into_iter().filter(|peer| peer.is_connected()).map(|peer| async move {
+            let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+            if !peer.is_responsive() {
+                let _ = peer.send(no_key, no_placement_epoch, operation.clone(), drop);
+                return None;
+            }
+            let request = peer.request(no_key, no_placement_epoch, operation.clone());
+            tokio::time::timeout(self.limits.replica_timeout, request).await.ok()?.ok()
+        });
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Like [`Self::broadcast`], but only to the peers that satisfy `is_recipient`.

@@ -75,7 +75,7 @@ impl Peers {
     }
 
     /// Whether any peer answers a ping within `SUSPECTED_AFTER`, the time after which a silent peer no longer counts as up.
-    async fn can_reach_any_peer(&self) -> bool {
+    pub(super) async fn can_reach_any_peer(&self) -> bool {
         let witnesses = self.all().into_iter().filter(|peer| peer.is_up()).take(WITNESSES_MAX);
         let pings: Vec<_> = witnesses.map(|peer| Box::pin(async move { peer.ping().await })).collect();
         !pings.is_empty() && matches!(timeout(SUSPECTED_AFTER, select_ok(pings)).await, Ok(Ok(_)))

@@ -2,6 +2,7 @@
 
 use super::PeerError;
 use annulus_proto::v1::{Request, reply, request::Operation};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
 use std::collections::HashMap;
@@ -23,6 +24,35 @@ pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
             | Operation::Attempt(_)
             | Operation::Outcome(_)
     )
+}
+
+/// Whether a request contains data that its receiver must store. Only such requests count against its `WriteBudget` while they
+/// run. Any other request may be waiting for a later message on the same stream, so counting it could block the stream and
+/// cause a deadlock. Only the sender limits the number of those other requests.
+pub(super) fn is_write(request: &Request) -> bool {
+    matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Paxos(_)))
+}
+
+/// Estimates the encoded size of a request. The literals are rough allowances for fixed-size fields.
+pub(super) fn request_bytes(request: &Request) -> usize {
+    let bytes = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
+    let operation = match &request.operation {
+        Some(Operation::Store(object)) => object.len(),
+        Some(Operation::Hint(hint)) => hint.object.len() + 16,
+        Some(Operation::Coordinate(write)) => bytes(&write.value) + bytes(&write.change) + 64,
+        Some(Operation::Publish(message)) => message.channel.len() + message.payload.len(),
+        Some(Operation::Expired(expired)) => expired.keys.iter().map(|expired| expired.key.len() + 16).sum(),
+        Some(Operation::Transact(transact)) => {
+            let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
+            keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
+        }
+        Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
+        Some(Operation::Paxos(paxos)) => paxos.message.len(),
+        Some(Operation::Read(read)) => read.items.iter().map(|item| item.key.len() + 32).sum(),
+        Some(Operation::GrantLease(grant)) => grant.slots.len() * 12,
+        _ => 16,
+    };
+    32 + request.key.len() + operation
 }
 
 /// A request that waits for its reply.
@@ -59,11 +89,12 @@ impl OutstandingBytes {
 
     /// Reserves the bytes of a request, or returns `None` if they exceed the limit. This peer's bytes, including the request,
     /// must not exceed the bytes that are still free. A slow peer therefore gets at most about half of `bytes_max`, and cannot starve
-    /// the other peers. A peer with no pending requests may be sent a request of any size.
-    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+    /// the other peers. A peer with no pending requests may be sent a request of any size. `share` returns the part of the free
+    /// bytes that this request may use.
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize, share: fn(usize) -> usize) -> Option<Reservation> {
         let peer_bytes = self.peer.load(Relaxed);
         let free = self.bytes_max.saturating_sub(self.total.load(Relaxed));
-        if peer_bytes > 0 && peer_bytes + bytes > free {
+        if peer_bytes > 0 && peer_bytes + bytes > share(free) {
             return None;
         }
         self.peer.fetch_add(bytes, Relaxed);
@@ -134,11 +165,11 @@ mod tests {
     fn slow_peer_leaves_queue_capacity_for_other_peers() {
         let total = Arc::default();
         let [slow, quick, idle] = [(); 3].map(|()| OutstandingBytes::new(Arc::clone(&total), 1000));
-        let slow_reservations: Vec<_> = std::iter::from_fn(|| slow.reserve(100)).collect();
+        let slow_reservations: Vec<_> = std::iter::from_fn(|| slow.reserve(100, |free| free)).collect();
         assert_eq!(slow_reservations.len(), 5);
-        let quick_reservations: Vec<_> = std::iter::from_fn(|| quick.reserve(100)).collect();
+        let quick_reservations: Vec<_> = std::iter::from_fn(|| quick.reserve(100, |free| free)).collect();
         assert_eq!(quick_reservations.len(), 3);
-        assert!(idle.reserve(5000).is_some(), "an idle peer accepts a request above the limit");
+        assert!(idle.reserve(5000, |free| free).is_some(), "an idle peer accepts a request above the limit");
         drop((slow_reservations, quick_reservations));
         assert_eq!(total.load(Relaxed), 0);
     }

@@ -148,6 +148,12 @@ impl Replica {
         self.flush_times()
     }
 
+    /// Calls `action` with the newest flush time, which does not change meanwhile.
+    pub(super) fn with_newest_flush(&self, action: impl FnOnce(Hlc)) {
+        let _guard = self.flushed.submit_lock.lock();
+        action(self.flushed.newest());
+    }
+
     /// Returns a version number that increases with each flush of any database.
     #[must_use]
     pub fn flush_version(&self) -> u64 {

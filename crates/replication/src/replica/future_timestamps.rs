@@ -17,17 +17,28 @@ pub const SKEW_TOLERANCE_MS: u64 = 50;
 /// Maximum time from the assignment of a write's timestamp until the write reaches a replica, in milliseconds.
 const IN_FLIGHT_MS_MAX: u64 = 10_000;
 
-/// The latest timestamp that was ahead of the wall clock, in Unix milliseconds. Zero if there has been none.
+/// The latest timestamps that were ahead of the wall clock, in Unix milliseconds. Zero if there has been none.
 #[derive(Default)]
-pub(super) struct FutureTimestamps(AtomicU64);
+pub(super) struct FutureTimestamps {
+    near_ms: AtomicU64,
+    /// Those beyond the drift limit. If they counted as near, every concurrent write would be reported until their time has come.
+    distant_ms: AtomicU64,
+}
 
 impl FutureTimestamps {
-    /// Records a timestamp that leads the wall clock by at least `SKEW_TOLERANCE_MS`. A lead above `Clock::DRIFT_MAX_MS` is
-    /// ignored, as it is by the hybrid logical clock (HLC).
+    /// Records a timestamp that leads the wall clock by at least `SKEW_TOLERANCE_MS`.
     pub(super) fn record(&self, timestamp: Hlc, wall_ms: u64) {
-        if (SKEW_TOLERANCE_MS..=Clock::DRIFT_MAX_MS).contains(&timestamp.millis().saturating_sub(wall_ms)) {
-            self.0.fetch_max(timestamp.millis(), SeqCst);
-        }
+        let latest_ms = match timestamp.millis().saturating_sub(wall_ms) {
+            ..SKEW_TOLERANCE_MS => return,
+            SKEW_TOLERANCE_MS..=Clock::DRIFT_MAX_MS => &self.near_ms,
+            _ => &self.distant_ms,
+        };
+        latest_ms.fetch_max(timestamp.millis(), SeqCst);
+    }
+
+    /// Forgets the timestamps that were near to a wall clock that has since been set back.
+    pub(super) fn clear(&self) {
+        self.near_ms.store(0, SeqCst);
     }
 }
 
@@ -38,13 +49,17 @@ impl Replica {
     /// `placement_epoch` is the version of the key's preference lists at the sender. Returns `None` if it differs from this node's.
     #[must_use]
     pub fn future_timestamp(&self, token: Token, key: &[u8], placement_epoch: u64) -> Option<Hlc> {
-        let latest_future_ms = self.future_timestamps.0.load(SeqCst);
-        if latest_future_ms == 0 || latest_future_ms + IN_FLIGHT_MS_MAX < self.now_ms() {
+        let FutureTimestamps { near_ms, distant_ms } = &self.future_timestamps;
+        let (near_ms, distant_ms) = (near_ms.load(SeqCst), distant_ms.load(SeqCst));
+        let now_ms = (near_ms.max(distant_ms) > 0).then(|| self.now_ms())?;
+        if near_ms.max(distant_ms) + IN_FLIGHT_MS_MAX < now_ms {
             return None;
         }
         let object = Object::decode(LocalRead(self).object(token, key, placement_epoch).ok()?.value).ok()?;
         // `record` ignores a timestamp that leads the wall clock by less than `SKEW_TOLERANCE_MS`. Such a timestamp may be higher than
         // the recorded one, so allow that margin.
-        object.max_timestamp().filter(|newest| newest.millis() <= latest_future_ms + SKEW_TOLERANCE_MS)
+        let was_ahead =
+            |newest_ms| newest_ms <= near_ms + SKEW_TOLERANCE_MS || newest_ms >= now_ms + SKEW_TOLERANCE_MS;
+        object.max_timestamp().filter(|newest| was_ahead(newest.millis()))
     }
 }

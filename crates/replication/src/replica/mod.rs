@@ -31,6 +31,7 @@ mod read;
 mod read_leases;
 mod recount;
 mod removal;
+mod rewind;
 mod storage_key;
 mod stored_replies;
 mod timestamps;
@@ -60,6 +61,7 @@ pub use unreplicated::UnreplicatedWrite;
 pub use update::{CoordinatedWrite, OnTransactionalKey};
 pub use wait_queues::{QueuePosition, WaitQueueTable};
 
+use crate::clock::{SystemClock, WallClock};
 use crate::fault_injection;
 use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Reader, StorageError};
@@ -80,15 +82,13 @@ use ledger::Ledger;
 use parking_lot::Mutex;
 use prefetch::MessageQueues;
 use pruning::RecentlyPruned;
+use rewind::Rewinds;
 use std::cmp::Ordering;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use transaction::Records;
 use unreplicated::Unreplicated;
-
-/// A function that returns the wall-clock time since the Unix epoch.
-pub type WallClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// Added to the request timeout to give a plain write's *lifetime*. A write whose timestamp is older than that is rejected.
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
@@ -136,7 +136,9 @@ pub struct Replica {
     clock: Mutex<Clock>,
     /// Received timestamps that were ahead of this node's wall clock.
     future_timestamps: FutureTimestamps,
-    wall: WallClock,
+    /// The wall clock.
+    pub wall: WallClock,
+    rewinds: Rewinds,
     write_lifetime_ms: u64,
     siblings_max: usize,
     siblings_refused: AtomicU64,
@@ -205,8 +207,8 @@ pub struct ReplicaParts {
     pub ring: Arc<RingState>,
     /// The allocator for new actor IDs.
     pub actor_ids: ActorIds,
-    /// Wall clock.
-    pub wall: WallClock,
+    /// The system clock.
+    pub wall: SystemClock,
 }
 
 /// An overlay holds a keyspace's *pending* writes, which are readable but not committed yet. Each keyspace that is updated under
@@ -278,7 +280,8 @@ impl Replica {
             grace_period: Arc::default(),
             clock: Mutex::new(clock),
             future_timestamps: FutureTimestamps::default(),
-            wall,
+            wall: WallClock::new(wall),
+            rewinds: Rewinds::default(),
             write_lifetime_ms: millis(limits.request_timeout + WRITE_LIFETIME_MARGIN),
             siblings_max: limits.siblings_max,
             siblings_refused: AtomicU64::new(0),
@@ -378,7 +381,7 @@ impl Replica {
     /// Returns the wall-clock time in Unix milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
-        millis((self.wall)())
+        millis(self.wall.now())
     }
 
     /// Returns the newest object under a storage key (the token followed by the key), including a pending write. Does not check

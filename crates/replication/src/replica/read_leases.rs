@@ -21,9 +21,11 @@
 
 use super::RollbackMark;
 use crate::fault_injection;
+use dynamo::ranking::Ranking;
 use dynamo::token::SLOTS;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -73,8 +75,8 @@ struct HeldLease {
     miss_window_end: Instant,
     /// Whether there have been repeated misses since slots were last compared.
     has_misses: bool,
-    /// The number of reachable peers at the last comparison. If it changes, this node may be the holder of different slots.
-    peers_up: usize,
+    /// The number of peers that were up at the last request, and their ranking. They determine which slots are wanted.
+    peers: (usize, Arc<Ranking>),
     slots: SlotSet,
     state: HolderState,
     request: LeaseRequest,
@@ -194,13 +196,13 @@ impl ReadLeases {
         &self,
         grantor: NodeId,
         state: HolderState,
-        peers_up: usize,
+        peers: (usize, Arc<Ranking>),
         now: Instant,
     ) -> bool {
         let mut held = self.held.lock();
         let lease = held.get_or_insert(grantor, now);
-        let is_peer_count_unchanged = std::mem::replace(&mut lease.peers_up, peers_up) == peers_up;
-        std::mem::take(&mut lease.has_misses) || lease.state != state || !is_peer_count_unchanged
+        let are_peers_unchanged = std::mem::replace(&mut lease.peers, peers.clone()) == peers;
+        std::mem::take(&mut lease.has_misses) || lease.state != state || !are_peers_unchanged
     }
 
     /// Abandons the lease if it covers any slot outside `wanted_slots`, for example because that slot's first replica has recovered.
@@ -304,7 +306,7 @@ impl HeldLeases {
                 renew_at: now,
                 miss_window_end: now,
                 has_misses: false,
-                peers_up: 0,
+                peers: Default::default(),
                 slots: SlotSet::default(),
                 state: HolderState::default(),
                 request: LeaseRequest { sent_at: now, slots: SlotSet::default(), state: HolderState::default() },
@@ -389,7 +391,7 @@ mod tests {
         // It takes up to two misses to trigger a request.
         assert!(holder.record_miss(GRANTOR, now) || holder.record_miss(GRANTOR, now));
         assert!(!holder.record_miss(GRANTOR, now + ms(299)), "only one request is in flight");
-        assert!(holder.needs_comparison(GRANTOR, STATE, PEERS_UP, now));
+        assert!(holder.needs_comparison(GRANTOR, STATE, (PEERS_UP, Arc::default()), now));
         let to_compare = holder.start_request(GRANTOR, STATE, now, slots.to_vec());
         let id = grantor.grant(HOLDER, to_compare, || now);
         holder.handle_reply(GRANTOR, now, id, []);
@@ -422,8 +424,13 @@ mod tests {
     fn renewal_covers_all_slots_and_compares_only_new_ones() {
         let (grantor, holder, start) = (ReadLeases::default(), ReadLeases::default(), Instant::now());
         let id = obtain_lease(&holder, &grantor, &[7, 8], start);
-        assert!(!holder.needs_comparison(GRANTOR, STATE, PEERS_UP, start));
-        assert!(holder.needs_comparison(GRANTOR, HolderState { epoch: 2, ..STATE }, PEERS_UP, start));
+        assert!(!holder.needs_comparison(GRANTOR, STATE, (PEERS_UP, Arc::default()), start));
+        assert!(holder.needs_comparison(
+            GRANTOR,
+            HolderState { epoch: 2, ..STATE },
+            (PEERS_UP, Arc::default()),
+            start
+        ));
         assert_eq!(holder.start_request(GRANTOR, STATE, start + ms(50), vec![7, 8, 9]), [9]);
         assert_eq!(obtain_lease(&holder, &grantor, &[7, 8, 9], start + ms(200)), id);
         for slot in [7, 8, 9] {
@@ -437,7 +444,7 @@ mod tests {
         obtain_lease(&holder, &grantor, &[7, 8], start);
         assert!(!holder.abandon_if_covers_other_slots(GRANTOR, &[7, 8, 9], start));
         // The first replica of slot 8 has recovered.
-        assert!(holder.needs_comparison(GRANTOR, STATE, PEERS_UP + 1, start + ms(100)));
+        assert!(holder.needs_comparison(GRANTOR, STATE, (PEERS_UP + 1, Arc::default()), start + ms(100)));
         assert!(holder.abandon_if_covers_other_slots(GRANTOR, &[7], start + ms(100)));
         assert_eq!(holder.status(8, STATE, start + ms(100)), LeaseStatus::Missing);
         assert!([200, 300, 400].iter().all(|at| !holder.record_miss(GRANTOR, start + ms(*at))));

@@ -36,7 +36,7 @@ impl Replica {
     /// Returns a timestamp for a plain write that is later than both `after` and this node's clock.
     #[must_use]
     pub(crate) fn write_timestamp(&self, after: Hlc) -> Hlc {
-        let wall_time = (self.wall)();
+        let wall_time = self.wall.now();
         self.clock.lock().next_for_write(wall_time, after, self.member_number())
     }
 

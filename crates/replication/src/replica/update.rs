@@ -145,6 +145,10 @@ impl Replica {
         }
         let local = Object::decode(current)?;
         self.actors.invalidate_actor(token, Some(&local), object);
+        // The stored value may be from before a restart, or from a time at which this node's own clock was ahead.
+        if let Some(stored) = local.max_timestamp().filter(|&stored| Some(stored) > object.max_timestamp()) {
+            self.future_timestamps.record(stored, self.now_ms());
+        }
         let mut merged = local.merge(object);
         // The next two blocks are deliberate bugs that tests can enable, to verify that they detect them.
         if fault_injection::is_enabled("merge-drops-sibling") && local.max_timestamp() < object.max_timestamp() {

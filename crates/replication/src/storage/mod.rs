@@ -11,6 +11,7 @@ mod directory;
 mod disk_guard;
 mod error;
 mod key_log;
+mod latency;
 mod reader;
 mod stats;
 // A log from which the object counters and anti-entropy checksums are restored at startup.
@@ -27,6 +28,7 @@ pub use disk_guard::Purpose;
 pub use error::StorageError;
 pub(crate) use key_log::FLUSH_TIMES_KEY;
 pub use key_log::KeyLog;
+pub(crate) use latency::LatencySampler;
 pub use reader::{Reader, Work};
 pub use stats::{DiskMetrics, StorageStats};
 pub use summary_log::SummaryLog;

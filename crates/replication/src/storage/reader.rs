@@ -5,11 +5,12 @@
 //! a *score* tracks how many of these reads were slow recently. While the score is high, requests first *prefetch* their keys on
 //! other threads, so that the read on the calling thread finds them in a cache.
 
+use super::latency::Latency;
 use annulus_engine::{Engine, EngineError, Keyspace, Page, ScanRange};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -50,6 +51,7 @@ pub struct Reader(Arc<Shared>);
 struct Shared {
     engine: Arc<dyn Engine>,
     score: AtomicU32,
+    latency: Latency,
     /// One runtime for each kind of [`Work`], in the order of its variants. The runtimes serve only as pools of blocking threads.
     /// `None` in simulation tests, where the engine does not block, but reports how long a read would take.
     pools: Option<Vec<Runtime>>,
@@ -63,6 +65,9 @@ impl Drop for Shared {
 }
 
 impl Reader {
+    /// The size of the pool for [`Work::Transaction`].
+    pub(crate) const TRANSACTION_THREADS: usize = OTHER_THREADS_MAX;
+
     /// Creates a reader that initially assumes cold caches. Its threads start on demand, and exit when idle.
     ///
     /// # Errors
@@ -74,7 +79,7 @@ impl Reader {
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
         let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
         let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
-        Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), pools })))
+        Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), latency: Latency::default(), pools })))
     }
 
     /// Returns the size of the pool for [`Work::LongProgram`], which equals the number of runtime threads.
@@ -87,6 +92,11 @@ impl Reader {
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.0.engine
+    }
+
+    /// Returns the latency of the reads of single keys.
+    pub(crate) fn latency(&self) -> &Latency {
+        &self.0.latency
     }
 
     /// Returns whether reads are currently slow, so that uncached keys should be prefetched.
@@ -103,9 +113,9 @@ impl Reader {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let started = Instant::now();
-        let value = self.0.engine.get(space, key);
-        let (is_slow, score) = (started.elapsed() > SLOW_READ, self.0.score.load(Relaxed));
+        let timer = self.0.latency.start();
+        let value = self.0.engine.get(space, key).inspect_err(|_| self.0.latency.record_failure());
+        let (is_slow, score) = (timer.stop() > SLOW_READ, self.0.score.load(Relaxed));
         let next = if is_slow { (score + SLOW_READ_SCORE).min(SCORE_MAX) } else { score.saturating_sub(1) };
         // Concurrent updates may be lost, which does not matter for an estimate.
         if next != score {
@@ -123,7 +133,9 @@ impl Reader {
         let engine = self.0.engine.clone();
         let Some(pools) = &self.0.pools else {
             if let Some(time) = engine.simulated_read_time().filter(|time| !time.is_zero()) {
+                let timer = self.0.latency.start();
                 tokio::time::sleep(time).await;
+                timer.stop();
             }
             return work(engine.as_ref());
         };

@@ -10,7 +10,8 @@ mod metrics;
 
 use crate::net::{BoxedIo, Connector, Incoming};
 use annulus_pki::{
-    Credentials, PkiError, ReloadableCredentials, RingKeys, SIDECAR_PROTOCOL, ServerCertificate, UnixTime,
+    Credentials, HEALTHY_NODE_PROTOCOL, PkiError, ReloadableCredentials, RingKeys, SIDECAR_PROTOCOL,
+    ServerCertificate, UnixTime,
 };
 use annulus_store::config::ClientTls;
 use client_stream::ClientStream;
@@ -25,6 +26,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
@@ -63,6 +65,8 @@ pub struct Tls {
     reload_statuses: [ReloadStatus; 2],
     /// Number of connections to the peer port whose handshake failed.
     refused_connections: Counter,
+    /// Whether the node refuses sidecars that ask for a healthy node.
+    pub is_sick: AtomicBool,
 }
 
 /// The result of the last reload of a certificate.
@@ -115,6 +119,7 @@ impl Tls {
             custom_names: names.unwrap_or_default().into(),
             reload_statuses: ["nodes", "clients"].map(ReloadStatus::new),
             refused_connections: Counter::default(),
+            is_sick: AtomicBool::new(false),
         };
         tls.reload();
         Ok(Arc::new(tls))
@@ -246,15 +251,23 @@ impl Tls {
     fn accept_client(&self, io: BoxedIo) -> client_stream::Handshake {
         let custom = self.clients.as_ref().and_then(ServerCertificate::configuration);
         let (own, names) = (self.credentials().tls_server_config.clone(), self.custom_names.clone());
+        let is_sick = self.is_sick.load(Relaxed);
         let accepting = async move {
             let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
             let hello = handshake.client_hello();
+            let offers =
+                |protocol| hello.alpn().is_some_and(|mut protocols| protocols.any(|name| name == protocol));
+            if is_sick && offers(HEALTHY_NODE_PROTOCOL) {
+                // Without a common protocol, the handshake ends with the alert that the sidecar expects.
+                let mut refusing = (*own).clone();
+                refusing.alpn_protocols = vec![b"none".to_vec()];
+                return handshake.into_stream(Arc::new(refusing)).await;
+            }
             // A sidecar trusts only the cluster's CA, so it always gets the node's own certificate.
-            let needs_own =
-                hello.alpn().is_some_and(|mut protocols| protocols.any(|name| name == SIDECAR_PROTOCOL))
-                    || hello.server_name().is_some_and(|name| {
-                        !names.is_empty() && !names.iter().any(|pattern| matches_host(pattern, name))
-                    });
+            let needs_own = offers(SIDECAR_PROTOCOL)
+                || hello.server_name().is_some_and(|name| {
+                    !names.is_empty() && !names.iter().any(|pattern| matches_host(pattern, name))
+                });
             handshake.into_stream(custom.filter(|_| !needs_own).unwrap_or(own)).await
         };
         async move { tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await? }.boxed()

@@ -61,10 +61,8 @@ impl Coordinator {
         {
             return true;
         }
-        let replicas = installed.placement(key_read.token).preference.iter();
-        if let Some(grantor) =
-            replicas.filter_map(|&member| self.cluster.peers.by_index(member)).find(|peer| peer.is_up())
-        {
+        let grantor = self.cluster.peers.first_other_replica(&installed.placement(key_read.token).preference);
+        if let Some(grantor) = grantor.and_then(|member| self.cluster.peers.by_index(member)) {
             self.cluster.record_lease_miss(&grantor);
         }
         false

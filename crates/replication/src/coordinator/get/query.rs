@@ -35,7 +35,12 @@ impl QuorumRead {
         let list = &installed.placement(token).preference;
         let mut state = State {
             quorum: ReadQuorum::new(list, needed),
-            unqueried: list.iter().copied().filter(|member| installed.me != Some(*member)).collect(),
+            unqueried: cluster
+                .peers
+                .ranked(list)
+                .into_iter()
+                .filter(|member| installed.me != Some(*member))
+                .collect(),
             first_queried: None,
             expects_lease: false,
             is_leased: false,

@@ -78,6 +78,7 @@ impl Transactions {
         batch: &mut Batch,
         locks: &mut Locks<'_>,
     ) -> Result<Vec<Reply>, BallotError> {
+        self.cluster.replica.wall.settled().await;
         let lost_ballot = batch.proposed.as_ref().map(|proposed| proposed.ballot);
         // Once `begin` returns, a proposal from the lost ballot is either decided or can never be decided.
         let mut leader = Leader::begin(self, placement, leadership, lost_ballot).await?;
@@ -338,8 +339,8 @@ impl Transactions {
     }
 
     /// Runs a program. Programs read the pages of large collections on demand. If such a read could block on the disk, the page is
-    /// skipped, and the program is rerun on a thread that may block. A long program is also rerun on another thread, and fails
-    /// with the inner error if none is free by `latest_start`.
+    /// skipped, and the program is rerun on a thread that may block. A long program is also rerun on another thread. Both fail
+    /// with the inner error if no thread is free by `latest_start`.
     async fn run_program(
         &self,
         run: &mut Run,
@@ -348,37 +349,32 @@ impl Transactions {
         latest_start: Instant,
     ) -> Result<Result<ProgramOutcome, RequestError>, BallotError> {
         let (replica, copies) = (&self.cluster.replica, &run.copies);
+        let queued_ms = replica.now_ms();
+        // Read the time after each wait, or else the wait would shorten the expiry times that the program sets.
         let mut current_snapshot = || {
             let write_context = replica.transaction_write_context(actor, &mut run.clock, run.newest_timestamp);
-            Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context }
+            // A plain write may have replaced such a value before it expired, so read it again.
+            if write_context.now_ms > queued_ms && copies.has_plain_expiry_between(queued_ms, write_context.now_ms)
+            {
+                return Err(BallotError::ValueExpired);
+            }
+            Ok(Snapshot { objects: copies.clone(), slot: Some(copies.home), write_context })
         };
-        let (snapshot, may_block) = (current_snapshot(), false);
+        let may_block = false;
         copies.begin_program(may_block);
-        let outcome = self.programs.run_if_short(program, &snapshot);
-        let may_block = true;
-        if copies.has_skipped_pages() {
-            copies.begin_program(may_block);
-            let (programs, program) = (self.programs.clone(), program.clone());
-            return Ok(Ok(replica
-                .reader()
-                .run(Work::Transaction, move |_| programs.run(&program, &snapshot))
-                .await));
-        }
-        if let Some(outcome) = outcome {
-            return Ok(Ok(outcome));
-        }
-        let thread = match self.wait_for_thread(latest_start).await {
+        let run_if_short = || current_snapshot().map(|snapshot| self.programs.run_if_short(program, &snapshot));
+        let work = match self.turns.run(run_if_short).await? {
+            _ if copies.has_skipped_pages() => Work::Transaction,
+            Some(outcome) => return Ok(Ok(outcome)),
+            None => Work::LongProgram,
+        };
+        let thread = match self.wait_for_thread(work, latest_start).await {
             Ok(thread) => thread,
             Err(error) => return Ok(Err(error)),
         };
-        // Read the time again, or else the wait would shorten the expiry times that the program sets.
-        let current = current_snapshot();
-        // A plain write may have replaced such a value before it expired, so read it again.
-        if copies.has_plain_expiry_between(snapshot.write_context.now_ms, current.write_context.now_ms) {
-            return Err(BallotError::ValueExpired);
-        }
+        let (snapshot, may_block) = (current_snapshot()?, true);
         copies.begin_program(may_block);
-        Ok(Ok(self.run_on_thread(thread, program, current).await))
+        Ok(Ok(self.run_on_thread(thread, program, snapshot).await))
     }
 
     /// Applies a change. `dynamo::object::change` defines the effect of each kind of change on an object.

@@ -19,6 +19,7 @@ use dynamo::token::{SLOTS, slot};
 use dynamo::transaction::{Receipts, Retention, TransactionId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -30,6 +31,16 @@ const RESEND_DELAY: Duration = Duration::from_millis(20);
 const UNKNOWN_OUTCOMES_MAX: u32 = 3;
 /// Maximum number of acknowledgements that wait for the next request to a leader. The receipts of any others expire instead.
 const ACKNOWLEDGEMENTS_MAX: usize = 16_384;
+/// The reason that a leader gives if it finds a receipt without a reply. Senders of other releases recognize it.
+const REPLY_NOT_STORED: &str = "the reply was not stored";
+
+/// The result of resending a transaction.
+enum Resent {
+    Replied(Bytes),
+    /// The transaction has a receipt, but its reply was too large for that. No resent copy has written anything, or ever will.
+    ReplyNotStored,
+    Unknown,
+}
 
 /// How a transaction has reached a node, and for how long its client waits.
 #[derive(Clone, Default)]
@@ -85,50 +96,71 @@ impl Transactions {
         let id = TransactionId { sender: sender.id, sequence: sender.next_sequence.fetch_add(1, Relaxed) };
         let mut transaction = transaction.clone();
         transaction.delivery.id = Some(id);
-        let reason = match self.forward_transaction(installed, leader, keys, &transaction, None).await {
-            Ok(reply) => {
-                sender.acknowledge(leader, id_to_message(id, slot(&keys[0])));
+        let (home, limits) = (slot(&keys[0]), &self.cluster.limits);
+        let mut first_copy = pin!(self.forward_transaction(installed, leader, keys, &transaction, None));
+        let result = self.cluster.unless_demoted(leader, home, &mut first_copy).await;
+        let is_pending = result.is_none();
+        let error = match result {
+            Some(Ok(reply)) => {
+                sender.acknowledge(leader, id_to_message(id, home));
                 return Ok(reply);
             }
-            Err(AttemptError::Request(RequestError::Uncertain(reason))) => reason,
-            Err(error) => return Err(error),
+            Some(Err(AttemptError::Request(error @ RequestError::Uncertain(_)))) => error,
+            Some(Err(AttemptError::Request(error @ RequestError::Storage(_)))) => {
+                if !Box::pin(self.may_fail_over(leader, keys, &error)).await {
+                    return Err(error.into());
+                }
+                uncertain(error)
+            }
+            Some(Err(error)) => return Err(error),
+            None => uncertain(format!("{} is sick", installed.name(leader))),
         };
-        let limits = &self.cluster.limits;
-        // If the leader has used up the whole request timeout and is still up, a second copy would only double the wait.
-        let has_timed_out = started.elapsed() >= limits.request_timeout
-            && self.cluster.peers.by_index(leader).is_some_and(|peer| peer.is_up());
-        if !has_timed_out {
-            transaction.delivery.is_resent = true;
-            let until = (started + limits.request_timeout).max(Instant::now() + limits.replica_timeout);
-            if let Some(reply) = Box::pin(self.resend(keys, &transaction, until)).await {
-                return Ok(reply);
-            }
+        // If the leader has used up the whole request timeout and still leads, a second copy would only double the wait.
+        if started.elapsed() >= limits.request_timeout
+            && !is_pending
+            && self.cluster.peers.is_up(installed, leader)
+        {
+            return Err(error.into());
         }
-        Err(RequestError::Uncertain(reason).into())
+        let until = (started + limits.request_timeout).max(Instant::now() + limits.replica_timeout);
+        match Box::pin(self.resend(keys, transaction.clone(), until)).await {
+            Resent::Replied(reply) => Ok(reply),
+            // Only now is the first copy's reply safe. If that copy writes nothing, it leaves no receipt, so a later copy could write.
+            Resent::ReplyNotStored if is_pending => first_copy.await.map_err(|_| error.into()),
+            Resent::ReplyNotStored | Resent::Unknown => Err(error.into()),
+        }
     }
 
-    /// Sends a transaction to the current leader until one replies, or until the time `until`. Returns `None` if the outcome is still
-    /// unknown. No error can mean that nothing was written, because it describes only one copy of the request.
-    async fn resend(self: &Arc<Self>, keys: &[Bytes], transaction: &Transaction, until: Instant) -> Option<Bytes> {
+    /// Sends a transaction to the current leader until one replies, or until the time `until`. No error can mean that nothing was
+    /// written, because it describes only one copy of the request.
+    async fn resend(self: &Arc<Self>, keys: &[Bytes], mut transaction: Transaction, until: Instant) -> Resent {
         self.statistics.resent.inc();
-        let mut unknown_outcomes = 0;
+        transaction.delivery.is_resent = true;
+        let (home, mut unknown_outcomes) = (slot(&keys[0]), 0);
         while Instant::now() < until && unknown_outcomes < UNKNOWN_OUTCOMES_MAX {
             let attempt = async {
                 let installed = self.cluster.installed()?;
-                let leader = self.acting_leader_of(&installed, slot(&keys[0]))?;
-                match installed.me == Some(leader) {
-                    true => self.transact_locally(keys.to_vec(), transaction.clone()).await,
-                    false => self.forward_transaction(&installed, leader, keys, transaction, None).await,
+                let leader = self.acting_leader_of(&installed, home)?;
+                if installed.me == Some(leader) {
+                    return self.transact_locally(keys.to_vec(), transaction.clone()).await;
                 }
+                let forwarded = self.forward_transaction(&installed, leader, keys, &transaction, None);
+                let result = self.cluster.unless_demoted(leader, home, forwarded).await;
+                result.unwrap_or_else(|| Err(uncertain("the leader is sick").into()))
             };
             match attempt.await {
-                Ok(reply) => return Some(reply),
+                Ok(reply) => return Resent::Replied(reply),
+                Err(AttemptError::Request(RequestError::Uncertain(reason)))
+                    if unknown_outcomes == 0 && reason.contains(REPLY_NOT_STORED) =>
+                {
+                    return Resent::ReplyNotStored;
+                }
                 Err(AttemptError::Request(RequestError::Uncertain(_))) => unknown_outcomes += 1,
-                Err(AttemptError::Request(RequestError::Invalid(_) | RequestError::DiskFull(_))) => return None,
+                Err(AttemptError::Request(RequestError::Invalid(_) | RequestError::DiskFull(_))) => break,
                 Err(_) => sleep(RESEND_DELAY).await,
             }
         }
-        None
+        Resent::Unknown
     }
 
     /// Removes the receipts of the transactions whose replies a sender has received.
@@ -181,7 +213,7 @@ pub(super) fn reply_without_executing(
         }
         if let Some(receipt) = stored.get(id) {
             let reply = receipt.reply.clone().filter(|_| !needs_more_than_quorum);
-            return Some(reply.ok_or_else(|| uncertain("the reply was not stored").into()));
+            return Some(reply.ok_or_else(|| uncertain(REPLY_NOT_STORED).into()));
         }
         if !stored.has_capacity_for(new.len() + 1) {
             let overloaded = RequestError::Overloaded("too many transactions of the hash slot are unacknowledged");

@@ -270,9 +270,8 @@ impl<'a> Locks<'a> {
         loop {
             match timeout_at(deadline, pending.next()).await {
                 Ok(None) => return Ok(replies),
-                Ok(Some((_, Some(AttemptReply { refusal: Some(Refusal { slots, failure }), .. })))) => {
-                    let slots = slots.into_iter().filter_map(|slot| u16::try_from(slot).ok()).collect();
-                    return Err(Blocked::Slots { slots, error: failure.map(error_from_failure) });
+                Ok(Some((member, Some(AttemptReply { refusal: Some(refusal), .. })))) => {
+                    return Err(Box::pin(self.refused_by(member, refusal)).await);
                 }
                 Ok(Some((member, Some(reply)))) => {
                     unanswered.remove(&member);
@@ -284,18 +283,35 @@ impl<'a> Locks<'a> {
         }
     }
 
+    /// Passes on a participant's error, unless another replica takes over its slots.
+    async fn refused_by(&self, member: MemberIndex, Refusal { slots, failure }: Refusal) -> Blocked {
+        let slots: BTreeSet<u16> = slots.into_iter().filter_map(|slot| u16::try_from(slot).ok()).collect();
+        let error = failure.map(error_from_failure);
+        if let Some((error, &slot)) = error.as_ref().zip(slots.iter().find(|slot| self.leaders.contains_key(slot)))
+            && self.transactions.cluster.may_fail_over(member, slot, error).await
+        {
+            return Blocked::retry(slots);
+        }
+        Blocked::Slots { slots, error }
+    }
+
     fn blocked_by(&self, members: &BTreeSet<MemberIndex>) -> Blocked {
         Blocked::retry(self.leaders.iter().filter(|(_, leader)| members.contains(leader)).map(|(slot, _)| *slot))
     }
 
-    /// Sends a request to a participant. Returns `None` if the node is down or has released the locks. This method never
-    /// retries, because a repeated request could reacquire locks that were lost in between.
+    /// Sends a request to a participant. Returns `None` if the node is down, is demoted, or has released the locks.
+    /// This method never retries, because a repeated request could reacquire locks that were lost in between.
     async fn call(&self, member: MemberIndex, step: Step) -> Option<AttemptReply> {
         if self.transactions.is_me(member) {
             return self.transactions.participate(self.build_request(step), &Caller::default()).await.ok();
         }
         let peer = self.transactions.cluster.peers.by_index(member)?;
-        match peer.request_until_suspected(Operation::Attempt(self.build_request(step))).await {
+        let request = peer.request_until_suspected(Operation::Attempt(self.build_request(step)));
+        let reply = match self.leaders.iter().find(|(_, leader)| **leader == member) {
+            Some((&slot, _)) => self.transactions.cluster.unless_demoted(member, slot, request).await?,
+            None => request.await,
+        };
+        match reply {
             Ok(reply::Result::Attempt(reply)) => Some(reply),
             _ => None,
         }

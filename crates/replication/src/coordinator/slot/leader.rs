@@ -40,6 +40,8 @@ pub(super) struct Leadership {
     pub(super) proposer: Option<Box<Proposer>>,
     /// Taken when the ballot started. A commit that fails later may have rolled back the ballot's writes.
     mark: RollbackMark,
+    /// The value of `Replica::rewind_count` when the ballot started.
+    rewinds: u64,
     /// The highest ballot seen.
     highest: BallotNumber,
 }
@@ -123,6 +125,7 @@ impl<'a> Leader<'a> {
         if let Some(proposer) = leadership.proposer.take()
             && *proposer.lists() == placement.lists()
             && leadership.mark == mark
+            && leadership.rewinds == replica.rewind_count()
             // A higher promise means that another leader has taken over, so proposals in this ballot would fail.
             && promised <= proposer.ballot()
             && fence.is_none_or(|fence| proposer.has_fenced(fence))
@@ -131,7 +134,7 @@ impl<'a> Leader<'a> {
             leader.expire_receipts();
             return Ok((leader, None));
         }
-        leadership.mark = mark;
+        (leadership.mark, leadership.rewinds) = (mark, replica.rewind_count());
         let highest = leadership.highest.max(promised).max(fence.unwrap_or_default());
         leadership.highest = BallotNumber::above(highest, replica.transaction_actor());
         let must_fence = fence.is_some();
@@ -202,7 +205,11 @@ impl<'a> Leader<'a> {
         let is_recent = |peer: Arc<Peer>| peer.is_up() && peer.health().was_heard_within(LAST_CONTACT_MAX);
         let (read_list, _) = &lists.reading;
         let mut other_replicas = read_list.iter().filter_map(|&member| peers.by_index(member));
-        is_supported && lists.allows_local_copies() && other_replicas.any(is_recent)
+        // Such a batch is decided only once this node has stored it.
+        is_supported
+            && peers.diagnosis().unfit.is_none()
+            && lists.allows_local_copies()
+            && other_replicas.any(is_recent)
     }
 
     /// Returns the required number of acknowledgements if it exceeds the quorum that every batch needs anyway.

@@ -85,10 +85,13 @@ impl Transactions {
         condition: CommitCondition,
     ) -> Result<bool, AttemptError> {
         let peer = self.cluster.peers.by_index(member).ok_or(AttemptError::Retry)?;
-        match peer.request_until_suspected(Operation::Outcome(condition.encode())).await {
+        let request = peer.request_until_suspected(Operation::Outcome(condition.encode()));
+        match self.cluster.unless_demoted(member, condition.home, request).await.ok_or(AttemptError::Retry)? {
             Ok(reply::Result::IsCommitted(is_committed)) => Ok(is_committed),
             Ok(reply::Result::Failure(failure)) if failure.code() != failure::Code::NotAReplica => {
-                Err(error_from_failure(failure).into())
+                let error = error_from_failure(failure);
+                let may_retry = self.cluster.may_fail_over(member, condition.home, &error).await;
+                Err(if may_retry { AttemptError::Retry } else { error.into() })
             }
             _ => Err(AttemptError::Retry),
         }

@@ -37,7 +37,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of concurrent attempts in which this node participates.
@@ -46,6 +46,8 @@ const ATTEMPTS_MAX: usize = 32_768;
 const CONCURRENT_SLOTS_MAX: usize = 512;
 /// Interval at which an idle participant checks that the home node is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a home node that is unfit may keep the slots locked between two steps.
+const UNFIT_HOME_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the next step may have to wait for the verification of local copies, plus [`extra_timeout`]. The attempt's other slots are
 /// blocked meanwhile.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -177,10 +179,12 @@ impl Transactions {
     ) -> Option<Request> {
         let (peers, may_give_up) = (&self.cluster.peers, !fault_injection::is_enabled("lock-outlives-home-node"));
         let home_node_down = async {
+            let started = Instant::now();
             loop {
                 sleep(CHECK_INTERVAL).await;
                 // `peers.is_leaving()` means that this node is shutting down.
                 let is_up = match peers.by_node_id(home_node) {
+                    Some(peer) if peer.is_unfit() && started.elapsed() >= UNFIT_HOME_TIMEOUT => false,
                     Some(peer) => peer.check_reachable().await && !peers.is_leaving(),
                     None => home_node == self.cluster.ring.node_id(),
                 };
@@ -441,8 +445,7 @@ impl LocalCopies {
 /// Whether a quorum read can be expected to succeed. If not, it is better to fail in `Lock`, before other slots have prepared.
 fn is_quorum_up(transactions: &Transactions, placement: &SlotPlacement) -> bool {
     let ((replicas, needed), peers) = (placement.lists().reading, &transactions.cluster.peers);
-    let is_up = |member| transactions.is_me(member) || peers.by_index(member).is_some_and(|peer| peer.is_up());
-    replicas.iter().filter(|&&member| is_up(member)).count() >= needed
+    replicas.iter().filter(|&&member| peers.is_up(&placement.installed, member)).count() >= needed
 }
 
 /// Runs one operation for each slot. All run to completion, because cancelling one would end its ballot. If an operation finds

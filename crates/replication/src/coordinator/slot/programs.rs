@@ -2,14 +2,45 @@
 //!
 //! Most programs take microseconds, which is less than a switch of threads. But a long script would keep a runtime thread from serving
 //! clients and sending heartbeats, and the other nodes would consider this node down. A program therefore starts on the runtime thread.
-//! If it takes too long, it is abandoned and runs again on another thread.
+//! If it takes too long, it is abandoned and runs again on another thread. Many short programs would have the same effect as a long
+//! one, so they take [turns](Turns).
 
 use super::Transactions;
 use crate::storage::Work;
 use annulus_store::{ProgramOutcome, RequestError, Snapshot};
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
+
+/// After programs have run for this many microseconds, the runtime serves its sockets, timers and other tasks.
+const SLICE_US: u64 = 5000;
+
+/// Limits how long successive programs occupy the runtime threads. They wait here instead of in the runtime's queue, where all other
+/// tasks would wait behind them.
+pub(super) struct Turns {
+    /// One permit for each runtime thread.
+    permits: Semaphore,
+    spent_us: AtomicU64,
+}
+
+impl Turns {
+    pub(super) fn new(threads: usize) -> Self {
+        Self { permits: Semaphore::new(threads), spent_us: AtomicU64::new(0) }
+    }
+
+    /// Runs a program on the current thread, after those that are already waiting.
+    pub(super) async fn run<T>(&self, program: impl FnOnce() -> T) -> T {
+        let (_permit, started) = (self.permits.acquire().await, Instant::now());
+        let result = program();
+        let elapsed_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(SLICE_US);
+        if self.spent_us.fetch_add(elapsed_us, Relaxed) + elapsed_us >= SLICE_US {
+            self.spent_us.store(0, Relaxed);
+            tokio::task::yield_now().await;
+        }
+        result
+    }
+}
 
 impl Transactions {
     /// Runs a program on a snapshot that is entirely in memory.
@@ -18,11 +49,15 @@ impl Transactions {
         program: &Bytes,
         snapshot: Snapshot,
     ) -> Result<ProgramOutcome, RequestError> {
-        if let Some(outcome) = self.programs.run_if_short(program, &snapshot) {
+        if let Some(outcome) = self.turns.run(|| self.programs.run_if_short(program, &snapshot)).await {
             return Ok(outcome);
         }
-        let thread =
-            self.wait_for_thread(self.latest_start(Instant::now() + self.cluster.limits.request_timeout)).await?;
+        let thread = self
+            .wait_for_thread(
+                Work::LongProgram,
+                self.latest_start(Instant::now() + self.cluster.limits.request_timeout),
+            )
+            .await?;
         Ok(self.run_on_thread(thread, program, snapshot).await)
     }
 
@@ -31,26 +66,29 @@ impl Transactions {
         deadline - self.cluster.limits.request_timeout / 4
     }
 
-    /// Takes a thread for a long program. If none is free, waits until `latest_start`.
+    /// Takes a thread for a program that is long, or that reads from the disk. If none is free, waits until `latest_start`.
     pub(super) async fn wait_for_thread(
         &self,
+        work: Work,
         latest_start: Instant,
-    ) -> Result<OwnedSemaphorePermit, RequestError> {
-        match timeout_at(latest_start, self.program_threads.clone().acquire_owned()).await {
-            Ok(Ok(thread)) => Ok(thread),
+    ) -> Result<(Work, OwnedSemaphorePermit), RequestError> {
+        let threads =
+            if matches!(work, Work::LongProgram) { &self.program_threads } else { &self.reading_threads };
+        match timeout_at(latest_start, threads.clone().acquire_owned()).await {
+            Ok(Ok(thread)) => Ok((work, thread)),
             _ => Err(RequestError::Overloaded("too many long scripts or transactions are running")),
         }
     }
 
-    /// Runs a long program. It keeps the thread until it ends, even if the future is dropped.
+    /// Runs a program on another thread. It keeps the thread until it ends, even if the future is dropped.
     pub(super) async fn run_on_thread(
         &self,
-        thread: OwnedSemaphorePermit,
+        (work, thread): (Work, OwnedSemaphorePermit),
         program: &Bytes,
         snapshot: Snapshot,
     ) -> ProgramOutcome {
         let (programs, program) = (self.programs.clone(), program.clone());
-        let running = self.cluster.replica.reader().run(Work::LongProgram, move |_| {
+        let running = self.cluster.replica.reader().run(work, move |_| {
             let _thread = thread;
             programs.run(&program, &snapshot)
         });

@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// Interval between checks for undecided batches.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
+/// A sick node waits this many more checks. It has probably just missed the decision, and would preempt a healthy leader.
+const SICK_EXTRA_CHECKS: usize = 60;
 /// Number of checks over which the receipts of all slots are examined once.
 const EXPIRY_ROUNDS: u16 = 32;
 /// Maximum number of slots that are [recovered](Transactions::recover_slot) concurrently.
@@ -101,10 +103,12 @@ pub fn recover_pending_transactions(transactions: Arc<Transactions>) -> BoxFutur
                 let state = (batch, promised);
                 let checks =
                     previous.get(&slot).filter(|(seen, _)| *seen == state).map_or(1, |(_, checks)| checks + 1);
-                let rank =
-                    preference_list(&installed, slot).iter().position(|&member| installed.me == Some(member));
-                // Stagger recovery by position in the preference list, so that replicas do not preempt each other.
-                if rank.is_some_and(|rank| checks > 2 * rank + 1) {
+                let peers = &transactions.cluster.peers;
+                let ranked = peers.ranked(preference_list(&installed, slot));
+                let rank = ranked.iter().position(|&member| installed.me == Some(member));
+                let extra_checks = if peers.diagnosis().is_dispensable { SICK_EXTRA_CHECKS } else { 0 };
+                // Stagger recovery by rank, so that replicas do not preempt each other.
+                if rank.is_some_and(|rank| checks > 2 * rank + 1 + extra_checks) {
                     overdue.push(slot);
                 } else if rank.is_none() {
                     // This node no longer serves the slot, so remove the slot's Paxos state. The call does nothing if the node is in the

@@ -13,6 +13,7 @@ pub use completion::{CommitListener, Submitted};
 use super::disk_guard::{DiskGuard, Purpose};
 use super::error::StorageError;
 use super::key_log::KeyLog;
+use super::latency::Latency;
 use super::stats::StorageStats;
 use super::summary_log::SummaryLog;
 use annulus_engine::{Change, Engine};
@@ -71,6 +72,7 @@ struct Shared {
     summary_log: SummaryLog,
     key_log: KeyLog,
     stats: Arc<StorageStats>,
+    latency: Latency,
     /// Completes when the worker has stopped.
     stopped: Arc<Completion>,
 }
@@ -253,6 +255,11 @@ impl Committer {
         self.0.shared.guard.is_full()
     }
 
+    /// Returns the latency of commits.
+    pub(crate) fn latency(&self) -> &Latency {
+        &self.0.shared.latency
+    }
+
     /// Returns the committer's metrics.
     #[must_use]
     pub fn stats(&self) -> &Arc<StorageStats> {
@@ -322,6 +329,7 @@ impl Shared {
             summary_log: SummaryLog::default(),
             key_log: KeyLog::default(),
             stats: Arc::default(),
+            latency: Latency::default(),
             stopped: Arc::default(),
         }
     }

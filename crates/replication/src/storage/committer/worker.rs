@@ -5,6 +5,7 @@ use super::Shared;
 use super::completion::Completion;
 use super::queue::{Batch, Permits};
 use crate::storage::error::StorageError;
+use crate::storage::latency::Timer;
 use annulus_engine::{Change, Engine};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -28,10 +29,22 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     /// next batch accumulates.
     pub(super) async fn run(self, commit_time: Option<Duration>) {
         while let Some(batch) = self.shared.next_batch().await {
+            let timer = (!batch.changes.is_empty()).then(|| self.shared.latency.start());
             if let Some(commit_time) = commit_time {
-                tokio::time::sleep(commit_time).await;
+                self.simulate_commit(commit_time).await;
             }
             self.commit(batch);
+            timer.map(Timer::stop);
+        }
+    }
+
+    async fn simulate_commit(&self, commit_time: Duration) {
+        const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+        tokio::time::sleep(commit_time).await;
+        let started = tokio::time::Instant::now();
+        let remaining = || self.engine.simulated_commit_delay().saturating_sub(started.elapsed());
+        while !remaining().is_zero() {
+            tokio::time::sleep(remaining().min(CHECK_INTERVAL)).await;
         }
     }
 
@@ -76,6 +89,7 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
             Ok(()) => shared.stats.record_commit(submitted_count, batch.bytes, started.elapsed()),
             Err(error) => {
                 shared.stats.failed.inc();
+                shared.latency.record_failure();
                 tracing::error!(%error, "commit failed");
                 if matches!(error, StorageError::Fatal(_)) {
                     shared.mark_broken(error);

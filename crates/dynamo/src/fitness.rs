@@ -1,0 +1,228 @@
+//! Decides whether a node is *unfit*: so much slower than its peers that it should stop leading. It remains a replica.
+//!
+//! A node judges only itself. It samples the *delay* of its disk, CPU and network, and compares it with the delays that its peers
+//! report. It becomes unfit only while it has a *healthy quorum*: fit and much faster peers that form a quorum of each of its
+//! preference lists. So an overload of the whole ring demotes no node.
+
+use crate::preference::MemberIndex;
+use crate::ring::Ring;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Interval between samples.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// A delay counts once most of this many consecutive samples have it, so that one pause demotes no node.
+const SAMPLES: usize = 8;
+/// A node whose delay is at most this is fit, however fast its peers are.
+pub const DELAY_TOLERATED: Duration = Duration::from_millis(80);
+/// A peer is *much faster* if its delay is smaller by more than this factor.
+const SLOWDOWN_TOLERATED: u32 = 4;
+/// How long an unfit node must be fast before it leads again. Each relapse doubles this, because a demoted node has less load, and
+/// may only appear to have recovered.
+const PROBATION_MIN: Duration = Duration::from_secs(10);
+const PROBATION_MAX: Duration = Duration::from_secs(300);
+
+/// The cause of a delay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// The round trip to the fastest peer.
+    #[default]
+    Network,
+    /// Timers fire late.
+    Cpu,
+    /// Reading a key from the disk.
+    Reads,
+    /// Writing and syncing a batch.
+    Commits,
+    /// A read or a commit has failed.
+    StorageErrors,
+}
+
+/// The longest delay in one interval, including that of unfinished operations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Delay {
+    /// Its length.
+    pub time: Duration,
+    /// Its cause.
+    pub cause: Cause,
+}
+
+impl Delay {
+    /// A storage error counts as an infinite delay.
+    pub const STORAGE_ERROR: Self = Self { time: Duration::MAX, cause: Cause::StorageErrors };
+}
+
+/// A recent report from a peer.
+#[derive(Clone, Copy, Debug)]
+pub struct Report {
+    /// Its [`Fitness::reported_delay`].
+    pub delay: Duration,
+    /// Whether it is unfit.
+    pub is_unfit: bool,
+}
+
+/// One node's fitness. Times are relative to an origin that the caller chooses.
+#[derive(Clone, Debug, Default)]
+pub struct Fitness {
+    /// The newest first.
+    samples: [Delay; SAMPLES],
+    unfit: Option<Cause>,
+    /// When the node was last both unfit and slow.
+    last_slow: Option<Duration>,
+    probation: Duration,
+}
+
+impl Fitness {
+    /// Adds a sample.
+    pub fn record(&mut self, sample: Delay) {
+        self.samples.rotate_right(1);
+        self.samples[0] = sample;
+    }
+
+    /// Returns the delay that most recent samples reach. A single storage error is enough.
+    #[must_use]
+    pub fn delay(&self) -> Delay {
+        let mut sorted = self.samples;
+        sorted.sort_unstable();
+        if sorted.contains(&Delay::STORAGE_ERROR) { Delay::STORAGE_ERROR } else { sorted[(SAMPLES - 1) / 2] }
+    }
+
+    /// Returns the delay to report to peers. It rises sooner and falls later than [`Self::delay`], so that no node finds itself alone
+    /// with a problem that all have.
+    #[must_use]
+    pub fn reported_delay(&self) -> Duration {
+        let mut sorted = self.samples;
+        sorted.sort_unstable();
+        self.samples[0].max(self.delay()).max(sorted[SAMPLES / 2 + 1]).time
+    }
+
+    /// Returns why the node is unfit, if it is.
+    #[must_use]
+    pub fn unfit(&self) -> Option<Cause> {
+        self.unfit
+    }
+
+    /// Whether the node's preference lists have quorums of fit peers, which are much faster while this node is slow.
+    #[must_use]
+    pub fn has_healthy_quorum(
+        &self,
+        ring: &Ring,
+        me: MemberIndex,
+        reports: &BTreeMap<MemberIndex, Report>,
+    ) -> bool {
+        let delay = self.delay().time;
+        let is_healthy = |report: &Report| !report.is_unfit && (delay <= DELAY_TOLERATED || report.beats(delay));
+        let has_quorum = |list: &Vec<MemberIndex>| {
+            let (r, w) = ring.quorums.for_list(list.len());
+            let healthy = list.iter().filter(|member| reports.get(member).is_some_and(is_healthy));
+            !list.contains(&me) || healthy.count() >= r.max(w).max(list.len() / 2 + 1)
+        };
+        let mut lists = ring.partitions.iter().flat_map(|placement| {
+            std::iter::once(&placement.preference).chain(placement.pending.iter().map(|pending| &pending.list))
+        });
+        reports.values().any(is_healthy) && lists.all(has_quorum)
+    }
+
+    /// Decides whether the node is unfit now.
+    pub fn judge(&mut self, now: Duration, has_healthy_quorum: bool, reports: &BTreeMap<MemberIndex, Report>) {
+        let Delay { time, cause } = self.delay();
+        let faster = reports.values().filter(|report| report.beats(time)).count();
+        let is_slow = time > DELAY_TOLERATED && faster * 2 >= reports.len();
+        let fast_for = self.last_slow.map_or(Duration::MAX, |last_slow| now.saturating_sub(last_slow));
+        if is_slow && self.unfit.is_none() && has_healthy_quorum {
+            let is_relapse = fast_for < PROBATION_MAX * 2;
+            self.probation = if is_relapse { (self.probation * 2).min(PROBATION_MAX) } else { PROBATION_MIN };
+            self.unfit = Some(cause);
+        }
+        if is_slow && let Some(previous) = self.unfit {
+            // Keep the cause while it still occurs, so that the node's status does not alternate between two.
+            let persists = self.samples.iter().any(|sample| sample.cause == previous && sample.time >= time);
+            (self.unfit, self.last_slow) = (Some(if persists { previous } else { cause }), Some(now));
+        } else if fast_for >= self.probation {
+            self.unfit = None;
+        }
+    }
+}
+
+impl Report {
+    fn beats(&self, delay: Duration) -> bool {
+        self.delay.saturating_mul(SLOWDOWN_TOLERATED) < delay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::moves::{DesiredMember, DesiredRing, create_ring};
+    use crate::token::HashKey;
+    use uuid::Uuid;
+
+    /// Member 0 of a ring with default quorums.
+    struct Node(Ring, Fitness, Duration);
+
+    impl Node {
+        fn of(members: u128) -> Self {
+            let member = |number| DesiredMember {
+                incarnation: Uuid::from_u128(number),
+                name: format!("node-{number}"),
+                ..DesiredMember::default()
+            };
+            let desired = DesiredRing { members: (1..=members).map(member).collect(), ..DesiredRing::default() };
+            Self(create_ring(Uuid::nil(), HashKey([0; 16]), &desired).unwrap(), Fitness::default(), Duration::ZERO)
+        }
+
+        /// Returns whether the node is unfit after some samples.
+        fn run(&mut self, samples: u32, own_ms: u64, peers_ms: &[u64]) -> bool {
+            let report = |&ms| Report { delay: Duration::from_millis(ms), is_unfit: false };
+            let reports = (1..).map(MemberIndex).zip(peers_ms.iter().map(report)).collect();
+            let Self(ring, fitness, now) = self;
+            for _ in 0..samples {
+                *now += SAMPLE_INTERVAL;
+                fitness.record(Delay { time: Duration::from_millis(own_ms), cause: Cause::Commits });
+                fitness.judge(*now, fitness.has_healthy_quorum(ring, MemberIndex(0), &reports), &reports);
+            }
+            fitness.unfit().is_some()
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_delay_or_a_storage_error_demotes_a_node() {
+        let mut node = Node::of(3);
+        assert!(!node.run(100, 70, &[1, 1]));
+        assert!(!node.run(4, 5000, &[1, 1]));
+        assert!(node.run(1, 100, &[1, 1]));
+        let mut node = Node::of(3);
+        node.1.record(Delay::STORAGE_ERROR);
+        assert!(node.run(1, 1, &[1, 1]));
+    }
+
+    #[test]
+    fn node_stays_fit_unless_faster_peers_form_quorums() {
+        assert!(!Node::of(3).run(100, 1000, &[400, 400]), "all are slow");
+        assert!(!Node::of(3).run(100, 1000, &[1, 400]), "another is slow");
+        assert!(!Node::of(3).run(100, 1000, &[1]), "another is down");
+        let mut node = Node::of(3);
+        node.0.quorums.w = 3;
+        assert!(!node.run(100, 1000, &[1, 1]), "writes need every replica");
+    }
+
+    #[test]
+    fn unfit_node_does_not_lead_again_because_a_peer_fails() {
+        let mut node = Node::of(3);
+        assert!(node.run(8, 1000, &[1, 1]));
+        assert!(node.run(100, 1000, &[1]));
+    }
+
+    #[test]
+    fn each_relapse_doubles_the_probation_until_the_node_stays_fit() {
+        let mut node = Node::of(3);
+        for (fit_seconds, probation_seconds) in
+            [(0, 10), (0, 20), (60, 40), (0, 80), (0, 160), (0, 300), (600, 10)]
+        {
+            assert!(!node.run(fit_seconds * 4, 1, &[1, 1]));
+            assert!(node.run(8, 1000, &[1, 1]));
+            assert!(node.run(probation_seconds * 4, 1, &[1, 1]));
+            assert!(!node.run(4, 1, &[1, 1]));
+        }
+    }
+}

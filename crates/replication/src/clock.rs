@@ -1,0 +1,139 @@
+//! The node's wall clock, which follows a step of the system clock only if a majority of the members agrees.
+//!
+//! The time is the monotonic clock plus an *offset*. A *step* is a change in the system clock's offset. `peers/clocks.rs` then holds
+//! a vote, and writes wait for its result: after a virtual machine was suspended, it is the monotonic clock that is wrong.
+
+use dynamo::clock_vote::TOLERANCE_US;
+use futures::future::{BoxFuture, OptionFuture};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout_at};
+
+/// A function that returns the system clock's time since the Unix epoch.
+pub type SystemClock = Arc<dyn Fn() -> Duration + Send + Sync>;
+
+/// How long writes wait for the vote after a step.
+pub(crate) const STEP_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The value of `system_offset` while the clock simply is the system clock. That is the case in guests, which do not vote.
+const UNGUARDED: i64 = i64::MIN;
+
+/// The wall clock. Offsets are in microseconds.
+pub struct WallClock {
+    system: SystemClock,
+    origin: Instant,
+    /// The offset that the system clock had in the last vote.
+    system_offset: AtomicI64,
+    /// The offset that is in use.
+    offset: AtomicI64,
+    /// The time until which writes wait for a vote.
+    awaited_until: watch::Sender<Option<Instant>>,
+    /// Whether `awaited_until` is set. Each write reads this.
+    is_awaited: AtomicBool,
+    /// Starts a vote.
+    pub(crate) vote_wanted: Notify,
+}
+
+impl WallClock {
+    pub(crate) fn new(system: SystemClock) -> Self {
+        Self {
+            system,
+            origin: Instant::now(),
+            system_offset: AtomicI64::new(UNGUARDED),
+            offset: AtomicI64::new(0),
+            awaited_until: watch::Sender::new(None),
+            is_awaited: AtomicBool::new(false),
+            vote_wanted: Notify::new(),
+        }
+    }
+
+    /// Returns the time since the Unix epoch.
+    #[must_use]
+    pub fn now(&self) -> Duration {
+        let (system, system_offset) = (self.system_time(), self.system_offset.load(SeqCst));
+        if system_offset == UNGUARDED {
+            return system;
+        }
+        let (monotonic, offset) = (self.monotonic(), self.offset.load(SeqCst));
+        if self.has_stepped(microseconds(system) - monotonic) {
+            self.await_vote(STEP_WAIT_MAX);
+        } else if offset == system_offset {
+            // A measured offset is less precise than the clocks of different nodes may be.
+            return system;
+        }
+        Duration::from_micros(monotonic.saturating_add(offset).try_into().unwrap_or(0))
+    }
+
+    /// Returns the system clock's time, without correction.
+    #[must_use]
+    pub fn system_time(&self) -> Duration {
+        (self.system)()
+    }
+
+    /// If the time is in doubt, returns a future that a write must await before it chooses a timestamp, or decides what has expired.
+    #[must_use]
+    pub fn pending_vote(&self) -> Option<BoxFuture<'static, ()>> {
+        let _detects_a_step = self.now();
+        let mut awaited = self.is_awaited.load(SeqCst).then(|| self.awaited_until.subscribe())?;
+        let until = (*awaited.borrow())?;
+        Some(Box::pin(async move { drop(timeout_at(until, awaited.wait_for(Option::is_none)).await) }))
+    }
+
+    /// Waits for any [pending vote](Self::pending_vote).
+    pub(crate) fn settled(&self) -> OptionFuture<BoxFuture<'static, ()>> {
+        self.pending_vote().into()
+    }
+
+    /// Requests a vote, and makes writes wait for it for up to `wait_max`.
+    pub(crate) fn await_vote(&self, wait_max: Duration) {
+        self.awaited_until.send_if_modified(|until| {
+            let is_new = !self.is_awaited.swap(true, SeqCst);
+            if is_new {
+                *until = Some(Instant::now() + wait_max);
+                self.vote_wanted.notify_one();
+            }
+            is_new
+        });
+    }
+
+    /// Lets writes continue.
+    pub(crate) fn end_vote(&self) {
+        self.awaited_until.send_modify(|until| {
+            *until = None;
+            self.is_awaited.store(false, SeqCst);
+        });
+    }
+
+    /// Uses `offset` until the system clock steps away from `system_offset`, and a vote decides otherwise.
+    pub(crate) fn set(&self, system_offset: i64, offset: i64) {
+        self.offset.store(offset, SeqCst);
+        self.system_offset.store(system_offset, SeqCst);
+    }
+
+    /// Returns the offset that is in use, unless the clock is unguarded.
+    pub(crate) fn offset(&self) -> Option<i64> {
+        (self.system_offset.load(SeqCst) != UNGUARDED).then(|| self.offset.load(SeqCst))
+    }
+
+    /// Whether this offset of the system clock differs from the one in the last vote.
+    pub(crate) fn has_stepped(&self, system_offset: i64) -> bool {
+        let previous = self.system_offset.load(SeqCst);
+        previous != UNGUARDED && previous.abs_diff(system_offset) > TOLERANCE_US.unsigned_abs()
+    }
+
+    /// Measures the system clock's offset. It takes the median of three, because the thread may be preempted between two readings.
+    pub(crate) fn measure_system_offset(&self) -> i64 {
+        let mut offsets = [(); 3].map(|()| microseconds(self.system_time()) - self.monotonic());
+        offsets.sort_unstable();
+        offsets[1]
+    }
+
+    pub(crate) fn monotonic(&self) -> i64 {
+        microseconds(self.origin.elapsed())
+    }
+}
+
+fn microseconds(time: Duration) -> i64 {
+    time.as_micros().try_into().unwrap_or(i64::MAX)
+}

@@ -1,0 +1,202 @@
+//! Samples this node's delays, and decides whether the node is [fit](dynamo::fitness) to lead and to serve clients.
+
+use super::Peers;
+use super::health::SUSPECTED_AFTER;
+use crate::ring_state::InstalledRing;
+use crate::storage::LatencySampler;
+use annulus_proto::v1::Symptom;
+use dynamo::fitness::{Cause, DELAY_TOLERATED, Delay, Fitness, Report, SAMPLE_INTERVAL};
+use dynamo::preference::MemberIndex;
+use futures::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
+
+/// A slow node pings a peer that has been silent for this long, because each reply has the peer's delay.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// An older report says nothing about the peer.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
+/// A shorter delay is reported as zero, which takes no space in a frame.
+const DELAY_NEGLIGIBLE: Duration = Duration::from_millis(10);
+/// How long storage must hang or fail, or all peers must be unreachable, before the node is not ready.
+const UNREADY_AFTER: Duration = Duration::from_secs(5);
+
+/// What the node has found out about itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Diagnosis {
+    /// See [`Fitness::unfit`].
+    pub unfit: Option<Cause>,
+    /// See [`Fitness::delay`].
+    pub delay: Duration,
+    /// How long the current commit has taken so far.
+    pub commit_age: Duration,
+    /// The node is unfit, and has a healthy quorum. It leaves as much work as possible to the other replicas.
+    pub is_dispensable: bool,
+    /// The node can connect to fewer than half of its peers.
+    pub is_in_minority: bool,
+    /// The node should receive no clients.
+    pub is_unready: bool,
+}
+
+impl Diagnosis {
+    /// Whether sidecars should prefer other nodes.
+    #[must_use]
+    pub fn turns_sidecars_away(&self) -> bool {
+        self.is_dispensable || self.is_in_minority
+    }
+}
+
+#[derive(Default)]
+struct Monitor {
+    fitness: Fitness,
+    commits: LatencySampler,
+    reads: LatencySampler,
+    /// The last round trip to the fastest peer.
+    round_trip: Duration,
+    /// Measures the next one.
+    ping: Option<AbortOnDropHandle<Duration>>,
+    failing_since: Option<Instant>,
+    isolated_since: Option<Instant>,
+    symptoms: Vec<Symptom>,
+}
+
+impl Peers {
+    /// Returns what the node has found out about itself.
+    #[must_use]
+    pub fn diagnosis(&self) -> Diagnosis {
+        **self.diagnosis.load()
+    }
+
+    /// Updates the diagnosis after each sample, and passes it to `on_diagnosis`, until the future is dropped.
+    pub fn monitor(self: Arc<Self>, on_diagnosis: Box<dyn Fn(Diagnosis) + Send>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut monitor, started) = (Monitor::default(), Instant::now());
+            loop {
+                let due = self.ticker.next_tick(SAMPLE_INTERVAL, Instant::now());
+                sleep_until(due).await;
+                monitor.sample(&self, due.elapsed()).await;
+                let Some(installed) = self.ring.load() else { continue };
+                let diagnosis = monitor.diagnose(&self, &installed, started.elapsed());
+                self.diagnosis.store(Arc::new(diagnosis));
+                self.update_own_standing();
+                on_diagnosis(diagnosis);
+                monitor.log_changes(self.symptoms());
+            }
+        })
+    }
+
+    /// Returns the recent reports of the peers, and requests the next ones.
+    fn poll_reports(&self) -> BTreeMap<MemberIndex, Report> {
+        let mut reports = BTreeMap::new();
+        for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
+            if !peer.health.was_heard_within(REPORT_INTERVAL) {
+                peer.send_ping();
+            }
+            let delay = match peer.delay_ms.load(Relaxed) {
+                u32::MAX => Duration::MAX,
+                delay_ms => Duration::from_millis(delay_ms.into()),
+            };
+            if peer.health.was_heard_within(REPORT_AGE_MAX) {
+                reports.insert(peer.index, Report { delay, is_unfit: peer.is_unfit() });
+            }
+        }
+        reports
+    }
+}
+
+impl Monitor {
+    async fn sample(&mut self, peers: &Arc<Peers>, lateness: Duration) {
+        self.measure_round_trip(peers).await;
+        let (committer, reader) = (peers.replica.committer(), peers.replica.reader());
+        let (commits, reads) = (self.commits.sample(committer.latency()), self.reads.sample(reader.latency()));
+        let delays = [
+            // Commits are all alike, but most reads never reach the disk.
+            Delay { time: commits.last.max(self.commits.stalled_for()), cause: Cause::Commits },
+            Delay { time: reads.longest.max(self.reads.stalled_for()), cause: Cause::Reads },
+            Delay { time: self.round_trip, cause: Cause::Network },
+        ];
+        let longest = delays.into_iter().max().unwrap_or_default();
+        self.fitness.record(if commits.has_failed || reads.has_failed || committer.is_broken() {
+            Delay::STORAGE_ERROR
+        } else if lateness * 2 > longest.time && reads.longest <= DELAY_TOLERATED {
+            // A pause of the process also lengthens the operations in progress. Only a read can itself block the timers.
+            Delay { time: lateness.max(longest.time), cause: Cause::Cpu }
+        } else {
+            Delay { time: lateness.max(longest.time), ..longest }
+        });
+        let reported = Some(self.fitness.reported_delay()).filter(|&delay| delay > DELAY_NEGLIGIBLE);
+        peers
+            .delay_ms
+            .store(reported.map_or(0, |delay| delay.as_millis().try_into().unwrap_or(u32::MAX)), Relaxed);
+    }
+
+    /// Pings some peers, but only if the network may be slow, so that an idle node sends no more messages.
+    async fn measure_round_trip(&mut self, peers: &Arc<Peers>) {
+        if let Some(ping) = self.ping.take_if(|ping| ping.is_finished()) {
+            self.round_trip = ping.await.unwrap_or_default();
+        }
+        let is_long_ago = |since: Instant| since.elapsed() > DELAY_TOLERATED;
+        let is_waiting =
+            || peers.all().iter().any(|peer| peer.health.outstanding_since().is_some_and(is_long_ago));
+        if self.ping.is_some() {
+            return;
+        }
+        if self.round_trip <= DELAY_TOLERATED && !is_waiting() {
+            return self.round_trip = Duration::ZERO;
+        }
+        let (peers, started) = (peers.clone(), Instant::now());
+        self.ping = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            peers.can_reach_any_peer().await;
+            started.elapsed().min(SUSPECTED_AFTER)
+        })));
+    }
+
+    fn diagnose(&mut self, peers: &Peers, installed: &InstalledRing, now: Duration) -> Diagnosis {
+        let (ring, is_unconfirmed) = (installed.view.ring(), peers.clock_status().is_unconfirmed);
+        let mut has_healthy_quorum = false;
+        if let Some(me) = installed.me
+            && (self.fitness.reported_delay() > DELAY_TOLERATED
+                || self.fitness.unfit().is_some()
+                || is_unconfirmed)
+        {
+            let reports = peers.poll_reports();
+            has_healthy_quorum = self.fitness.has_healthy_quorum(ring, me, &reports);
+            self.fitness.judge(now, has_healthy_quorum, &reports);
+        }
+        let (unfit, delay, commit_age) = (self.fitness.unfit(), self.fitness.delay(), self.commits.stalled_for());
+        let is_dispensable = (unfit.is_some() || is_unconfirmed) && has_healthy_quorum;
+        let (others, unlinked) = (peers.all().len(), peers.own_standing.borrow().unlinked.len());
+        // With smaller quorums, an isolated node can still serve. Of two members, neither can tell which one is isolated.
+        let needs_peers = others >= 2 && ring.quorums.r >= 2 && ring.quorums.w >= 2;
+        let isolated_for = duration_of(&mut self.isolated_since, needs_peers && unlinked >= others);
+        let failing_for = duration_of(&mut self.failing_since, delay == Delay::STORAGE_ERROR);
+        let unusable_for = failing_for.max(commit_age).max(self.reads.stalled_for());
+        Diagnosis {
+            unfit,
+            delay: delay.time,
+            commit_age,
+            is_dispensable,
+            is_in_minority: others >= 2 && unlinked * 2 > others,
+            is_unready: isolated_for >= UNREADY_AFTER || (is_dispensable && unusable_for >= UNREADY_AFTER),
+        }
+    }
+
+    fn log_changes(&mut self, symptoms: Vec<Symptom>) {
+        for Symptom { reason, message } in symptoms.iter().filter(|symptom| !self.symptoms.contains(symptom)) {
+            tracing::warn!(reason, "this node is sick: {message}");
+        }
+        if symptoms.is_empty() && !self.symptoms.is_empty() {
+            tracing::info!("this node is healthy again");
+        }
+        self.symptoms = symptoms;
+    }
+}
+
+/// Returns how long a condition has held without interruption.
+fn duration_of(since: &mut Option<Instant>, holds: bool) -> Duration {
+    *since = holds.then(|| since.unwrap_or_else(Instant::now));
+    since.map_or(Duration::ZERO, |since| since.elapsed())
+}

@@ -1,0 +1,113 @@
+//! Exchanges [standings](dynamo::ranking) with the peers, and ranks replicas by them. Every choice of a *first replica* is made here.
+
+use super::{Peer, Peers};
+use crate::ring_state::InstalledRing;
+use annulus_proto::v1 as proto;
+use dynamo::fitness::Cause;
+use dynamo::preference::MemberIndex;
+use dynamo::ranking::{Ranking, Standing};
+use std::sync::Arc;
+
+impl Peers {
+    /// Returns the current ranking. It is the order of the preference lists while a peer runs a release without ranking.
+    #[must_use]
+    pub fn ranking(&self) -> Arc<Ranking> {
+        self.ranking.load_full()
+    }
+
+    /// Whether a member is this node, or a peer that [is up](Peer::is_up).
+    #[must_use]
+    pub fn is_up(&self, installed: &InstalledRing, member: MemberIndex) -> bool {
+        installed.me == Some(member) || self.by_index(member).is_some_and(|peer| peer.is_up())
+    }
+
+    /// Returns the best replica in `list` that is up, which may be this node.
+    #[must_use]
+    pub fn first_replica(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Option<MemberIndex> {
+        self.ranking.load().first(list, |member| self.is_up(installed, member))
+    }
+
+    /// Returns the best replica in `list` that is up, other than this node.
+    pub(crate) fn first_other_replica(&self, list: &[MemberIndex]) -> Option<MemberIndex> {
+        self.ranking.load().first(list, |member| self.by_index(member).is_some_and(|peer| peer.is_up()))
+    }
+
+    /// Returns all replicas in `list`, the best first, whether or not they are up.
+    pub(crate) fn ranked(&self, list: &[MemberIndex]) -> Vec<MemberIndex> {
+        self.ranking.load().order(list)
+    }
+
+    /// Records what a peer has reported. When its stream closes, its standing returns to the default.
+    pub(super) fn set_standing(&self, peer: &Peer, standing: proto::Standing) {
+        let previous = std::mem::replace(&mut *peer.standing.lock(), standing.clone());
+        // An idle stream would detect a failure only after many seconds. Until then, this node would seem to have the most links.
+        let newly_unlinked = &from_message(&standing).unlinked - &from_message(&previous).unlinked;
+        newly_unlinked.into_iter().filter_map(|member| self.by_index(member)).for_each(|peer| peer.send_ping());
+        self.update_standings(true);
+    }
+
+    /// Recomputes this node's standing, and sends any change to the peers.
+    pub(super) fn update_own_standing(&self) {
+        self.update_standings(false);
+    }
+
+    pub(super) fn update_standings(&self, has_peer_changed: bool) {
+        // The channel's lock orders concurrent updates.
+        self.own_standing.send_if_modified(|own| {
+            let peers = self.all();
+            let current = self.current_standing(&peers);
+            let has_changed = *own != current;
+            *own = current;
+            if has_changed || has_peer_changed {
+                self.ranking.store(Arc::new(self.rank(own, &peers)));
+            }
+            has_changed
+        });
+    }
+
+    fn current_standing(&self, peers: &[Arc<Peer>]) -> proto::Standing {
+        // Confirm another node's report without waiting for a reconnection, so that all nodes report a dead member at once.
+        let is_reported = |lost: &Peer| peers.iter().any(|peer| peer.reports_unlinked(lost.index));
+        let unlinked =
+            peers.iter().filter(|peer| !peer.has_stream() && (!peer.is_connecting() || is_reported(peer)));
+        let unfit = self.diagnosis().unfit;
+        proto::Standing {
+            is_unfit: unfit.is_some() || self.clock_status().is_unconfirmed,
+            // A slow read may block a runtime thread.
+            is_slow_to_reply: matches!(unfit, Some(Cause::Cpu | Cause::Network | Cause::Reads)),
+            unlinked: unlinked.map(|peer| peer.index.0.into()).collect(),
+        }
+    }
+
+    fn rank(&self, own: &proto::Standing, peers: &[Arc<Peer>]) -> Ranking {
+        if peers.iter().any(|peer| peer.has_stream() && !peer.hello().supports_ranking) {
+            return Ranking::default();
+        }
+        let me = self.ring.with_current(|installed| installed.me).flatten();
+        let of_peers = peers.iter().map(|peer| (peer.index, from_message(&peer.standing.lock())));
+        of_peers.chain(me.map(|me| (me, from_message(own)))).collect()
+    }
+}
+
+impl Peer {
+    /// Whether the peer has reported that it cannot connect to a member.
+    pub(super) fn reports_unlinked(&self, member: MemberIndex) -> bool {
+        self.standing.lock().unlinked.contains(&member.0.into())
+    }
+
+    /// Whether the peer has reported that it is unfit.
+    pub(crate) fn is_unfit(&self) -> bool {
+        self.standing.lock().is_unfit
+    }
+
+    /// Whether the peer can be expected to answer a request quickly, if that needs no disk.
+    #[must_use]
+    pub fn is_responsive(&self) -> bool {
+        self.is_up() && !self.standing.lock().is_slow_to_reply
+    }
+}
+
+fn from_message(standing: &proto::Standing) -> Standing {
+    let unlinked = standing.unlinked.iter().filter_map(|&index| u16::try_from(index).ok().map(MemberIndex));
+    Standing { is_unfit: standing.is_unfit, unlinked: unlinked.collect() }
+}

@@ -1,0 +1,56 @@
+//! Describes this node's faults for its log, its status, its metrics and the ring page.
+
+use super::{Peer, Peers};
+use annulus_proto::v1::Symptom;
+use dynamo::fitness::Cause;
+use std::sync::Arc;
+
+/// Maximum number of members that a message names.
+const NAMES_MAX: usize = 5;
+
+impl Peers {
+    /// Returns the faults that the node has now.
+    #[must_use]
+    pub fn symptoms(&self) -> Vec<Symptom> {
+        let present = self.check_symptoms().into_iter().filter_map(|(reason, message)| Some((reason, message?)));
+        present.map(|(reason, message)| Symptom { reason: reason.to_owned(), message }).collect()
+    }
+
+    /// Returns every reason, with a message if the node has that fault.
+    #[must_use]
+    pub fn check_symptoms(&self) -> [(&'static str, Option<String>); 9] {
+        let (unfit, clock, peers) = (self.diagnosis().unfit, self.clock_status(), self.all());
+        let unlinked = self.own_standing.borrow().unlinked.clone();
+        let when = |is_present: bool, message: &str| is_present.then(|| message.to_owned());
+        [
+            ("SlowCommits", when(unfit == Some(Cause::Commits), "its disk writes are slow or hang")),
+            ("SlowReads", when(unfit == Some(Cause::Reads), "its disk reads are slow or hang")),
+            ("StorageErrors", when(unfit == Some(Cause::StorageErrors), "its disk returns errors")),
+            ("SlowCpu", when(unfit == Some(Cause::Cpu), "it gets too little CPU time")),
+            ("SlowNetwork", when(unfit == Some(Cause::Network), "its network is slow")),
+            ("ClockUnconfirmed", when(clock.is_unconfirmed, "no majority of the members has confirmed its clock")),
+            ("WrongClock", when(clock.is_overruled, "its host's clock is wrong, so it uses the majority's time")),
+            ("MissingLinks", missing_links(&peers, &unlinked)),
+            (
+                "Isolated",
+                when(peers.len() >= 2 && unlinked.len() >= peers.len(), "it cannot connect to any member"),
+            ),
+        ]
+    }
+}
+
+/// Names the unlinked members that another peer can reach. The others are down, which is no fault of this node.
+fn missing_links(peers: &[Arc<Peer>], unlinked: &[u32]) -> Option<String> {
+    let is_reached = |member: &Peer| {
+        peers
+            .iter()
+            .any(|peer| peer.is_up() && peer.hello().supports_ranking && !peer.reports_unlinked(member.index))
+    };
+    let is_missing =
+        |peer: &&Arc<Peer>| unlinked.contains(&peer.index.0.into()) && peer.is_long_unlinked() && is_reached(peer);
+    let mut names: Vec<&str> = peers.iter().filter(is_missing).map(|peer| peer.name()).collect();
+    names.sort_unstable();
+    let others = if names.len() > NAMES_MAX { " and others" } else { "" };
+    names.truncate(NAMES_MAX);
+    (!names.is_empty()).then(|| format!("it cannot connect to {}{others}", names.join(", ")))
+}

@@ -1,0 +1,135 @@
+//! Steps of system clocks. A node follows one only if the majority takes it too.
+
+use super::virtual_time::{START_MS, VirtualRing, query};
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Change, Engine, Keyspace};
+use dynamo::object::Object;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+const DAY_MS: i64 = 86_400_000;
+const KEYS: usize = 12;
+
+async fn start() -> VirtualRing {
+    let mut ring = VirtualRing::with_size(3, 64);
+    ring.network.latency_ms.store(1, Relaxed);
+    ring.start().await;
+    ring
+}
+
+/// Sends a command for each key, and checks its reply. `#` stands for the key's number.
+async fn expect(ring: &VirtualRing, node: usize, template: &str, expected: Option<&str>) {
+    let mut client = ring.client(node).await;
+    for line in (0..KEYS).map(|key| template.replace('#', &key.to_string())) {
+        assert_eq!(query::<Option<String>>(&mut client, &line).await.as_deref(), expected, "node {node}: {line}");
+    }
+}
+
+async fn assert_ahead_by(ring: &VirtualRing, expected_ms: i64) {
+    for node in 0..3 {
+        let (seconds, micros): (i64, i64) = query(&mut ring.client(node).await, "TIME").await;
+        let ahead_ms = seconds * 1000 + micros / 1000 - ring.now_ms().cast_signed();
+        assert!((ahead_ms - expected_ms).abs() < 10, "node {node} is {ahead_ms} ms ahead");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_of_one_clock_expires_nothing_early() {
+    for (step_ms, is_restarted) in [(300_000, false), (-300_000, false), (DAY_MS, true), (-DAY_MS, true)] {
+        let mut ring = start().await;
+        expect(&ring, 1, "HSET hash# first 1", Some("1")).await;
+        expect(&ring, 1, "EXPIRE hash# 120", Some("1")).await;
+        expect(&ring, 1, "SET lock# held NX EX 120", Some("OK")).await;
+        ring.clock_offsets_ms[0].store(step_ms, Relaxed);
+        if is_restarted {
+            ring.stop().await;
+            ring.start().await;
+        }
+        expect(&ring, 0, "SET session# new EX 120", Some("OK")).await;
+        expect(&ring, 1, "HSET hash# second 1", Some("1")).await;
+        expect(&ring, 1, "HLEN hash#", Some("2")).await;
+        expect(&ring, 2, "SET lock# again NX", None).await;
+        expect(&ring, 2, "GET session#", Some("new")).await;
+        assert_ahead_by(&ring, 0).await;
+        assert_eq!([ring.symptoms(0).await, ring.symptoms(1).await].concat(), ["WrongClock"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn brief_step_reorders_no_writes_and_leaves_no_tombstones() {
+    let ring = start().await;
+    ring.clock_offsets_ms[0].store(DAY_MS, Relaxed);
+    expect(&ring, 0, "SET key# during", Some("OK")).await;
+    ring.clock_offsets_ms[0].store(0, Relaxed);
+    ring.network.cut.send_replace(vec![[0, 1], [1, 0]]);
+    expect(&ring, 0, "SET key# earlier", Some("OK")).await;
+    expect(&ring, 1, "SET key# later", Some("OK")).await;
+    expect(&ring, 2, "GET key#", Some("later")).await;
+    ring.network.cut.send_replace(Vec::new());
+    expect(&ring, 0, "DEL key#", Some("1")).await;
+    sleep(60 * SECOND).await;
+    assert_eq!((ring.max_object_count(), ring.symptoms(0).await), (0, Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_of_all_clocks_is_followed_as_soon_as_a_majority_has_taken_it() {
+    for step_ms in [DAY_MS, -DAY_MS] {
+        let ring = start().await;
+        expect(&ring, 0, "MSET key# before flushed# before", Some("OK")).await;
+        for (node, expected_ms) in [(0, 0), (1, step_ms), (2, step_ms)] {
+            ring.clock_offsets_ms[node].store(step_ms, Relaxed);
+            expect(&ring, node, &format!("SET key# {node}"), Some("OK")).await;
+            expect(&ring, 0, "GET key#", Some(&node.to_string())).await;
+            assert_ahead_by(&ring, expected_ms).await;
+        }
+        expect(&ring, 0, "SET new# 1", Some("OK")).await;
+        expect(&ring, 0, "DEL new#", Some("1")).await;
+        sleep(30 * SECOND).await;
+        assert_eq!(ring.max_object_count(), 2 * KEYS, "new tombstones have timestamps in the future");
+        query::<()>(&mut ring.client(0).await, "FLUSHALL").await;
+        expect(&ring, 1, "GET flushed#", None).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_keeps_its_time_while_no_majority_agrees() {
+    let ring = start().await;
+    expect(&ring, 1, "SET lock# held NX EX 120", Some("OK")).await;
+    ring.isolated.send_replace(Some(2));
+    ring.clock_offsets_ms[0].store(DAY_MS, Relaxed);
+    expect(&ring, 0, "SET lock# again NX", None).await;
+    assert_ahead_by(&ring, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_starts_without_a_majority_is_unconfirmed_until_it_finds_one() {
+    let mut ring = VirtualRing::with_size(3, 64);
+    ring.isolated.send_replace(Some(0));
+    ring.clock_offsets_ms[0].store(DAY_MS, Relaxed);
+    ring.start().await;
+    assert_eq!(ring.symptoms(0).await, ["ClockUnconfirmed", "Isolated"]);
+    ring.isolated.send_replace(None);
+    sleep(SECOND).await;
+    assert_eq!(ring.symptoms(0).await, ["WrongClock"]);
+    assert_ahead_by(&ring, 0).await;
+}
+
+/// An earlier release may have stored such values. The coordinator has missed them.
+#[tokio::test(start_paused = true)]
+async fn write_replaces_a_stored_value_from_the_future() {
+    for ahead_ms in [30_000, DAY_MS.unsigned_abs()] {
+        let mut ring = VirtualRing::with_size(4, 64);
+        let value = super::cluster::with_value(&Object::default(), 1, START_MS + ahead_ms, b"old").encode();
+        for key in (0..KEYS).map(|key| format!("key{key}")) {
+            let [_, replicas @ ..] = super::claims::replicas(&ring, &key);
+            let key = storage_key(ring.view.token(key.as_bytes()), key.as_bytes());
+            let put = [Change::Put { space: Keyspace::Data, key, value: value.clone() }];
+            replicas.into_iter().for_each(|node| ring.engines[node].commit(&put).unwrap());
+        }
+        ring.start().await;
+        expect(&ring, 0, "SET key# new", Some("OK")).await;
+        expect(&ring, 1, "GET key#", Some("new")).await;
+    }
+}
