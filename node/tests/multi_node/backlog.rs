@@ -232,7 +232,9 @@ async fn interrupted_lmoves_are_finished_while_a_node_is_down_and_flushed_keys_p
 /// Sets 300 keys that expire within four seconds, waits for `delay`, and then pauses node 2 for ten seconds. Returns the numbers of
 /// `expired` events that arrived during the pause and after it.
 async fn events_around_a_pause(delay: Duration) -> [usize; 2] {
-    let mut ring = start_ring().await;
+    let mut ring = VirtualRing::new();
+    ring.limits.guards_clock = false;
+    ring.start().await;
     let (mut client, keys) = (ring.client(0).await, names("expiring", 300));
     let mut subscriber = subscribe_to_expiry(&ring, 1).await;
     set_expiring(&mut client, &keys, 1000).await;

@@ -18,8 +18,8 @@ fn connection_leaves_a_starved_node_between_transactions() -> anyhow::Result<()>
         others.push(std::mem::replace(&mut watcher, sidecar.connect()?));
     }
     cmd("WATCH").arg("watched").exec(&mut watcher)?;
-    let (pid, number) = (ring.pid_of(sick)?, u16::try_from(sick)?);
-    let without_choice = Sidecar::start_for_nodes(&ring, number..number + 1, &[])?;
+    let pid = ring.pid_of(sick.into())?;
+    let without_choice = Sidecar::start_for_nodes(&ring, sick..sick + 1, &[])?;
     let application = || {
         let started = Instant::now();
         for count in 1.. {

@@ -164,6 +164,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_expired_events: rng.one_in(2),
             supports_list_clients: rng.one_in(2),
             supports_read_clock: rng.one_in(2),
+            supports_ranking: rng.one_in(2),
             supports_slow_heartbeats: rng.one_in(2),
         }),
         requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),
@@ -173,6 +174,8 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
         leaving: rng.one_in(2),
         clock_us: rng.number(),
         receiver_clock_us: rng.number(),
+        delay_ms: rng.any() as u32,
+        standing: None,
         flushed: (0..rng.below(3)).map(|_| rng.number()).collect(),
     }
 }

@@ -31,20 +31,10 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         while let Some(batch) = self.shared.next_batch().await {
             let timer = (!batch.changes.is_empty()).then(|| self.shared.latency.start());
             if let Some(commit_time) = commit_time {
-                self.simulate_commit(commit_time).await;
+                simulate_commit(self.engine.as_ref(), commit_time).await;
             }
             self.commit(batch);
             timer.map(Timer::stop);
-        }
-    }
-
-    async fn simulate_commit(&self, commit_time: Duration) {
-        const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-        tokio::time::sleep(commit_time).await;
-        let started = tokio::time::Instant::now();
-        let remaining = || self.engine.simulated_commit_delay().saturating_sub(started.elapsed());
-        while !remaining().is_zero() {
-            tokio::time::sleep(remaining().min(CHECK_INTERVAL)).await;
         }
     }
 
@@ -141,6 +131,16 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         self.shared.mark_all_rolled_back();
         drop(permits);
         completion.complete(outcome, self.runtime.as_ref());
+    }
+}
+
+async fn simulate_commit(engine: &dyn Engine, commit_time: Duration) {
+    const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+    tokio::time::sleep(commit_time).await;
+    let started = tokio::time::Instant::now();
+    let remaining = || engine.simulated_commit_delay().saturating_sub(started.elapsed());
+    while !remaining().is_zero() {
+        tokio::time::sleep(remaining().min(CHECK_INTERVAL)).await;
     }
 }
 
