@@ -27,7 +27,7 @@ impl Vote {
     /// Adds a peer's clock, which is known only to be in a range as wide as the round trip. It counts as close to the time in use as
     /// it may be, so that a slow network changes no clock.
     pub fn add(&mut self, clock: RangeInclusive<i64>) {
-        self.clocks.push(self.in_use.max(*clock.start()).min(*clock.end()));
+        self.clocks.push(self.nearest(clock));
         self.clocks.sort_unstable();
     }
 
@@ -39,6 +39,17 @@ impl Vote {
         let mut majorities = self.clocks.windows(size).filter(agree);
         let median = majorities.clone().next()?[size / 2];
         Some(if majorities.any(|clocks| clocks.contains(&self.system)) { self.system } else { median })
+    }
+
+    /// Returns the time to use if there is no majority now, but a peer has a time that an earlier majority has confirmed.
+    #[must_use]
+    pub fn result_from_peer(&self, confirmed: RangeInclusive<i64>) -> i64 {
+        let confirmed = self.nearest(confirmed);
+        if confirmed.abs_diff(self.system) <= TOLERANCE_US.unsigned_abs() { self.system } else { confirmed }
+    }
+
+    fn nearest(&self, clock: RangeInclusive<i64>) -> i64 {
+        self.in_use.max(*clock.start()).min(*clock.end())
     }
 
     /// Returns the median of all clocks, so that only a wrong clock is far from it. Of two middle clocks, it returns the one that is

@@ -73,10 +73,12 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Adds a sample.
-    pub fn record(&mut self, sample: Delay) {
-        self.samples.rotate_right(1);
-        self.samples[0] = sample;
+    /// Adds a sample. If it was taken late, it also stands for the samples that were missed, but never for enough to demote the node.
+    pub fn record(&mut self, sample: Delay, lateness: Duration) {
+        let missed = lateness.div_duration_f32(SAMPLE_INTERVAL) as usize;
+        let count = missed.saturating_add(1).min(SAMPLES / 2 - 1);
+        self.samples.rotate_right(count);
+        self.samples[..count].fill(sample);
     }
 
     /// Returns the delay that most recent samples reach. A single storage error is enough.
@@ -178,7 +180,8 @@ mod tests {
             let Self(ring, fitness, now) = self;
             for _ in 0..samples {
                 *now += SAMPLE_INTERVAL;
-                fitness.record(Delay { time: Duration::from_millis(own_ms), cause: Cause::Commits });
+                fitness
+                    .record(Delay { time: Duration::from_millis(own_ms), cause: Cause::Commits }, Duration::ZERO);
                 fitness.judge(*now, fitness.has_healthy_quorum(ring, MemberIndex(0), &reports), &reports);
             }
             fitness.unfit().is_some()
@@ -192,8 +195,17 @@ mod tests {
         assert!(!node.run(4, 5000, &[1, 1]));
         assert!(node.run(1, 100, &[1, 1]));
         let mut node = Node::of(3);
-        node.1.record(Delay::STORAGE_ERROR);
+        node.1.record(Delay::STORAGE_ERROR, Duration::ZERO);
         assert!(node.run(1, 1, &[1, 1]));
+    }
+
+    #[test]
+    fn second_long_pause_demotes_a_node() {
+        let (mut node, time) = (Node::of(3), Duration::from_secs(60));
+        for is_unfit in [false, true] {
+            node.1.record(Delay { time, cause: Cause::Cpu }, time);
+            assert_eq!(node.run(1, 1, &[1, 1]), is_unfit);
+        }
     }
 
     #[test]

@@ -236,6 +236,11 @@ pub trait KeyValue: CommandStore {
         None
     }
 
+    /// Whether a replica of a stored key is sick, so that a read from all replicas may be slow.
+    fn has_sick_replica(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Returns whether clients would be better served by another node.
     fn health(&self) -> Health {
         Health::Healthy

@@ -1,7 +1,7 @@
 //! The node's wall clock, which follows a step of the system clock only if a majority of the members agrees.
 //!
 //! The time is the monotonic clock plus an *offset*. A *step* is a change in the system clock's offset. `peers/clocks.rs` then holds
-//! a vote, and writes wait for its result: after a virtual machine was suspended, it is the monotonic clock that is wrong.
+//! a vote, and requests wait for its result: after a virtual machine was suspended, it is the monotonic clock that is wrong.
 
 use dynamo::clock_vote::TOLERANCE_US;
 use futures::future::{BoxFuture, OptionFuture};
@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout_at};
 /// A function that returns the system clock's time since the Unix epoch.
 pub type SystemClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// How long writes wait for the vote after a step.
-pub(crate) const STEP_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long requests wait for the vote after a step.
+pub(crate) const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The value of `system_offset` while the clock simply is the system clock. That is the case in guests, which do not vote.
 const UNGUARDED: i64 = i64::MIN;
 
@@ -27,9 +27,9 @@ pub struct WallClock {
     system_offset: AtomicI64,
     /// The offset that is in use.
     offset: AtomicI64,
-    /// The time until which writes wait for a vote.
+    /// The time until which requests wait for a vote.
     awaited_until: watch::Sender<Option<Instant>>,
-    /// Whether `awaited_until` is set. Each write reads this.
+    /// Whether `awaited_until` is set. Each request reads this.
     is_awaited: AtomicBool,
     /// Starts a vote.
     pub(crate) vote_wanted: Notify,
@@ -71,13 +71,18 @@ impl WallClock {
         (self.system)()
     }
 
-    /// If the time is in doubt, returns a future that a write must await before it chooses a timestamp, or decides what has expired.
+    /// If the time is in doubt, returns a future that a request must await before it chooses a timestamp, or decides what has expired.
     #[must_use]
     pub fn pending_vote(&self) -> Option<BoxFuture<'static, ()>> {
         let _detects_a_step = self.now();
-        let mut awaited = self.is_awaited.load(SeqCst).then(|| self.awaited_until.subscribe())?;
+        let mut awaited = self.is_in_doubt().then(|| self.awaited_until.subscribe())?;
         let until = (*awaited.borrow())?;
         Some(Box::pin(async move { drop(timeout_at(until, awaited.wait_for(Option::is_none)).await) }))
+    }
+
+    /// Whether an earlier reading has put the time in doubt.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_awaited.load(SeqCst)
     }
 
     /// Waits for any [pending vote](Self::pending_vote).
@@ -85,7 +90,7 @@ impl WallClock {
         self.pending_vote().into()
     }
 
-    /// Requests a vote, and makes writes wait for it for up to `wait_max`.
+    /// Requests a vote, and makes requests wait for it for up to `wait_max`.
     pub(crate) fn await_vote(&self, wait_max: Duration) {
         self.awaited_until.send_if_modified(|until| {
             let is_new = !self.is_awaited.swap(true, SeqCst);
@@ -97,7 +102,7 @@ impl WallClock {
         });
     }
 
-    /// Lets writes continue.
+    /// Lets requests continue.
     pub(crate) fn end_vote(&self) {
         self.awaited_until.send_modify(|until| {
             *until = None;

@@ -245,6 +245,13 @@ impl KeyValue for Dispatcher {
         self.parts.replica.wall.pending_vote().or_else(|| self.parts.evictor.backpressure().write_delay())
     }
 
+    fn has_sick_replica(&self, key: &[u8]) -> bool {
+        let (Some(installed), ranking) = (self.parts.ring.load(), self.parts.peers.ranking()) else {
+            return false;
+        };
+        installed.placement(installed.view.token(key)).preference.iter().any(|&member| ranking.is_unfit(member))
+    }
+
     fn health(&self) -> Health {
         match self.parts.peers.diagnosis() {
             diagnosis if diagnosis.is_unready => Health::Unready,

@@ -239,16 +239,17 @@ impl Collector {
         let is_up = |member: &MemberIndex| {
             let peer = || self.leader.peers.by_index(*member);
             installed.me == Some(*member)
-                || peer().is_some_and(|peer| peer.is_up() && peer.hello().supports_transfer_recovery)
+                || peer().is_some_and(|peer| peer.can_store() && peer.hello().supports_transfer_recovery)
         };
         installed.view.ring().members.iter().map(|member| member.index).filter(is_up).collect()
     }
 
     /// Returns the slots for which this node is the first [reachable](Self::reachable_members) replica.
     pub(super) fn owned_slots(&self, installed: &InstalledRing) -> OwnedSlots {
-        let (ring, up) = (installed.view.ring(), self.reachable_members(installed));
+        let (ring, up, ranking) =
+            (installed.view.ring(), self.reachable_members(installed), self.leader.peers.ranking());
         let owned = (0u32..).zip(&ring.partitions).filter(|(_, placement)| {
-            let first = placement.preference.iter().find(|member| up.contains(member)).copied();
+            let first = ranking.first(&placement.preference, |member| up.contains(&member));
             first.is_some() && first == installed.me
         });
         OwnedSlots(owned.map(|(partition, _)| slots(partition, installed.view.count())).collect())

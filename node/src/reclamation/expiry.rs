@@ -6,6 +6,7 @@ use dynamo::token::Token;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// No event is published for expiries and deletions that are older than this many milliseconds.
 pub(super) const EVENT_AGE_MAX_MS: u64 = 60_000;
@@ -13,6 +14,8 @@ pub(super) const EVENT_AGE_MAX_MS: u64 = 60_000;
 const DEAD_KEYS_BYTES_MAX: usize = 8 << 20;
 /// Memory overhead of each key in the `DeadKeyQueue`.
 const KEY_OVERHEAD_BYTES: usize = 64;
+/// How long ago a caller may have read the time that it passes as `now_ms`.
+const TIME_AGE_MAX_MS: u64 = 2000;
 
 /// When a key expires. The key's token (its position on the ring) orders keys that expire in the same millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,12 +31,13 @@ pub(super) struct Expiry {
 pub(super) struct Watermarks {
     /// When this process started. Earlier expiries are ignored, because their events may already have been published.
     started_ms: u64,
+    started: Instant,
     slots: Mutex<BTreeMap<u16, Expiry>>,
 }
 
 impl Watermarks {
     pub fn since(started_ms: u64) -> Self {
-        Self { started_ms, slots: Mutex::default() }
+        Self { started_ms, started: Instant::now(), slots: Mutex::default() }
     }
 
     /// Returns whether an expiry still needs an event: it is recent, and above the watermark of its slot.
@@ -54,7 +58,10 @@ impl Watermarks {
     fn is_recent_and_above(&self, watermark: Option<&Expiry>, expiry: Expiry, now_ms: u64) -> bool {
         // Ignore a watermark from a clock that was far ahead. It would suppress events until the other clocks caught up.
         let watermark = watermark.filter(|watermark| watermark.at_ms <= now_ms.saturating_add(EVENT_AGE_MAX_MS));
-        let is_recent = expiry.at_ms > self.started_ms.min(now_ms).max(now_ms.saturating_sub(EVENT_AGE_MAX_MS));
+        // The process may have started with a clock that was ahead, and has been corrected since.
+        let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let started_ms = self.started_ms.min(now_ms.saturating_add(TIME_AGE_MAX_MS).saturating_sub(uptime_ms));
+        let is_recent = expiry.at_ms > started_ms.min(now_ms).max(now_ms.saturating_sub(EVENT_AGE_MAX_MS));
         is_recent && watermark.is_none_or(|watermark| expiry > *watermark)
     }
 }

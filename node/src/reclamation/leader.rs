@@ -138,11 +138,11 @@ impl Leader {
         Ok(try_join_all(attempts.collect::<Vec<_>>()).await?.concat())
     }
 
-    /// Fails if a member is unreachable, because nothing can be removed then.
+    /// Fails if a member is unreachable or its storage is down, because nothing can be removed then.
     pub fn check_all_reachable(&self, installed: &InstalledRing) -> Result<(), CollectError> {
         let members = installed.view.ring().members.iter().filter(|member| installed.me != Some(member.index));
         let is_up =
-            |member: &&Member| self.peers.by_incarnation(member.incarnation).is_some_and(|peer| peer.is_up());
+            |member: &&Member| self.peers.by_incarnation(member.incarnation).is_some_and(|peer| peer.can_store());
         let down = members.filter(|member| !is_up(member)).map(|member| member.name.clone()).next();
         down.map_or(Ok(()), |name| Err(CollectError::Unreachable(name)))
     }

@@ -178,12 +178,12 @@ impl Sample {
 
     /// Raises the rank of each candidate to the time of its last read. A read that only this node has seen counts too.
     pub async fn rank_by_reads(&mut self, collector: &Collector, installed: &InstalledRing) {
-        let up = collector.reachable_members(installed);
+        let (up, replicas) = (collector.reachable_members(installed), collector.leader.peers.ranking());
         let mut by_first_replica = BTreeMap::<Option<MemberIndex>, Vec<&mut Candidate>>::new();
         for candidate in &mut self.candidates {
             let list = &installed.placement(slot_token(candidate.token.slot())).preference;
             by_first_replica
-                .entry(list.iter().copied().find(|member| up.contains(member)))
+                .entry(replicas.first(list, |member| up.contains(&member)))
                 .or_default()
                 .push(candidate);
         }

@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for an unfit replica that only follows the first.
+const UNFIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Where an object was shrunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,9 +65,9 @@ impl Collector {
         };
         let replicas: Vec<Vec<MemberIndex>> = objects.iter().map(reachable_replicas).collect();
         let first = replicas.iter().enumerate().filter_map(|(at, replicas)| Some((*replicas.first()?, at)));
-        let shrunk = self.request_shrinking(installed, objects, first.collect()).await;
+        let shrunk = self.request_shrinking(installed, objects, first.collect(), CALL_TIMEOUT).await;
         let others = shrunk.iter().flat_map(|&at| replicas[at][1..].iter().map(move |&member| (member, at)));
-        let confirmed = self.request_shrinking(installed, objects, others.collect()).await;
+        let confirmed = self.request_shrinking(installed, objects, others.collect(), UNFIT_TIMEOUT).await;
         let mut results = vec![Shrunk::Nowhere; objects.len()];
         for at in shrunk {
             results[at] = if replicas[at].len() > 1 { Shrunk::OnlyOnFirstReplica } else { Shrunk::Confirmed };
@@ -80,14 +82,17 @@ impl Collector {
         installed: &InstalledRing,
         objects: &[DeadObject],
         mut requests: Vec<(MemberIndex, usize)>,
+        unfit_timeout: Duration,
     ) -> Vec<usize> {
         requests.sort_unstable();
         let on_member = async |requests: &[(MemberIndex, usize)]| {
             let Some(member) = installed.view.member(requests[0].0) else { return Vec::new() };
             let objects: Vec<DeadObject> = requests.iter().map(|&(_, at)| objects[at].clone()).collect();
             let (mut positions, mut shrunk) = (requests.iter().map(|&(_, at)| at), Vec::new());
+            let timeout =
+                if self.leader.peers.ranking().is_unfit(member.index) { unfit_timeout } else { CALL_TIMEOUT };
             for batch in batches(&objects) {
-                let call = self.leader.call_member(installed, member, Stage::Shrink, batch.to_vec(), CALL_TIMEOUT);
+                let call = self.leader.call_member(installed, member, Stage::Shrink, batch.to_vec(), timeout);
                 let Ok((_, refused)) = call.await else { break };
                 let batch = (0u32..).zip(positions.by_ref().take(batch.len()));
                 shrunk.extend(batch.filter(|(at, _)| refused.binary_search(at).is_err()).map(|(_, at)| at));

@@ -50,8 +50,25 @@ impl KeyCounter {
     /// marked as down, so that its partitions are counted by their next replicas. Returns `None` if a member's version has no count for
     /// this database.
     pub(crate) async fn count_keys(&self, database: Database) -> Result<Option<u64>, RequestError> {
-        let installed_ring = &self.ring.load().ok_or(RequestError::NoRing)?;
-        let (mut down, mut failures) = (BTreeSet::new(), Vec::new());
+        let (installed_ring, ranking) = (&self.ring.load().ok_or(RequestError::NoRing)?, self.peers.ranking());
+        // An unfit member may have refused writes, so it counts only as a last resort.
+        let members = installed_ring.view.ring().members.iter().map(|member| member.index);
+        let unfit: BTreeSet<_> = members.filter(|&member| ranking.is_unfit(member)).collect();
+        if !unfit.is_empty()
+            && let Ok(keys) = self.count_keys_without(installed_ring, database, unfit).await
+        {
+            return Ok(keys);
+        }
+        self.count_keys_without(installed_ring, database, BTreeSet::new()).await
+    }
+
+    async fn count_keys_without(
+        &self,
+        installed_ring: &InstalledRing,
+        database: Database,
+        mut down: BTreeSet<MemberIndex>,
+    ) -> Result<Option<u64>, RequestError> {
+        let mut failures = Vec::new();
         loop {
             let placements = &installed_ring.view.ring().partitions;
             let counting_members: Option<BTreeSet<MemberIndex>> =

@@ -146,7 +146,9 @@ impl KeyspaceEvents {
         let (peers, mut requests) = (self.peers.all(), Vec::new());
         for peer in peers.iter().filter(|peer| peer.is_up()) {
             // `hello` is the handshake, in which the peer listed its capabilities.
-            if peer.hello().supports_expired_events {
+            if !peer.is_responsive() {
+                let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Expired(expired.clone()), drop);
+            } else if peer.hello().supports_expired_events {
                 requests.push(peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Expired(expired.clone())));
             } else {
                 let messages = expired.keys.iter().flat_map(expired_messages);
@@ -200,7 +202,7 @@ impl KeyspaceEvents {
             announced_at,
         };
         events.record_announcement(node, subscriptions, announced_at);
-        self.peers.broadcast(&Operation::Listeners(listeners)).await;
+        self.peers.broadcast_without_delay(&Operation::Listeners(listeners)).await;
     }
 
     /// Records another node's announcement. `set_at` is when the event classes were last configured.

@@ -91,7 +91,7 @@ impl Tracking {
         if self.broker.has_tracking_clients() && self.is_supported_by_peers() {
             let (replica, own_id) = (&self.replica, self.ring.incarnation());
             replica.change_tracker.subscribe(own_id, replica.now_ms());
-            self.peers.broadcast(&Operation::SubscribeToChanges(uuid_bytes(own_id))).await;
+            self.peers.broadcast_without_delay(&Operation::SubscribeToChanges(uuid_bytes(own_id))).await;
         }
     }
 

@@ -4,9 +4,10 @@ use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{Change, Engine, Keyspace};
 use dynamo::object::Object;
+use futures::StreamExt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY_MS: i64 = 86_400_000;
@@ -104,16 +105,39 @@ async fn node_keeps_its_time_while_no_majority_agrees() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_that_starts_without_a_majority_is_unconfirmed_until_it_finds_one() {
+async fn node_that_starts_with_a_wrong_clock_takes_the_confirmed_time_of_its_only_peer() {
     let mut ring = VirtualRing::with_size(3, 64);
     ring.isolated.send_replace(Some(0));
     ring.clock_offsets_ms[0].store(DAY_MS, Relaxed);
     ring.start().await;
     assert_eq!(ring.symptoms(0).await, ["ClockUnconfirmed", "Isolated"]);
+    ring.network.cut.send_replace(vec![[0, 2], [2, 0]]);
     ring.isolated.send_replace(None);
     sleep(SECOND).await;
-    assert_eq!(ring.symptoms(0).await, ["WrongClock"]);
+    assert_eq!(ring.symptoms(0).await[0], "WrongClock");
     assert_ahead_by(&ring, 0).await;
+
+    ring.network.cut.send_replace(Vec::new());
+    let mut subscriber = ring.subscriber(1).await;
+    subscriber.subscribe("__keyevent@0__:expired").await.unwrap();
+    expect(&ring, 0, "SET key# value EX 5", Some("OK")).await;
+    assert_eq!(timeout(15 * SECOND, subscriber.on_message().take(KEYS).count()).await, Ok(KEYS));
+}
+
+/// To a node that was suspended, all system clocks seem to have stepped, and its streams are broken.
+#[tokio::test(start_paused = true)]
+async fn first_write_after_a_suspension_waits_for_the_right_time() {
+    let ring = start().await;
+    ring.isolated.send_replace(Some(0));
+    // Node 0 starts to wait for replies, so it closes its streams during the vote.
+    let _ = timeout(SECOND * 9 / 10, query::<u8>(&mut ring.client(0).await, "PUBLISH channel message")).await;
+    ring.clock_offsets_ms.iter().for_each(|offset_ms| offset_ms.store(DAY_MS, Relaxed));
+    let resume = async {
+        sleep(SECOND / 4).await;
+        ring.isolated.send_replace(None);
+    };
+    tokio::join!(expect(&ring, 0, "SET lock# held NX EX 120", Some("OK")), resume);
+    expect(&ring, 1, "SET lock# again NX", None).await;
 }
 
 /// An earlier release may have stored such values. The coordinator has missed them.

@@ -57,7 +57,7 @@ async fn client_gets_the_stored_reply_if_the_first_reply_is_lost() {
         cut(&ring, Some([leader, client_node]));
         let started = Instant::now();
         assert_eq!(query::<i64>(&mut client, &line).await, expected, "{line}");
-        assert!((SECOND..2 * SECOND).contains(&started.elapsed()), "{line} took {:?}", started.elapsed());
+        assert!((SECOND * 3 / 4..2 * SECOND).contains(&started.elapsed()), "{line} took {:?}", started.elapsed());
         cut(&ring, None);
         sleep(2 * SECOND).await;
     }

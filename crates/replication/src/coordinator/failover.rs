@@ -62,7 +62,7 @@ impl Cluster {
     }
 
     /// Whether a replica is down or has a higher penalty than the first, and the slot can do without it.
-    fn is_demoted(&self, replica: MemberIndex, slot: u16) -> bool {
+    pub(super) fn is_demoted(&self, replica: MemberIndex, slot: u16) -> bool {
         let is_demoted = |installed: &_| {
             let list = preference_list(installed, slot);
             let first = self.peers.first_replica(installed, list).filter(|&first| first != replica)?;

@@ -21,7 +21,6 @@ use dynamo::hlc::{Clock, Hlc};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DATA_LEVEL_4, Member};
 use dynamo::transaction::{AcceptQuorum, ReplicaLists};
-use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -114,15 +113,27 @@ impl Coordinator {
         let _ = timeout(self.cluster.limits.replica_timeout, responses.take(needed).count()).await;
     }
 
-    /// Sends a message to all reachable members, and collects their responses.
+    /// Sends a message to all reachable members, and collects their responses. It waits for unfit peers only if the other members
+    /// have no majorities.
     async fn broadcast(&self, message: &Operation, wait_max: Duration) -> Result<Responses, RequestError> {
         let installed = self.cluster.installed()?;
         let send = async |member: &Member| {
             let clock = timeout(wait_max, self.send_to_member(&installed, member, message.clone())).await;
             (member.index, clock.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
         };
-        let mut responses = Responses::default();
-        for (member, clock) in join_all(installed.view.ring().members.iter().map(send)).await {
+        let (members, ranking) = (&installed.view.ring().members, self.cluster.peers.ranking());
+        let (mut responses, mut replies) = (Responses::default(), FuturesUnordered::new());
+        let is_optional = |member| ranking.is_unfit(member) && installed.me != Some(member);
+        let mut awaited = members.iter().filter(|member| !is_optional(member.index)).count();
+        for member in members {
+            responses.missing.insert(member.index, format!("{} (it is sick)", member.name));
+            replies.push(send(member));
+        }
+        while (awaited > 0 || self.check_majorities(&responses).is_err())
+            && let Some((member, clock)) = replies.next().await
+        {
+            awaited -= usize::from(!is_optional(member));
+            responses.missing.remove(&member);
             match clock {
                 Ok(clock) => _ = responses.clocks.insert(member, clock),
                 Err(reason) => {

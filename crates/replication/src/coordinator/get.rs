@@ -131,6 +131,7 @@ impl Coordinator {
         options: Consistency,
         read_ahead: Option<&dyn ReadAhead>,
     ) -> Result<Object, AttemptError> {
+        self.cluster.replica.wall.settled().await;
         let mut read_permit = None;
         if self.uses_local_copies(options) {
             self.cluster.replica.prefetch([key]).await;
@@ -159,7 +160,8 @@ impl Coordinator {
         self.cluster.check_key(key).ok()?;
         let read = |installed: &_| {
             let key_read = self.key_read(installed, key, options, read_permit);
-            if self.cluster.replica.needs_prefetch(key_read.token, key) {
+            if self.cluster.replica.needs_prefetch(key_read.token, key) || self.cluster.replica.wall.is_in_doubt()
+            {
                 None
             } else {
                 self.read_locally(installed, &key_read)
@@ -174,6 +176,7 @@ impl Coordinator {
             // Most requests have a single key, and need no grouping.
             return vec![self.read(key.clone(), options).await];
         }
+        self.cluster.replica.wall.settled().await;
         let mut read_permits = vec![None; keys.len()];
         if self.uses_local_copies(options) {
             self.cluster.replica.prefetch(&keys).await;

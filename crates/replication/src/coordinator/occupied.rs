@@ -19,7 +19,7 @@ impl Coordinator {
         let installed_ring = self.cluster.ring.load()?;
         let peers = self.cluster.peers.all();
         // Version 0.4.0 and earlier do not report their occupied slots.
-        let queried = peers.iter().filter(|peer| peer.is_up() && peer.hello().supports_occupied_slots);
+        let queried = peers.iter().filter(|peer| peer.is_responsive() && peer.hello().supports_occupied_slots);
         // Each node reports one bit for each slot.
         let mut bitmaps_by_node: HashMap<Uuid, Bytes> =
             join_all(queried.map(|peer| self.request_occupied_slots(peer, database)))

@@ -1,7 +1,7 @@
 //! Reads the system clocks of the peers, to [vote](dynamo::clock_vote) on this node's time, and to decide by majority whether a key
 //! has expired.
 
-use super::{Peer, Peers};
+use super::{Peer, PeerError, Peers, failure_reply};
 use crate::clock::STEP_WAIT_MAX;
 use annulus_proto::v1::{ReadClock, failure, reply, request::Operation};
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use dynamo::ring::Ring;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -19,8 +20,10 @@ use uuid::Uuid;
 const VOTE_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval otherwise.
 const DISPUTED_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the first vote may take, and delay writes. It includes the time to connect to the peers.
-const FIRST_VOTE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a vote waits for a peer's clock. Writes wait somewhat longer, because a second poll may follow.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same at startup, where it includes the time to connect to the peers.
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One reading of a peer's system clock.
 pub struct ClockReading {
@@ -33,8 +36,10 @@ pub struct ClockReading {
 /// The result of the votes so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockStatus {
-    /// No vote since startup has found a majority, so the node's time may be arbitrarily wrong.
+    /// No vote since startup has had a result, so the node's time may be arbitrarily wrong.
     pub is_unconfirmed: bool,
+    /// A vote has confirmed the time since the last step of the system clock.
+    is_certain: bool,
     /// The majority has overruled the system clock.
     pub is_overruled: bool,
     /// How far the system clock is ahead of the median of the clocks that were read. Negative if it is behind.
@@ -58,13 +63,17 @@ impl Peers {
         join_all(readings).await.into_iter().flatten().collect()
     }
 
-    /// Answers a peer's request for this node's system clock.
+    /// Answers a peer's request for this node's time.
     pub fn handle_read_clock(&self, request: ReadClock) -> reply::Result {
         let clock = &self.replica.wall;
         if request.has_stepped {
             clock.vote_wanted.notify_one();
         }
-        reply::Result::WallClockMs(clock.system_time().as_millis().try_into().unwrap_or(u64::MAX))
+        let time = if request.wants_confirmed { clock.now() } else { clock.system_time() };
+        if request.wants_confirmed && (clock.pending_vote().is_some() || !self.clock_status().is_certain) {
+            return failure_reply(failure::Code::Unavailable, "its clock is not confirmed");
+        }
+        reply::Result::WallClockMs(time.as_millis().try_into().unwrap_or(u64::MAX))
     }
 
     /// Returns the result of the votes on this node's clock.
@@ -75,7 +84,7 @@ impl Peers {
 
     /// Starts a vote because a peer has connected: this node may have been suspended, or the peer may complete a majority.
     pub(super) fn vote_after_connecting(&self) {
-        if self.clock_status().is_unconfirmed {
+        if self.replica.wall.offset().is_some() && !self.clock_status().is_certain {
             self.replica.wall.await_vote(STEP_WAIT_MAX);
         }
         self.replica.wall.vote_wanted.notify_one();
@@ -87,7 +96,7 @@ impl Peers {
             let _ = self.ring.watch().wait_for(|&epoch| epoch > 0).await;
             let (clock, mut is_first) = (&self.replica.wall, true);
             if self.limits.guards_clock {
-                clock.await_vote(FIRST_VOTE_TIMEOUT);
+                clock.await_vote(FIRST_POLL_TIMEOUT + POLL_TIMEOUT);
             }
             self.update_peers();
             while let Some(installed) = self.ring.load() {
@@ -102,11 +111,13 @@ impl Peers {
     async fn vote(&self, ring: &Ring, is_first: bool) -> bool {
         let (clock, previous) = (&self.replica.wall, self.clock_status());
         let system = clock.measure_system_offset();
-        let (in_use, request) =
-            (clock.offset().unwrap_or(system), ReadClock { has_stepped: clock.has_stepped(system) });
-        let mut vote = Vote::new(system, in_use);
-        let time_limit = if is_first { FIRST_VOTE_TIMEOUT } else { STEP_WAIT_MAX };
-        let result = self.poll_clocks(ring, request, time_limit, &mut vote).await;
+        let (in_use, has_stepped) = (clock.offset().unwrap_or(system), clock.has_stepped(system));
+        let (mut vote, is_certain) = (Vote::new(system, in_use), previous.is_certain && !has_stepped);
+        let time_limit = if is_first { FIRST_POLL_TIMEOUT } else { POLL_TIMEOUT };
+        let mut result = self.poll_clocks(ring, has_stepped, time_limit, &mut vote).await;
+        if result.is_none() && !is_certain && self.limits.guards_clock {
+            result = self.confirmed_time_of_any_peer().await.map(|confirmed| vote.result_from_peer(confirmed));
+        }
         let ahead_ms = |offset: i64| offset.saturating_sub(vote.median()) / 1000;
         let mut status = ClockStatus { system_ahead_ms: ahead_ms(system), ahead_ms: ahead_ms(system), ..previous };
         if self.limits.guards_clock {
@@ -116,12 +127,18 @@ impl Peers {
                 self.replica.rewind_logical_clock(!is_first);
             }
             status.is_unconfirmed = result.is_none() && (is_first || previous.is_unconfirmed);
+            status.is_certain = result.is_some() || is_certain;
             status.is_overruled = result.map_or(previous.is_overruled, |offset| offset != system);
             status.ahead_ms = ahead_ms(offset);
         }
         *self.clock_status.lock() = status;
         self.update_own_standing();
-        clock.end_vote();
+        // Writes may be waiting because of a step during this vote.
+        if clock.has_stepped(clock.measure_system_offset()) {
+            clock.vote_wanted.notify_one();
+        } else {
+            clock.end_vote();
+        }
         result == Some(system)
     }
 
@@ -129,7 +146,7 @@ impl Peers {
     async fn poll_clocks(
         &self,
         ring: &Ring,
-        request: ReadClock,
+        has_stepped: bool,
         time_limit: Duration,
         vote: &mut Vote,
     ) -> Option<i64> {
@@ -137,16 +154,13 @@ impl Peers {
             ring.members.iter().filter(|member| !member.gone && member.incarnation != self.ring.incarnation());
         let (clock, mut voters) = (&self.replica.wall, others.clone().count() + 1);
         let (sent, mut replies) = (clock.monotonic(), FuturesUnordered::new());
+        let request = ReadClock { has_stepped, wants_confirmed: false };
         for peer in others.filter_map(|member| self.by_incarnation(member.incarnation)) {
             replies.push(async move { read_clock(&peer, request, time_limit).await });
         }
         while vote.result(voters).is_none() {
             match replies.next().await? {
-                Some(reply::Result::WallClockMs(wall_ms)) => {
-                    // The peer read its clock at some time during the request, and dropped the microseconds.
-                    let wall = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_mul(1000);
-                    vote.add(wall - clock.monotonic()..=wall.saturating_add(999) - sent);
-                }
+                Some(reply::Result::WallClockMs(wall_ms)) => vote.add(self.offsets_of(wall_ms, sent)),
                 // Version 0.6.0 and earlier do not know the request, and so have no vote.
                 Some(reply::Result::Failure(failure)) if failure.code() == failure::Code::Invalid => voters -= 1,
                 _ => {}
@@ -154,9 +168,36 @@ impl Peers {
         }
         vote.result(voters)
     }
+
+    async fn confirmed_time_of_any_peer(&self) -> Option<RangeInclusive<i64>> {
+        let (sent, mut replies) = (self.replica.wall.monotonic(), FuturesUnordered::new());
+        let request = ReadClock { has_stepped: false, wants_confirmed: true };
+        for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
+            replies.push(async move { read_clock(&peer, request, POLL_TIMEOUT).await });
+        }
+        loop {
+            if let Some(reply::Result::WallClockMs(wall_ms)) = replies.next().await? {
+                return Some(self.offsets_of(wall_ms, sent));
+            }
+        }
+    }
+
+    /// Returns the offsets that a peer's clock may have. The peer has read it at some time since `sent`, and dropped the microseconds.
+    fn offsets_of(&self, wall_ms: u64, sent: i64) -> RangeInclusive<i64> {
+        let wall = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_mul(1000);
+        wall - self.replica.wall.monotonic()..=wall.saturating_add(999) - sent
+    }
 }
 
 async fn read_clock(peer: &Arc<Peer>, request: ReadClock, time_limit: Duration) -> Option<reply::Result> {
-    let (no_key, no_placement_epoch) = (Bytes::new(), 0);
-    timeout(time_limit, peer.request(no_key, no_placement_epoch, Operation::ReadClock(request))).await.ok()?.ok()
+    let no_placement_epoch = 0;
+    let send = || peer.request(Bytes::new(), no_placement_epoch, Operation::ReadClock(request));
+    let reply = async {
+        match send().await {
+            // If this node was suspended, its peers have closed their streams.
+            Err(PeerError::Lost) => send().await,
+            reply => reply,
+        }
+    };
+    timeout(time_limit, reply).await.ok()?.ok()
 }

@@ -175,7 +175,11 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
         clock_us: rng.number(),
         receiver_clock_us: rng.number(),
         delay_ms: rng.any() as u32,
-        standing: None,
+        standing: rng.one_in(3).then(|| annulus_proto::v1::Standing {
+            is_unfit: rng.one_in(2),
+            unlinked: vec![rng.any() as u32],
+            ..Default::default()
+        }),
         flushed: (0..rng.below(3)).map(|_| rng.number()).collect(),
     }
 }

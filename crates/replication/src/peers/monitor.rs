@@ -21,6 +21,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
 /// A shorter delay is reported as zero, which takes no space in a frame.
 const DELAY_NEGLIGIBLE: Duration = Duration::from_millis(10);
+/// An operation that has taken this long *hangs*.
+pub(super) const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// How long storage must hang or fail, or all peers must be unreachable, before the node is not ready.
 const UNREADY_AFTER: Duration = Duration::from_secs(5);
 
@@ -35,6 +37,8 @@ pub struct Diagnosis {
     pub commit_age: Duration,
     /// The node is unfit, and has a healthy quorum. It leaves as much work as possible to the other replicas.
     pub is_dispensable: bool,
+    /// The node is unfit, and its storage hangs or fails.
+    pub is_storage_down: bool,
     /// The node can connect to fewer than half of its peers.
     pub is_in_minority: bool,
     /// The node should receive no clients.
@@ -119,14 +123,15 @@ impl Monitor {
             Delay { time: self.round_trip, cause: Cause::Network },
         ];
         let longest = delays.into_iter().max().unwrap_or_default();
-        self.fitness.record(if commits.has_failed || reads.has_failed || committer.is_broken() {
+        let sample = if commits.has_failed || reads.has_failed || committer.is_broken() {
             Delay::STORAGE_ERROR
         } else if lateness * 2 > longest.time && reads.longest <= DELAY_TOLERATED {
             // A pause of the process also lengthens the operations in progress. Only a read can itself block the timers.
             Delay { time: lateness.max(longest.time), cause: Cause::Cpu }
         } else {
             Delay { time: lateness.max(longest.time), ..longest }
-        });
+        };
+        self.fitness.record(sample, lateness);
         let reported = Some(self.fitness.reported_delay()).filter(|&delay| delay > DELAY_NEGLIGIBLE);
         peers
             .delay_ms
@@ -179,6 +184,7 @@ impl Monitor {
             delay: delay.time,
             commit_age,
             is_dispensable,
+            is_storage_down: unfit.is_some() && unusable_for >= HUNG_AFTER,
             is_in_minority: others >= 2 && unlinked * 2 > others,
             is_unready: isolated_for >= UNREADY_AFTER || (is_dispensable && unusable_for >= UNREADY_AFTER),
         }

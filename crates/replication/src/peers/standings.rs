@@ -1,6 +1,6 @@
 //! Exchanges [standings](dynamo::ranking) with the peers, and ranks replicas by them. Every choice of a *first replica* is made here.
 
-use super::{Peer, Peers};
+use super::{Diagnosis, Peer, Peers};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1 as proto;
 use dynamo::fitness::Cause;
@@ -57,6 +57,10 @@ impl Peers {
             let peers = self.all();
             let current = self.current_standing(&peers);
             let has_changed = *own != current;
+            // This node itself may be cut off, which its idle streams would show only after many seconds.
+            if own.unlinked.is_empty() && !current.unlinked.is_empty() {
+                peers.iter().for_each(|peer| peer.send_ping());
+            }
             *own = current;
             if has_changed || has_peer_changed {
                 self.ranking.store(Arc::new(self.rank(own, &peers)));
@@ -66,15 +70,16 @@ impl Peers {
     }
 
     fn current_standing(&self, peers: &[Arc<Peer>]) -> proto::Standing {
+        let is_lost = |peer: &Peer| !peer.has_stream() && !peer.is_connecting();
         // Confirm another node's report without waiting for a reconnection, so that all nodes report a dead member at once.
         let is_reported = |lost: &Peer| peers.iter().any(|peer| peer.reports_unlinked(lost.index));
-        let unlinked =
-            peers.iter().filter(|peer| !peer.has_stream() && (!peer.is_connecting() || is_reported(peer)));
-        let unfit = self.diagnosis().unfit;
+        let unlinked = peers.iter().filter(|peer| !peer.is_connected() && (is_lost(peer) || is_reported(peer)));
+        let Diagnosis { unfit, is_storage_down, .. } = self.diagnosis();
         proto::Standing {
             is_unfit: unfit.is_some() || self.clock_status().is_unconfirmed,
             // A slow read may block a runtime thread.
             is_slow_to_reply: matches!(unfit, Some(Cause::Cpu | Cause::Network | Cause::Reads)),
+            is_storage_down,
             unlinked: unlinked.map(|peer| peer.index.0.into()).collect(),
         }
     }
@@ -98,6 +103,12 @@ impl Peer {
     /// Whether the peer has reported that it is unfit.
     pub(crate) fn is_unfit(&self) -> bool {
         self.standing.lock().is_unfit
+    }
+
+    /// Whether the peer is up, and has not reported that its storage hangs or fails.
+    #[must_use]
+    pub fn can_store(&self) -> bool {
+        self.is_up() && !self.standing.lock().is_storage_down
     }
 
     /// Whether the peer can be expected to answer a request quickly, if that needs no disk.

@@ -5,20 +5,19 @@
 //! hints on equally busy disks.
 
 use super::Peers;
+use super::monitor::HUNG_AFTER;
 use super::pending::{is_write, request_bytes};
 use annulus_proto::v1::Request;
 use dynamo::fitness::SAMPLE_INTERVAL;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Each stream may fill this fraction of the commit queue.
 const QUEUE_SHARE: usize = 4;
 /// The approximate memory of a frame or a write, in addition to its data.
 const OVERHEAD_BYTES: usize = 512;
-/// Once a commit has taken this long, the budget suffices for only `HUNG_FRAMES_MAX` more frames. A node that is needed for quorums then
+/// While a commit hangs, the budget suffices for only this many more frames. A node that is needed for quorums then
 /// soon stops replying, so that senders consider it down, and may use fallbacks.
-const HUNG_AFTER: Duration = Duration::from_secs(2);
 const HUNG_FRAMES_MAX: usize = 64;
 
 pub(super) struct WriteBudget {

@@ -8,6 +8,7 @@
 use super::latency::Latency;
 use annulus_engine::{Engine, EngineError, Keyspace, Page, ScanRange};
 use bytes::Bytes;
+use dynamo::fitness::DELAY_TOLERATED;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
@@ -23,6 +24,8 @@ const SLOW_READ_SCORE: u32 = 32;
 /// can also be slow when its thread is preempted.
 const PREFETCH_SCORE: u32 = 48;
 const SCORE_MAX: u32 = 512;
+/// The score after a read that was so slow that even a few more would make the node unresponsive.
+const SICK_DISK_SCORE: u32 = 16_384;
 
 /// The kinds of blocking work. Each kind has its own thread pool, so that it cannot delay the others.
 #[derive(Clone, Copy, Debug)]
@@ -115,8 +118,12 @@ impl Reader {
     pub fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let timer = self.0.latency.start();
         let value = self.0.engine.get(space, key).inspect_err(|_| self.0.latency.record_failure());
-        let (is_slow, score) = (timer.stop() > SLOW_READ, self.0.score.load(Relaxed));
-        let next = if is_slow { (score + SLOW_READ_SCORE).min(SCORE_MAX) } else { score.saturating_sub(1) };
+        let score = self.0.score.load(Relaxed);
+        let next = match timer.stop() {
+            time if time > DELAY_TOLERATED => SICK_DISK_SCORE,
+            time if time > SLOW_READ => (score + SLOW_READ_SCORE).min(SCORE_MAX).max(score),
+            _ => score.saturating_sub(1),
+        };
         // Concurrent updates may be lost, which does not matter for an estimate.
         if next != score {
             self.0.score.store(next, Relaxed);

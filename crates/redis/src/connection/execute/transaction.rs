@@ -67,7 +67,7 @@ async fn read_watched(store: &dyn KeyValue, key: Bytes) -> Result<WatchedKey, Co
     // Replicas remove a tombstone at different times. One that still has it would copy it back into the claimed object.
     let read_leftover = async {
         let all = Consistency::all_replicas();
-        if object.sibling_count() > 0 {
+        if object.sibling_count() > 0 || store.has_sick_replica(&key) {
             return None;
         }
         timeout(store.limits().replica_timeout / 2, store.get(key.clone(), all)).await.ok()?.ok()

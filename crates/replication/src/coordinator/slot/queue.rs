@@ -8,6 +8,7 @@
 use super::batch::{BATCH_BYTES_MAX, Batch};
 use super::home::Locks;
 use super::lock::SlotLock;
+use super::replicas::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use super::{Transaction, Transactions, back_off, extra_timeout, unavailable, uncertain};
 use crate::coordinator::RequestError;
@@ -189,6 +190,7 @@ impl Transactions {
             let must_resolve_proposal =
                 batch.proposed.is_some() && !fault_injection::is_enabled("batch-forgotten-after-slot-move");
             let placement = match self.slot_placement(slot) {
+                Ok(placement) if self.must_yield(&placement, &batch) => break AttemptError::Retry,
                 Ok(placement) if placement.is_serving || must_resolve_proposal => placement,
                 Ok(_) => break AttemptError::Retry,
                 Err(error) => break error.into(),
@@ -241,6 +243,13 @@ impl Transactions {
             error => error,
         };
         batch.requests.into_iter().for_each(|request| request.reply(Err(error.clone())));
+    }
+
+    /// Whether this node has been demoted, and must leave the retry of a batch to the new leader instead of preempting it.
+    fn must_yield(&self, placement: &SlotPlacement, batch: &Batch) -> bool {
+        batch.proposed.is_none()
+            && (batch.preemptions > 0 || batch.requests.iter().any(|request| request.retries > 0))
+            && placement.installed.me.is_some_and(|me| self.cluster.is_demoted(me, placement.slot))
     }
 
     /// Waits until a batch whose ballot ended with `error` may retry. If it must not retry, returns the error for its clients.

@@ -73,6 +73,18 @@ impl Transactions {
         Ok(SlotPlacement { installed, slot, placement_epoch, is_serving })
     }
 
+    /// Fails if a takeover cannot succeed, because this node can connect to no other replica. The others may still reach this node, and
+    /// its promise to itself would preempt their leader.
+    pub(super) fn check_not_isolated(&self, placement: &SlotPlacement) -> Result<(), RequestError> {
+        let ((replicas, need), peers) = (placement.lists().reading, &self.cluster.peers);
+        let others = replicas.iter().filter_map(|&member| peers.by_index(member));
+        if need <= 1 || others.clone().any(|peer| peer.is_connected() || peer.is_connecting()) {
+            return Ok(());
+        }
+        let missing: Vec<_> = others.map(|peer| format!("{} ({})", peer.name(), PeerError::Down)).collect();
+        Err(RequestError::Unavailable { got: 1, need, missing: missing.join(", ") })
+    }
+
     /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result. If a replica has
     /// promised a higher ballot, raises `highest_ballot` to that ballot.
     ///

@@ -31,7 +31,10 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
         while let Some(batch) = self.shared.next_batch().await {
             let timer = (!batch.changes.is_empty()).then(|| self.shared.latency.start());
             if let Some(commit_time) = commit_time {
-                simulate_commit(self.engine.as_ref(), commit_time).await;
+                tokio::time::sleep(commit_time).await;
+                if timer.is_some() {
+                    simulate_slow_disk(self.engine.as_ref()).await;
+                }
             }
             self.commit(batch);
             timer.map(Timer::stop);
@@ -134,9 +137,8 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     }
 }
 
-async fn simulate_commit(engine: &dyn Engine, commit_time: Duration) {
+async fn simulate_slow_disk(engine: &dyn Engine) {
     const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-    tokio::time::sleep(commit_time).await;
     let started = tokio::time::Instant::now();
     let remaining = || engine.simulated_commit_delay().saturating_sub(started.elapsed());
     while !remaining().is_zero() {
