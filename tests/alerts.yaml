@@ -214,3 +214,30 @@ tests:
             exp_annotations:
               summary: "shop/demo: losing one host would leave 312 partitions without a quorum. `kubectl annulus status demo -n shop` names it, and the remedy"
               runbook_url: "runbook#annulusnotfaulttolerant"
+  - interval: 1m
+    input_series:
+      # One fault lasts, with a brief recovery. The other ends after two minutes.
+      - series: 'annulus_sick{namespace="shop",name="demo",pod="demo-0",reason="MissingLinks"}'
+        values: "1 1 1 0 1x10"
+      - series: 'annulus_sick{namespace="shop",name="demo",pod="demo-1",reason="SlowCpu"}'
+        values: "1 1 0x10"
+      - series: 'annulus_commit_age_seconds{namespace="shop",pod="demo-2"}'
+        values: "0 4 30 0"
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: AnnulusNodeSick
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, name: demo, pod: demo-0, reason: MissingLinks}
+            exp_annotations:
+              summary: "shop/demo-0 is running but sick: MissingLinks. Check its host. `kubectl annulus status demo -n shop` describes the fault"
+              runbook_url: "runbook#annulusnodesick"
+      - eval_time: 1m
+        alertname: AnnulusCommitStalled
+        exp_alerts: []
+      - eval_time: 2m
+        alertname: AnnulusCommitStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, pod: demo-2}
+            exp_annotations:
+              summary: "shop/demo-2 has been waiting 30s for a disk write. Check its volume"
+              runbook_url: "runbook#annuluscommitstalled"

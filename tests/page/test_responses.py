@@ -81,3 +81,11 @@ def test_node_without_a_ring_and_node_that_stops_responding(page: Page, response
     expect(page.locator("#state")).to_have_text("This node is not responding")
     page.unroute_all()
     expect(page.locator("#state")).to_have_text("Healthy")
+
+
+def test_sick_node_is_named_with_its_reason(page: Page, response: Json) -> None:
+    response["members"][57]["symptoms"] = {"SlowNetwork": "its network is slow"}
+    page.goto("/ui")
+    expect(page.locator("#state")).to_have_text("sessions-57 is sick")
+    expect(page.locator("#detail")).to_have_text("sessions-57: its network is slow.")
+    expect(page.locator("#members tr").first.locator("td")).to_contain_text(["sessions-57", "sick: SlowNetwork"])

@@ -20,6 +20,17 @@ alerts:
     for: 10m
     severity: warning
     summary: "{{ $labels.namespace }}/{{ $labels.name }}: a node is unreachable. Clients are still served unless AnnulusUnavailable also fires. Do not delete its PVC. `kubectl annulus explain {{ $labels.name }} -n {{ $labels.namespace }}` names it"
+  - alert: AnnulusNodeSick
+    # A node may recover briefly, because its demotion removes load.
+    expr: max_over_time(annulus_sick[2m]) > 0
+    for: 5m
+    severity: warning
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }} is running but sick: {{ $labels.reason }}. Check its host. `kubectl annulus status {{ $labels.name }} -n {{ $labels.namespace }}` describes the fault"
+  - alert: AnnulusCommitStalled
+    expr: annulus_commit_age_seconds > 5
+    for: 0m
+    severity: warning
+    summary: "{{ $labels.namespace }}/{{ $labels.pod }} has been waiting {{ $value | humanizeDuration }} for a disk write. Check its volume"
   - alert: AnnulusNotFaultTolerant
     # Only the smallest domain is reported, because it implies the larger ones.
     expr: annulus_operator_partitions_at_risk{domain="pod"} > 0 or ignoring(domain) annulus_operator_partitions_at_risk{domain="host"} > 0 or ignoring(domain) annulus_operator_partitions_at_risk{domain="zone"} > 0

@@ -1,7 +1,7 @@
 //! Explains in prose what a cluster is doing and why. Performs no I/O.
 
-use crate::backups;
 use crate::cluster::ClusterEvent;
+use crate::{backups, show};
 use dynamo::ring::{MemberState, Phase, Ring};
 use kube::api::DynamicObject;
 use serde_json::Value;
@@ -28,6 +28,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterE
     if let Some(ring) = ring {
         append_members(&mut text, ring);
     }
+    text.push_str(&show::sick_nodes(status));
     append_jobs(&mut text, status);
     let reasons: Vec<&str> =
         status["waiting"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
@@ -79,7 +80,7 @@ fn describe_phase(phase: &str) -> &'static str {
         }
         "Rebalancing" => "data is moving between nodes; reads and writes continue",
         "Degraded" => {
-            "a node is unreachable, part of the spec was rejected, or manual action is needed; reads and writes continue for keys with enough reachable replicas"
+            "a node is unreachable or sick, part of the spec was rejected, or manual action is needed; reads and writes continue for keys with enough reachable replicas"
         }
         "Paused" => "spec.paused is set: the operator observes the cluster but changes nothing",
         _ => "the operator has not reconciled it yet",

@@ -43,6 +43,7 @@ pub fn status(resource: &DynamicObject) -> String {
     if status["phase"] == "Following" {
         let _ = write!(text, "\nstandby of {}, up to {}", field("/restore/from"), field("/restore/upTo"));
     }
+    text.push_str(&sick_nodes(status));
     for condition in status["conditions"].as_array().into_iter().flatten() {
         let label = match (condition["type"].as_str(), condition["status"] == "True") {
             _ if condition["reason"] == "NoRing" => continue,
@@ -56,6 +57,16 @@ pub fn status(resource: &DynamicObject) -> String {
     }
     for waiting in status["waiting"].as_array().into_iter().flatten() {
         let _ = write!(text, "\nwaiting: {}", unquoted(waiting));
+    }
+    text
+}
+
+/// Formats the faults of sick nodes. Each starts with a line break.
+pub fn sick_nodes(status: &serde_json::Value) -> String {
+    let mut text = String::new();
+    for sick in status["sickNodes"].as_array().into_iter().flatten() {
+        let [node, message, reason] = ["node", "message", "reason"].map(|field| unquoted(&sick[field]));
+        let _ = write!(text, "\nsick: {node}: {message} ({reason})");
     }
     text
 }
@@ -183,6 +194,7 @@ mod tests {
                     {"type": "Balanced", "status": "True", "message": "even"},
                 ],
                 "backup": {"archive": {"from": "A", "upTo": "B", "gapAt": "C", "base": {"percent": 40, "bytes": 9}}},
+                "sickNodes": [{"node": "demo-1", "reason": "SlowNetwork", "message": "its network is slow"}],
                 "waiting": ["demo-4 is copying 12 partitions"],
             },
         }))
@@ -194,6 +206,7 @@ mod tests {
         assert!(text.contains("\nopen: everyone may do everything\n"), "{text}");
         assert!(text.contains("\nnot fault tolerant: losing host a\nwaiting"), "{text}");
         assert!(text.contains("restorable from A to B; last gap at C; copying a base: 40%, 9 bytes\n"), "{text}");
+        assert!(text.contains("\nsick: demo-1: its network is slow (SlowNetwork)\n"), "{text}");
         assert!(text.ends_with("waiting: demo-4 is copying 12 partitions"), "{text}");
     }
 }

@@ -64,6 +64,8 @@ struct MemberRow {
     reachable: bool,
     /// Whether the member has lost its data, or is unreachable and has sent no statistics.
     down: bool,
+    /// The faults that the member has found in itself: a message for each reason.
+    symptoms: BTreeMap<String, String>,
     /// Number of partitions whose preference list starts with this member.
     owned: usize,
     /// Number of partitions of which this member is a replica, including those that are moving to it or away from it.
@@ -122,6 +124,7 @@ pub(super) fn describe(
         // The ring has a host or zone only if placement depends on it, and the pod may have moved since.
         let location = locations.iter().find(|location| location.pod == member.name);
         let known = |name: &String| (!name.is_empty()).then(|| name.clone());
+        let symptoms = stats.into_iter().flat_map(|stats| &stats.symptoms);
         MemberRow {
             name: member.name.clone(),
             address: member.client_address.clone(),
@@ -134,6 +137,7 @@ pub(super) fn describe(
             },
             reachable,
             down: member.gone || (!reachable && stats.is_none()),
+            symptoms: symptoms.map(|symptom| (symptom.reason.clone(), symptom.message.clone())).collect(),
             owned: owners.iter().filter(|&&owner| owner == member.index).count(),
             stored: ring.assigned_partitions(member.index),
             stats: stats.map(MemberStats::from),

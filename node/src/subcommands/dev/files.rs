@@ -99,6 +99,9 @@ pub struct NodeSummary {
     /// Number of partitions for which this node is a replica, including those that are moving to or from it.
     #[serde(rename = "listed_partitions")]
     pub assigned_partitions: u32,
+    /// The faults that the node has found in itself.
+    #[serde(default)]
+    pub symptoms: Vec<String>,
 }
 
 /// Ports of one node.

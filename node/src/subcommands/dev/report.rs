@@ -83,6 +83,9 @@ pub fn status(directory: &Directory, json: bool) -> anyhow::Result<()> {
             node.assigned_partitions
         )?;
     }
+    for node in status.nodes.iter().filter(|node| !node.symptoms.is_empty()) {
+        writeln!(stdout(), "sick: {}: {}", node.name, node.symptoms.join(", and "))?;
+    }
     Ok(())
 }
 

@@ -314,6 +314,7 @@ fn summarize(node: &Node, status: Option<&NodeStatus>) -> NodeSummary {
         bytes: status.bytes,
         hints: status.hints,
         assigned_partitions: status.assigned_partitions,
+        symptoms: status.symptoms.iter().map(|fault| format!("{} ({})", fault.message, fault.reason)).collect(),
         ..base
     }
 }

@@ -31,7 +31,8 @@ function drawNodes(ring, samples, highlighted) {
     return { ...member, index, sources, rates: samples.rates(member) };
   });
   // In a large ring, the nodes that need attention would otherwise be hard to find.
-  rows.sort((a, b) => Number(b.down) - Number(a.down) || a.name.localeCompare(b.name, "en", { numeric: true }));
+  rows.sort((a, b) => Number(b.down) - Number(a.down) || Number(isSick(b)) - Number(isSick(a))
+    || a.name.localeCompare(b.name, "en", { numeric: true }));
   const columns = COLUMNS.filter(column => !column.isOptional || rows.some(column.value));
   update(select("#columns"), [html("th", {}, "node"), ...columns.map(({ label, kind = "" }) => html("th", { class: kind }, label))]);
   update(select("#members"), rows.map(row => {
@@ -45,8 +46,10 @@ function drawNodes(ring, samples, highlighted) {
 }
 
 /** @param {Row} row */
-function stateLabel({ down, state }) {
+function stateLabel(row) {
+  const { down, state, symptoms } = row;
   if (down) return html("span", { class: "bad" }, "unreachable");
+  if (isSick(row)) return html("span", { class: "bad", title: describeSickness(row) }, `sick: ${Object.keys(symptoms).join(", ")}`);
   return state === "serving" ? state : html("span", { class: "move" }, state);
 }
 

@@ -22,6 +22,7 @@ interface Member {
   zone: string | null;
   state: "joining" | "serving" | "leaving";
   down: boolean;
+  symptoms: Record<string, string>;
   owned: number;
   held: number;
   figures: Figures | null;

@@ -80,6 +80,15 @@ function drawLegend(ring) {
   update(select("#lost-ranges"), [formatRanges(ring.without_quorum)]);
 }
 
+/** Maximum number of sick nodes that the headline describes. */
+const SICK_NODES_MAX = 3;
+
+/** @param {Member} member */
+const isSick = ({ symptoms }) => Object.keys(symptoms).length > 0;
+
+/** @param {Member} member */
+const describeSickness = ({ name, symptoms }) => `${name}: ${Object.values(symptoms).join(", and ")}.`;
+
 /** @typedef {{ title: string, detail: string, kind?: "bad" | "move" }} Headline */
 
 /**
@@ -95,6 +104,12 @@ function summarize(ring, samples) {
     const title = `No quorum for ${formatNumber(ring.without_quorum.length)} of ${formatCount(ring.partitions, "partition")}`;
     const detail = `${outage}. Commands on keys in these partitions may fail${ring.sloppy ? ", and reads may be stale" : ""}.`;
     return { title, detail, kind: "bad" };
+  }
+  const sick = ring.members.filter(isSick);
+  if (sick.length) {
+    const sickness = sick.length === 1 ? `${sick[0].name} is sick` : `${sick.length} nodes are sick`;
+    const detail = sick.slice(0, SICK_NODES_MAX).map(describeSickness).join(" ");
+    return { title: down.length ? `${outage}, and ${sickness}` : sickness, detail, kind: "bad" };
   }
   if (down.length) return { title: outage, detail: "Every partition still has a quorum, so all keys are served.", kind: "bad" };
   if (!ring.rebalance && !ring.moving.length) {
