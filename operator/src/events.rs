@@ -1,6 +1,6 @@
 //! Kubernetes Events. They report the changes that matter to an administrator, not every new version (*epoch*) of the ring.
 
-use crate::crd::{JobPhase, JobStatus};
+use crate::crd::{JobPhase, JobStatus, SickNode};
 use crate::jobs::JobReport;
 use annulus_planner::{Action, Observed, Pod, Scaling, StoredRing};
 use dynamo::ring::{MemberState, Ring};
@@ -85,6 +85,16 @@ fn restart_event(pod: &str, observed: &Observed) -> Event {
         true => warning("RolloutStep", format!("{note}; its keys have no quorum until it is back")),
         false => normal("RolloutStep", note),
     }
+}
+
+/// Returns a warning for each fault that has appeared between two versions of the cluster's status.
+#[must_use]
+pub fn for_sick_nodes(before: &[SickNode], after: &[SickNode]) -> Vec<Event> {
+    let new = after.iter().filter(|sick| !before.contains(sick));
+    new.map(|SickNode { node, reason, message }| {
+        warning("NodeSick", format!("{node} is sick: {message} ({reason})"))
+    })
+    .collect()
 }
 
 /// Returns the Events for backups and restores that finished between two versions of the cluster's status.

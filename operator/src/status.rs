@@ -11,19 +11,19 @@ mod rebalance;
 use crate::apply::ApplyError;
 use crate::build;
 use crate::crd::{
-    KeyValueCluster, KeyValueClusterStatus, LostData, NodeLocation, NodeVersion, NodeVolume, RingStatus,
+    KeyValueCluster, KeyValueClusterStatus, LostData, NodeLocation, NodeVersion, NodeVolume, RingStatus, SickNode,
     WorstFailure,
 };
 use crate::validate::{SpecError, restarts_max};
 use annulus_planner::{
-    Action, Failure, Location, Loss, ObjectsState, Observed, Plan, Pod, Reason, worst_failures,
+    Action, Failure, Location, Loss, ObjectsState, Observed, Outage, Plan, Pod, Reason, worst_failures,
 };
 use dynamo::availability::Availability;
 use dynamo::ring::{Member, MemberState, Ring};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 /// The results of one reconciliation, from which the status is computed.
@@ -86,6 +86,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
         disks,
         locations: locations(input),
         worst_failures: health.worst_failures.iter().map(worst_failure).collect(),
+        sick_nodes: sick_nodes(input, &previous.sick_nodes),
         phase: Some(phase(input, &health).to_owned()),
         conditions: conditions::conditions(input, &health, rebalance.as_ref(), &previous.conditions),
         observed_generation: input.cluster.metadata.generation,
@@ -118,7 +119,9 @@ struct Health {
     unresponsive: Vec<String>,
     /// The unresponsive members, if all are merely restarting, and a rolling restart may stop that many. `unresponsive` is then empty.
     restarting: Vec<String>,
-    /// Number of partitions with too few responding replicas for the default quorums.
+    /// Describes each sick member that cannot compensate for its fault.
+    impairments: Vec<String>,
+    /// Number of partitions with too few working replicas for the default quorums.
     without_quorum: usize,
     /// The effect of one further failure.
     worst_failures: Vec<Failure>,
@@ -134,13 +137,40 @@ fn health(observed: &Observed, ring: &Ring, restarts_max: usize) -> Health {
         .filter(|member| !responds(member.incarnation))
         .map(|member| member.name.clone())
         .collect();
-    let down =
-        ring.members.iter().filter(|member| !responds(member.incarnation)).map(|member| member.index).collect();
-    let without_quorum = Availability::of(ring).without_quorum(&down).count();
+    let impairments = member_pods(observed, ring).filter_map(Pod::impairment).collect();
+    let outage = Outage::of(observed, ring);
+    let without_quorum = outage.without_quorum(&Availability::of(ring), &BTreeSet::new());
     let are_restarting =
         unresponsive.len() <= restarts_max && unresponsive.iter().all(|name| is_restarting(observed, name));
     let restarting = if are_restarting { std::mem::take(&mut unresponsive) } else { Vec::new() };
-    Health { unresponsive, restarting, without_quorum, worst_failures: worst_failures(observed, ring, &down) }
+    Health {
+        unresponsive,
+        restarting,
+        impairments,
+        without_quorum,
+        worst_failures: worst_failures(observed, ring, &outage),
+    }
+}
+
+/// Omits terminating pods and nodes outside the ring, which lose their links without being sick.
+fn member_pods<'a>(observed: &'a Observed, ring: &'a Ring) -> impl Iterator<Item = &'a Pod> {
+    observed.pods.iter().filter(|pod| {
+        !pod.terminating && pod.serving().is_none_or(|node| ring.member_by_incarnation(node.incarnation).is_some())
+    })
+}
+
+/// Returns the faults of the members. A slow node may miss status requests, so it keeps its entries while its pod is ready.
+fn sick_nodes(input: &StatusInput<'_>, previous: &[SickNode]) -> Vec<SickNode> {
+    let mut entries = Vec::new();
+    for pod in input.ring.into_iter().flat_map(|ring| member_pods(input.observed, ring)) {
+        if pod.ready && pod.serving().is_none() {
+            entries.extend(previous.iter().filter(|known| known.node == pod.name).cloned());
+        }
+        for symptom in pod.symptoms() {
+            entries.push(SickNode { node: pod.name.clone(), reason: symptom.reason, message: symptom.message });
+        }
+    }
+    entries
 }
 
 fn worst_failure(failure: &Failure) -> WorstFailure {
@@ -182,7 +212,9 @@ fn phase(input: &StatusInput<'_>, health: &Health) -> &'static str {
         Some(_) if build::is_awaiting_restore(input.cluster) && !build::is_following(input.cluster) => "Restoring",
         Some(_) if rebalancing => "Rebalancing",
         Some(_) if !health.unresponsive.is_empty() || input.invalid.is_some() => "Degraded",
-        Some(_) if input.plan.waiting.iter().any(Reason::needs_help) => "Degraded",
+        Some(_) if !health.impairments.is_empty() || input.plan.waiting.iter().any(Reason::needs_help) => {
+            "Degraded"
+        }
         Some(_) if input.makes_changes() || input.failed.is_some() || !input.plan.waiting.is_empty() => "Updating",
         Some(_) if build::is_following(input.cluster) => "Following",
         Some(_) => "Running",

@@ -26,6 +26,7 @@ mod rejections;
 mod replacement;
 mod restarts;
 mod scaling;
+mod sick;
 mod sidecar;
 mod teams;
 mod upgrade;

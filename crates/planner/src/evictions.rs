@@ -3,13 +3,13 @@
 //! Normally, any one pod may be evicted. Once a pod of a cordoned host is down, the host's other pods may follow, and no others.
 //! Each state names pods that may all be down together, so it stays safe if the operator stops.
 
-use super::{Domain, Observed};
+use super::{Domain, Observed, Outage};
 use dynamo::availability::Availability;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Member, Ring};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The ready pods that may be evicted.
+/// The pods that may be evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Evictions {
     /// Any one pod, while all others are ready.
@@ -20,7 +20,7 @@ pub enum Evictions {
 }
 
 impl Evictions {
-    /// No ready pod may be evicted.
+    /// No running pod may be evicted.
     pub const NONE: Self = Self::Only(BTreeSet::new());
 
     /// Returns the evictions to allow next.
@@ -59,9 +59,15 @@ fn rest_of_drained_host(observed: &Observed, ring: &Ring) -> Option<BTreeSet<Str
         hosts.entry(&location.host).or_default().push(pod.clone());
     }
     hosts.into_values().find_map(|pods| {
-        let (ready, down): (BTreeSet<_>, BTreeSet<_>) = pods.into_iter().partition(|pod| is_ready(observed, pod));
-        (!ready.is_empty() && !down.is_empty() && can_lose(observed, ring, &ready)).then_some(ready)
+        let has_pod_down = pods.len() > 1 && pods.iter().any(|pod| !is_ready(observed, pod));
+        // The budget also protects unready pods, so they must be freed too.
+        let remaining: BTreeSet<_> = pods.into_iter().filter(|pod| is_on_host(observed, pod)).collect();
+        (has_pod_down && !remaining.is_empty() && can_lose(observed, ring, &remaining)).then_some(remaining)
     })
+}
+
+fn is_on_host(observed: &Observed, name: &str) -> bool {
+    observed.pods.iter().any(|pod| pod.name == name && pod.unscheduled_seconds.is_none() && !pod.terminating)
 }
 
 fn is_ready(observed: &Observed, name: &str) -> bool {
@@ -79,6 +85,6 @@ fn can_lose(observed: &Observed, ring: &Ring, pods: &BTreeSet<String>) -> bool {
     let lost: BTreeSet<MemberIndex> = ring.members.iter().filter(is_lost).map(|member| member.index).collect();
     match ring.quorums.tolerated_failures() {
         0 => Domain::Host.members(observed, ring).values().any(|members| members.is_superset(&lost)),
-        _ => Availability::of(ring).without_quorum(&lost).next().is_none(),
+        _ => Outage::of(observed, ring).without_quorum(&Availability::of(ring), &lost) == 0,
     }
 }

@@ -148,7 +148,7 @@ pub struct Pod {
     pub peer_address: String,
     /// The `host:port` at which Redis clients reach it. Stable across restarts.
     pub client_address: String,
-    /// Whether Kubernetes reports it as ready.
+    /// Whether Kubernetes reports it as ready. The node of an unready pod may still respond, and have intact data.
     pub ready: bool,
     /// Whether the node's container is running.
     pub running: bool,
@@ -161,6 +161,8 @@ pub struct Pod {
     /// How long it has been unschedulable. `None` if it has a host. If its volume is [stranded](Volume::stranded), the time before
     /// the volume became stranded does not count.
     pub unscheduled_seconds: Option<u64>,
+    /// How long its node has missed every status request.
+    pub silent_seconds: u64,
     /// The `StatefulSet` revision from which it was created.
     pub revision: String,
     /// Zone of its host, if known.
@@ -386,12 +388,12 @@ impl Observed {
         self.volume(pod.ordinal).is_some_and(|volume| volume.terminating)
     }
 
-    /// Whether pod evictions must be blocked. That is the case if some data is under-replicated, or if a ready pod would lose its
+    /// Whether pod evictions must be blocked. That is the case if some data is under-replicated, or if a running pod would lose its
     /// volume when it stops.
     #[must_use]
     pub fn must_block_evictions(&self) -> bool {
-        let mut ready = self.pods.iter().filter(|pod| pod.ready && !pod.terminating);
-        self.ring().is_some_and(Ring::has_lost_replicas) || ready.any(|pod| self.will_lose_volume(pod))
+        let mut running = self.pods.iter().filter(|pod| (pod.ready || pod.running) && !pod.terminating);
+        self.ring().is_some_and(Ring::has_lost_replicas) || running.any(|pod| self.will_lose_volume(pod))
     }
 
     /// Totals the partition replicas that the responding members of `ring` serve.

@@ -7,7 +7,8 @@
 //!
 //! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable volumes, and `loss`
 //! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes. `hosts` keeps replicas on different
-//! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly.
+//! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly. `sickness` interprets
+//! the faults that nodes report.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -25,6 +26,7 @@ mod reason;
 mod recover;
 mod replace;
 mod rollout;
+mod sickness;
 mod tolerance;
 mod volumes;
 mod workload;
@@ -40,7 +42,7 @@ pub use loss::{LastBackup, Loss};
 pub use processes::{Process, Processes};
 pub use proof::{Proof, prove_removable};
 pub use reason::{GIVE_UP_ANNOTATION, Reason, TRUST_RINGS_ANNOTATION, rebind_command};
-pub use tolerance::{Domain, Failure, worst_failures};
+pub use tolerance::{Domain, Failure, Outage, worst_failures};
 
 use action::Recovery;
 use dynamo::moves::{self, MoveError, Step};

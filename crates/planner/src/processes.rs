@@ -161,6 +161,7 @@ impl Process {
             starting: false,
             unreachable_host: None,
             unscheduled_seconds: None,
+            silent_seconds: 0,
             revision: String::new(),
             zone: None,
             node,

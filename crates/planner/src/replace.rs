@@ -13,6 +13,9 @@ use dynamo::ring::{Member, Placement, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
+/// How long a node must have been silent before its abandoned volume is replaced.
+const SILENCE_SECONDS_MIN: u64 = 60;
+
 /// Returns the action that replaces the first volume that may be replaced now. For each unusable volume that must be kept, adds the
 /// reason to `waiting`. `gone` lists the incarnations that were found to be gone, even if the ring does not record that yet.
 pub(super) fn replace_next(
@@ -34,9 +37,9 @@ pub(super) fn replace_next(
         // A node that runs but cannot use its data reports a `Quarantine` status with the reason.
         let corrupt = pod.quarantine().filter(|quarantine| quarantine.reason == quarantine::Reason::Corrupt);
         let (why, blocker) = match (&volume.stranded, corrupt) {
-            // An administrator has abandoned the data. The pod must also be unready, because the node in a ready pod may merely
-            // have missed one status request.
-            _ if !pod.ready && members.iter().any(|member| observed.abandoned.contains(&member.incarnation)) => {
+            _ if is_out_of_service(pod)
+                && members.iter().any(|member| observed.abandoned.contains(&member.incarnation)) =>
+            {
                 ("an administrator accepted the loss of its data".to_owned(), None)
             }
             (_, Some(quarantine)) => {
@@ -64,6 +67,18 @@ pub(super) fn replace_abandoned(observed: &Observed) -> Option<Action> {
         let is_abandoned = observed.abandoned.contains(&corrupt.incarnation?);
         is_abandoned.then(|| replace_volume(volume, pod, corrupt.why.clone()))
     })
+}
+
+/// Whether a pod's node is certainly not serving. Unreadiness is not enough, because a sick node may have missed one status request.
+fn is_out_of_service(pod: &Pod) -> bool {
+    let is_down = pod.unscheduled_seconds.is_some() || pod.silent_seconds >= SILENCE_SECONDS_MIN;
+    !pod.ready && (is_down || pod.quarantine().is_some())
+}
+
+/// Whether a member responds, and its disk neither hangs nor fails.
+fn has_working_disk(observed: &Observed, member: &Member) -> bool {
+    let pods = observed.pods.iter().filter(|pod| !pod.has_failed_storage());
+    pods.filter_map(Pod::serving).any(|node| node.incarnation == member.incarnation)
 }
 
 /// Returns the members whose data is on a pod's volume. If the pod's node reports an incarnation, that is the only member.
@@ -124,10 +139,9 @@ fn stranded_volume_blocker(
     }
 }
 
-/// Counts this member's partitions that have no other responding replica.
+/// Counts this member's partitions that have no other responding replica with a working disk.
 fn last_copy_partitions(observed: &Observed, ring: &Ring, member: &Member) -> usize {
-    let is_responding =
-        |index| ring.member(index).is_some_and(|other| observed.serving_node(other.incarnation).is_some());
+    let is_responding = |index| ring.member(index).is_some_and(|other| has_working_disk(observed, other));
     ring.partitions
         .iter()
         .filter(|placement| placement.preference.contains(&member.index))
@@ -186,6 +200,11 @@ pub(super) fn unmet_precondition(
     let shares_partitions = |member: &&Member| placements.iter().any(|placement| placement.contains(member.index));
     if let Some(lost) = other_members().filter(shares_partitions).find(|member| is_gone(member)) {
         return Some(format!("the lost data of {} has been rebuilt", lost.name));
+    }
+    if let Some(sick) =
+        other_members().filter(shares_partitions).find(|member| !has_working_disk(observed, member))
+    {
+        return Some(format!("the disk of {} works", sick.name));
     }
     let is_still_copying = |member: &&Member| {
         placements.iter().any(|placement| placement.contains(member.index) && !placement.serves(member.index))

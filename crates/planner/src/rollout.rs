@@ -3,9 +3,13 @@
 //! `Workload` describes the `StatefulSet`, and a pod is *outdated* if it was created from an older pod template. `Pod::serving`
 //! returns the status of the pod's node if that node is serving, and `Pod::quarantine` returns it if the node cannot use its volume.
 
-use super::{Action, Desired, Observed, Pod, Reason, Workload};
-use dynamo::ring::{Placement, Ring};
+use super::{Action, Desired, Observed, Outage, Pod, Reason, Workload};
+use dynamo::availability::Availability;
+use dynamo::ring::{Member, Placement, Ring};
 use std::collections::BTreeSet;
+
+/// An older commit may be hung. Kubernetes would report its pod as ready for several more seconds.
+const COMMIT_AGE_MS_MAX: u64 = 1_000;
 
 /// Restarts an outdated pod whose node is not running or cannot use its volume. It does not wait for a healthy cluster.
 /// If it did, a pod template whose pods fail to start could never be replaced.
@@ -22,7 +26,7 @@ pub(super) fn restart_broken(observed: &Observed, workload: &Workload) -> Option
 
 /// Restarts the next outdated pods, if all other pods are serving, no partition is moving, all nodes reach each other, and no hints
 /// are pending. Otherwise, adds the reason to `wait_reasons`. Pods restart from the highest ordinal down, except that a pod that is
-/// not ready goes first, because the new template may fix it.
+/// unready or [sick](super::sickness) goes first, because the new template may fix it.
 pub(super) fn restart_next(
     desired: &Desired,
     observed: &Observed,
@@ -32,10 +36,20 @@ pub(super) fn restart_next(
     wait_reasons: &mut Vec<Reason>,
 ) -> Option<Action> {
     let outdated = || observed.pods.iter().rev().filter(|pod| is_outdated(observed, pod, workload));
-    let pod = outdated().find(|pod| !pod.ready).or_else(|| outdated().next())?;
-    match blocker(desired, observed, workload, ring, is_ring_settled, pod) {
+    let blocker_of = |pod: &Pod| {
+        conflicting_operation(desired, observed, workload, is_ring_settled, pod)
+            .or_else(|| unhealthy_pod(desired, observed, workload, ring, pod))
+    };
+    let unhealthy =
+        || outdated().filter(|pod| !pod.ready).chain(outdated().filter(|pod| !pod.symptoms().is_empty()));
+    // Both ends of a cut link are sick, but the ring may be able to spare only one of them.
+    if let Some(pod) = unhealthy().find(|pod| blocker_of(pod).is_none()) {
+        return Some(restart(&[pod]));
+    }
+    let pod = unhealthy().chain(outdated()).next()?;
+    match blocker_of(pod) {
         // The first pod restarts alone, so that a template whose pods fail to start stops only one.
-        None if !pod.ready || outdated().count() == observed.pods.len() => Some(restart(&[pod])),
+        None if outdated().count() == observed.pods.len() => Some(restart(&[pod])),
         None => Some(restart(&without_shared_partitions(ring, outdated(), desired.restarts_max))),
         Some(why) => {
             wait_reasons.push(Reason::RolloutNeeds { why });
@@ -80,49 +94,95 @@ fn restart(pods: &[&Pod]) -> Action {
     Action::RestartPods(pods.iter().map(|pod| (pod.name.clone(), pod.uid.clone())).collect())
 }
 
-/// Returns why the pod `next` cannot be restarted yet, if anything prevents it.
-fn blocker(
+/// Returns the operation that must finish before the pod `next` restarts, if any.
+fn conflicting_operation(
     desired: &Desired,
     observed: &Observed,
     workload: &Workload,
-    ring: &Ring,
     is_ring_settled: bool,
     next: &Pod,
 ) -> Option<String> {
+    // A failed node can neither install a ring nor copy data, so a rebalance may be waiting for its restart.
+    if !next.ready && next.has_failed() {
+        return None;
+    }
     if !is_ring_settled {
         return Some("a rebalance is in progress".to_owned());
     }
     if workload.replicas != desired.replicas {
         return Some("the number of pods is changing".to_owned());
     }
-    if next.ready && observed.evictions.frees_pods() {
-        return Some("a host is being drained".to_owned());
+    (next.ready && observed.evictions.frees_pods()).then(|| "a host is being drained".to_owned())
+}
+
+/// Describes the first pod whose state prevents the restart of `next`, if any.
+fn unhealthy_pod(
+    desired: &Desired,
+    observed: &Observed,
+    workload: &Workload,
+    ring: &Ring,
+    next: &Pod,
+) -> Option<String> {
+    // `next` may be faulty because of its old template. Its own state, its links and the hints for it then do not matter.
+    let is_next_silent = !next.ready && next.serving().is_none();
+    let is_next_faulty = is_next_silent || next.impairment().is_some();
+    let excused: Vec<&Member> =
+        ring.members.iter().filter(|member| is_next_faulty && member.name == next.name).collect();
+    let may_lag = [excused.as_slice(), &dispensable_slow_members(observed, ring, next)].concat();
+    let sickness = |pod: &Pod| pod.impairment().map(|why| with_lost_quorums(why, observed, ring, next));
+    if let Some(failed) = observed.pods.iter().find(|pod| pod.has_failed() && pod.uid != next.uid) {
+        return sickness(failed);
     }
-    // `next` may be unreachable because of its old template. The other nodes then report one unreachable member, and hold hints
-    // for it. The checks below allow both, so that `next` can be restarted.
-    let is_next_unreachable = !next.ready && next.serving().is_none();
-    for ordinal in 0..workload.replicas {
+    for ordinal in (0..workload.replicas).filter(|&ordinal| !is_next_faulty || ordinal != next.ordinal) {
         let name = desired.pod(ordinal);
         let Some(pod) = observed.pod(ordinal).filter(|pod| (pod.ready || pod.uid == next.uid) && !pod.terminating)
         else {
             return Some(format!("{name} is not ready"));
         };
-        if is_next_unreachable && pod.uid == next.uid {
-            continue;
-        }
         let Some(node) = pod.serving() else {
             return Some(format!("{name} is not responding"));
         };
         let status = &node.status;
+        if status.commit_age_ms >= COMMIT_AGE_MS_MAX {
+            return Some(format!("{name} is waiting for its disk"));
+        }
         if status.epoch != ring.epoch {
             return Some(format!("{name} is at ring epoch {}, not {}", status.epoch, ring.epoch));
         }
-        if status.unreachable.len() > usize::from(is_next_unreachable) {
-            return Some(format!("{name} cannot reach {} members", status.unreachable.len()));
-        }
-        if status.hints > 0 && !is_next_unreachable {
-            return Some(format!("{name} still has {} hints to deliver", status.hints));
+        if !are_among(&status.unreachable, &excused) {
+            return sickness(pod)
+                .or_else(|| Some(format!("{name} cannot reach {} members", status.unreachable.len())));
         }
     }
-    None
+    // Hints come last, because they are often a consequence of the faults above.
+    let holders = observed.pods.iter().filter(|pod| pod.ordinal < workload.replicas && !is_next_silent);
+    holders.filter(|pod| !is_next_faulty || pod.uid != next.uid).find_map(|pod| {
+        let status = &pod.serving()?.status;
+        let may_remain = !status.hint_targets.is_empty() && are_among(&status.hint_targets, &may_lag);
+        (status.hints > 0 && !may_remain)
+            .then(|| format!("{} still has {} hints to deliver", pod.name, status.hints))
+    })
+}
+
+/// Returns the slow members other than `next`, if the rest form all quorums. Under load, slow members may never receive all their
+/// hints. They need not, because every read quorum includes a replica that has those writes.
+fn dispensable_slow_members<'a>(observed: &Observed, ring: &'a Ring, next: &Pod) -> Vec<&'a Member> {
+    let slow = observed.pods.iter().filter(|pod| pod.is_slow() && pod.uid != next.uid);
+    let slow: Vec<_> = slow.filter_map(|pod| ring.member_by_incarnation(pod.serving()?.incarnation)).collect();
+    let indexes = slow.iter().map(|member| member.index).collect();
+    let are_needed = !slow.is_empty() && Availability::of(ring).without_quorum(&indexes).next().is_some();
+    if are_needed { Vec::new() } else { slow }
+}
+
+fn are_among(incarnations: &[impl AsRef<[u8]>], members: &[&Member]) -> bool {
+    incarnations.iter().all(|id| members.iter().any(|member| id.as_ref() == member.incarnation.as_bytes()))
+}
+
+/// Appends the effect of restarting `next` to a message, if partitions would have no quorum.
+fn with_lost_quorums(why: String, observed: &Observed, ring: &Ring, next: &Pod) -> String {
+    let lost = ring.members.iter().filter(|member| member.name == next.name).map(|member| member.index).collect();
+    match Outage::of(observed, ring).without_quorum(&Availability::of(ring), &lost) {
+        0 => why,
+        count => format!("{why}; restarting {} would leave {count} partitions without a quorum", next.name),
+    }
 }

@@ -6,6 +6,16 @@ use dynamo::preference::MemberIndex;
 use dynamo::ring::Ring;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Maximum number of cut links that are evaluated. Each takes two passes over the ring for every failure domain.
+const CUT_LINKS_MAX: usize = 32;
+
+/// The members and links that quorums cannot use.
+#[derive(Clone, Debug, Default)]
+pub struct Outage {
+    down: BTreeSet<MemberIndex>,
+    cut_links: BTreeSet<[MemberIndex; 2]>,
+}
+
 /// A kind of failure domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Domain {
@@ -26,6 +36,44 @@ pub struct Failure {
     pub name: String,
     /// Number of partitions that would have no quorum.
     pub partitions: usize,
+}
+
+impl Outage {
+    /// Returns the current outage. A member is down if it does not respond, is isolated, or its disk hangs or fails.
+    #[must_use]
+    pub fn of(observed: &Observed, ring: &Ring) -> Self {
+        let working = observed.pods.iter().filter(|pod| !pod.has_failed());
+        let working: Vec<_> = working
+            .filter_map(|pod| {
+                pod.serving().and_then(|node| Some((pod, node, ring.member_by_incarnation(node.incarnation)?)))
+            })
+            .collect();
+        let mut outage =
+            Self { down: ring.members.iter().map(|member| member.index).collect(), ..Self::default() };
+        for (pod, node, member) in &working {
+            outage.down.remove(&member.index);
+            for (_, _, other) in working.iter().filter(|_| pod.has_missing_links()) {
+                if node.status.unreachable.iter().any(|id| id.as_ref() == other.incarnation.as_bytes()) {
+                    outage.cut_links.insert([member.index.min(other.index), member.index.max(other.index)]);
+                }
+            }
+        }
+        outage
+    }
+
+    /// Counts the partitions that lack a quorum if the members in `lost` are down too. Each cut link is evaluated separately.
+    #[must_use]
+    pub fn without_quorum(&self, availability: &Availability, lost: &BTreeSet<MemberIndex>) -> usize {
+        let down = &self.down | lost;
+        let affected = |down: &BTreeSet<MemberIndex>| availability.without_quorum(down).collect::<BTreeSet<_>>();
+        let mut partitions = affected(&down);
+        for ends in self.cut_links.iter().take(CUT_LINKS_MAX) {
+            // A quorum must be able to do without one of the two ends.
+            let [one, other] = ends.map(|end| affected(&(&down | &BTreeSet::from([end]))));
+            partitions.extend(one.intersection(&other));
+        }
+        partitions.len()
+    }
 }
 
 impl Domain {
@@ -65,14 +113,14 @@ impl Domain {
     }
 }
 
-/// Returns the pod, the host and the zone whose loss would affect the most partitions, if the members in `down` are already down.
+/// Returns the pod, the host and the zone whose loss would affect the most partitions, in addition to `outage`.
 /// Omits a kind of domain that is unknown for all members.
 #[must_use]
-pub fn worst_failures(observed: &Observed, ring: &Ring, down: &BTreeSet<MemberIndex>) -> Vec<Failure> {
+pub fn worst_failures(observed: &Observed, ring: &Ring, outage: &Outage) -> Vec<Failure> {
     let availability = Availability::of(ring);
     let worst = |domain: Domain| {
         let failures = domain.members(observed, ring).into_iter().map(|(name, members)| {
-            let partitions = availability.without_quorum(&(down | &members)).count();
+            let partitions = outage.without_quorum(&availability, &members);
             Failure { domain, name: name.clone(), partitions }
         });
         failures.rev().max_by_key(|failure| failure.partitions)

@@ -32,14 +32,21 @@ pub fn pod_disruption_budget(cluster: &KeyValueCluster, evictions: &Evictions) -
         spec: Some(PodDisruptionBudgetSpec {
             max_unavailable: Some(IntOrString::Int((*evictions == Evictions::AnyOne).into())),
             selector: Some(selector),
-            // An unhealthy pod may always be evicted. Evicting it does not reduce availability, and may fix it.
-            unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
+            unhealthy_pod_eviction_policy: Some(unhealthy_pod_policy(cluster).to_owned()),
             ..PodDisruptionBudgetSpec::default()
         }),
         ..PodDisruptionBudget::default()
     };
     set_fingerprint(&mut budget);
     budget
+}
+
+/// With three or more members, an unready pod may have a live node whose data is needed, so the budget must apply to it. With fewer,
+/// an unready pod is down, and evicting it may fix it.
+fn unhealthy_pod_policy(cluster: &KeyValueCluster) -> &'static str {
+    let ring = cluster.status.as_ref().and_then(|status| status.ring.as_ref());
+    let members = ring.map_or(0, |ring| ring.members).max(cluster.spec.replicas);
+    if members >= 3 { "IfHealthyBudget" } else { "AlwaysAllow" }
 }
 
 /// Returns the evictions for which a budget was built.

@@ -5,10 +5,10 @@
 
 use super::Operator;
 use crate::apply::ApplyError;
-use crate::crd::{KeyValueCluster, SecretTemplate};
+use crate::crd::{KeyValueCluster, SecretTemplate, SickNode};
 use crate::credentials;
 use crate::nodes::Credentials;
-use crate::observe::{Snapshot, StableObjects, StallDetector, StrandedSince};
+use crate::observe::{SilentSince, Snapshot, StableObjects, StallDetector, StrandedSince};
 use crate::rejection::Rejections;
 use crate::users::LoadedUsers;
 use annulus_planner::ObjectsState;
@@ -38,6 +38,9 @@ pub(super) struct ClusterCache {
     loaded_users: LoadedUsers,
     /// When each volume was first seen to be permanently unreachable.
     stranded_since: StrandedSince,
+    silent_since: SilentSince,
+    /// The faults that already have an Event. The status lacks them if the CRD is older than the operator.
+    pub sick_nodes: Option<Vec<SickNode>>,
     /// Objects that the API server has rejected.
     pub rejections: Rejections,
     /// When the credentials of *guests* (backup and restore pods) were last checked, and the backup `CronJob` was last reapplied.
@@ -100,6 +103,7 @@ pub(super) fn record_observations(
     }
     operator.with_cache(cluster, |cache| cache.credentials_in_use = credentials::in_use(&snapshot.observed));
     operator.record_loaded_users(cluster, LoadedUsers::from_observed(&snapshot.observed));
+    operator.with_cache(cluster, |cache| cache.silent_since.record(&mut snapshot.observed.pods, Instant::now()));
     if snapshot.volumes_checked {
         // The check for unreachable volumes has succeeded, so record its result. `record` also updates `snapshot`: a pod's time
         // as unscheduled counts only from when its volume became unreachable.

@@ -104,6 +104,11 @@ pub(super) async fn report_status(
     for event in new_warnings(cluster, plan, spec_error, apply_error) {
         operator.publish_event(&operator.recorder, cluster, &event).await;
     }
+    let reported = operator.with_cache(cluster, |cache| cache.sick_nodes.replace(new_status.sick_nodes.clone()));
+    let reported = reported.or_else(|| Some(cluster.status.as_ref()?.sick_nodes.clone())).unwrap_or_default();
+    for event in events::for_sick_nodes(&reported, &new_status.sick_nodes) {
+        operator.publish_separate_event(cluster, &event).await;
+    }
     if cluster.status.as_ref() == Some(&new_status) {
         return Ok(());
     }

@@ -26,7 +26,7 @@ pub use spec::{
 };
 pub use status::{
     DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume, RebalanceStatus,
-    RingStatus,
+    RingStatus, SickNode,
 };
 pub use user::{
     ClusterReference, KeyValueUser, KeyValueUserSpec, KeyValueUserStatus, PasswordSource, SecretTemplate,

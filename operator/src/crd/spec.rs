@@ -124,11 +124,10 @@ pub struct KeyValueClusterSpec {
     /// Settings of the client Service. By default, it is reachable only from inside Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ClientService>,
-    /// Customizes the cluster's pods. A change restarts the pods one at a time.
+    /// Customizes the cluster's pods. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_template: Option<PodTemplate>,
-    /// Container image of the nodes. Default: the node image that the operator is configured with. A change restarts the pods one
-    /// at a time.
+    /// Container image of the nodes. Default: the node image that the operator is configured with. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 512))]
     pub image: Option<String>,
@@ -146,11 +145,10 @@ pub struct KeyValueClusterSpec {
     /// operator generates once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<Auth>,
-    /// TLS settings for client connections. Nodes always use mutual TLS with each other. A change restarts the pods one at a
-    /// time.
+    /// TLS settings for client connections. Nodes always use mutual TLS with each other. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Tls>,
-    /// Settings for Redis clients. A change restarts the pods one at a time.
+    /// Settings for Redis clients. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<Redis>,
     /// Whether to create a NetworkPolicy for the nodes. It opens the peer port to the cluster's own pods and the operator, the
@@ -190,8 +188,8 @@ pub struct Consistency {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
     /// Whether the first replica of a key may serve reads locally under a lease. This saves a round trip, but requires that the clocks of
-    /// all nodes run at the same rate, within 5%. With `false`, every read queries `read` replicas. A change restarts the pods one at a
-    /// time. Default: true.
+    /// all nodes run at the same rate, within 5%. With `false`, every read queries `read` replicas. A change causes a rolling restart.
+    /// Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_leases: Option<bool>,
 }

@@ -55,6 +55,9 @@ pub struct KeyValueClusterStatus {
     /// The pod, the host and the zone whose loss would now affect the most partitions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub worst_failures: Vec<WorstFailure>,
+    /// The faults that running nodes have found in themselves, with one entry for each node and reason.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sick_nodes: Vec<SickNode>,
     /// The currently published ring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring: Option<RingStatus>,
@@ -137,6 +140,19 @@ pub struct NodeVolume {
     pub incarnation: String,
     /// Name of the PersistentVolume.
     pub volume: String,
+}
+
+/// A fault of a running node.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct SickNode {
+    /// Name of the node.
+    pub node: String,
+    /// SlowCommits, SlowReads, StorageErrors, SlowCpu, SlowNetwork, ClockUnconfirmed, WrongClock, MissingLinks or Isolated. Later
+    /// releases may add reasons.
+    pub reason: String,
+    /// Description of the fault.
+    pub message: String,
 }
 
 /// The version of a node.

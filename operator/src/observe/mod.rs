@@ -13,7 +13,7 @@ mod unlabelled;
 mod warnings;
 
 pub use jobs::{ObservedJob, ObservedJobs, StallDetector, jobs};
-pub use node_status::query_node;
+pub use node_status::{SilentSince, query_node};
 pub use released::{LeftoverVolumes, unclaimed};
 pub use stable::StableObjects;
 pub use stranded::StrandedSince;

@@ -9,6 +9,23 @@ use dynamo::ring;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Instant;
+
+/// When each silent node first missed a status request, by the UID of its pod. An operator restart resets the timers.
+#[derive(Clone, Debug, Default)]
+pub struct SilentSince(BTreeMap<String, Instant>);
+
+impl SilentSince {
+    /// Records which nodes are silent, and sets their `silent_seconds`.
+    pub fn record(&mut self, pods: &mut [Pod], now: Instant) {
+        let previous = std::mem::take(&mut self.0);
+        for pod in pods.iter_mut().filter(|pod| matches!(pod.node, Observation::Unreachable(_))) {
+            let since = previous.get(&pod.uid).copied().unwrap_or(now);
+            pod.silent_seconds = now.duration_since(since).as_secs();
+            self.0.insert(pod.uid.clone(), since);
+        }
+    }
+}
 
 /// Queries the status of one node.
 pub async fn query_node(nodes: &NodeClient, ip: IpAddr, request: StatusRequest) -> Observation {

@@ -107,6 +107,7 @@ pub(super) fn pod(cluster: &str, pod: &v1::Pod, zone: Option<String>, now: Times
                 .is_some_and(|created| seconds_since(created) < STARTING_SECONDS_MAX),
         unreachable_host: host.filter(|_| is_overdue || is_host_unreachable).cloned(),
         unscheduled_seconds: unscheduled_since.map(seconds_since),
+        silent_seconds: 0,
         revision: pod.labels().get("controller-revision-hash").cloned().unwrap_or_default(),
         zone,
         node: Observation::Unreachable(unresponsive_message(&status)),

@@ -33,7 +33,7 @@ pub(super) fn conditions(
 ) -> Vec<Condition> {
     let phase = super::phase(input, health);
     [
-        ready(input, phase),
+        ready(input, health, phase),
         available(input, health),
         progressing(input),
         degraded(input, health, phase),
@@ -65,7 +65,7 @@ pub(super) fn conditions(
 }
 
 /// The `Ready` condition, which `kubectl wait`, Argo CD and Flux check: the cluster matches its spec.
-fn ready(input: &StatusInput<'_>, phase: &'static str) -> ConditionValue {
+fn ready(input: &StatusInput<'_>, health: &Health, phase: &'static str) -> ConditionValue {
     let (is_true, reason, message) = match (input.invalid, phase) {
         (Some(invalid), _) => (false, "SpecRefused", invalid.to_string()),
         (None, "Running") => {
@@ -74,6 +74,9 @@ fn ready(input: &StatusInput<'_>, phase: &'static str) -> ConditionValue {
         (None, "Following") => (true, phase, standby_message(input)),
         (None, "Restoring") if let Some(reason) = clients_blocked_reason(input) => {
             (false, reason.code(), reason.to_string())
+        }
+        (None, "Degraded") if !health.impairments.is_empty() && progressing(input).reason == "Settled" => {
+            (false, phase, health.impairments.join("; "))
         }
         (None, _) => (false, phase, progressing(input).message),
     };
@@ -163,12 +166,13 @@ fn progressing(input: &StatusInput<'_>) -> ConditionValue {
     ConditionValue { type_: "Progressing", is_true, reason, message }
 }
 
-/// The `Degraded` condition: nodes do not respond, manual action is needed, the spec is invalid, or there is no usable ring.
+/// The `Degraded` condition: nodes are silent or sick, manual action is needed, the spec is invalid, or there is no usable ring.
 fn degraded(input: &StatusInput<'_>, health: &Health, phase: &str) -> ConditionValue {
     let manual_action_reason = input.plan.waiting.iter().find(|reason| reason.needs_help());
     let (is_true, reason, message) = match (health.unresponsive.as_slice(), health.restarting.as_slice()) {
         ([], _) if let Some(reason) = manual_action_reason => (true, reason.code(), reason.to_string()),
         ([], _) if let Some(invalid) = input.invalid => (true, "SpecRefused", invalid.to_string()),
+        ([], _) if !health.impairments.is_empty() => (true, "NodesSick", health.impairments.join("; ")),
         ([], _) if phase == "Degraded" => (true, "NoRing", "there is no usable ring".to_owned()),
         ([], []) => (false, "AllAnswer", format!("{} nodes are reachable", responding(input.observed))),
         ([], restarting) => {

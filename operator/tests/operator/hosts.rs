@@ -22,7 +22,7 @@ fn planned(replicas: u32, hosts: &str) -> World {
     world
 }
 
-fn running(replicas: u32, hosts: &str) -> World {
+pub fn running(replicas: u32, hosts: &str) -> World {
     let mut world = planned(replicas, hosts);
     world.converge();
     world
@@ -37,7 +37,7 @@ fn move_pod(world: &mut World, ordinal: u32, host: &str, seconds: u64) {
     world.locations.insert(ordinal, Location { host: host.to_owned(), seconds, ..Location::default() });
 }
 
-fn status(world: &World) -> KeyValueClusterStatus {
+pub fn status(world: &World) -> KeyValueClusterStatus {
     let spec = if world.desired.zones { json!({"zones": {"topologyKey": build::ZONE_LABEL}}) } else { json!({}) };
     let observed = world.observe();
     compute_status(
@@ -51,7 +51,7 @@ fn status(world: &World) -> KeyValueClusterStatus {
 
 /// Asserts that a condition, formatted as `STATUS REASON: MESSAGE`, contains all `parts`.
 #[track_caller]
-fn assert_condition(world: &World, kind: &str, parts: &[&str]) {
+pub fn assert_condition(world: &World, kind: &str, parts: &[&str]) {
     let found = status(world).conditions.into_iter().find(|condition| condition.type_ == kind).unwrap();
     let text = format!("{} {}: {}", found.status, found.reason, found.message);
     assert!(parts.iter().all(|part| text.contains(part)), "{text}");

@@ -26,6 +26,7 @@ mod ownership;
 mod pairs;
 mod rbac;
 mod service_accounts;
+mod sick;
 mod stalls;
 mod standby;
 mod status;

@@ -4,7 +4,8 @@ use super::ConditionValue;
 use crate::build::{HOST_LABEL, ZONE_LABEL};
 use crate::status::{Health, StatusInput};
 use annulus_planner::{
-    Domain, Failure, HOST_SETTLING_SECONDS, Reason, is_spread_over_hosts, spreads_over_hosts, worst_failures,
+    Domain, Failure, HOST_SETTLING_SECONDS, Outage, Reason, is_spread_over_hosts, spreads_over_hosts,
+    worst_failures,
 };
 use dynamo::moves;
 use dynamo::ring::{MemberState, Quorums, Ring};
@@ -24,7 +25,7 @@ pub(super) fn fault_tolerant(input: &StatusInput<'_>, health: &Health) -> Condit
     };
     let Failure { domain, name, partitions } = failure;
     let is_due_to_placement = || {
-        let failures = worst_failures(input.observed, ring, &BTreeSet::new());
+        let failures = worst_failures(input.observed, ring, &Outage::default());
         failures.iter().any(|failure| failure.domain == *domain && failure.partitions > 0)
     };
     let (reason, remedy) = match domain {
@@ -32,7 +33,8 @@ pub(super) fn fault_tolerant(input: &StatusInput<'_>, health: &Health) -> Condit
         _ if ring.has_lost_replicas() => ("ReplicasDown", "lost replicas are being rebuilt".to_owned()),
         _ if !is_due_to_placement() => {
             let down = [health.unresponsive.as_slice(), &health.restarting].concat().join(", ");
-            ("ReplicasDown", format!("there is already no response from {down}"))
+            let silence = (!down.is_empty()).then(|| format!("there is already no response from {down}"));
+            ("ReplicasDown", [silence.as_slice(), &health.impairments].concat().join("; "))
         }
         Domain::Pod => ("QuorumNeedsAllReplicas", "more replicas are being copied".to_owned()),
         Domain::Host => ("ReplicasShareHost", placement_remedy(input, ring, *domain)),

@@ -163,7 +163,9 @@ impl World {
         let ordinal = self.desired.ordinal(name).unwrap();
         // `quarantine` returns the reason why a node cannot use its data, if there is one.
         let has_usable_data = self.volumes[&ordinal].node.quarantine(self.desired.cluster).is_none();
-        let is_serving = has_usable_data && self.pods[&ordinal].unscheduled.is_none();
+        let is_serving = has_usable_data
+            && !self.volumes[&ordinal].node.faults.is_unready
+            && self.pods[&ordinal].unscheduled.is_none();
         let is_rebalancing = self.ring().is_some_and(|ring| ring.target.is_some());
         // A pod that serves no clients may be restarted at any time.
         assert!(!(is_serving && is_rebalancing), "a restart while partitions move");

@@ -3,7 +3,7 @@
 //! A node is *listed* for a partition if it is in the partition's current preference list, or in the second list that the partition
 //! has while it moves. A node that enters a list *fills* the partition by copying it from the current replicas.
 
-use annulus_proto::v1::{Moved, NodeStatus, Quarantine, SignedRing, Synced, quarantine};
+use annulus_proto::v1::{Moved, NodeStatus, Quarantine, SignedRing, Symptom, Synced, quarantine};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Placement, Ring};
 use rand::Rng;
@@ -41,6 +41,19 @@ pub struct FakeNode {
     pub users_error: String,
     /// Highest data level that it supports. Zero stands for the first release, which does not report a level.
     pub level: u32,
+    pub faults: Faults,
+}
+
+/// What a node reports while it or a peer is sick.
+#[derive(Clone, Debug, Default)]
+pub struct Faults {
+    pub symptoms: Vec<Symptom>,
+    pub is_unready: bool,
+    /// Unless this is zero, the node cannot install a ring.
+    pub commit_age_ms: u64,
+    pub unreachable: Vec<Uuid>,
+    /// The members for which the node always has a hint.
+    pub hint_targets: Vec<Uuid>,
 }
 
 impl FakeNode {
@@ -79,7 +92,7 @@ impl FakeNode {
             (self.cluster, self.ring) = (ring.cluster, None);
         }
         let installed_epoch = self.ring.as_ref().map_or(0, |ring| ring.epoch);
-        if ring.epoch > installed_epoch {
+        if ring.epoch > installed_epoch && self.faults.commit_age_ms == 0 {
             self.ring = Some(ring.clone());
         }
         self.ring.as_ref().map_or(0, |ring| ring.epoch)
@@ -113,7 +126,11 @@ impl FakeNode {
             incarnation: self.incarnation.as_bytes().to_vec().into(),
             epoch: self.ring.as_ref().map_or(0, |ring| ring.epoch),
             assigned_partitions: u32::try_from(listed.len()).unwrap(),
-            hints: self.hints,
+            hints: self.hints + self.faults.hint_targets.len() as u64,
+            hint_targets: self.faults.hint_targets.iter().copied().map(annulus_proto::uuid_bytes).collect(),
+            unreachable: self.faults.unreachable.iter().copied().map(annulus_proto::uuid_bytes).collect(),
+            symptoms: self.faults.symptoms.clone(),
+            commit_age_ms: self.faults.commit_age_ms,
             synced: self.synced(),
             moved: self.moved,
             bytes: PART_BYTES * self.stored_parts.len() as u64,

@@ -96,6 +96,7 @@ impl World {
             peer_address: format!("{}:7400", self.desired.pod(ordinal)),
             client_address: format!("{}:6379", self.desired.pod(ordinal)),
             ready: !pod.silent
+                && !node.faults.is_unready
                 && node.quarantine(self.desired.cluster).is_none()
                 && self.unready_revision.as_ref() != Some(&pod.revision),
             running: pod.unscheduled.is_none(),
@@ -103,6 +104,7 @@ impl World {
             starting: pod.starting,
             unreachable_host: None,
             unscheduled_seconds: pod.unscheduled,
+            silent_seconds: 0,
             revision: pod.revision.clone(),
             zone: self.desired.zones.then(|| zone.unwrap_or_else(|| format!("zone-{}", ordinal % ZONES))),
             node: match pod.silent {
