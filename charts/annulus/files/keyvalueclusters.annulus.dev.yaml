@@ -299,8 +299,8 @@ spec:
                   readLeases:
                     description: |-
                       Whether the first replica of a key may serve reads locally under a lease. This saves a round trip, but requires that the clocks of
-                      all nodes run at the same rate, within 5%. With `false`, every read queries `read` replicas. A change restarts the pods one at a
-                      time. Default: true.
+                      all nodes run at the same rate, within 5%. With `false`, every read queries `read` replicas. A change causes a rolling restart.
+                      Default: true.
                     nullable: true
                     type: boolean
                   sloppy:
@@ -376,9 +376,7 @@ spec:
                 nullable: true
                 type: string
               image:
-                description: |-
-                  Container image of the nodes. Default: the node image that the operator is configured with. A change restarts the pods one
-                  at a time.
+                description: "Container image of the nodes. Default: the node image that the operator is configured with. A change causes a rolling restart."
                 maxLength: 512
                 minLength: 1
                 nullable: true
@@ -487,7 +485,7 @@ spec:
                   certificates. Changes to KeyValueUsers, including deletions, are not applied until the cluster is resumed.
                 type: boolean
               podTemplate:
-                description: Customizes the cluster's pods. A change restarts the pods one at a time.
+                description: Customizes the cluster's pods. A change causes a rolling restart.
                 nullable: true
                 properties:
                   affinity:
@@ -3356,7 +3354,7 @@ spec:
                     type: integer
                 type: object
               redis:
-                description: Settings for Redis clients. A change restarts the pods one at a time.
+                description: Settings for Redis clients. A change causes a rolling restart.
                 nullable: true
                 properties:
                   crossSlotTransactions:
@@ -3655,9 +3653,9 @@ spec:
                     remove it
                   rule: "!has(self.maxSize) || !isQuantity(string(self.size)) || !isQuantity(string(self.maxSize)) || quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0"
               tls:
-                description: |-
-                  TLS settings for client connections. Nodes always use mutual TLS with each other. A change restarts the pods one at a
-                  time.
+                description: >-
+                  TLS settings for client connections. Nodes always use mutual TLS with each
+                  other. A change causes a rolling restart.
                 nullable: true
                 properties:
                   clients:
@@ -4700,6 +4698,30 @@ spec:
                 description: Label selector of the pods, for autoscalers.
                 nullable: true
                 type: string
+              sickNodes:
+                description: >-
+                  The faults that running nodes have found in themselves, with one entry for each
+                  node and reason.
+                items:
+                  description: A fault of a running node.
+                  properties:
+                    message:
+                      description: Description of the fault.
+                      type: string
+                    node:
+                      description: Name of the node.
+                      type: string
+                    reason:
+                      description: |-
+                        SlowCommits, SlowReads, StorageErrors, SlowCpu, SlowNetwork, ClockUnconfirmed, WrongClock, MissingLinks or Isolated. Later
+                        releases may add reasons.
+                      type: string
+                  required:
+                  - message
+                  - node
+                  - reason
+                  type: object
+                type: array
               volumeSize:
                 description: Size of the largest volume. `spec.storage.size` cannot be set below it.
                 nullable: true
