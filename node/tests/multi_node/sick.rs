@@ -61,7 +61,7 @@ async fn check(reason: &str, stays_ready: bool, inject: impl Fn(&VirtualRing, us
             sleep(SECOND).await;
             sick.iter().for_each(|&node| inject(&ring, node));
         };
-        let (slowest, ()) = tokio::join!(load(&ring, healthy, 6 * SECOND, 10 * SECOND), fault);
+        let (slowest, ()) = tokio::join!(load(&ring, healthy, 6 * SECOND, 12 * SECOND), fault);
         assert!(slowest.0 < FAST, "n = {n}: {slowest:?}");
         for &node in sick {
             assert_eq!(ring.symptoms(node).await, [reason], "n = {n}");
