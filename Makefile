@@ -18,7 +18,7 @@ export ANNULUS_PROGRAMS_BUILT := 1
 
 # Using Clippy as the compiler lets lint and tests share one build. It skips some optimisations, so binaries for users and
 # benchmarks are compiled by rustc.
-TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short outage linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check archive versions upgrade-chart arm64 keep-release
+TESTS := test test-system test-all ci check lint rustdoc unit unit-system documentation page reference sim sim-short soak faults faults-short sick outage linearizability linearizability-short upgrade life e2e compat fuzz crds bench-short release-check archive versions upgrade-chart arm64 keep-release
 $(TESTS): export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/tests/rustc.sh
 # CI builds once, so it needs no incremental compilation. Fewer codegen units mean less work, but
 # also less parallelism on more than two CPUs.
@@ -207,6 +207,15 @@ faults-planted: ## Check that power loss, hangs and rollbacks expose the data lo
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
 	'$(CARGO_TARGET_DIR)/debug/annulus-faults' dots-rolled-back --planted dot-reuse-after-volume-loss \
 		--node '$(CARGO_TARGET_DIR)/planted/debug/annulus-node'
+
+# Flags for `make sick`: see tests/faults/README.md.
+SICK_FLAGS ?=
+
+.PHONY: sick
+sick: ## Measure the harm of nodes with a faulty network, disk, CPU or clock: ONLY="sync-hangs stutter/5" SICK_FLAGS="--jobs 3"
+	$(FAULT_TOOLS) cc=gcc
+	$(BUILD) -q --bin annulus-node --bin annulus-faults
+	'$(CARGO_TARGET_DIR)/debug/annulus-faults' sick $(SICK_FLAGS) $(ONLY)
 
 .PHONY: outage
 outage: ## Keep a node of a cache and of a session store down under load, in rings of three and five: MINUTES=20, ONLY=cache

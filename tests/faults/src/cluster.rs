@@ -225,7 +225,10 @@ impl Cluster {
     /// # Errors
     /// Fails if the offset file cannot be written.
     pub fn set_clock(&self, ordinal: usize, seconds: i64) -> anyhow::Result<()> {
-        Ok(std::fs::write(clock_path(&self.directory, &self.nodes[ordinal].name), format!("{seconds:+}\n"))?)
+        // Replace the file atomically. An empty file would be another jump of the clock.
+        let temporary = self.directory.join("clock.new");
+        std::fs::write(&temporary, format!("{seconds:+}\n"))?;
+        Ok(std::fs::rename(temporary, clock_path(&self.directory, &self.nodes[ordinal].name))?)
     }
 
     /// Sends a signal to a node's process.

@@ -11,6 +11,7 @@ mod mixed;
 mod process;
 mod sandbox;
 mod scenarios;
+mod sick;
 
 use anyhow::{Context, bail, ensure};
 use clap::Parser;
@@ -22,8 +23,10 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 #[derive(Parser)]
-#[command(name = "annulus-faults", about, version)]
+#[command(name = "annulus-faults", about, version, args_conflicts_with_subcommands = true)]
 struct Arguments {
+    #[command(subcommand)]
+    suite: Option<Suite>,
     /// Scenarios to run (default: all).
     names: Vec<String>,
     /// Run only the most important scenarios, as CI does.
@@ -48,6 +51,12 @@ struct Arguments {
     append: Option<PathBuf>,
 }
 
+#[derive(clap::Subcommand)]
+enum Suite {
+    /// Measure the harm of nodes that keep running with a faulty network, disk, CPU or clock.
+    Sick(sick::Arguments),
+}
+
 fn main() -> ExitCode {
     match run_all(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -60,6 +69,9 @@ fn main() -> ExitCode {
 }
 
 fn run_all(arguments: Arguments) -> anyhow::Result<()> {
+    if let Some(Suite::Sick(arguments)) = &arguments.suite {
+        return sick::run(arguments);
+    }
     if let Some(file) = &arguments.append {
         // A control experiment without a node. It shows whether the test setup itself loses synced data in a power failure.
         return appender::append(file);

@@ -8,7 +8,7 @@ use anyhow::ensure;
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![Scenario {
         name: "clock",
-        description: "one clock jumps a day ahead and one a day back, then they swap offsets, then both are corrected",
+        description: "one node starts a day ahead and one a day behind; their clocks are corrected, and then jump",
         nodes: 3,
         in_short_suite: false,
         allows_stale_reads: false,
@@ -19,21 +19,18 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 const DAY_SECONDS: i64 = 86_400;
 
 async fn off_by_a_day(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    // Restart nodes 1 and 2 with fake wall clocks. `set_clock` sets the offset of a node's clock from the real time, in seconds.
-    for ordinal in [1, 2] {
-        cluster.kill(ordinal)?;
-        cluster.set_clock(ordinal, 0)?;
-        cluster.spawn(ordinal, &Wrapper::FakeClock)?;
-    }
+    // No two clocks agree when nodes 1 and 2 start, so no majority corrects them.
+    set_clocks(cluster, DAY_SECONDS)?;
+    (1..3).try_for_each(|ordinal| cluster.kill(ordinal))?;
+    (1..3).try_for_each(|ordinal| cluster.spawn(ordinal, &Wrapper::FakeClock))?;
     cluster.settle().await?;
     // Clients write through all nodes, including those with wrong clocks, and the keys are read back from every node.
     let load = Load::start(cluster, &[0, 1, 2]).await?;
-    for (ahead, behind) in [(1, 2), (2, 1)] {
-        sleep_seconds(1.0).await;
-        cluster.set_clock(ahead, DAY_SECONDS)?;
-        cluster.set_clock(behind, -DAY_SECONDS)?;
-        sleep_seconds(2.0).await;
-        for (ordinal, expected) in [(ahead, DAY_SECONDS), (behind, -DAY_SECONDS)] {
+    // Once a majority has confirmed their time, the nodes ignore further jumps.
+    for (system_offset, offset_in_use) in [(DAY_SECONDS, DAY_SECONDS), (0, 0), (-DAY_SECONDS, 0), (0, 0)] {
+        set_clocks(cluster, system_offset)?;
+        sleep_seconds(3.0).await;
+        for (ordinal, expected) in [(1, offset_in_use), (2, -offset_in_use)] {
             let offset = clock_offset_seconds(cluster, ordinal)?;
             ensure!(
                 (offset - expected).abs() < 60,
@@ -41,10 +38,15 @@ async fn off_by_a_day(cluster: &mut Cluster) -> anyhow::Result<Report> {
             );
         }
     }
-    (1..3).try_for_each(|ordinal| cluster.set_clock(ordinal, 0))?;
     let outcome = load.stop_and_verify(cluster).await?;
     ensure!(outcome.failed == 0, "{} requests failed, although only the clocks were wrong", outcome.failed);
     Ok(Report { outcome, details: String::new() })
+}
+
+/// Sets the system clock of node 1 ahead by `seconds`, and that of node 2 behind.
+fn set_clocks(cluster: &Cluster, seconds: i64) -> anyhow::Result<()> {
+    cluster.set_clock(1, seconds)?;
+    cluster.set_clock(2, -seconds)
 }
 
 /// Returns the offset of a node's clock from the local clock, in seconds.
