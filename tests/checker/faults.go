@@ -28,10 +28,10 @@ const (
 const writeLifetime = 6 * time.Second
 
 // requiredFaults are injected even in the shortest run. scale is listed twice, so that the ring both grows and shrinks.
-var requiredFaults = []fault{pause, pause, pause, pause, longPause, kill, restart, partition, scale, scale}
+var requiredFaults = append([]fault{pause, pause, pause, pause, longPause, kill, restart, partition, scale, scale}, sickFaults...)
 
 // randomFaults is the pool from which further faults are drawn, after requiredFaults. Scaling is rare, because it takes the longest.
-var randomFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{longPause, restart, scale})
+var randomFaults = slices.Concat(slices.Repeat([]fault{pause, pause, pause, kill, partition}, 3), []fault{longPause, restart, scale}, sickFaults)
 
 // event is an entry of the fault timeline.
 type event struct {
@@ -55,6 +55,10 @@ func inject(ctx context.Context, f fault, s system, node int, now func() time.Du
 	}
 	// The other faults apply only to an Annulus ring, not to the redis-server that serves as a control.
 	r := s.(*ring)
+	if slices.Contains(sickFaults, f) {
+		details, err := injectSickness(ctx, f, r, node)
+		return description + details, err
+	}
 	switch f {
 	case longPause:
 		return description, pauseProcess(ctx, r.pid(node), writeLifetime)
@@ -79,6 +83,10 @@ func stopProcess(ctx context.Context, r *ring, pid int, signal syscall.Signal) e
 	if err != nil {
 		return err
 	}
+	return awaitExit(ctx, pid)
+}
+
+func awaitExit(ctx context.Context, pid int) error {
 	// Signal 0 fails once the supervisor has reaped the process.
 	return await(ctx, fmt.Sprintf("the exit of process %d", pid), func() bool { return syscall.Kill(pid, 0) != nil })
 }

@@ -46,6 +46,7 @@ func main() {
 func parseFlags(arguments []string) (options, error) {
 	flags := flag.NewFlagSet("checker", flag.ExitOnError)
 	node := flags.String("node", "annulus-node", "path of the annulus-node binary")
+	shim := flags.String("shim", "", "path of the library built from tests/faults/shim.c; run.sh sets it")
 	directory := flags.String("out", os.TempDir(), "parent directory for the data, logs and findings of each run")
 	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
@@ -53,7 +54,8 @@ func parseFlags(arguments []string) (options, error) {
 	threads := flags.Int("threads", 4, "runtime threads of each node in the scenario annulus; the other scenarios use one")
 	scenarioNames := flags.String("scenarios", "redis,weak,healthy,annulus,failover", "scenarios to run")
 	workloadNames := flags.String("workloads", "register,mixed,list,lock,pair,append,bank,order,watch", "workloads of the scenario annulus")
-	faultNames := flags.String("faults", "pause,long-pause,kill,restart,partition,scale", "faults of the scenarios annulus and failover")
+	faultNames := flags.String("faults", "pause,long-pause,kill,restart,partition,scale,no-connect,cut-link,slow-sync,slow-read,disk-error,stutter,clock-step",
+		"faults of the scenarios annulus and failover")
 	failovers := flags.Int("failovers", 1, "number of times that the scenario failover injects each kind of fault")
 	failoverNodes := flags.Int("failover-nodes", 3, "number of nodes in the scenario failover")
 	stallMax := flags.Duration("stall-max", 0, "fail the scenario failover if a request takes longer than this; for a quiet machine")
@@ -85,7 +87,8 @@ func parseFlags(arguments []string) (options, error) {
 		},
 		// The actual test.
 		{
-			name: "annulus", system: &ring{program: *node, nodes: ringSize, threads: *threads}, workloads: chosenWorkloads, faults: faults,
+			name: "annulus", workloads: chosenWorkloads, faults: faults,
+			system:   &ring{program: *node, nodes: ringSize, threads: *threads, shim: *shim, hasSmallMemory: slices.Contains(faults, slowRead)},
 			duration: time.Duration(*minutes * float64(time.Minute)), rate: *rate, checker: lenient, consistency: *consistency,
 		},
 		{

@@ -18,6 +18,9 @@ import (
 
 const sandboxVariable = "ANNULUS_CHECKER_SANDBOX"
 
+// noRules makes iptables-restore remove all rules.
+const noRules = "*filter\nCOMMIT\n"
+
 func isInSandbox() bool { return os.Getpid() == 1 && os.Getenv(sandboxVariable) != "" }
 
 // runInSandbox runs this program again in new network, process and mount namespaces, and returns its exit code. Inside them,
@@ -51,11 +54,10 @@ func prepareSandbox() error {
 
 // isolate drops all packets between a node and its peers for the given duration. Clients still reach the node.
 //
-// All nodes have the same IP address, so a connection is identified by the process that opened it. The packet filter drops all
+// Without the shim, all nodes have the same IP address, so a connection is identified by the process that opened it. The packet filter drops all
 // traffic on the peer ports, except on the connections that the other nodes and the ring's supervisor (`annulus-node dev`) have
 // opened to nodes that are not isolated. The filter is updated when they open new connections.
 func isolate(ctx context.Context, r *ring, node int, duration time.Duration) (err error) {
-	const noRules = "*filter\nCOMMIT\n"
 	defer func() { err = errors.Join(err, execute(noRules, "iptables-restore")) }()
 	installedRules := ""
 	for end := time.Now().Add(duration); time.Now().Before(end); {

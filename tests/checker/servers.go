@@ -88,6 +88,10 @@ type ring struct {
 	nodes     int
 	threads   int // Runtime threads of each node, at least one.
 	status    ringStatus
+	// shim is the path of the library that injects the faults of sick nodes. It may be empty.
+	shim            string
+	hasSmallMemory  bool
+	coldKeysWritten int
 }
 
 // ringStatus is the file status.json, which the supervisor keeps up to date.
@@ -108,9 +112,15 @@ func (r *ring) start(directory string) error {
 		return err
 	}
 	r.program, r.directory = program, directory
-	threads := "TOKIO_WORKER_THREADS=" + strconv.Itoa(max(r.threads, 1))
-	return r.spawn(filepath.Join(directory, "supervisor.log"), "env", threads, r.program,
-		"dev", "--nodes", strconv.Itoa(r.nodes), "--resp-port", strconv.Itoa(respPort), "--dir", directory)
+	environment := []string{"TOKIO_WORKER_THREADS=" + strconv.Itoa(max(r.threads, 1))}
+	if r.shim != "" {
+		environment = append(environment, "LD_PRELOAD="+r.shim, "FAULT_SHIM_DIRECTORY="+directory)
+	}
+	if r.hasSmallMemory {
+		environment = append(environment, smallMemory...)
+	}
+	return r.spawn(filepath.Join(directory, "supervisor.log"), "env", append(environment, r.program,
+		"dev", "--nodes", strconv.Itoa(r.nodes), "--resp-port", strconv.Itoa(respPort), "--dir", directory)...)
 }
 
 func (r *ring) size() int         { return r.nodes }
