@@ -8,6 +8,7 @@
 use crate::copies::is_deleted;
 use crate::freshness;
 use crate::history::{Kind, Op, Outcome};
+use crate::scenario::NODES_MAX;
 use crate::shared::{MissedWrite, Shared};
 use crate::updates;
 use annulus_replication::ring_state::RING_KEY;
@@ -122,7 +123,11 @@ fn acknowledged_puts(shared: &Shared) -> BTreeMap<Bytes, Vec<Op>> {
 /// by at most `CLOCK_SLACK_MS`, even if another node's clock is far ahead.
 pub fn new_timestamp(shared: &Shared, node: usize, timestamp: u64) {
     let issued_ms = Hlc(timestamp).millis();
-    let highest = shared.wall_ms(node).max(shared.highest_wall_ms(node));
+    let highest_of = |node| shared.wall_ms(node).max(shared.highest_wall_ms(node));
+    let mut clocks: [u64; NODES_MAX] = std::array::from_fn(highest_of);
+    clocks.sort_unstable();
+    // A guarded clock follows a majority, which has at least two nodes.
+    let highest = highest_of(node).max(if shared.scenario.guards_clock { clocks[NODES_MAX - 2] } else { 0 });
     let limit = highest + CLOCK_SLACK_MS;
     if issued_ms > limit {
         let message =

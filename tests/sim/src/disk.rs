@@ -44,6 +44,20 @@ struct State {
     /// Whether failing commits are written despite the error.
     failed_commits_are_written: bool,
     sync_policy: SyncPolicy,
+    fault: Option<DiskFault>,
+}
+
+/// A lasting fault of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskFault {
+    /// Each commit takes this much longer.
+    SlowCommits(Duration),
+    /// Each read that misses the node's caches takes this long.
+    SlowReads(Duration),
+    /// Each commit fails.
+    CommitErrors,
+    /// Each read of a single object fails.
+    ReadErrors,
 }
 
 /// Which syncs the engine performs. A correct engine performs all of them.
@@ -76,6 +90,7 @@ impl Disk {
             commit_failures_left: 0,
             failed_commits_are_written: false,
             sync_policy,
+            fault: None,
         };
         Arc::new(Self { state: Mutex::new(state), on_commit, read_time_max, reads: AtomicU64::new(0) })
     }
@@ -99,6 +114,11 @@ impl Disk {
         let mut state = self.state.lock();
         state.commit_failures_left = commits;
         state.failed_commits_are_written = are_written;
+    }
+
+    /// Starts, replaces or ends the lasting fault.
+    pub fn set_fault(&self, fault: Option<DiskFault>) {
+        self.state.lock().fault = fault;
     }
 
     /// Sets the free space that the disk reports.
@@ -146,22 +166,34 @@ impl State {
 
 impl Engine for Disk {
     fn simulated_read_time(&self) -> Option<Duration> {
+        if let Some(DiskFault::SlowReads(time)) = self.state.lock().fault {
+            return Some(time);
+        }
         // A read takes 0, 1, 2 or 3 thirds of `read_time_max`, pseudo-randomly. If the result is zero, the node does not prefetch
         // the request's key. That request can therefore overtake earlier requests that are waiting for a prefetch.
         let thirds = self.reads.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 62;
         Some(self.read_time_max * thirds as u32 / 3)
     }
 
+    fn simulated_commit_delay(&self) -> Duration {
+        match self.state.lock().fault {
+            Some(DiskFault::SlowCommits(delay)) => delay,
+            _ => Duration::ZERO,
+        }
+    }
+
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.state.lock().written.of(space).get(key).cloned())
+        let state = self.state.lock();
+        if space == Keyspace::Data && state.fault == Some(DiskFault::ReadErrors) {
+            return Err(EngineError::Read(String::from("an input/output error")));
+        }
+        Ok(state.written.of(space).get(key).cloned())
     }
 
     fn commit(&self, changes: &[Change]) -> Result<(), EngineError> {
         let mut state = self.state.lock();
-        let fails = state.commit_failures_left > 0;
-        if fails {
-            state.commit_failures_left -= 1;
-        }
+        let fails = state.commit_failures_left > 0 || state.fault == Some(DiskFault::CommitErrors);
+        state.commit_failures_left = state.commit_failures_left.saturating_sub(1);
         if !fails || state.failed_commits_are_written {
             state.append(changes);
             (self.on_commit)(changes);

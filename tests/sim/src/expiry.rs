@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
 
-const KEY_PREFIX: &str = "expiring:";
+pub(crate) const KEY_PREFIX: &str = "expiring:";
 const RNG_STREAM: u64 = 4000;
 /// A time to live that no run reaches, but that a clock reaches if it is set an hour ahead.
 const LONG_TTL_MS: u64 = 1_800_000;
@@ -215,8 +215,10 @@ pub async fn check_final_state(shared: &Arc<Shared>) {
         }
     }
     // A replica keeps garbage until its own clock has passed it. Collection must resume once the clock is corrected.
-    let behind = (0..NODES_MAX).filter(|&node| shared.wall_ms(node) < shared.true_wall_ms());
-    behind.for_each(|node| shared.set_skew_ms(node, 0));
+    // A guarded clock is corrected only if a majority agrees.
+    let wrong = (0..NODES_MAX)
+        .filter(|&node| shared.scenario.guards_clock || shared.wall_ms(node) < shared.true_wall_ms());
+    wrong.for_each(|node| shared.set_skew_ms(node, 0));
     let deadline = trace::now() + COLLECTION_TIMEOUT;
     while let Some(key) = keys.iter().find(|key| is_collectable(shared, key)) {
         if trace::now() > deadline {

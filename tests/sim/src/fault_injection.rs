@@ -32,6 +32,8 @@ impl Bug {
             NOT_UNDONE_AT_LEVEL_4 => (16, &[15]),
             ATOMIC => (16, &[13]),
             LEASE_READS => (8, &[3]),
+            // These seeds have skewed clocks, which the nodes do not correct.
+            CLOCKS => (24, &[1]),
             BOUNDED_METADATA => (16, &[7]),
             _ => (1, &[0]),
         };

@@ -36,6 +36,7 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
         pods[node].shutdown = Some(shutdown.clone());
         pods[node].starts += 1;
     }
+    shared.clock_steps.lock().record_start(node);
     let engine: Arc<dyn Engine> = volume.disk.clone();
     let limits = limits(&shared.scenario);
     // Overlays hold the pending writes in memory. The committer writes them to the disk, and then notifies the overlays.
@@ -58,7 +59,10 @@ pub async fn run(shared: Arc<Shared>, node: usize) {
     };
     let wall = {
         let shared = shared.clone();
-        Arc::new(move || Duration::from_millis(shared.wall_ms(node)))
+        Arc::new(move || {
+            let step_ms = shared.clock_steps.lock().offset_ms(node);
+            Duration::from_millis(shared.wall_ms(node).saturating_add_signed(step_ms))
+        })
     };
     let resources = Resources { engine, committer, overlays, actor_ids, wall, tls: None };
     // The incarnation is the UUID of the volume's data. An empty volume gets a new one.
@@ -86,6 +90,7 @@ fn limits(scenario: &Scenario) -> Limits {
         hint_bytes_max: scenario.hint_bytes_max,
         gc_interval: scenario.gc_interval,
         obsolete_entries_max: VECTOR_ENTRIES_MAX,
+        guards_clock: scenario.guards_clock,
         ..Limits::default()
     }
 }

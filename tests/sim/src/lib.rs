@@ -8,6 +8,7 @@ pub mod anti_entropy;
 pub mod archive;
 pub mod check;
 pub mod client;
+pub mod clock_steps;
 pub mod copies;
 pub mod disk;
 pub mod expiry;

@@ -5,10 +5,12 @@
 //! nodes, `hosts_below(OPERATOR + 1)` adds the operator, and `hosts_below(HOSTS)` is all hosts. On a link, `Effect::Cut` drops
 //! packets, and `Effect::Hold` delays them until the fault ends.
 
+mod sickness;
+
 use crate::host;
 use crate::links::{Effect, FaultId, HOSTS, OPERATOR, hosts_below};
 use crate::operator;
-use crate::scenario::{Fault, NODES_MAX, pick, rng_stream};
+use crate::scenario::{Fault, NODES_MAX, SICKNESS, pick, rng_stream};
 use crate::scheduler::{ClockRate, Scheduler};
 use crate::shared::{Phase, Shared};
 use crate::trace;
@@ -16,6 +18,7 @@ use dynamo::ring::Quorums;
 use futures::FutureExt;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use sickness::{STUTTER_FROZEN, Sickness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -70,6 +73,8 @@ enum Recovery {
     Flap { a: usize, b: usize, toggles_left: u32 },
     /// Free the disk space of this node.
     DiskFull(usize),
+    /// End the fault of a sick node.
+    Sickness(Sickness),
 }
 
 impl Nemesis {
@@ -206,13 +211,16 @@ impl Nemesis {
         let id = self.last_id;
         let duration_max_ms =
             u64::try_from(self.shared.scenario.fault_duration_max.as_millis()).unwrap_or(u64::MAX);
-        let duration = Duration::from_millis(self.rng.random_range(100..duration_max_ms));
+        // A node needs two seconds to find that it is sick.
+        let range_ms = if SICKNESS.contains(fault) { 1000..7000 } else { 100..duration_max_ms };
+        let duration = Duration::from_millis(self.rng.random_range(range_ms));
         let Some((recovery, description)) = self.inject(*fault, id) else { return };
         *self.counts.entry(*fault).or_default() += 1;
         self.shared.trace.log(|| format!("fault {id} {fault:?} {description} for {duration:?}"));
         if let Some(recovery) = recovery {
             let duration = match (&recovery, fault) {
                 (Recovery::Flap { .. }, _) => Duration::from_millis(200),
+                (_, Fault::Stutter) => STUTTER_FROZEN,
                 // Keep the duration below the timeout of peer connections. Otherwise the held packets would arrive on connections
                 // that were already closed.
                 (_, Fault::HeldLink) => Duration::from_millis(self.rng.random_range(200..950)),
@@ -247,6 +255,10 @@ impl Nemesis {
         let node = self.shared.scenario.victim.or(self.target).filter(|node| up.contains(node)).unwrap_or(drawn);
         let peer = *pick(&mut self.rng, &up);
         match fault {
+            _ if SICKNESS.contains(&fault) => {
+                let (sickness, description) = self.start_sickness(fault, id, node, peer)?;
+                Some((Some(Recovery::Sickness(sickness)), description))
+            }
             Fault::Blackout => Some((None, self.blackout(&up))),
             Fault::Partition | Fault::Bridge => {
                 Some((Some(Recovery::Links), self.partition_network(id, fault, &up)))
@@ -376,6 +388,11 @@ impl Nemesis {
     fn end_fault(&mut self, id: FaultId, recovery: Recovery) -> std::io::Result<()> {
         match recovery {
             Recovery::Links => {}
+            Recovery::Sickness(sickness) => {
+                if !self.advance_sickness(id, sickness) {
+                    return Ok(());
+                }
+            }
             Recovery::Start(host) => {
                 self.down.remove(&host);
                 self.start(host)?;

@@ -8,7 +8,7 @@ use crate::trace;
 use bytes::{Buf, Bytes};
 use rand::RngExt;
 use rand::rngs::StdRng;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -35,6 +35,8 @@ pub struct Network {
     in_flight: BTreeMap<Arrival, Packet>,
     /// Packets that are due, but that a fault with [`Effect::Hold`] keeps back until the fault ends.
     held: BTreeMap<Arrival, Packet>,
+    /// Hosts that cannot open connections.
+    unable_to_connect: BTreeSet<usize>,
     packet_count: u64,
     connection_count: u64,
 }
@@ -95,6 +97,7 @@ impl Network {
             listeners: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             held: BTreeMap::new(),
+            unable_to_connect: BTreeSet::new(),
             packet_count: 0,
             connection_count: 0,
         }
@@ -112,6 +115,23 @@ impl Network {
             socket.is_reset = true;
             socket.reader.take().into_iter().for_each(Waker::wake);
         }
+    }
+
+    /// Resets the connections that a host has opened, and makes its new ones fail. It still accepts connections.
+    pub fn forbid_connecting(&mut self, host: usize) {
+        self.unable_to_connect.insert(host);
+        for (id, socket) in &mut self.sockets {
+            let opener = if id.is_multiple_of(2) { socket.host } else { socket.peer };
+            if opener == host {
+                socket.is_reset = true;
+                socket.reader.take().into_iter().for_each(Waker::wake);
+            }
+        }
+    }
+
+    /// Lets a host open connections again.
+    pub fn allow_connecting(&mut self, host: usize) {
+        self.unable_to_connect.remove(&host);
     }
 
     /// Delivers the packets that are due.
@@ -150,8 +170,10 @@ impl Network {
     pub fn connect(&mut self, host: usize, (peer, port): Address) -> SocketId {
         self.connection_count += 1;
         let socket = self.connection_count * 2;
-        self.sockets.insert(socket, Socket { host, peer, ..Socket::default() });
-        self.send(socket, Segment::Connect { port });
+        if !self.unable_to_connect.contains(&host) {
+            self.sockets.insert(socket, Socket { host, peer, ..Socket::default() });
+            self.send(socket, Segment::Connect { port });
+        }
         socket
     }
 

@@ -47,6 +47,11 @@ pub async fn run(shared: Arc<Shared>) -> anyhow::Result<()> {
         let desired = desired(&shared)?;
         let started = trace::now();
         let nodes = observe(&shared, &connector, &mut connections).await;
+        for node in &nodes {
+            if let Some(status) = &node.status {
+                shared.clock_steps.lock().record_status(node.ordinal as usize, status);
+            }
+        }
         if nodes.iter().all(|node| node.status.as_ref().is_some_and(|status| status.unreachable.is_empty())) {
             // Every node has responded and reaches all its peers.
             *shared.connected_at.lock() = started;

@@ -63,6 +63,10 @@ pub struct Scenario {
     pub client_timeout: Duration,
     /// The rate of each node's monotonic clock.
     pub clock_rates: [ClockRate; NODES_MAX],
+    /// Whether nodes correct their wall clocks by majority, as they do by default.
+    pub guards_clock: bool,
+    /// Whether the faults include those in [`SICKNESS`].
+    pub has_sick_nodes: bool,
     /// Interval between a node's anti-entropy rounds.
     pub anti_entropy_interval: Duration,
     /// Interval between a node's hinted handoff rounds.
@@ -150,7 +154,32 @@ pub enum Fault {
     ReplicationFactor,
     /// The operator crashes and restarts.
     OperatorCrash,
+    /// A node accepts connections, but cannot open any.
+    NoConnect,
+    /// Two nodes cannot reach each other.
+    CutLink,
+    /// A disk's commits are slow or hang.
+    SlowCommits,
+    /// A disk's reads are slow.
+    SlowReads,
+    /// All commits or all reads of a disk fail for a while.
+    StorageErrors,
+    /// A process runs for 50 ms of every 550.
+    Stutter,
+    /// One system clock is far ahead or behind for a while, which must have no effect.
+    ClockStep,
 }
+
+/// The faults of a sick node, which keeps running.
+pub const SICKNESS: [Fault; 7] = [
+    Fault::NoConnect,
+    Fault::CutLink,
+    Fault::SlowCommits,
+    Fault::SlowReads,
+    Fault::StorageErrors,
+    Fault::Stutter,
+    Fault::ClockStep,
+];
 
 const ALL_FAULTS: [(Fault, u32); 20] = [
     (Fault::Crash, 4),
@@ -257,6 +286,17 @@ impl Scenario {
     /// The scenario of a seed.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
+        let mut scenario = Self { guards_clock: seed % 3 != 1, ..Self::with_unguarded_clocks(seed) };
+        // With a victim, the latency of writes is checked against the time to detect a node that is down.
+        if seed.is_multiple_of(3) && scenario.victim.is_none() {
+            scenario.add_sickness();
+        }
+        scenario
+    }
+
+    /// The scenario of a seed without sick nodes. Each node uses its own wall clock, however wrong that is.
+    #[must_use]
+    pub fn with_unguarded_clocks(seed: u64) -> Self {
         let mut rng = rng_stream(seed, MAIN_STREAM);
         let n = if rng.random_bool(0.8) { 3 } else { rng.random_range(2..=5) };
         let majority = n / 2 + 1;
@@ -294,6 +334,8 @@ impl Scenario {
             client_timeout: Duration::from_millis(2500),
             clock_rates: std::array::from_fn(|_| *pick(&mut extra_rng, &CLOCK_RATES)),
             anti_entropy_interval: Limits::default().anti_entropy_interval,
+            guards_clock: false,
+            has_sick_nodes: false,
             one_fault_at_a_time: false,
             targets_intents: false,
             is_archived: false,
@@ -318,10 +360,28 @@ impl Scenario {
     }
 
     /// Returns the rate of a node's wall clock. With `checks_freshness`, the clock is exact, as with NTP, because plain writes
-    /// are ordered by their timestamps.
+    /// are ordered by their timestamps. Guarded clocks are exact too, because drifting clocks would soon have no majority.
     #[must_use]
     pub fn wall_clock_rate(&self, node: usize) -> ClockRate {
-        if self.checks_freshness || self.is_archived { ClockRate::EXACT } else { self.clock_rates[node] }
+        if self.checks_freshness || self.is_archived || self.guards_clock {
+            ClockRate::EXACT
+        } else {
+            self.clock_rates[node]
+        }
+    }
+
+    /// Makes more than half of the faults those of sick nodes.
+    fn add_sickness(&mut self) {
+        self.has_sick_nodes = true;
+        // Skewed clocks could form a wrong majority.
+        self.faults.retain(|(fault, _)| *fault != Fault::ClockSkew);
+        let weight = self.faults.iter().map(|(_, weight)| weight).sum::<u32>() / 8 + 1;
+        // Steps are often not possible, so they are tried more often.
+        self.faults
+            .extend(SICKNESS.map(|fault| (fault, if fault == Fault::ClockStep { 4 * weight } else { weight })));
+        // A node that ignores its system clock relies on its monotonic clock to order plain writes.
+        self.clock_rates = [ClockRate::EXACT; NODES_MAX];
+        self.chaos_duration += Duration::from_secs(4);
     }
 
     /// The case that the guarantees are written for: default quorums and timeouts, and one faulty node at a time.

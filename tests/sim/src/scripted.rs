@@ -142,7 +142,7 @@ impl ScriptedScenario {
             one_fault_at_a_time: false,
             targets_intents: false,
             faults: Vec::new(),
-            ..Scenario::from_seed(seed)
+            ..Scenario::with_unguarded_clocks(seed)
         };
         if (Self::ArchiveRandomFaults..=Self::ArchiveDeletions).contains(&self) {
             return Scenario { is_archived: true, ..crate::archive::adapt(self, scenario) };

@@ -2,6 +2,7 @@
 //!
 //! `fault_injection::is_enabled` selects a deliberate bug that the simulation must detect.
 
+use crate::clock_steps::ClockSteps;
 use crate::disk::{Disk, SyncPolicy};
 use crate::expiry;
 use crate::freshness;
@@ -112,6 +113,8 @@ pub struct Shared {
     skews_ms: Vec<AtomicI64>,
     /// For each node, the highest time from which `set_skew_ms` has made its wall clock jump.
     highest_wall_ms: Vec<AtomicU64>,
+    /// The step of one node's system clock, which that node must ignore.
+    pub clock_steps: Mutex<ClockSteps>,
     /// The operator's decisions, which Kubernetes would store: the ring and the number of nodes.
     pub processes: Mutex<Processes>,
     /// The operator's desired state.
@@ -186,6 +189,7 @@ impl Shared {
             pods: Mutex::new(pods),
             skews_ms: (0..NODES_MAX).map(|_| AtomicI64::new(0)).collect(),
             highest_wall_ms: (0..NODES_MAX).map(|_| AtomicU64::new(0)).collect(),
+            clock_steps: Mutex::default(),
             processes: Mutex::new(processes),
             desired: Mutex::new(desired),
             settled: Mutex::new(Err(String::from("no reconcile yet"))),

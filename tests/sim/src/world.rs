@@ -7,6 +7,7 @@
 use crate::anti_entropy;
 use crate::check;
 use crate::client::Client;
+use crate::clock_steps;
 use crate::expiry;
 use crate::freshness;
 use crate::host;
@@ -146,6 +147,9 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
     if is_newest_data_level && [0, 1, 6].contains(&(shared.scenario.seed % 8)) {
         clients.push(tokio::task::spawn_local(expiry::Client::new(shared).run()));
     }
+    if shared.scenario.has_sick_nodes {
+        clients.push(tokio::task::spawn_local(clock_steps::contend_for_locks(shared.clone())));
+    }
     let deadline = trace::now() + shared.scenario.chaos_duration;
     while trace::now() < deadline {
         tokio::time::sleep(DURABILITY_CHECK_INTERVAL).await;
@@ -179,6 +183,9 @@ async fn run_final_checks(shared: &Arc<Shared>) {
     }
     if shared.scenario.checks_freshness && shared.scenario.seed % 16 == 7 {
         metadata_size::check_bounded(shared, async || wait_until_settled(shared).await).await;
+    }
+    if shared.scenario.has_sick_nodes {
+        clock_steps::check_common_step(shared).await;
     }
 }
 

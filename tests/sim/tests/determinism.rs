@@ -18,7 +18,7 @@ fn run(seed: u64) -> String {
 #[test]
 fn three_seeds_replay_bit_for_bit() {
     // The seed selects the kinds of faults, and each of these three selects a different mix.
-    let seeds = [1, 3, 5];
+    let seeds = [1, 5, 9];
     let lines = seeds.map(run);
     for (seed, first) in seeds.into_iter().zip(&lines) {
         assert_eq!(run(seed), *first);

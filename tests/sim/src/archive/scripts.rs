@@ -26,7 +26,7 @@ pub(crate) fn adapt(scripted: ScriptedScenario, scenario: Scenario) -> Scenario 
     let scenario = Scenario { request_timeout, replica_timeout, client_timeout: request_timeout * 2, ..scenario };
     match scripted {
         ScriptedScenario::ArchiveRandomFaults => {
-            let mut random = Scenario::from_seed(scenario.seed);
+            let mut random = Scenario::with_unguarded_clocks(scenario.seed);
             // The checker assumes that the later of two writes wins.
             random.faults.retain(|(fault, _)| *fault != Fault::ClockSkew);
             // A cut needs two round trips and a few commits within a second.
