@@ -48,7 +48,7 @@ func parseFlags(arguments []string) (options, error) {
 	node := flags.String("node", "annulus-node", "path of the annulus-node binary")
 	shim := flags.String("shim", "", "path of the library built from tests/faults/shim.c; run.sh sets it")
 	directory := flags.String("out", os.TempDir(), "parent directory for the data, logs and findings of each run")
-	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; each kind of fault is injected in any case")
+	minutes := flags.Float64("minutes", 0, "minimum duration of the scenario annulus; with 0, the default faults omit slow-read")
 	rate := flags.Float64("rate", 200, "operations per second of all clients together")
 	consistency := flags.String("consistency", "", "arguments of ANNULUS CONSISTENCY for the scenario annulus, such as \"2 2 STRICT\"")
 	threads := flags.Int("threads", 4, "runtime threads of each node in the scenario annulus; the other scenarios use one")
@@ -65,6 +65,10 @@ func parseFlags(arguments []string) (options, error) {
 	chosenWorkloads, workloadError := choose(*workloadNames, workloads, func(w workload) string { return w.name })
 	// requiredFaults lists the faults that even the shortest run injects.
 	faults, faultError := choose(*faultNames, requiredFaults, func(f fault) string { return string(f) })
+	if *minutes == 0 && *faultNames == flags.Lookup("faults").DefValue {
+		// Writing the cold keys takes too long for the shortest run.
+		faults = slices.DeleteFunc(faults, func(f fault) bool { return f == slowRead })
+	}
 	// A torn MGET returns the values of different MSETs, which is allowed while one of the MSETs is unacknowledged.
 	tolerated, anomalyError := choose(*anomalyNames, []anomaly{tornMGET}, func(a anomaly) string { return string(a) })
 	nodeFaults := slices.DeleteFunc([]fault{kill, pause, longPause, restart}, func(f fault) bool { return !slices.Contains(faults, f) })
