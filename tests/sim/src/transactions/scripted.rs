@@ -19,7 +19,7 @@ use annulus_proto::v1::snapshot_request::Step as CutStep;
 use annulus_proto::v1::{ExportRequest, SlotRange, SnapshotRequest};
 use annulus_replication::net;
 use annulus_replication::storage::Keyspace;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use dynamo::token::slot;
 use dynamo::transaction::Record;
 use futures::future::{join_all, try_join_all};
@@ -225,14 +225,7 @@ impl Harness {
         fixture.heal().await;
         // The leader of `REMOTE` reports that the newer transaction has aborted, and crashes before it has resolved its own intent.
         // Then `remote[1]` restarts. Its disk still has the commit of that aborted transaction.
-        let fixture @ Fixture { home, remote, .. } = Fixture::with_mutually_dependent_intents(self).await?;
-        let restart = async {
-            sleep(SETTLE_TIME).await;
-            fixture.start(remote[2]);
-        };
-        let steps = [append(HOME)];
-        join!(fixture.commit_within(ms(6000), home[0], &steps), restart);
-        ensure!(fixture.is_undecided(remote[0], REMOTE), "the older intent was resolved too early");
+        let fixture @ Fixture { remote, .. } = Fixture::with_only_older_intent(self).await?;
         fixture.crash(remote[0]).await;
         fixture.start(remote[1]);
         fixture.commit_within(ms(6000), remote[1], &[append(REMOTE)]).await;
@@ -373,6 +366,24 @@ impl<'a> Fixture<'a> {
         ensure!(has_intent(home[0], HOME) && has_intent(remote[0], REMOTE), "expected an intent in each slot");
         ensure!(!fixture.is_undecided(remote[2], REMOTE), "the third replica has an undecided batch");
         Ok(fixture)
+    }
+
+    /// Creates mutually dependent intents, and resolves the one in [`HOME`]. Starts over if background recovery resolves both.
+    async fn with_only_older_intent(harness: &'a Harness) -> Result<Self> {
+        for attempt in 0..5 {
+            let fixture @ Self { home, remote, .. } = Self::with_mutually_dependent_intents(harness).await?;
+            let restart = async {
+                sleep(SETTLE_TIME + ms(200) * attempt).await;
+                fixture.start(remote[2]);
+            };
+            let steps = [append(HOME)];
+            join!(fixture.commit_within(ms(6000), home[0], &steps), restart);
+            if fixture.is_undecided(remote[0], REMOTE) {
+                return Ok(fixture);
+            }
+            fixture.heal().await;
+        }
+        bail!("the older intent was resolved too early")
     }
 }
 
