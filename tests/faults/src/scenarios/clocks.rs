@@ -19,9 +19,10 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 const DAY_SECONDS: i64 = 86_400;
 
 async fn off_by_a_day(cluster: &mut Cluster) -> anyhow::Result<Report> {
-    // No two clocks agree when nodes 1 and 2 start, so no majority corrects them.
+    // All nodes restart, so none has a confirmed time to share. No two clocks agree, so no majority corrects them.
     set_clocks(cluster, DAY_SECONDS)?;
-    (1..3).try_for_each(|ordinal| cluster.kill(ordinal))?;
+    (0..3).try_for_each(|ordinal| cluster.kill(ordinal))?;
+    cluster.spawn(0, &Wrapper::None)?;
     (1..3).try_for_each(|ordinal| cluster.spawn(ordinal, &Wrapper::FakeClock))?;
     cluster.settle().await?;
     // Clients write through all nodes, including those with wrong clocks, and the keys are read back from every node.
