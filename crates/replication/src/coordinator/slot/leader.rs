@@ -134,7 +134,7 @@ impl<'a> Leader<'a> {
             leader.expire_receipts();
             return Ok((leader, None));
         }
-        transactions.check_not_isolated(placement)?;
+        transactions.check_can_lead(placement)?;
         (leadership.mark, leadership.rewinds) = (mark, replica.rewind_count());
         let highest = leadership.highest.max(promised).max(fence.unwrap_or_default());
         leadership.highest = BallotNumber::above(highest, replica.transaction_actor());

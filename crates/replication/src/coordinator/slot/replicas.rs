@@ -73,9 +73,12 @@ impl Transactions {
         Ok(SlotPlacement { installed, slot, placement_epoch, is_serving })
     }
 
-    /// Fails if a takeover cannot succeed, because this node can connect to no other replica. The others may still reach this node, and
-    /// its promise to itself would preempt their leader.
-    pub(super) fn check_not_isolated(&self, placement: &SlotPlacement) -> Result<(), RequestError> {
+    /// Fails if this node's storage is broken, or if it can connect to no other replica. A takeover would then only preempt a healthy
+    /// leader, which may still reach this node.
+    pub(super) fn check_can_lead(&self, placement: &SlotPlacement) -> Result<(), RequestError> {
+        if self.cluster.replica.committer().is_broken() {
+            return Err(RequestError::Storage(String::from("storage has failed; the node must restart")));
+        }
         let ((replicas, need), peers) = (placement.lists().reading, &self.cluster.peers);
         let others = replicas.iter().filter_map(|&member| peers.by_index(member));
         if need <= 1 || others.clone().any(|peer| peer.is_connected() || peer.is_connecting()) {
