@@ -40,7 +40,9 @@ impl Ranking {
             return Penalty::default();
         }
         let reports = |from, to| self.0.get(&from).is_some_and(|standing| standing.unlinked.contains(&to));
-        let missing_links = list.iter().filter(|&&other| reports(member, other) || reports(other, member)).count();
+        // The links of an unfit member may come and go, which would keep moving the lead among the others.
+        let fit = list.iter().filter(|&&other| !self.is_unfit(other));
+        let missing_links = fit.filter(|&&other| reports(member, other) || reports(other, member)).count();
         Penalty { missing_links, is_unfit: self.is_unfit(member) }
     }
 
@@ -108,5 +110,10 @@ mod tests {
     fn faults_that_all_share_or_that_are_outside_the_list_change_nothing() {
         assert_eq!(leader(1, &[], &[0, 1, 2]), 0);
         assert_eq!(leader(1, &[(0, 7)], &[]), 0);
+    }
+
+    #[test]
+    fn missing_link_to_an_unfit_member_demotes_no_other() {
+        assert_eq!(leader(1, &[(0, 2), (2, 0)], &[2]), 0);
     }
 }

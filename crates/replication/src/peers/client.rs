@@ -39,8 +39,6 @@ const FIRST_CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long requests wait for a new stream after the previous stream has closed. The peer is not necessarily down: if this node
 /// was paused, all its peers have closed their streams, and reconnecting is quick.
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long the other nodes may take to confirm that a peer is down, once this node has reported it.
-const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of keyspace events (Redis notifications) that the peer has not acknowledged yet. Further events are dropped.
@@ -94,7 +92,7 @@ pub struct Peer {
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
     leaving: AtomicBool,
     pub(super) health: PeerHealth,
-    /// What the peer has reported about itself on the open stream.
+    /// What the peer has reported about itself.
     pub(super) standing: parking_lot::Mutex<Standing>,
     pub(super) delay_ms: AtomicU32,
     clock: PeerClock,
@@ -197,9 +195,9 @@ impl Peer {
         self.has_stream.load(Ordering::Acquire)
     }
 
-    /// Whether there has been no stream for so long that the other nodes would have noticed if the peer were down.
-    pub(super) fn is_long_unlinked(&self) -> bool {
-        !self.has_stream() && self.connect_deadline.lock().elapsed() > CONFIRMATION_TIME
+    /// Whether there is no stream, and requests stopped waiting for one at least this long ago.
+    pub(super) fn is_unlinked_for(&self, time: Duration) -> bool {
+        !self.has_stream() && self.connect_deadline.lock().elapsed() >= time
     }
 
     /// Returns the peer's capabilities, from its handshake on the most recent stream.
@@ -364,7 +362,7 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mp
             *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
             peer.has_stream.store(false, Ordering::Release);
             peer.leaving.store(false, Ordering::Release);
-            peers.set_standing(peer, Standing::default());
+            peers.set_standing(peer, Standing { is_unfit: peer.is_unfit(), ..Standing::default() });
             // A peer that shut down gracefully has replied to everything that it was sent, so the remaining requests were never sent.
             let has_shut_down = matches!(result, Err(StreamError::ShutDown));
             peer.fail_all(queue_rx, if has_shut_down { &PeerError::Down } else { &PeerError::Lost });

@@ -132,7 +132,7 @@ impl Peers {
             status.ahead_ms = ahead_ms(offset);
         }
         *self.clock_status.lock() = status;
-        self.update_own_standing();
+        self.update_standings();
         // Writes may be waiting because of a step during this vote.
         if clock.has_stepped(clock.measure_system_offset()) {
             clock.vote_wanted.notify_one();

@@ -317,7 +317,7 @@ impl Peers {
             });
         }
         drop(peers);
-        self.update_standings(true);
+        self.update_standings();
     }
 
     /// Sends a request to every reachable peer, and returns the replies that arrive in time.

@@ -19,6 +19,8 @@ use tokio_util::task::AbortOnDropHandle;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// An older report says nothing about the peer.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
+/// Number of samples for which a healthy quorum is remembered. After each stall, a node briefly has no recent reports.
+const QUORUM_SAMPLES: u8 = 6;
 /// A shorter delay is reported as zero, which takes no space in a frame.
 const DELAY_NEGLIGIBLE: Duration = Duration::from_millis(10);
 /// An operation that has taken this long *hangs*.
@@ -62,6 +64,8 @@ struct Monitor {
     round_trip: Duration,
     /// Measures the next one.
     ping: Option<AbortOnDropHandle<Duration>>,
+    /// For how many more samples the node assumes that it has a healthy quorum.
+    quorum_samples_left: u8,
     failing_since: Option<Instant>,
     isolated_since: Option<Instant>,
     symptoms: Vec<Symptom>,
@@ -85,7 +89,7 @@ impl Peers {
                 let Some(installed) = self.ring.load() else { continue };
                 let diagnosis = monitor.diagnose(&self, &installed, started.elapsed());
                 self.diagnosis.store(Arc::new(diagnosis));
-                self.update_own_standing();
+                self.update_standings();
                 on_diagnosis(diagnosis);
                 monitor.log_changes(self.symptoms());
             }
@@ -113,6 +117,10 @@ impl Peers {
 
 impl Monitor {
     async fn sample(&mut self, peers: &Arc<Peers>, lateness: Duration) {
+        // A round trip during a stall of this node says nothing about the network.
+        if lateness > DELAY_TOLERATED {
+            (self.ping, self.round_trip) = (None, Duration::ZERO);
+        }
         self.measure_round_trip(peers).await;
         let (committer, reader) = (peers.replica.committer(), peers.replica.reader());
         let (commits, reads) = (self.commits.sample(committer.latency()), self.reads.sample(reader.latency()));
@@ -120,16 +128,18 @@ impl Monitor {
             // Commits are all alike, but most reads never reach the disk.
             Delay { time: commits.last.max(self.commits.stalled_for()), cause: Cause::Commits },
             Delay { time: reads.longest.max(self.reads.stalled_for()), cause: Cause::Reads },
-            Delay { time: self.round_trip, cause: Cause::Network },
         ];
-        let longest = delays.into_iter().max().unwrap_or_default();
+        let disk = delays.into_iter().max().unwrap_or_default();
+        let time = disk.time.max(lateness).max(self.round_trip);
         let sample = if commits.has_failed || reads.has_failed || committer.is_broken() {
             Delay::STORAGE_ERROR
-        } else if lateness * 2 > longest.time && reads.longest <= DELAY_TOLERATED {
+        } else if lateness * 2 > time && reads.longest <= DELAY_TOLERATED {
             // A pause of the process also lengthens the operations in progress. Only a read can itself block the timers.
-            Delay { time: lateness.max(longest.time), cause: Cause::Cpu }
+            Delay { time, cause: Cause::Cpu }
+        } else if disk.time > DELAY_TOLERATED {
+            Delay { time, ..disk }
         } else {
-            Delay { time: lateness.max(longest.time), ..longest }
+            Delay { time, cause: Cause::Network }
         };
         self.fitness.record(sample, lateness);
         let reported = Some(self.fitness.reported_delay()).filter(|&delay| delay > DELAY_NEGLIGIBLE);
@@ -172,7 +182,9 @@ impl Monitor {
             self.fitness.judge(now, has_healthy_quorum, &reports);
         }
         let (unfit, delay, commit_age) = (self.fitness.unfit(), self.fitness.delay(), self.commits.stalled_for());
-        let is_dispensable = (unfit.is_some() || is_unconfirmed) && has_healthy_quorum;
+        self.quorum_samples_left =
+            if has_healthy_quorum { QUORUM_SAMPLES } else { self.quorum_samples_left.saturating_sub(1) };
+        let is_dispensable = (unfit.is_some() || is_unconfirmed) && self.quorum_samples_left > 0;
         let (others, unlinked) = (peers.all().len(), peers.own_standing.borrow().unlinked.len());
         // With smaller quorums, an isolated node can still serve. Of two members, neither can tell which one is isolated.
         let needs_peers = others >= 2 && ring.quorums.r >= 2 && ring.quorums.w >= 2;

@@ -7,6 +7,10 @@ use dynamo::fitness::Cause;
 use dynamo::preference::MemberIndex;
 use dynamo::ranking::{Ranking, Standing};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a peer still counts as unfit after its stream has closed. A node that stalls may lose its streams repeatedly.
+const UNFIT_MEMORY: Duration = Duration::from_secs(15);
 
 impl Peers {
     /// Returns the current ranking. It is the order of the preference lists while a peer runs a release without ranking.
@@ -24,7 +28,14 @@ impl Peers {
     /// Returns the best replica in `list` that is up, which may be this node.
     #[must_use]
     pub fn first_replica(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Option<MemberIndex> {
-        self.ranking.load().first(list, |member| self.is_up(installed, member))
+        let ranking = self.ranking.load();
+        let first = ranking.first(list, |member| self.is_up(installed, member))?;
+        if installed.me != Some(first) || !ranking.is_unfit(first) || !self.diagnosis().is_dispensable {
+            return Some(first);
+        }
+        // After each of its own stalls, a sick node finds all peers silent. It must not take the lead back because of that.
+        let may_reply = |peer: Arc<Peer>| peer.is_connected() || peer.is_connecting();
+        ranking.first(list, |member| member == first || self.by_index(member).is_some_and(may_reply))
     }
 
     /// Returns the best replica in `list` that is up, other than this node.
@@ -37,21 +48,17 @@ impl Peers {
         self.ranking.load().order(list)
     }
 
-    /// Records what a peer has reported. When its stream closes, its standing returns to the default.
+    /// Records what a peer has reported.
     pub(super) fn set_standing(&self, peer: &Peer, standing: proto::Standing) {
         let previous = std::mem::replace(&mut *peer.standing.lock(), standing.clone());
         // An idle stream would detect a failure only after many seconds. Until then, this node would seem to have the most links.
         let newly_unlinked = &from_message(&standing).unlinked - &from_message(&previous).unlinked;
         newly_unlinked.into_iter().filter_map(|member| self.by_index(member)).for_each(|peer| peer.send_ping());
-        self.update_standings(true);
+        self.update_standings();
     }
 
-    /// Recomputes this node's standing, and sends any change to the peers.
-    pub(super) fn update_own_standing(&self) {
-        self.update_standings(false);
-    }
-
-    pub(super) fn update_standings(&self, has_peer_changed: bool) {
+    /// Recomputes this node's standing and the ranking, and sends any change to the peers.
+    pub(super) fn update_standings(&self) {
         // The channel's lock orders concurrent updates.
         self.own_standing.send_if_modified(|own| {
             let peers = self.all();
@@ -62,8 +69,9 @@ impl Peers {
                 peers.iter().for_each(|peer| peer.send_ping());
             }
             *own = current;
-            if has_changed || has_peer_changed {
-                self.ranking.store(Arc::new(self.rank(own, &peers)));
+            let ranking = self.rank(own, &peers);
+            if ranking != **self.ranking.load() {
+                self.ranking.store(Arc::new(ranking));
             }
             has_changed
         });
@@ -89,12 +97,17 @@ impl Peers {
             return Ranking::default();
         }
         let me = self.ring.with_current(|installed| installed.me).flatten();
-        let of_peers = peers.iter().map(|peer| (peer.index, from_message(&peer.standing.lock())));
+        let of_peers = peers.iter().map(|peer| (peer.index, peer.current_standing()));
         of_peers.chain(me.map(|me| (me, from_message(own)))).collect()
     }
 }
 
 impl Peer {
+    fn current_standing(&self) -> Standing {
+        let is_unfit = self.is_unfit();
+        Standing { is_unfit, ..from_message(&self.standing.lock()) }
+    }
+
     /// Whether the peer has reported that it cannot connect to a member.
     pub(super) fn reports_unlinked(&self, member: MemberIndex) -> bool {
         self.standing.lock().unlinked.contains(&member.0.into())
@@ -102,7 +115,7 @@ impl Peer {
 
     /// Whether the peer has reported that it is unfit.
     pub(crate) fn is_unfit(&self) -> bool {
-        self.standing.lock().is_unfit
+        !self.is_unlinked_for(UNFIT_MEMORY) && self.standing.lock().is_unfit
     }
 
     /// Whether the peer is up, and has not reported that its storage hangs or fails.

@@ -4,7 +4,10 @@ use super::{Peer, Peers};
 use annulus_proto::v1::Symptom;
 use dynamo::fitness::Cause;
 use std::sync::Arc;
+use std::time::Duration;
 
+/// How long the other nodes may take to confirm that a peer is down, once this node has reported it.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
 /// Maximum number of members that a message names.
 const NAMES_MAX: usize = 5;
 
@@ -39,15 +42,19 @@ impl Peers {
     }
 }
 
-/// Names the unlinked members that another peer can reach. The others are down, which is no fault of this node.
+/// Names the unlinked members that another peer can reach. The others are down or sick, which is no fault of this node.
 fn missing_links(peers: &[Arc<Peer>], unlinked: &[u32]) -> Option<String> {
     let is_reached = |member: &Peer| {
         peers
             .iter()
             .any(|peer| peer.is_up() && peer.hello().supports_ranking && !peer.reports_unlinked(member.index))
     };
-    let is_missing =
-        |peer: &&Arc<Peer>| unlinked.contains(&peer.index.0.into()) && peer.is_long_unlinked() && is_reached(peer);
+    let is_missing = |peer: &&Arc<Peer>| {
+        unlinked.contains(&peer.index.0.into())
+            && peer.is_unlinked_for(CONFIRMATION_TIME)
+            && !peer.is_unfit()
+            && is_reached(peer)
+    };
     let mut names: Vec<&str> = peers.iter().filter(is_missing).map(|peer| peer.name()).collect();
     names.sort_unstable();
     let others = if names.len() > NAMES_MAX { " and others" } else { "" };
