@@ -131,8 +131,8 @@ impl Evacuation {
         let previous = std::mem::replace(&mut self.health, server.store.health());
         if self.health != previous {
             self.close_at = (self.health == Health::Unready).then(|| Instant::now() + UNREADY_CLOSE_DELAY);
-            if previous == Health::Healthy {
-                server.clients.move_sidecars();
+            if [previous, self.health].contains(&Health::Healthy) {
+                server.clients.move_sidecars(previous == Health::Healthy);
             }
         }
         if self.close_at.take_if(|at| *at <= Instant::now()).is_some() {

@@ -47,7 +47,7 @@ pub use execution::runner::Runner;
 pub use execution::sweep::{
     expire_program, expiry_events, has_more_expired_fields, last_fields_event, sweep_program,
 };
-pub use state::subscriptions::changes_subscriptions;
+pub use state::session::pins_to_node;
 pub use users::acl::{Acl, Login};
 pub use users::acl_file::{AclError, check as check_acl_file};
 pub use users::login_limiter::LoginError;

@@ -145,6 +145,13 @@ impl Outage {
     fn backoff(&self) -> Option<Duration> {
         (self.attempts >= OUTAGE_ATTEMPTS_MIN).then_some(self.backoff)
     }
+
+    /// Returns the nodes that may accept a connection that sick nodes have refused this often. While other nodes fail, each
+    /// attempt may take seconds, and a sick node may be the only one left.
+    fn acceptable(&self, refusals: u32) -> Acceptable {
+        let has_no_choice = self.backoff().is_some() || (self.attempts > 0 && refusals > 0);
+        if has_no_choice || refusals >= REFUSALS_MAX { Acceptable::Any } else { Acceptable::Healthy }
+    }
 }
 
 impl ConnectionPool {
@@ -178,10 +185,8 @@ impl ConnectionPool {
                     None => retry_lock = None,
                 }
             }
-            match self
-                .try_connect(if refusals < REFUSALS_MAX { Acceptable::Healthy } else { Acceptable::Any })
-                .await
-            {
+            let acceptable = self.outage.lock().acceptable(refusals);
+            match self.try_connect(acceptable).await {
                 Ok(node) => {
                     let outage = std::mem::take(&mut *self.outage.lock());
                     let was_outage_logged = outage.backoff > BACKOFF_MIN;
@@ -190,7 +195,7 @@ impl ConnectionPool {
                     }
                     return node;
                 }
-                Err(error) if refusals < REFUSALS_MAX && is_refusal(&error) => refusals += 1,
+                Err(error) if acceptable == Acceptable::Healthy && is_refusal(&error) => refusals += 1,
                 Err(error) => self.record_failure(format!("{error:#}"), retry_lock.is_some()),
             }
         }
@@ -409,6 +414,15 @@ mod tests {
             let _ = stream.read(&mut [0; 100]).await.unwrap();
             stream.write_all(b"+PONG\r\n").await.unwrap();
         }
+    }
+
+    #[test]
+    fn sick_node_is_accepted_sooner_while_other_nodes_fail() {
+        let refusals_needed = |attempts| {
+            let outage = Outage { attempts, ..Outage::default() };
+            (0..=REFUSALS_MAX).find(|&refusals| outage.acceptable(refusals) == Acceptable::Any)
+        };
+        assert_eq!([0, 1, OUTAGE_ATTEMPTS_MIN].map(refusals_needed), [Some(REFUSALS_MAX), Some(1), Some(0)]);
     }
 
     #[tokio::test]

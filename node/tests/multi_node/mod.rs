@@ -28,6 +28,7 @@ mod cluster;
 mod contention;
 mod converge;
 mod databases;
+mod evacuation;
 mod events;
 mod evicting;
 mod exactly_once;

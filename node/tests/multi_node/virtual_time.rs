@@ -50,6 +50,8 @@ pub struct VirtualRing {
     pub clock_offsets_ms: Vec<Arc<AtomicI64>>,
     /// The ring with which the nodes start.
     pub view: RingView,
+    /// Wraps the node's end of each connection to its Redis port.
+    pub accept_client: fn(DuplexStream) -> BoxedIo,
     started: Instant,
     client_ports: Vec<Port>,
     peer_ports: Vec<Port>,
@@ -113,6 +115,7 @@ impl VirtualRing {
             stopped_clock: Arc::default(),
             clock_offsets_ms: (0..nodes).map(|_| Arc::default()).collect(),
             view: RingView::new(ring).unwrap(),
+            accept_client: BoxedIo::new,
             started: Instant::now(),
             client_ports: (0..nodes).map(|_| Port::default()).collect(),
             peer_ports: (0..nodes).map(|_| Port::default()).collect(),
@@ -141,10 +144,10 @@ impl VirtualRing {
             let identity =
                 Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
             let listeners = Listeners {
-                resp: listen(&self.client_ports[node]),
+                resp: listen(&self.client_ports[node], self.accept_client),
                 grpc: Box::pin(futures::stream::pending()),
-                peer: listen(&self.peer_ports[node]),
-                http: listen(&self.http_ports[node]),
+                peer: listen(&self.peer_ports[node], BoxedIo::new),
+                http: listen(&self.http_ports[node], BoxedIo::new),
             };
             let (connector, resources) = (self.connector(node), self.resources(node, &limits));
             let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
@@ -254,10 +257,10 @@ fn wall_ms(started: Instant) -> u64 {
     START_MS + u64::try_from(started.elapsed().as_millis()).unwrap()
 }
 
-fn listen(port: &Port) -> Incoming {
+fn listen(port: &Port, accept: fn(DuplexStream) -> BoxedIo) -> Incoming {
     let (sender, receiver) = mpsc::unbounded_channel();
     *port.lock().unwrap() = Some(sender);
-    Box::pin(UnboundedReceiverStream::new(receiver).map(|pipe| Ok(BoxedIo::new(pipe))))
+    Box::pin(UnboundedReceiverStream::new(receiver).map(move |pipe| Ok(accept(pipe))))
 }
 
 fn connect(port: &Port) -> io::Result<DuplexStream> {

@@ -345,19 +345,24 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Whether the server is shutting down or sick, and this connection has nothing in flight.
+    /// Whether the server is shutting down and this connection has nothing in flight.
     fn is_ready_to_close(&self) -> bool {
-        (self.client.closes_after_reply() || (self.client.should_move.load(Relaxed) && self.session.is_movable()))
+        self.client.closes_after_reply()
             && self.scheduler.commands == 0
             && self.replies.count() == 0
             && !self.input.has_partial_request()
+    }
+
+    /// Whether the server is sick, and a sidecar could continue the connection elsewhere with the next request.
+    fn is_ready_to_move(&self) -> bool {
+        self.client.should_move.load(Relaxed) && self.session.is_movable() && !self.input.has_partial_request()
     }
 
     /// Stops reading if the server is closing the connection, or if a blocked client has disconnected. The disconnect is detected
     /// even if the client's later requests are still unread. As in Redis, those requests are never executed.
     fn detect_close(&mut self) {
         // After `Ended`, the requests that were already read are still executed. After `Closed`, they are dropped.
-        if self.input.state == InputState::Open && self.client.is_stopped() {
+        if self.input.state == InputState::Open && (self.client.is_stopped() || self.is_ready_to_move()) {
             self.input.state = InputState::Ended;
         }
         // `is_exclusive` means that the command in flight must run alone, as every blocking command must.

@@ -18,7 +18,7 @@ use crate::protocol::parse::{ARGUMENT_BYTES, Request};
 use crate::protocol::reply::Reply;
 use crate::state::command::{Command, KeyFootprint, Transaction};
 use crate::state::multi::MultiState;
-use crate::state::session::Session;
+use crate::state::session::{Session, pins_to_node};
 use crate::state::subscriptions::changes_subscriptions;
 use crate::store::READ_ONLY;
 use crate::users::user::User;
@@ -114,6 +114,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         self.session.user_commands.fetch_add(1, Relaxed);
         self.client.last_command.store(spec.index(), Relaxed);
+        self.session.is_pinned |= pins_to_node(spec.id, arguments.get(1).map_or(&[], |word| word));
         let prepared = self.prepare(Command {
             number: self.replies.next_number(),
             spec,

@@ -216,10 +216,10 @@ impl Clients {
         self.all().iter().for_each(|client| client.closes_after_reply.store(true, SeqCst));
     }
 
-    /// Makes the sidecars move their connections to other nodes, between two requests.
-    pub(crate) fn move_sidecars(&self) {
+    /// Makes the sidecars move their connections to other nodes, between two requests, or cancels that.
+    pub(crate) fn move_sidecars(&self, should_move: bool) {
         for client in self.all().iter().filter(|client| client.sidecar.load(Relaxed)) {
-            client.should_move.store(true, Relaxed);
+            client.should_move.store(should_move, Relaxed);
             client.mailbox.wake();
         }
     }

@@ -2,8 +2,9 @@
 
 use super::clients::{Client, SessionSummary};
 use super::multi::MultiState;
-use super::subscriptions::Subscriptions;
+use super::subscriptions::{Subscriptions, changes_subscriptions};
 use super::tracking::{Tracking, TrackingMode};
+use crate::catalogue::table::Id;
 use crate::database::Database;
 use crate::keyspace::Scope;
 use crate::protocol::reply::Protocol;
@@ -33,6 +34,8 @@ pub(crate) struct Session {
     pub(crate) tracking: Tracking,
     /// The state of `MULTI` and `WATCH`.
     pub(crate) transaction: MultiState,
+    /// Whether a command has [pinned](pins_to_node) the connection.
+    pub(crate) is_pinned: bool,
     /// The client's IP address, if known.
     address: Option<IpAddr>,
     /// The authenticated user, or `None` until the client has logged in.
@@ -55,13 +58,17 @@ pub(crate) enum ReplyMode {
     Off,
 }
 
+/// Whether a sidecar can no longer move a connection to another node after this command.
+#[must_use]
+pub fn pins_to_node(id: Id, subcommand: &[u8]) -> bool {
+    let is_any_of = |names: [&str; 3]| names.iter().any(|name| subcommand.eq_ignore_ascii_case(name.as_bytes()));
+    changes_subscriptions(id) || (id == Id::Client && is_any_of(["tracking", "caching", "reply"]))
+}
+
 impl Session {
     /// Whether a sidecar can recreate this state on another node.
     pub(crate) fn is_movable(&self) -> bool {
-        self.transaction.is_empty()
-            && self.subscriptions.is_empty()
-            && self.tracking.options.mode.is_none()
-            && self.reply_mode == ReplyMode::On
+        self.transaction.is_empty() && !self.is_pinned
     }
 
     /// Returns whether the current reply is suppressed, and advances the state to the next command.

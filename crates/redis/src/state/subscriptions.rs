@@ -85,8 +85,7 @@ impl Subscriptions {
 }
 
 /// Whether a command subscribes or unsubscribes.
-#[must_use]
-pub fn changes_subscriptions(id: Id) -> bool {
+pub(crate) fn changes_subscriptions(id: Id) -> bool {
     subscription_change(id).is_some()
 }
 

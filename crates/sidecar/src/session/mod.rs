@@ -16,7 +16,7 @@ pub use frame::FrameScanner;
 pub use replay_buffer::ReplayBudget;
 pub use routing::{Read, RoutingSettings};
 
-use annulus_redis::{Access, Id, Plan, Spec, changes_subscriptions};
+use annulus_redis::{Access, Id, Plan, Spec, pins_to_node};
 use replay_buffer::ReplayBuffer;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -382,6 +382,7 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &
     let subcommand = words.next().unwrap_or_default().to_ascii_lowercase();
     let setting = |subcommand: &[u8]| Effect::ChangesSetting([spec.name.as_bytes(), b" ", subcommand].concat());
     match spec.id {
+        id if pins_to_node(id, &subcommand) => Effect::Pins,
         // HELLO without arguments is a query, and changes no setting.
         Id::Hello if subcommand.is_empty() => Effect::None,
         // A HELLO replaces only an earlier HELLO with the same options, because omitted options stay in effect.
@@ -392,13 +393,11 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &
             b"setname" | b"no-touch" | b"no-evict" => setting(&subcommand),
             // The library name and version are separate settings.
             b"setinfo" => setting(&words.next().unwrap_or_default().to_ascii_lowercase()),
-            b"tracking" | b"caching" | b"reply" => Effect::Pins,
             _ => Effect::None,
         },
         Id::Multi | Id::Watch => Effect::StartsTransaction { by_multi: spec.id == Id::Multi },
         Id::Exec | Id::Discard | Id::Unwatch => Effect::EndsTransaction { by_unwatch: spec.id == Id::Unwatch },
         Id::Reset | Id::Quit => Effect::Pins,
-        id if changes_subscriptions(id) => Effect::Pins,
         _ => Effect::None,
     }
 }
