@@ -6,7 +6,7 @@
 use dynamo::clock_vote::TOLERANCE_US;
 use futures::future::{BoxFuture, OptionFuture};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
@@ -31,6 +31,8 @@ pub struct WallClock {
     awaited_until: watch::Sender<Option<Instant>>,
     /// Whether `awaited_until` is set. Each request reads this.
     is_awaited: AtomicBool,
+    /// Number of votes that have found the time wrong after requests had used it.
+    pub(crate) corrections: AtomicU64,
     /// Starts a vote.
     pub(crate) vote_wanted: Notify,
 }
@@ -44,6 +46,7 @@ impl WallClock {
             offset: AtomicI64::new(0),
             awaited_until: watch::Sender::new(None),
             is_awaited: AtomicBool::new(false),
+            corrections: AtomicU64::new(0),
             vote_wanted: Notify::new(),
         }
     }
@@ -56,7 +59,8 @@ impl WallClock {
             return system;
         }
         let (monotonic, offset) = (self.monotonic(), self.offset.load(SeqCst));
-        if self.has_stepped(microseconds(system) - monotonic) {
+        // Do not load `system_offset` again: a vote may have replaced it, and the step would then pass unnoticed.
+        if differ(system_offset, microseconds(system) - monotonic) {
             self.await_vote(STEP_WAIT_MAX);
         } else if offset == system_offset {
             // A measured offset is less precise than the clocks of different nodes may be.
@@ -88,6 +92,20 @@ impl WallClock {
     /// Waits for any [pending vote](Self::pending_vote).
     pub(crate) fn settled(&self) -> OptionFuture<BoxFuture<'static, ()>> {
         self.pending_vote().into()
+    }
+
+    /// Returns a mark for [`Self::was_wrong`], which a write takes before it uses the time.
+    pub(crate) fn mark(&self) -> u64 {
+        self.corrections.load(SeqCst)
+    }
+
+    /// Whether the time has been corrected since the mark. A write must not be acknowledged then: it may already have expired, or
+    /// have lost to an earlier write.
+    pub(crate) async fn was_wrong(&self, mark: u64) -> bool {
+        if self.is_in_doubt() {
+            self.settled().await;
+        }
+        self.mark() != mark
     }
 
     /// Requests a vote, and makes requests wait for it for up to `wait_max`.
@@ -124,7 +142,7 @@ impl WallClock {
     /// Whether this offset of the system clock differs from the one in the last vote.
     pub(crate) fn has_stepped(&self, system_offset: i64) -> bool {
         let previous = self.system_offset.load(SeqCst);
-        previous != UNGUARDED && previous.abs_diff(system_offset) > TOLERANCE_US.unsigned_abs()
+        previous != UNGUARDED && differ(previous, system_offset)
     }
 
     /// Measures the system clock's offset. It takes the median of three, because the thread may be preempted between two readings.
@@ -137,6 +155,11 @@ impl WallClock {
     pub(crate) fn monotonic(&self) -> i64 {
         microseconds(self.origin.elapsed())
     }
+}
+
+/// Whether the clocks with these offsets disagree.
+pub(crate) fn differ(offset: i64, other: i64) -> bool {
+    offset.abs_diff(other) > TOLERANCE_US.unsigned_abs()
 }
 
 fn microseconds(time: Duration) -> i64 {

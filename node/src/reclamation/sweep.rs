@@ -118,6 +118,9 @@ impl Sweeper {
             }
             // Delete some expired fields of a hash.
             Sweep::Fields { key, read_bytes } => {
+                if !self.collector.leader.peers.is_time_confirmed().await {
+                    return Err("the clock is not confirmed".into());
+                }
                 let (started, program) =
                     (Instant::now(), expire_program(key.clone(), self.store.broker().events.has_subscribers()));
                 let reply = self.transact(vec![key.clone()], program, *read_bytes).await?;

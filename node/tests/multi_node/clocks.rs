@@ -1,6 +1,6 @@
 //! Steps of system clocks. A node follows one only if the majority takes it too.
 
-use super::virtual_time::{START_MS, VirtualRing, query};
+use super::virtual_time::{START_MS, VirtualRing, command, query};
 use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{Change, Engine, Keyspace};
 use dynamo::object::Object;
@@ -138,6 +138,67 @@ async fn first_write_after_a_suspension_waits_for_the_right_time() {
     };
     tokio::join!(expect(&ring, 0, "SET lock# held NX EX 120", Some("OK")), resume);
     expect(&ring, 1, "SET lock# again NX", None).await;
+}
+
+/// The node's system clock has either continued during the suspension, or stopped too.
+#[tokio::test(start_paused = true)]
+async fn write_with_the_time_from_before_a_suspension_is_not_acknowledged() {
+    for (own_step_ms, reconnect_ms) in [(DAY_MS, 1050), (DAY_MS, 1500), (0, 250), (0, 1050)] {
+        let ring = start().await;
+        ring.isolated.send_replace(Some(0));
+        let mut client = ring.client(0).await;
+        let _ = timeout(SECOND * 9 / 10, query::<u8>(&mut client, "PUBLISH channel message")).await;
+        for (offset_ms, step_ms) in ring.clock_offsets_ms.iter().zip([own_step_ms, DAY_MS, DAY_MS]) {
+            offset_ms.store(step_ms, Relaxed);
+        }
+        let write = async |line: &str| command(line).exec_async(&mut ring.client(0).await).await.is_ok();
+        let resume = async {
+            sleep(Duration::from_millis(reconnect_ms)).await;
+            ring.isolated.send_replace(None);
+        };
+        let (has_lock, has_session, ()) =
+            tokio::join!(write("SET lock held NX EX 120"), write("SET session new EX 120"), resume);
+        for (key, is_acknowledged) in [("lock", has_lock), ("session", has_session)] {
+            let exists: bool = query(&mut ring.client(1).await, &format!("EXISTS {key}")).await;
+            assert!(exists || !is_acknowledged, "{key}: step {own_step_ms} ms, network after {reconnect_ms} ms");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_with_an_unconfirmed_clock_deletes_no_hash_fields() {
+    let mut ring = start().await;
+    expect(&ring, 1, "HSET hash# kept 1 expiring 1", Some("2")).await;
+    for key in 0..KEYS {
+        query::<()>(&mut ring.client(1).await, &format!("HEXPIRE hash{key} 120 FIELDS 1 expiring")).await;
+    }
+    ring.stop().await;
+    ring.isolated.send_replace(Some(2));
+    ring.clock_offsets_ms[0].store(300_000, Relaxed);
+    ring.start().await;
+    sleep(30 * SECOND).await;
+    ring.isolated.send_replace(None);
+    sleep(10 * SECOND).await;
+    expect(&ring, 1, "HLEN hash#", Some("2")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn flush_after_all_clocks_have_stepped_back_leaves_no_tombstones() {
+    let ring = start().await;
+    for step_ms in [DAY_MS, 0] {
+        ring.clock_offsets_ms.iter().for_each(|offset_ms| offset_ms.store(step_ms, Relaxed));
+        for node in 0..3 {
+            expect(&ring, node, "SET key# value", Some("OK")).await;
+        }
+    }
+    expect(&ring, 0, "DEL key#", Some("1")).await;
+    query::<()>(&mut ring.client(0).await, "FLUSHALL").await;
+    sleep(30 * SECOND).await;
+    let objects = ring.max_object_count();
+    expect(&ring, 0, "SET new# 1", Some("OK")).await;
+    expect(&ring, 0, "DEL new#", Some("1")).await;
+    sleep(30 * SECOND).await;
+    assert!(ring.max_object_count() <= objects);
 }
 
 /// An earlier release may have stored such values. The coordinator has missed them.

@@ -34,8 +34,8 @@ const PER_KEY_ATTEMPTS_MAX: u32 = 2;
 /// Executes a batch of commands: a single command, several GETs, or commands that form one program. Stores each result in the
 /// command's `outcome`.
 pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Command]) {
-    if let Some(delay) = server.store.write_delay()
-        && commands.iter().any(may_add_data)
+    if commands.iter().any(may_add_data)
+        && let Some(delay) = server.store.write_delay()
     {
         delay.await;
     }

@@ -52,9 +52,12 @@ struct Responses {
 
 impl Coordinator {
     /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
-    /// the ring's data level is below 4, or if a node's clock is far ahead.
+    /// the ring's data level is below 4, or if a node's clock is or was far ahead.
     pub async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        if self.cluster.installed()?.view.ring().level < DATA_LEVEL_4 {
+        // A cutoff in the future would advance all clocks to it, and no tombstone would be collected until then.
+        if self.cluster.installed()?.view.ring().level < DATA_LEVEL_4
+            || self.cluster.replica.may_have_distant_values()
+        {
             return Ok(false);
         }
         let is_flushed = |candidate: Database| match database {

@@ -68,7 +68,8 @@ impl Coordinator {
         }
         let Cluster { replica, peers, .. } = &*self.cluster;
         replica.wall.settled().await;
-        let timestamps = &Timestamps::new(replica, &write.payload, shared_timestamp);
+        let (mark, timestamps) =
+            (replica.wall.mark(), &Timestamps::new(replica, &write.payload, shared_timestamp));
         let attempt = || async {
             let written = match &self.cluster.installed() {
                 Ok(installed) => {
@@ -94,7 +95,7 @@ impl Coordinator {
         if timestamps.age() >= replica.write_lifetime() {
             return Err(RequestError::TimedOut(self.cluster.limits.request_timeout));
         }
-        Ok(written)
+        if replica.wall.was_wrong(mark).await { Err(outcome_unknown()) } else { Ok(written) }
     }
 }
 

@@ -223,9 +223,12 @@ impl Transactions {
         let time_limit = transaction.timeout_max(&self.cluster);
         let deadline = Instant::now() + time_limit;
         transaction.delivery.deadline = Some(deadline);
+        let (wall, mark) = (&self.cluster.replica.wall, self.cluster.replica.wall.mark());
         let attempts =
             self.cluster.retry_on_new_ring(|| self.try_transaction(&keys, &transaction, NOT_REPEATABLE));
-        timeout_at(deadline, attempts).await.unwrap_or_else(|_| Err(uncertain(RequestError::TimedOut(time_limit))))
+        let reply =
+            timeout_at(deadline, attempts).await.map_err(|_| uncertain(RequestError::TimedOut(time_limit)))??;
+        if wall.was_wrong(mark).await { Err(uncertain("this node's time was wrong")) } else { Ok(reply) }
     }
 
     /// Makes one attempt on the slot's leader. `repeatable` is set if the transaction executes a plain write, which is safe to

@@ -2,7 +2,7 @@
 //! has expired.
 
 use super::{Peer, PeerError, Peers, failure_reply};
-use crate::clock::STEP_WAIT_MAX;
+use crate::clock::{STEP_WAIT_MAX, differ};
 use annulus_proto::v1::{ReadClock, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::clock_vote::Vote;
@@ -12,6 +12,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -40,6 +41,8 @@ pub struct ClockStatus {
     pub is_unconfirmed: bool,
     /// A vote has confirmed the time since the last step of the system clock.
     is_certain: bool,
+    /// Since the last result, requests may have used a time that no peer could have disputed.
+    was_cut_off: bool,
     /// The majority has overruled the system clock.
     pub is_overruled: bool,
     /// How far the system clock is ahead of the median of the clocks that were read. Negative if it is behind.
@@ -82,9 +85,17 @@ impl Peers {
         *self.clock_status.lock()
     }
 
+    /// Waits for any pending vote, and returns whether this node may delete data because of its time.
+    pub async fn is_time_confirmed(&self) -> bool {
+        self.replica.wall.settled().await;
+        !self.clock_status().is_unconfirmed
+    }
+
     /// Starts a vote because a peer has connected: this node may have been suspended, or the peer may complete a majority.
     pub(super) fn vote_after_connecting(&self) {
-        if self.replica.wall.offset().is_some() && !self.clock_status().is_certain {
+        let is_only_stream = || self.all().iter().filter(|peer| peer.has_stream()).count() == 1;
+        if self.replica.wall.offset().is_some() && (!self.clock_status().is_certain || is_only_stream()) {
+            self.clock_status.lock().was_cut_off = true;
             self.replica.wall.await_vote(STEP_WAIT_MAX);
         }
         self.replica.wall.vote_wanted.notify_one();
@@ -119,19 +130,22 @@ impl Peers {
             result = self.confirmed_time_of_any_peer().await.map(|confirmed| vote.result_from_peer(confirmed));
         }
         let ahead_ms = |offset: i64| offset.saturating_sub(vote.median()) / 1000;
-        let mut status = ClockStatus { system_ahead_ms: ahead_ms(system), ahead_ms: ahead_ms(system), ..previous };
+        let mut status = self.clock_status.lock();
+        (status.system_ahead_ms, status.ahead_ms) = (ahead_ms(system), ahead_ms(system));
         if self.limits.guards_clock {
             let offset = result.unwrap_or(in_use);
             clock.set(system, offset);
             if result.is_some() {
                 self.replica.rewind_logical_clock(!is_first);
+                let was_wrong = std::mem::take(&mut status.was_cut_off) && differ(offset, in_use);
+                clock.corrections.fetch_add(was_wrong.into(), SeqCst);
             }
             status.is_unconfirmed = result.is_none() && (is_first || previous.is_unconfirmed);
             status.is_certain = result.is_some() || is_certain;
             status.is_overruled = result.map_or(previous.is_overruled, |offset| offset != system);
             status.ahead_ms = ahead_ms(offset);
         }
-        *self.clock_status.lock() = status;
+        drop(status);
         self.update_standings();
         // Writes may be waiting because of a step during this vote.
         if clock.has_stepped(clock.measure_system_offset()) {

@@ -230,9 +230,14 @@ impl Transactions {
         locks: &mut Locks<'_>,
         from: ReadFrom,
     ) -> Result<Run, BallotError> {
+        let (wall, mark) = (&self.cluster.replica.wall, self.cluster.replica.wall.mark());
         let mut run = Run::new(self.cluster.replica.clone(), locks.home(), from);
         locks.read_bytes = 0;
         run.read(leader, locks, batch.keys().cloned().collect()).await?;
+        // After a suspension, it is the connections for these reads that put the time in doubt.
+        if wall.was_wrong(mark).await {
+            return Err(AttemptError::Retry.into());
+        }
         let started = Instant::now();
         let needs_more_than_quorum =
             leader.acks_above_quorum(batch.requests[0].transaction.required_acks).is_some();
@@ -247,6 +252,10 @@ impl Transactions {
             run.replies.push(reply);
             let time_max = if locks.is_empty() { BATCH_TIME_MAX } else { LOCKED_TIME_MAX };
             if run.bytes > BATCH_BYTES_MAX || locks.len() > OTHER_SLOTS_MAX || started.elapsed() > time_max {
+                // A proposal would fail, and this node would have to preempt the new leader to learn that.
+                if leader.is_preempted()? {
+                    return Err(BallotError::Preempted);
+                }
                 break;
             }
         }

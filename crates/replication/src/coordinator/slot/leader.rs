@@ -193,6 +193,11 @@ impl<'a> Leader<'a> {
         self.proposer.ballot()
     }
 
+    /// Whether this node has promised a higher ballot to another leader.
+    pub(super) fn is_preempted(&self) -> Result<bool, BallotError> {
+        Ok(self.transactions.cluster.replica.promised(self.placement.slot)? > self.ballot())
+    }
+
     /// Returns the actor of all writes in the ballot.
     pub(super) fn actor(&self) -> Actor {
         self.ballot().actor
