@@ -202,7 +202,7 @@ impl KeyspaceEvents {
             announced_at,
         };
         events.record_announcement(node, subscriptions, announced_at);
-        self.peers.broadcast_without_delay(&Operation::Listeners(listeners)).await;
+        self.peers.broadcast(&Operation::Listeners(listeners)).await;
     }
 
     /// Records another node's announcement. `set_at` is when the event classes were last configured.

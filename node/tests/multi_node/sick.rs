@@ -3,7 +3,8 @@
 use super::claims::replicas;
 use super::virtual_time::{VirtualRing, command, query};
 use dynamo::moves::DesiredRing;
-use dynamo::ring::Quorums;
+use dynamo::preference::MemberIndex;
+use dynamo::ring::{Quorums, RingView};
 use futures::StreamExt;
 use futures::future::join_all;
 use std::sync::atomic::Ordering::Relaxed;
@@ -150,6 +151,36 @@ async fn dead_node_makes_no_other_node_sick() {
     assert_eq!([ring.symptoms(1).await, ring.symptoms(2).await].concat(), [""; 0]);
 }
 
+/// This is the state at the start of scaling from one node to three, and at the end of scaling back.
+#[tokio::test(start_paused = true)]
+async fn only_node_with_data_is_not_isolated() {
+    let mut ring = VirtualRing::with_size(3, 64);
+    let mut document = ring.view.ring().clone();
+    document.partitions.iter_mut().for_each(|placement| placement.preference = vec![MemberIndex(0)]);
+    ring.view = RingView::new(document).unwrap();
+    ring.start().await;
+    ring.isolated.send_replace(Some(0));
+    load(&ring, &[0], Duration::ZERO, 10 * SECOND).await;
+    assert_eq!((ring.symptoms(0).await, ring.is_ready(0).await), (Vec::new(), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn publisher_waits_for_a_slow_node_before_messages_are_dropped() {
+    const MESSAGES: usize = 500;
+    let mut ring = VirtualRing::with_size(3, 64);
+    ring.limits.peer_requests_max = 128;
+    ring.start().await;
+    let (mut subscriber, mut client) = (ring.subscriber(0).await, ring.client(1).await);
+    subscriber.subscribe("channel").await.unwrap();
+    ring.network.distant.lock().unwrap().push(0);
+    load(&ring, &[1], Duration::ZERO, 5 * SECOND).await;
+    assert_eq!(ring.symptoms(0).await, ["SlowNetwork"]);
+    for _ in 0..MESSAGES {
+        query::<()>(&mut client, "PUBLISH channel message").await;
+    }
+    assert_eq!(timeout(5 * SECOND, subscriber.on_message().take(MESSAGES).count()).await, Ok(MESSAGES));
+}
+
 #[tokio::test(start_paused = true)]
 async fn subscriber_of_a_hung_node_receives_messages_until_it_is_disconnected() {
     let ring = start(3).await;
@@ -178,6 +209,22 @@ async fn large_reply_of_a_demoted_leader_reaches_the_client() {
     ring.engines[leader].set_commit_delay(Duration::MAX);
     assert!(command("LPOP list").query_async::<String>(&mut client).await.unwrap() == element);
     assert_eq!(query::<u8>(&mut client, "LLEN list").await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_that_both_leaders_refuse_is_not_reported_as_uncertain() {
+    let ring = start(3).await;
+    let [leader, sender, _] = replicas(&ring, "tag");
+    let (mut client, value) = (ring.client(sender).await, "x".repeat(7 << 20));
+    for number in 0..5 {
+        query::<()>(&mut client, &format!("SET {{tag}}{number} {value}")).await;
+    }
+    sleep(SECOND).await;
+    ring.engines[leader].set_read_time(3 * SECOND);
+    let script = command("EVAL redis.call('INCR',KEYS[1]) 6 {tag}cold {tag}0 {tag}1 {tag}2 {tag}3 {tag}4");
+    let error = script.exec_async(&mut client).await.unwrap_err();
+    assert!(!leads(&ring, leader, sender).await);
+    assert_eq!(error.code(), Some("ERR"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

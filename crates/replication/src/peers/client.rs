@@ -200,6 +200,11 @@ impl Peer {
         !self.has_stream() && self.connect_deadline.lock().elapsed() >= time
     }
 
+    /// Whether so many requests are pending that further ones may soon be refused.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.pending.count() * 2 > self.requests_max || self.outstanding_bytes.is_half_full()
+    }
+
     /// Returns the peer's capabilities, from its handshake on the most recent stream.
     #[must_use]
     pub fn hello(&self) -> Hello {

@@ -325,11 +325,13 @@ impl Peers {
         self.broadcast_to(operation, |_| true).await
     }
 
-    /// Sends a request to every connected peer, but waits only for those that are [responsive](Peer::is_responsive).
+    /// Sends a request to every connected peer, but waits only for those that are [responsive](Peer::is_responsive). It also waits for
+    /// a slow peer that has a backlog, so that the caller slows down before requests are dropped.
     pub async fn broadcast_without_delay(&self, operation: &Operation) -> Vec<reply::Result> {
         let requests = self.all().into_iter().filter(|peer| peer.is_connected()).map(|peer| async move {
             let (no_key, no_placement_epoch) = (Bytes::new(), 0);
-            if !peer.is_responsive() {
+            let is_awaited = peer.is_responsive() || (peer.is_up() && peer.has_backlog());
+            if !is_awaited {
                 let _ = peer.send(no_key, no_placement_epoch, operation.clone(), drop);
                 return None;
             }

@@ -7,6 +7,7 @@ use crate::storage::LatencySampler;
 use annulus_proto::v1::Symptom;
 use dynamo::fitness::{Cause, DELAY_TOLERATED, Delay, Fitness, Report, SAMPLE_INTERVAL};
 use dynamo::preference::MemberIndex;
+use dynamo::ring::Ring;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,8 +42,10 @@ pub struct Diagnosis {
     pub is_dispensable: bool,
     /// The node is unfit, and its storage hangs or fails.
     pub is_storage_down: bool,
-    /// The node can connect to fewer than half of its peers.
+    /// The node can connect to fewer than half of the peers that have data.
     pub is_in_minority: bool,
+    /// It can connect to none of them.
+    pub is_isolated: bool,
     /// The node should receive no clients.
     pub is_unready: bool,
 }
@@ -185,10 +188,10 @@ impl Monitor {
         self.quorum_samples_left =
             if has_healthy_quorum { QUORUM_SAMPLES } else { self.quorum_samples_left.saturating_sub(1) };
         let is_dispensable = (unfit.is_some() || is_unconfirmed) && self.quorum_samples_left > 0;
-        let (others, unlinked) = (peers.all().len(), peers.own_standing.borrow().unlinked.len());
-        // With smaller quorums, an isolated node can still serve. Of two members, neither can tell which one is isolated.
-        let needs_peers = others >= 2 && ring.quorums.r >= 2 && ring.quorums.w >= 2;
-        let isolated_for = duration_of(&mut self.isolated_since, needs_peers && unlinked >= others);
+        let (is_in_minority, is_isolated) = check_links(peers, ring);
+        // With smaller quorums, an isolated node can still serve.
+        let needs_peers = ring.quorums.r >= 2 && ring.quorums.w >= 2;
+        let isolated_for = duration_of(&mut self.isolated_since, needs_peers && is_isolated);
         let failing_for = duration_of(&mut self.failing_since, delay == Delay::STORAGE_ERROR);
         let unusable_for = failing_for.max(commit_age).max(self.reads.stalled_for());
         Diagnosis {
@@ -197,7 +200,8 @@ impl Monitor {
             commit_age,
             is_dispensable,
             is_storage_down: unfit.is_some() && unusable_for >= HUNG_AFTER,
-            is_in_minority: others >= 2 && unlinked * 2 > others,
+            is_in_minority,
+            is_isolated,
             is_unready: isolated_for >= UNREADY_AFTER || (is_dispensable && unusable_for >= UNREADY_AFTER),
         }
     }
@@ -211,6 +215,20 @@ impl Monitor {
         }
         self.symptoms = symptoms;
     }
+}
+
+/// Returns whether the node is in a minority, and whether it is isolated. Members without data do not count.
+fn check_links(peers: &Peers, ring: &Ring) -> (bool, bool) {
+    let unlinked = peers.own_standing.borrow().unlinked.clone();
+    if unlinked.is_empty() {
+        return (false, false);
+    }
+    let mut others = peers.all();
+    others.retain(|peer| ring.partitions.iter().any(|placement| placement.preference.contains(&peer.index)));
+    let missing = others.iter().filter(|peer| unlinked.contains(&peer.index.0.into())).count();
+    // Of two members, neither can tell which one is isolated.
+    let is_in_minority = others.len() >= 2 && missing * 2 > others.len();
+    (is_in_minority, is_in_minority && missing == others.len())
 }
 
 /// Returns how long a condition has held without interruption.

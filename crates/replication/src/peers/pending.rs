@@ -101,6 +101,11 @@ impl OutstandingBytes {
         self.total.fetch_add(bytes, Relaxed);
         Some(Reservation { counter: self.clone(), bytes })
     }
+
+    /// Whether this peer has reserved about half of what it may.
+    pub(super) fn is_half_full(&self) -> bool {
+        self.peer.load(Relaxed) * 3 > self.bytes_max.saturating_sub(self.total.load(Relaxed))
+    }
 }
 
 impl Drop for Reservation {
@@ -123,6 +128,10 @@ struct Inner {
 }
 
 impl PendingRequests {
+    pub(super) fn count(&self) -> usize {
+        self.inner.lock().waiting.len()
+    }
+
     /// Registers a request and returns its ID, or `None` if `requests_max` requests are already pending.
     pub(super) fn register(&self, pending: Pending, requests_max: usize) -> Option<u64> {
         let mut inner = self.inner.lock();

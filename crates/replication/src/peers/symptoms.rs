@@ -1,6 +1,6 @@
 //! Describes this node's faults for its log, its status, its metrics and the ring page.
 
-use super::{Peer, Peers};
+use super::{Diagnosis, Peer, Peers};
 use annulus_proto::v1::Symptom;
 use dynamo::fitness::Cause;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ impl Peers {
     /// Returns every reason, with a message if the node has that fault.
     #[must_use]
     pub fn check_symptoms(&self) -> [(&'static str, Option<String>); 9] {
-        let (unfit, clock, peers) = (self.diagnosis().unfit, self.clock_status(), self.all());
+        let (Diagnosis { unfit, is_isolated, .. }, clock, peers) =
+            (self.diagnosis(), self.clock_status(), self.all());
         let unlinked = self.own_standing.borrow().unlinked.clone();
         let when = |is_present: bool, message: &str| is_present.then(|| message.to_owned());
         [
@@ -34,10 +35,7 @@ impl Peers {
             ("ClockUnconfirmed", when(clock.is_unconfirmed, "no majority of the members has confirmed its clock")),
             ("WrongClock", when(clock.is_overruled, "its host's clock is wrong, so it uses the majority's time")),
             ("MissingLinks", missing_links(&peers, &unlinked)),
-            (
-                "Isolated",
-                when(peers.len() >= 2 && unlinked.len() >= peers.len(), "it cannot connect to any member"),
-            ),
+            ("Isolated", when(is_isolated, "it cannot connect to any member")),
         ]
     }
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, slot};
 use dynamo::transaction::{Receipts, Retention, TransactionId};
+use futures::FutureExt;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -33,14 +34,6 @@ const UNKNOWN_OUTCOMES_MAX: u32 = 3;
 const ACKNOWLEDGEMENTS_MAX: usize = 16_384;
 /// The reason that a leader gives if it finds a receipt without a reply. Senders of other releases recognize it.
 const REPLY_NOT_STORED: &str = "the reply was not stored";
-
-/// The result of resending a transaction.
-enum Resent {
-    Replied(Bytes),
-    /// The transaction has a receipt, but its reply was too large for that. No resent copy has written anything, or ever will.
-    ReplyNotStored,
-    Unknown,
-}
 
 /// How a transaction has reached a node, and for how long its client waits.
 #[derive(Clone, Default)]
@@ -123,44 +116,61 @@ impl Transactions {
             return Err(error.into());
         }
         let until = (started + limits.request_timeout).max(Instant::now() + limits.replica_timeout);
-        match Box::pin(self.resend(keys, transaction.clone(), until)).await {
-            Resent::Replied(reply) => Ok(reply),
-            // Only now is the first copy's reply safe. If that copy writes nothing, it leaves no receipt, so a later copy could write.
-            Resent::ReplyNotStored if is_pending => first_copy.await.map_err(|_| error.into()),
-            Resent::ReplyNotStored | Resent::Unknown => Err(error.into()),
-        }
+        let resent = self.resend(keys, transaction.clone(), until, is_pending.then_some(first_copy));
+        Box::pin(resent).await.unwrap_or_else(|| Err(error.into()))
     }
 
-    /// Sends a transaction to the current leader until one replies, or until the time `until`. No error can mean that nothing was
-    /// written, because it describes only one copy of the request.
-    async fn resend(self: &Arc<Self>, keys: &[Bytes], mut transaction: Transaction, until: Instant) -> Resent {
+    /// Sends a transaction to the current leader until one replies, or until the time `until`. Returns `None` if the outcome is still
+    /// unknown. An error describes only one copy of the request, so it is returned only if no copy can have written.
+    ///
+    /// `first_copy` is set if that copy is still in flight. Its reply is safe only once no other copy can write: if it writes nothing,
+    /// it leaves no receipt.
+    async fn resend(
+        self: &Arc<Self>,
+        keys: &[Bytes],
+        mut transaction: Transaction,
+        until: Instant,
+        mut first_copy: Option<impl Future<Output = Reply> + Unpin>,
+    ) -> Option<Reply> {
         self.statistics.resent.inc();
         transaction.delivery.is_resent = true;
-        let (home, mut unknown_outcomes) = (slot(&keys[0]), 0);
+        let (mut unknown_outcomes, mut refusal) = (0, AttemptError::Retry);
         while Instant::now() < until && unknown_outcomes < UNKNOWN_OUTCOMES_MAX {
-            let attempt = async {
-                let installed = self.cluster.installed()?;
-                let leader = self.acting_leader_of(&installed, home)?;
-                if installed.me == Some(leader) {
-                    return self.transact_locally(keys.to_vec(), transaction.clone()).await;
-                }
-                let forwarded = self.forward_transaction(&installed, leader, keys, &transaction, None);
-                let result = self.cluster.unless_demoted(leader, home, forwarded).await;
-                result.unwrap_or_else(|| Err(uncertain("the leader is sick").into()))
-            };
-            match attempt.await {
-                Ok(reply) => return Resent::Replied(reply),
+            match self.send_copy(keys, &transaction).await {
+                Ok(reply) => return Some(Ok(reply)),
                 Err(AttemptError::Request(RequestError::Uncertain(reason)))
-                    if unknown_outcomes == 0 && reason.contains(REPLY_NOT_STORED) =>
+                    if reason.contains(REPLY_NOT_STORED) =>
                 {
-                    return Resent::ReplyNotStored;
+                    return first_copy?.await.ok().map(Ok);
                 }
-                Err(AttemptError::Request(RequestError::Uncertain(_))) => unknown_outcomes += 1,
+                Err(AttemptError::Request(RequestError::Uncertain(_))) => {
+                    (unknown_outcomes, first_copy) = (unknown_outcomes + 1, None);
+                    continue;
+                }
+                Err(AttemptError::Request(RequestError::Storage(_))) => first_copy = None,
                 Err(AttemptError::Request(RequestError::Invalid(_) | RequestError::DiskFull(_))) => break,
-                Err(_) => sleep(RESEND_DELAY).await,
+                Err(error) => refusal = error,
             }
+            if let Some(result) = first_copy.as_mut().and_then(FutureExt::now_or_never) {
+                first_copy = None;
+                if let Some(reply) = known_outcome(result, &refusal) {
+                    return Some(reply);
+                }
+            }
+            sleep(RESEND_DELAY).await;
         }
-        Resent::Unknown
+        known_outcome(first_copy?.await, &refusal)
+    }
+
+    async fn send_copy(self: &Arc<Self>, keys: &[Bytes], transaction: &Transaction) -> Reply {
+        let (installed, home) = (self.cluster.installed()?, slot(&keys[0]));
+        let leader = self.acting_leader_of(&installed, home)?;
+        if installed.me == Some(leader) {
+            return self.transact_locally(keys.to_vec(), transaction.clone()).await;
+        }
+        let forwarded = self.forward_transaction(&installed, leader, keys, transaction, None);
+        let result = self.cluster.unless_demoted(leader, home, forwarded).await;
+        result.unwrap_or_else(|| Err(uncertain("the leader is sick").into()))
     }
 
     /// Removes the receipts of the transactions whose replies a sender has received.
@@ -194,6 +204,17 @@ impl Delivery {
         self.id.filter(|_| {
             has_written || (self.is_resent && !fault_injection::is_enabled("resent-read-not-recorded"))
         })
+    }
+}
+
+/// Returns the outcome of a transaction from the result of its first copy, if leaders have refused all other copies. `refusal` is the last
+/// reason that they gave.
+fn known_outcome(first_copy: Reply, refusal: &AttemptError) -> Option<Reply> {
+    match first_copy {
+        Err(AttemptError::Request(RequestError::Uncertain(_) | RequestError::Storage(_))) => None,
+        // The demoted leader has left the transaction to the new one.
+        Err(AttemptError::Retry | AttemptError::RingChanged(_)) => Some(Err(refusal.clone())),
+        known => Some(known),
     }
 }
 
