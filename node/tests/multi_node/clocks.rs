@@ -166,6 +166,20 @@ async fn write_with_the_time_from_before_a_suspension_is_not_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_whose_clocks_have_both_stopped_takes_the_later_time_of_its_only_peer() {
+    let ring = start().await;
+    ring.isolated.send_replace(Some(0));
+    let _ = query::<u8>(&mut ring.client(0).await, "PUBLISH channel message").await;
+    ring.clock_offsets_ms[1..].iter().for_each(|offset_ms| offset_ms.store(DAY_MS, Relaxed));
+    expect(&ring, 1, "SET key# value", Some("OK")).await;
+    sleep(3 * SECOND).await;
+    ring.network.cut.send_replace(vec![[0, 2], [2, 0]]);
+    ring.isolated.send_replace(None);
+    sleep(SECOND).await;
+    assert_ahead_by(&ring, DAY_MS).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_with_an_unconfirmed_clock_deletes_no_hash_fields() {
     let mut ring = start().await;
     expect(&ring, 1, "HSET hash# kept 1 expiring 1", Some("2")).await;

@@ -54,10 +54,7 @@ impl Coordinator {
     /// Hides the contents of `database`, or of all databases if it is `None`. Returns `false` if keys may remain. That happens if
     /// the ring's data level is below 4, or if a node's clock is or was far ahead.
     pub async fn flush_cluster(&self, database: Option<Database>) -> Result<bool, RequestError> {
-        // A cutoff in the future would advance all clocks to it, and no tombstone would be collected until then.
-        if self.cluster.installed()?.view.ring().level < DATA_LEVEL_4
-            || self.cluster.replica.may_have_distant_values()
-        {
+        if self.cluster.installed()?.view.ring().level < DATA_LEVEL_4 {
             return Ok(false);
         }
         let is_flushed = |candidate: Database| match database {
@@ -69,12 +66,16 @@ impl Coordinator {
         let announcement = AnnounceFlush { id, database: database.map(|database| database.number().into()) };
         // Use half the timeout of the second phase, because transactions stay blocked while this phase waits for a hung node.
         let announced = self.broadcast(&Operation::AnnounceFlush(announcement), limits.replica_timeout).await?;
-        if let Err(error) = self.check_majorities(&announced) {
+        let (majorities, cutoff) =
+            (self.check_majorities(&announced), Cutoff::from_clocks(announced.clocks.values().copied().collect()));
+        // Such a cutoff would advance all clocks to it, and no tombstone would be collected until then.
+        let is_distant =
+            limits.guards_clock && cutoff.timestamp > self.cluster.replica.now().plus_ms(Clock::DRIFT_MAX_MS);
+        if majorities.is_err() || is_distant {
             // Cancel the flush: a `Flush` without cutoffs hides nothing, and unblocks transactions.
             self.broadcast(&Operation::Flush(Flush { id, until: Vec::new() }), limits.replica_timeout).await?;
-            return Err(error);
+            return majorities.map(|()| false);
         }
-        let cutoff = Cutoff::from_clocks(announced.clocks.values().copied().collect());
         // `until` has one cutoff per database. A cutoff of 0 hides nothing.
         let until = Database::all().map(|database| if is_flushed(database) { cutoff.timestamp.0 } else { 0 });
         let flush = Flush { id, until: until.collect() };

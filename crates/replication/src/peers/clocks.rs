@@ -126,8 +126,10 @@ impl Peers {
         let (mut vote, is_certain) = (Vote::new(system, in_use), previous.is_certain && !has_stepped);
         let time_limit = if is_first { FIRST_POLL_TIMEOUT } else { POLL_TIMEOUT };
         let mut result = self.poll_clocks(ring, has_stepped, time_limit, &mut vote).await;
-        if result.is_none() && !is_certain && self.limits.guards_clock {
+        if result.is_none() && (!is_certain || self.clock_status().was_cut_off) && self.limits.guards_clock {
             result = self.confirmed_time_of_any_peer().await.map(|confirmed| vote.result_from_peer(confirmed));
+            // Of two confirmed times, the earlier one belongs to the node that was suspended.
+            result = result.filter(|&offset| !is_certain || (offset > in_use && differ(offset, in_use)));
         }
         let ahead_ms = |offset: i64| offset.saturating_sub(vote.median()) / 1000;
         let mut status = self.clock_status.lock();

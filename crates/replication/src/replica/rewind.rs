@@ -35,11 +35,6 @@ impl Replica {
         self.rewinds.count.load(SeqCst)
     }
 
-    /// Whether values from before a rewind may still be beyond the drift limit.
-    pub(crate) fn may_have_distant_values(&self) -> bool {
-        self.time_for_flush() > self.now().plus_ms(Clock::DRIFT_MAX_MS)
-    }
-
     /// Returns the time up to which a flush must hide values. That includes those written before a rewind.
     pub(crate) fn time_for_flush(&self) -> Hlc {
         self.now().max(Hlc(self.rewinds.latest.load(SeqCst)))

@@ -25,6 +25,8 @@ use timeout::{split_arguments, with_remaining_timeout};
 
 /// Maximum size of the recorded [`SetupRequest`]s, in bytes. A connection that exceeds it cannot fail over.
 const SETUP_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of unanswered transactions that are tracked separately.
+const EARLIER_TRANSACTIONS_MAX: usize = 1024;
 /// Number of bytes inspected at the start of each request. It exceeds the longest command name with its subcommand.
 const HEAD_BYTES: usize = 128;
 /// How long a node may be unresponsive before the proxy fails over, if the unanswered requests can be replayed.
@@ -55,6 +57,8 @@ pub struct Session {
     pending_setup: VecDeque<(u64, SetupRequest)>,
     /// Numbers of the requests that started and ended the last transaction. The end is `None` while the transaction is open.
     transaction: Option<(u64, Option<u64>)>,
+    /// The same for earlier transactions whose last requests are unanswered.
+    earlier_transactions: VecDeque<(u64, Option<u64>)>,
     /// Whether the request that should have ended the last transaction has failed, so that the transaction may still be open.
     has_end_failed: bool,
     /// Whether a MULTI is open.
@@ -143,6 +147,7 @@ impl Session {
             routing_settings: Some(RoutingSettings::default()),
             pending_setup: VecDeque::new(),
             transaction: None,
+            earlier_transactions: VecDeque::new(),
             has_end_failed: false,
             is_in_multi: false,
             repeatable_from: 0,
@@ -198,11 +203,9 @@ impl Session {
                     self.pin_to_node();
                 }
             }
-            // If the previous transaction is still open, or the request that ends it is unanswered, track both transactions as one.
             Effect::StartsTransaction { by_multi } => {
                 self.is_in_multi |= by_multi;
-                let open = self.transaction.filter(|(_, end)| end.is_none_or(|end| end >= self.answered));
-                self.transaction = Some((open.map_or(number, |(start, _)| start), None));
+                self.start_transaction(number);
             }
             Effect::EndsTransaction { by_unwatch } if by_unwatch && self.is_in_multi => {}
             Effect::EndsTransaction { .. } => {
@@ -211,6 +214,16 @@ impl Session {
             }
             Effect::Pins => self.pin_to_node(),
         }
+    }
+
+    /// If the previous transaction is still open, or too many are unanswered, tracks both transactions as one.
+    fn start_transaction(&mut self, number: u64) {
+        let is_unanswered = |(_, end): &(u64, Option<u64>)| end.is_none_or(|end| end >= self.answered);
+        while self.earlier_transactions.pop_front_if(|earlier| !is_unanswered(earlier)).is_some() {}
+        let mut previous = self.transaction.filter(is_unanswered);
+        let has_capacity = self.earlier_transactions.len() < EARLIER_TRANSACTIONS_MAX;
+        self.earlier_transactions.extend(previous.take_if(|(_, end)| end.is_some() && has_capacity));
+        self.transaction = Some((previous.map_or(number, |(start, _)| start), None));
     }
 
     /// Processes bytes that the node sends. Returns how many of them the caller must now forward to the client.
@@ -270,7 +283,8 @@ impl Session {
     pub fn on_disconnect(&mut self, end: Disconnect) -> Recovery {
         let in_transaction =
             |(start, end): (u64, Option<u64>)| start < self.answered && end.is_none_or(|end| end >= self.answered);
-        if self.is_pinned || self.replies.is_incomplete() || self.transaction.is_some_and(in_transaction) {
+        let mut transactions = self.earlier_transactions.iter().copied().chain(self.transaction);
+        if self.is_pinned || self.replies.is_incomplete() || transactions.any(in_transaction) {
             return Recovery::Close;
         }
         if end == Disconnect::Abrupt && self.is_waiting() {

@@ -143,6 +143,16 @@ fn transaction_fails_over_as_a_whole_or_not_at_all() {
     assert!(!session_after(&queued, "+OK\r\n+OK\r\n+QUEUED\r\n").can_fail_over(), "UNWATCH waits for EXEC");
 }
 
+#[test]
+fn pipelined_transactions_fail_over_between_two_of_them() {
+    let requests = ["MULTI", "INCR a", "EXEC"].repeat(3);
+    let replies = ["+OK\r\n", "+QUEUED\r\n", "*1\r\n:1\r\n"].repeat(3);
+    for answered in 0..=9 {
+        let mut session = session_after(&requests, &replies[..answered].concat());
+        assert_eq!(session.can_fail_over(), answered % 3 == 0, "after {answered} replies");
+    }
+}
+
 /// `reject_unanswered` returns the number of requests that the proxy must answer with an error, or `None` if the connection cannot
 /// continue.
 #[test]
