@@ -36,6 +36,8 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// While more than this percentage of the disk is free, unlisted data is left in place until all copying has finished.
 const DEFER_FREE_PERCENT: u64 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Interval between checks for unlisted data while there is none.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout of the `Take` RPC, which asks a replica to pull a partition from this node.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -93,15 +95,21 @@ impl Handover {
             let mut epochs = ring.watch();
             loop {
                 self.run_pass().await;
-                let has_backlog = ring
-                    .load()
-                    .is_some_and(|installed| handover_backlog(&installed, &ring, &self.puller.replica) > 0);
                 tokio::select! {
                     changed = epochs.changed() => if changed.is_err() { return },
-                    () = tokio::time::sleep(RETRY_DELAY), if has_backlog => {}
+                    () = self.wait_for_backlog() => {}
                 }
             }
         })
+    }
+
+    /// A backlog may appear without a ring change: a write that was admitted under the previous ring may be stored after the pass.
+    async fn wait_for_backlog(&self) {
+        let Puller { ring, replica, .. } = &*self.puller;
+        while ring.load().is_none_or(|installed| handover_backlog(&installed, ring, replica) == 0) {
+            tokio::time::sleep(IDLE_INTERVAL).await;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 
     async fn run_pass(&mut self) {
