@@ -199,6 +199,23 @@ async fn subscriber_of_a_hung_node_receives_messages_until_it_is_disconnected() 
     query::<()>(&mut ring.client(0).await, "SET key value").await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn deletion_does_not_wait_for_a_first_replica_that_stops_receiving() {
+    let ring = start(3).await;
+    let [first, sender, third] = replicas(&ring, "key");
+    let mut client = ring.client(sender).await;
+    query::<()>(&mut client, "SET key value").await;
+    sleep(SECOND).await;
+    ring.engines.iter().for_each(|engine| engine.set_commit_delay(SECOND / 20));
+    let fault = async {
+        sleep(SECOND / 50).await;
+        ring.network.cut.send_replace(vec![[sender, first], [third, first]]);
+    };
+    // The streams would be closed only after a second.
+    let (deleted, ()) = tokio::join!(timeout(SECOND, query::<()>(&mut client, "DEL key")), fault);
+    assert!(deleted.is_ok() && !query::<bool>(&mut client, "EXISTS key").await);
+}
+
 /// The reply is too large for a receipt, so only the demoted leader has it.
 #[tokio::test(start_paused = true)]
 async fn large_reply_of_a_demoted_leader_reaches_the_client() {

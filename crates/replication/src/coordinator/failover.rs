@@ -53,6 +53,14 @@ impl Cluster {
         false
     }
 
+    /// Completes once all peers have been found to be down.
+    pub(super) async fn wait_until_cut_off(&self) {
+        sleep(PATIENCE).await;
+        while self.peers.all().iter().any(|peer| peer.is_up()) {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
     /// Whether a majority of a slot's replicas is up, not counting `excluded`.
     pub(super) fn has_majority_without(&self, excluded: MemberIndex, slot: u16) -> bool {
         let Some(installed) = self.ring.load() else { return false };

@@ -182,7 +182,15 @@ impl Coordinator {
         let written = async {
             self.cluster.replica.wall.settled().await;
             let attempt = WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
-            let written = attempt.run(|route| route.coordinate()).await;
+            let (_, w) = installed.view.ring().quorums.for_list(installed.placement(token).preference.len());
+            let written = tokio::select! {
+                biased;
+                written = attempt.run(|route| route.coordinate()) => written,
+                // The sender of a deletion waits for as long as it receives heartbeats, even if this node receives nothing.
+                () = self.cluster.wait_until_cut_off(), if w > 1 && write.payload == Payload::Tombstone => {
+                    Err(outcome_unknown().into())
+                }
+            };
             let written = written.map_err(|error| match (error, timestamps.local_mode()) {
                 // The write may have been passed to a transaction that timed out but can still commit. The reply must then not
                 // claim that nothing was written.
