@@ -202,7 +202,7 @@ impl Peer {
 
     /// Whether so many requests are pending that further ones may soon be refused.
     pub(super) fn has_backlog(&self) -> bool {
-        self.pending.count() * 2 > self.requests_max || self.outstanding_bytes.is_half_full()
+        self.pending.len() * 2 > self.requests_max || self.outstanding_bytes.is_half_full()
     }
 
     /// Returns the peer's capabilities, from its handshake on the most recent stream.

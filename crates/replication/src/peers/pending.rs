@@ -128,10 +128,6 @@ struct Inner {
 }
 
 impl PendingRequests {
-    pub(super) fn count(&self) -> usize {
-        self.inner.lock().waiting.len()
-    }
-
     /// Registers a request and returns its ID, or `None` if `requests_max` requests are already pending.
     pub(super) fn register(&self, pending: Pending, requests_max: usize) -> Option<u64> {
         let mut inner = self.inner.lock();

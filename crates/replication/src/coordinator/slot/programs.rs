@@ -9,31 +9,36 @@ use super::Transactions;
 use crate::storage::Work;
 use annulus_store::{ProgramOutcome, RequestError, Snapshot};
 use bytes::Bytes;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 /// After programs have run for this many microseconds, the runtime serves its sockets, timers and other tasks.
-const SLICE_US: u64 = 5000;
+const SLICE_US: u32 = 5000;
 
 /// Limits how long successive programs occupy the runtime threads. They wait here instead of in the runtime's queue, where all other
 /// tasks would wait behind them.
 pub(super) struct Turns {
-    /// One permit for each runtime thread.
+    /// One slice for each runtime thread, in microseconds. If each program took a whole slice, cheap ones would start one at a time,
+    /// each after all other ready tasks.
     permits: Semaphore,
-    spent_us: AtomicU64,
+    /// How long the next program may be expected to run, up to a slice.
+    expected_us: AtomicU32,
+    spent_us: AtomicU32,
 }
 
 impl Turns {
     pub(super) fn new(threads: usize) -> Self {
-        Self { permits: Semaphore::new(threads), spent_us: AtomicU64::new(0) }
+        let permits = Semaphore::new(threads * SLICE_US as usize);
+        Self { permits, expected_us: AtomicU32::new(0), spent_us: AtomicU32::new(0) }
     }
 
     /// Runs a program on the current thread, after those that are already waiting.
     pub(super) async fn run<T>(&self, program: impl FnOnce() -> T) -> T {
-        let (_permit, started) = (self.permits.acquire().await, Instant::now());
+        let (_permit, started) = (self.permits.acquire_many(self.expected_us.load(Relaxed)).await, Instant::now());
         let result = program();
-        let elapsed_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(SLICE_US);
+        let elapsed_us = u32::try_from(started.elapsed().as_micros()).unwrap_or(SLICE_US).min(SLICE_US);
+        self.expected_us.store(elapsed_us.max(self.expected_us.load(Relaxed) / 2), Relaxed);
         if self.spent_us.fetch_add(elapsed_us, Relaxed) + elapsed_us >= SLICE_US {
             self.spent_us.store(0, Relaxed);
             tokio::task::yield_now().await;
@@ -93,5 +98,28 @@ impl Transactions {
             programs.run(&program, &snapshot)
         });
         running.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+    use std::pin::pin;
+
+    #[tokio::test]
+    async fn cheap_programs_do_not_wait_for_a_task_that_yields() {
+        let turns = Turns::new(1);
+        // Preemption can make even an empty program appear long, so set the state that earlier cheap programs leave.
+        turns.expected_us.store(SLICE_US / 50, Relaxed);
+        turns.spent_us.store(SLICE_US, Relaxed);
+        let mut yielding = pin!(turns.run(|| ()));
+        assert!(yielding.as_mut().now_or_never().is_none());
+        for (expected_us, starts) in [(SLICE_US / 50, true), (SLICE_US, false)] {
+            let mut has_started = false;
+            turns.expected_us.store(expected_us, Relaxed);
+            let _ = turns.run(|| has_started = true).now_or_never();
+            assert_eq!(has_started, starts, "{expected_us} µs");
+        }
     }
 }
