@@ -47,17 +47,45 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
     let w = usize::from(shared.scenario.quorums.w);
     let lost = shared.disks_lost.load(Ordering::Relaxed).saturating_sub(op.disks_lost) as usize;
     let disks = shared.contexts_on_disks(&op.key);
-    let Some(copies) = count_copies(shared, op, &disks).filter(|copies| copies + lost < w) else { return };
-    // A retried overwrite is not stored again if a concurrent write has superseded it. The superseding write must be durable instead.
-    if op.kind == Kind::Overwrite && has_concurrent_write(op, shared.history.lock().iter()) {
-        let is_durable = |&dot: &Dot| {
-            disks.iter().filter(|contexts| contexts.iter().any(|seen| seen.covers(dot))).count() + lost >= w
-        };
-        let later = shared.oracle.lock().later_than(op).find(is_durable);
-        if let Some(later) = later {
-            return shared.oracle.lock().supersede(op.id, later);
+    let Some(copies) = count_copies(shared, op, &disks).filter(|copies| copies + lost < w) else {
+        // The copies may be hints of a failed attempt, which do not count for `lists_hold_writes`.
+        if op.strict
+            && let Some(view) = shared.view()
+            && let Some(placement) = view.placement(view.partition(view.token(&op.key)))
+            && let replicas = contexts_in_list(shared, &view, &placement.preference, &op.key)
+            && count_copies(shared, op, &replicas).is_some_and(|copies| copies < w)
+        {
+            record_superseding_write(shared, op, &replicas, w);
         }
+        return;
+    };
+    if record_superseding_write(shared, op, &disks, w.saturating_sub(lost)) {
+        return;
     }
+    log_writes_of_key(shared, op, &disks);
+    let message = format!("{} is acknowledged and on {copies} disks, not on {w}", describe(op));
+    shared.report_violation("durable-when-acknowledged", message);
+}
+
+/// A retried overwrite is not stored again if a concurrent write has superseded it. That write must be on `needed` disks instead.
+/// Returns whether there is such a write.
+fn record_superseding_write(shared: &Shared, op: &Op, disks: &[Vec<Context>], needed: usize) -> bool {
+    if op.kind != Kind::Overwrite || !has_concurrent_write(op, shared.history.lock().iter()) {
+        return false;
+    }
+    let is_durable = |&dot: &Dot| {
+        disks.iter().filter(|contexts| contexts.iter().any(|seen| seen.covers(dot))).count() >= needed
+    };
+    let later = shared.oracle.lock().later_than(op).find(is_durable);
+    later.map(|later| shared.oracle.lock().supersede(op.id, later)).is_some()
+}
+
+fn contexts_in_list(shared: &Shared, view: &RingView, list: &[MemberIndex], key: &Bytes) -> Vec<Vec<Context>> {
+    let copies = copies_in_list(shared, view, list, key).into_iter();
+    copies.filter_map(|(_, object)| Some(vec![Object::decode(object?).ok()?.context()])).collect()
+}
+
+fn log_writes_of_key(shared: &Shared, op: &Op, disks: &[Vec<Context>]) {
     for other in shared.history.lock().iter().filter(|other| other.key == op.key && other.kind != Kind::Get) {
         shared.trace.log(|| format!("{}: {:?}", describe(other), other.outcome));
     }
@@ -65,8 +93,6 @@ fn durable_when_acknowledged(shared: &Shared, op: &Op) {
         shared.trace.log(|| format!("{dot:?} is {:?} at {:?}", event.op, event.value.timestamp));
     }
     shared.trace.log(|| format!("the disks have {disks:?}"));
-    let message = format!("{} is acknowledged and on {copies} disks, not on {w}", describe(op));
-    shared.report_violation("durable-when-acknowledged", message);
 }
 
 /// Checks that each acknowledged write is still on w disks. Disks destroyed since the write started count towards w.
@@ -94,14 +120,12 @@ pub fn lists_hold_writes(shared: &Shared) {
         let Some(placement) = view.placement(view.partition(view.token(&key))) else { continue };
         let retiring = placement.pending.iter().filter(|pending| pending.phase == Phase::Retiring);
         for list in retiring.map(|pending| &pending.list).chain([&placement.preference]) {
-            let disks: Vec<Vec<Context>> = copies_in_list(shared, &view, list, &key)
-                .into_iter()
-                .filter_map(|(_, object)| Some(vec![Object::decode(object?).ok()?.context()]))
-                .collect();
+            let disks = contexts_in_list(shared, &view, list, &key);
             let (read_quorum, _) = view.ring().quorums.for_list(list.len());
             let needed = list.len() + 1 - read_quorum;
             for op in writes.iter().filter(|op| op.strict) {
                 if let Some(copies) = count_copies(shared, op, &disks).filter(|copies| *copies < needed) {
+                    log_writes_of_key(shared, op, &disks);
                     let (op, epoch) = (describe(op), view.epoch());
                     let message = format!("in epoch {epoch}, {op} is on {copies} of {list:?}, but needs {needed}");
                     return shared.report_violation("read-quorums-have-writes", message);
