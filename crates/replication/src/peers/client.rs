@@ -200,7 +200,7 @@ impl Peer {
         !self.has_stream() && self.connect_deadline.lock().elapsed() >= time
     }
 
-    /// Whether so many requests are pending that further ones may soon be refused.
+    /// Whether the pending requests have reached about half of their limit, by count or by size.
     pub(super) fn has_backlog(&self) -> bool {
         self.pending.len() * 2 > self.requests_max || self.outstanding_bytes.is_half_full()
     }
