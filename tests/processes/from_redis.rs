@@ -10,13 +10,15 @@
 
 mod world;
 
+pub(crate) use world::CopyProcess;
+
 use annulus_tests::redis_server::RedisServer;
 use annulus_tests::ring::{Ring, signal};
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 use redis::{Connection, cmd, pipe};
 use std::time::{Duration, Instant};
-use world::{Clients, CopyProcess, Probe, compare, cut_over, fill};
+use world::{Clients, Probe, compare, cut_over, fill};
 
 const KEYS: u32 = 3000;
 const CHANGES_PER_SECOND: u32 = 100;

@@ -12,6 +12,7 @@ mod from_redis; // Migration from a Redis server.
 mod full_disk;
 mod functions;
 mod import_cycles;
+mod large_elements;
 mod late; // Requests that a node receives while paused, and executes when it resumes.
 mod long_transactions;
 mod memory;

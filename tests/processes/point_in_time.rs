@@ -79,7 +79,7 @@ fn up_to(report: &Value) -> Option<Timestamp> {
 }
 
 /// Waits until an archiver or a standby has all writes so far.
-fn catch_up(tool: &BackgroundTool) -> Result<Value> {
+pub(crate) fn catch_up(tool: &BackgroundTool) -> Result<Value> {
     let now = Timestamp::now();
     tool.wait_until("it has caught up", |report| up_to(report) > Some(now))
 }

@@ -86,6 +86,14 @@ pub trait CommandStore: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Declares that a program no longer needs the pages that it has read, so that it may read more.
+    fn release_pages(&self) {}
+
+    /// Returns how many bytes a program has written so far.
+    fn written_bytes(&self) -> usize {
+        0
+    }
+
     /// Returns the configured limits.
     fn limits(&self) -> &Limits;
 

@@ -22,6 +22,10 @@ pub struct Head {
     /// Additional metadata, specific to the data type.
     #[prost(bytes = "bytes", tag = "4")]
     pub metadata: Bytes,
+    /// The root page of a last tree that is still being built from the others. Versions up to 0.7.0 ignore this field, and drop it
+    /// when they modify the collection, so it is never stale.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub unfinished_root: Option<Bytes>,
 }
 
 /// Returns the IDs of the collections whose pages an object references. There may be several, because each of the object's

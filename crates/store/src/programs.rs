@@ -29,6 +29,12 @@ pub trait Objects: Send + Sync {
     /// Returns the object of a key, which is empty if the key was never written. Returns `None` if the key has to be read first.
     fn get(&self, key: &Bytes) -> Option<Object>;
 
+    /// Stops counting the pages that were read so far towards the transaction's memory limit. If this returns `true`, the caller
+    /// must drop them.
+    fn release_pages(&self) -> bool {
+        false
+    }
+
     /// Whether a flush of the key's database has removed data that was written at this timestamp.
     fn is_flushed(&self, _key: &Bytes, _written: Hlc) -> bool {
         false

@@ -13,6 +13,10 @@ pub const SLOT_WRITTEN_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of bytes that a transaction writes to all hash slots, because one message may carry all these writes.
 pub const WRITTEN_BYTES_MAX: usize = 32 << 20;
 
+/// The writes to a slot may exceed [`SLOT_WRITTEN_BYTES_MAX`] by this much, for their keys and the inner pages of collections. A sorted
+/// set stores a member of the maximum size twice.
+const SLOT_OVERHEAD_BYTES: usize = 1 << 20;
+
 /// Checks the size of a transaction's writes, and returns it.
 ///
 /// # Errors
@@ -26,7 +30,9 @@ pub fn check_written_bytes(writes: &[(Bytes, Object)]) -> Result<usize, RequestE
     if bytes > SLOT_WRITTEN_BYTES_MAX {
         let mut by_slot: HashMap<u16, usize> = HashMap::new();
         writes.iter().for_each(|write| *by_slot.entry(slot(&write.0)).or_default() += bytes_of(write));
-        if let Some(bytes) = by_slot.into_values().max().filter(|&bytes| bytes > SLOT_WRITTEN_BYTES_MAX) {
+        if let Some(bytes) =
+            by_slot.into_values().find(|&bytes| bytes > SLOT_WRITTEN_BYTES_MAX + SLOT_OVERHEAD_BYTES)
+        {
             return Err(writes_too_large(bytes, SLOT_WRITTEN_BYTES_MAX));
         }
     }

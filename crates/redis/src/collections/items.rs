@@ -16,6 +16,13 @@ pub(crate) struct Entry {
     pub(crate) value: Bytes,
 }
 
+impl Entry {
+    /// Returns the size of the key and the value.
+    pub(crate) fn bytes(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
 /// An entry in a leaf. It is encoded as its key and its value, each prefixed with its length.
 #[derive(Clone, Debug)]
 pub(super) enum LeafItem {

@@ -4,6 +4,10 @@
 //! The *items* of a page are its entries or its children, and a *position* is an offset among those items. An *index* is an offset
 //! among all entries of a subtree.
 
+mod insert;
+
+pub(super) use insert::SMALL_PAGE_BYTES_MAX;
+
 use super::items::{Entry, LeafItem, Separator, delimited_at, put_delimited};
 use bytes::{Buf, Bytes};
 use std::collections::HashMap;
@@ -12,13 +16,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A page that exceeds this size is split, unless it has too few items. The limit can change without affecting the stored format.
 const PAGE_BYTES_MAX: usize = 4 << 10;
-/// Replaces [`PAGE_BYTES_MAX`] after an insertion in the middle of a page. Each insertion rewrites the whole page, so small pages
-/// are cheaper. Lists and streams grow at one end, so their pages stay large. They need large pages, because one `LTRIM` or
-/// `XTRIM` can free only a limited number of pages.
-pub(super) const SMALL_PAGE_BYTES_MAX: usize = 2 << 10;
-/// Minimum number of children for an inner page to be split. Separator keys can be long, and if pages were split down to one
-/// child each, the tree would gain levels without bound.
-const CHILDREN_MIN: usize = 4;
+/// An entry above this size is *large*. It gets a leaf of its own, so that changes to its neighbours do not rewrite it.
+pub(super) const LARGE_BYTES: usize = 16 << 10;
 /// Estimated size of an entry, for preallocation.
 const ENTRY_BYTES: usize = 16;
 /// Encoded size of a child's page number, hash and count.
@@ -35,6 +34,15 @@ pub(crate) struct PageRef {
     pub(crate) number: u64,
     /// The hash of the page's content.
     pub(crate) hash: u64,
+    /// Number of entries in the page's subtree.
+    count: u64,
+}
+
+impl PageRef {
+    /// Whether the page may contain a large entry. Versions up to 0.7.0 could also store such an entry among several small ones.
+    pub(crate) fn may_be_large(&self) -> bool {
+        self.count <= 2
+    }
 }
 
 /// The pages that a tree operation needs. The caller must [supply](super::Tree::supply) them and then retry the operation.
@@ -82,8 +90,6 @@ impl Default for Items {
 #[derive(Clone, Debug)]
 pub(super) struct Child {
     page: PageRef,
-    /// Number of entries in this subtree.
-    pub(super) count: u64,
     /// The separator key: keys in this subtree are greater than or equal to it, and keys in earlier subtrees are lower. Meaningless
     /// for the first child.
     separator: Separator,
@@ -99,9 +105,14 @@ impl Child {
         CHILD_NUMBERS_BYTES + self.separator.size()
     }
 
-    fn new(node: Node, separator: Box<[u8]>) -> Self {
-        let (page, separator) = (PageRef { number: UNNUMBERED, hash: 0 }, Separator::Added(separator));
-        Self { page, count: node.count(), separator, node: Some(Box::new(node)), is_dirty: true }
+    fn new(node: Node, separator: Separator) -> Self {
+        let page = PageRef { number: UNNUMBERED, hash: 0, count: node.count() };
+        Self { page, separator, node: Some(Box::new(node)), is_dirty: true }
+    }
+
+    /// Returns the child's content, if it has been modified.
+    fn modified(&self) -> Option<&Node> {
+        self.node.as_deref().filter(|_| self.is_dirty)
     }
 
     /// Returns the child's content. If it is not in memory yet, takes it from `pages`.
@@ -138,11 +149,28 @@ impl Node {
         matches!(self.items, Items::Leaf(_))
     }
 
+    /// Returns the encoded size of this page.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the size of this page and of all modified pages below it.
+    pub(super) fn modified_bytes(&self) -> usize {
+        let Items::Inner(_, children) = &self.items else { return self.bytes };
+        self.bytes + children.iter().filter_map(Child::modified).map(Self::modified_bytes).sum::<usize>()
+    }
+
+    /// Returns the size of the inner pages on the largest modified path from this page to a leaf.
+    pub(super) fn modified_path_bytes(&self) -> usize {
+        let Items::Inner(_, children) = &self.items else { return 0 };
+        self.bytes + children.iter().filter_map(Child::modified).map(Self::modified_path_bytes).max().unwrap_or(0)
+    }
+
     /// Returns the number of entries in this subtree.
     pub(super) fn count(&self) -> u64 {
         match &self.items {
             Items::Leaf(entries) => entries.len() as u64,
-            Items::Inner(_, children) => children.iter().map(|child| child.count).sum(),
+            Items::Inner(_, children) => children.iter().map(|child| child.page.count).sum(),
         }
     }
 
@@ -155,7 +183,7 @@ impl Node {
             }
             Items::Inner(_, children) => {
                 let position = child_position(children, &self.stored, key);
-                let before: u64 = children[..position].iter().map(|child| child.count).sum();
+                let before: u64 = children[..position].iter().map(|child| child.page.count).sum();
                 let (rank, exists) = children[position].load(pages)?.rank(key, pages)?;
                 Ok((before + rank, exists))
             }
@@ -195,8 +223,8 @@ impl Node {
     ) {
         let Items::Inner(level, children) = &mut self.items else { return };
         for child in children {
-            let overlap = take_overlap(&mut range, child.count);
-            let is_covered = overlap == (0..child.count);
+            let overlap = take_overlap(&mut range, child.page.count);
+            let is_covered = overlap == (0..child.page.count);
             if !overlap.is_empty() && (includes_covered_leaves || !is_covered || *level > 1) {
                 match child.load(pages) {
                     Ok(node) => node.load(overlap, includes_covered_leaves, pages, missing),
@@ -215,7 +243,7 @@ impl Node {
             }
             Items::Inner(_, children) => {
                 for child in children {
-                    let overlap = take_overlap(&mut range, child.count);
+                    let overlap = take_overlap(&mut range, child.page.count);
                     if !overlap.is_empty()
                         && let Some(node) = &child.node
                     {
@@ -223,113 +251,6 @@ impl Node {
                     }
                 }
             }
-        }
-    }
-
-    /// Inserts an entry at `index`, or overwrites the entry there if `replaces` is set. Returns the position of the item in
-    /// this page that was added or grew. Changes nothing if a page is missing.
-    pub(super) fn put(
-        &mut self,
-        mut index: u64,
-        entry: &Entry,
-        replaces: bool,
-        pages: &mut SuppliedPages,
-    ) -> Result<usize, MissingPages> {
-        match &mut self.items {
-            Items::Leaf(entries) => {
-                let (position, item) = (clamp_index(index, entries), LeafItem::new(entry.clone()));
-                self.bytes += item.size();
-                match entries.get_mut(position).filter(|_| replaces) {
-                    Some(existing) => self.bytes -= std::mem::replace(existing, item).size(),
-                    None => entries.insert(position, item),
-                }
-                Ok(position)
-            }
-            Items::Inner(_, children) => {
-                let mut position = 0;
-                // On the boundary between two children, the separator key decides which one receives the entry.
-                while let Some(next) = children.get(position + 1)
-                    && (index > children[position].count
-                        || (index == children[position].count && entry.key >= next.separator.key(&self.stored)))
-                {
-                    index -= children[position].count;
-                    position += 1;
-                }
-                let child = &mut children[position];
-                let grown_position = child.load(pages)?.put(index, entry, replaces, pages)?;
-                (child.count, child.is_dirty) = (child.count + u64::from(!replaces), true);
-                let split = |node: &mut Box<Self>| {
-                    let is_small = !replaces && node.is_in_middle(grown_position);
-                    node.split(grown_position, if is_small { SMALL_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX })
-                };
-                let Some((separator, right)) = child.node.as_mut().and_then(split) else {
-                    return Ok(position);
-                };
-                let right = Child::new(right, separator);
-                child.count -= right.count;
-                self.bytes += right.size();
-                children.insert(position + 1, right);
-                Ok(position + 1)
-            }
-        }
-    }
-
-    /// Whether a position in this page is neither the first nor the last.
-    fn is_in_middle(&self, position: usize) -> bool {
-        let items = match &self.items {
-            Items::Leaf(entries) => entries.len(),
-            Items::Inner(_, children) => children.len(),
-        };
-        position > 0 && position + 1 < items
-    }
-
-    /// If the page exceeds `bytes_max`, splits off and returns its right part, with the separator key. `grown_position` is the
-    /// item that was added or grew. If that is the first or last item, the page is split next to it, so that sequential insertions
-    /// leave full pages.
-    fn split(&mut self, grown_position: usize, bytes_max: usize) -> Option<(Box<[u8]>, Self)> {
-        if self.bytes <= bytes_max {
-            return None;
-        }
-        let sizes = self.items.sizes();
-        if sizes.len() < if self.is_leaf() { 2 } else { CHILDREN_MIN } {
-            return None;
-        }
-        let middle_by_size = || {
-            let mut left_bytes = 0;
-            let is_in_left_half = |size: &&usize| {
-                left_bytes += **size;
-                left_bytes <= self.bytes / 2
-            };
-            sizes.iter().take_while(is_in_left_half).count().clamp(1, sizes.len() - 1)
-        };
-        let position = match grown_position {
-            0 => 1,
-            last if last + 1 >= sizes.len() => sizes.len() - 1,
-            _ => middle_by_size(),
-        };
-        let (separator, right) = match &mut self.items {
-            Items::Leaf(entries) => {
-                let right = entries.split_off(position);
-                let last_left = entries[position - 1].key(&self.stored);
-                (shortest_separator(last_left, right[0].key(&self.stored)).into(), Items::Leaf(right))
-            }
-            Items::Inner(level, children) => {
-                let right = children.split_off(position);
-                (right[0].separator.key(&self.stored).into(), Items::Inner(*level, right))
-            }
-        };
-        let right = Self::new(right, self.stored.clone());
-        self.bytes -= right.bytes;
-        Some((separator, right))
-    }
-
-    /// Splits the root if it is too large. It remains the root, and its content moves into two new children.
-    pub(super) fn split_root(&mut self, grown_position: usize, bytes_max: usize) {
-        if let Some((separator, right)) = self.split(grown_position, bytes_max) {
-            let level = if let Items::Inner(level, _) = self.items { level + 1 } else { 1 };
-            let left = std::mem::take(self);
-            let children = vec![Child::new(left, Box::default()), Child::new(right, separator)];
-            *self = Self::new(Items::Inner(level, children), Bytes::new());
         }
     }
 
@@ -343,34 +264,34 @@ impl Node {
             }
             Items::Inner(_, children) => {
                 children.retain_mut(|child| {
-                    let overlap = take_overlap(&mut range, child.count);
+                    let overlap = take_overlap(&mut range, child.page.count);
                     if overlap.is_empty() {
                         return true;
                     }
-                    child.count -= overlap.end - overlap.start;
+                    child.page.count -= overlap.end - overlap.start;
                     child.is_dirty = true;
                     if let Some(node) = &mut child.node {
                         node.remove(overlap, unused);
                     }
-                    if child.count == 0 {
+                    if child.page.count == 0 {
                         self.bytes -= child.size();
                         unused.extend((child.page.number != UNNUMBERED).then_some(child.page.number));
                     }
-                    child.count > 0
+                    child.page.count > 0
                 });
             }
         }
     }
 
-    /// While this page has a single child and that child is loaded, replaces the page with the child. Adds the numbers of those
+    /// While this page has a single child, which is loaded and not large, replaces the page with the child. Adds the numbers of those
     /// children to `unused`.
     pub(super) fn collapse(&mut self, unused: &mut Vec<u64>) {
         while let Items::Inner(_, children) = &mut self.items {
             match &mut children[..] {
                 [] => *self = Self::default(),
-                [Child { node: only @ Some(_), page, .. }] => {
+                [Child { node: Some(only), page, .. }] if only.bytes <= LARGE_BYTES => {
                     unused.extend((page.number != UNNUMBERED).then_some(page.number));
-                    *self = only.take().map(|only| *only).unwrap_or_default();
+                    *self = std::mem::take(only);
                 }
                 _ => return,
             }
@@ -415,8 +336,8 @@ impl Node {
             }
             Items::Inner(level, children) => {
                 content.push(*level);
-                for Child { page, count, separator, .. } in children {
-                    content.extend([page.number, page.hash, *count].map(u64::to_be_bytes).as_flattened());
+                for Child { page, separator, .. } in children {
+                    content.extend([page.number, page.hash, page.count].map(u64::to_be_bytes).as_flattened());
                     put_delimited(&mut content, separator.key(&self.stored));
                 }
             }
@@ -442,11 +363,10 @@ impl Node {
         let mut children = Vec::with_capacity(capacity(CHILD_NUMBERS_BYTES));
         while offset < content.len() {
             let mut numbers = content.get(offset..offset + CHILD_NUMBERS_BYTES)?;
-            let (page, count) =
-                (PageRef { number: numbers.get_u64(), hash: numbers.get_u64() }, numbers.get_u64());
+            let page = PageRef { number: numbers.get_u64(), hash: numbers.get_u64(), count: numbers.get_u64() };
             let key = delimited_at(content, offset + CHILD_NUMBERS_BYTES)?;
             offset = key.end;
-            children.push(Child { page, count, separator: Separator::Stored(key), node: None, is_dirty: false });
+            children.push(Child { page, separator: Separator::Stored(key), node: None, is_dirty: false });
         }
         (!children.is_empty()).then_some(Self { bytes, items: Items::Inner(level, children), stored })
     }
@@ -468,10 +388,4 @@ fn take_overlap(range: &mut Range<u64>, count: u64) -> Range<u64> {
     let overlap = range.start.min(count)..range.end.min(count);
     *range = range.start - overlap.start..range.end - overlap.end;
     overlap
-}
-
-/// Returns the shortest key that is greater than `last_left` and not greater than `first_right`.
-fn shortest_separator<'a>(last_left: &[u8], first_right: &'a [u8]) -> &'a [u8] {
-    let common = last_left.iter().zip(first_right).take_while(|(a, b)| a == b).count();
-    &first_right[..(common + 1).min(first_right.len())]
 }

@@ -7,12 +7,15 @@
 //! Ordered Indexes", 1972; with counts as in Knuth, vol. 3, § 6.2.3.)
 
 use super::items::Entry;
-use super::node::{MissingPages, Node, PageRef, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash};
+use super::node::{LARGE_BYTES, MissingPages, Node, PageRef, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash};
 use bytes::Bytes;
 use std::ops::Range;
 
 /// A collection is a single page up to this size, so that `HSCAN` and the like return it in one reply, as Redis does.
 const ROOT_BYTES_MAX: usize = 8 << 10;
+/// Maximum size of the inner pages above a new large key. They contain the prefixes that neighbouring keys share, and even a small
+/// change rewrites them. A transaction must have room for two such paths, because a new score moves a member.
+const PATH_BYTES_MAX: usize = 7 << 20;
 
 /// The changes to a tree that must be persisted.
 #[derive(Debug, Default)]
@@ -33,6 +36,8 @@ pub(crate) struct Tree {
     unused: Vec<u64>,
     /// Whether the tree stays a single page regardless of its size. Data level 1 requires this.
     is_flat: bool,
+    /// Whether an entry with a large key has been inserted.
+    has_new_large_key: bool,
 }
 
 impl Tree {
@@ -82,6 +87,26 @@ impl Tree {
     /// Whether the tree is currently a single page.
     pub(crate) fn is_leaf(&self) -> bool {
         self.root.is_leaf()
+    }
+
+    /// Returns the size of the root page.
+    pub(crate) fn root_bytes(&self) -> usize {
+        self.root.bytes()
+    }
+
+    /// Returns the size of the root page and of all modified pages.
+    pub(crate) fn modified_bytes(&self) -> usize {
+        self.root.modified_bytes()
+    }
+
+    /// Whether new keys share such long prefixes that the tree must not be stored, because later changes could fail.
+    pub(crate) fn has_too_long_prefixes(&self) -> bool {
+        self.has_new_large_key && self.root.modified_path_bytes() > PATH_BYTES_MAX
+    }
+
+    /// Moves the content of the root page to a separate page.
+    pub(crate) fn shrink_root(&mut self) {
+        self.root.add_level(Vec::new());
     }
 
     /// Supplies a missing page. Returns `false` if the content does not match the expected hash or cannot be decoded.
@@ -139,6 +164,7 @@ impl Tree {
     fn put(&mut self, index: u64, entry: &Entry, replaces: bool) -> Result<(), MissingPages> {
         // The position of the root's new or enlarged item (an entry or a child). It determines where the root is split.
         let grown_position = self.root.put(index, entry, replaces, &mut self.supplied)?;
+        self.has_new_large_key |= !replaces && entry.key.len() > LARGE_BYTES;
         if !self.is_flat {
             let bytes_max = if self.is_leaf() { ROOT_BYTES_MAX } else { SMALL_PAGE_BYTES_MAX };
             self.root.split_root(grown_position, bytes_max);
@@ -427,6 +453,27 @@ mod tests {
         // The first byte of an encoded page is its height above the leaves.
         assert!(tree.encode()[0] < 10, "{} levels", tree.encode()[0]);
         assert_eq!(tree.rank(&key(700)), Ok((700, true)));
+    }
+
+    #[test]
+    fn large_entries_are_not_rewritten_for_their_neighbours() {
+        let (mut store, mut expected) = (PageStore::default(), BTreeMap::new());
+        let key = |number: usize| format!("{:04}", number * 37 % 1000).into_bytes();
+        for number in 0..1000 {
+            let is_large = number % 10 == 9;
+            let new = entry(&key(number), number, if is_large { 20_000 + number * 7919 % 30_000 } else { 10 });
+            let modified_bytes = store.run(|tree| tree.set(&new).map(|_| tree.modified_bytes()));
+            assert!(
+                modified_bytes < new.value.len() + LARGE_BYTES,
+                "entry {number} rewrites {modified_bytes} bytes"
+            );
+            expected.insert(key(number), new);
+        }
+        assert_eq!(store.all(), expected.values().cloned().collect::<Vec<_>>());
+        for (key, entry) in expected {
+            assert_eq!(store.run(|tree| tree.take(&key)), Some(entry));
+        }
+        assert_eq!(store.all(), []);
     }
 
     #[test]

@@ -125,13 +125,13 @@ pub(crate) async fn lrem(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
     let mut list = open(store, &arguments[1]).await?;
     let mut positions = Vec::new();
-    // `walk` continues for as long as `visit` returns `true`.
+    // `search` continues for as long as `visit` returns `true`.
     let visit = |position, entry: Entry| {
         positions.extend((entry.value == arguments[3]).then_some(position));
         Ok(positions.len() < matches_max)
     };
     let backwards = count < 0;
-    list.walk(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
+    list.search(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
     if positions.is_empty() {
         return Ok(Reply::Integer(0));
     }
@@ -177,7 +177,7 @@ pub(crate) async fn linsert(store: &Store<'_>, arguments: &[Bytes]) -> Result<Re
         Ok(pivot.is_none())
     };
     let backwards = false;
-    list.walk(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
+    list.search(LIST_TREE, ALL_INDEXES, backwards, visit).await?;
     let Some(pivot) = pivot else { return Ok(Reply::Integer(-1)) };
     let entry = entry(&arguments[4]);
     list.with_tree(LIST_TREE, |tree| tree.insert(pivot + offset, &entry)).await?;
@@ -227,7 +227,7 @@ pub(crate) async fn lpos(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply
         Ok(found.len() < matches_max)
     };
     let backwards = rank < 0;
-    list.walk(LIST_TREE, range, backwards, visit).await?;
+    list.search(LIST_TREE, range, backwards, visit).await?;
     Ok(match count {
         Some(_) => Reply::Array(found),
         None => found.into_iter().next().unwrap_or(Reply::Null),

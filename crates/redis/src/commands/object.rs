@@ -88,10 +88,14 @@ async fn collection_encoding(mut collection: Collection<'_>, kind: Kind) -> Resu
         list_bytes += entry.value.len() + 1;
         longest_bytes = longest_bytes.max(name.len()).max(entry.value.len());
         all_integers &= integer(&name).is_some();
-        Ok(kind != Kind::List || list_bytes <= LISTPACK_LIST_BYTES_MAX)
+        Ok(if kind == Kind::List {
+            list_bytes <= LISTPACK_LIST_BYTES_MAX
+        } else {
+            longest_bytes <= LISTPACK_ELEMENT_BYTES_MAX
+        })
     };
     let backwards = false;
-    collection.walk(ELEMENTS_TREE, 0..length, backwards, visit).await?;
+    collection.search(ELEMENTS_TREE, 0..length, backwards, visit).await?;
     let is_small = match kind {
         Kind::List => list_bytes <= LISTPACK_LIST_BYTES_MAX,
         Kind::Hash => length <= LISTPACK_FIELDS_MAX && longest_bytes <= LISTPACK_ELEMENT_BYTES_MAX,

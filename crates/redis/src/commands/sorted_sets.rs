@@ -340,7 +340,7 @@ pub(crate) async fn zremrange(store: &Store<'_>, arguments: &[Bytes], by: RangeB
     if removed > 0 && removed == set.len() {
         store.delete(arguments[1].clone()).await?;
     } else if removed > 0 {
-        set.take(ranks).await?;
+        set.remove_range(ranks).await?;
         set.save().await?;
     }
     Ok(Reply::number(removed))

@@ -7,6 +7,7 @@ use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
+use crate::types::collection::STEP_BYTES;
 use crate::types::encoding::stream::Pending;
 use crate::types::entry_id::EntryId;
 use crate::types::value::Entry;
@@ -140,7 +141,7 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
     stream.touch_consumer(group, consumer, claim.now_ms).await?;
     // `cursor` is the ID at which the client should continue. `from` is the start of the next batch, if there is one.
     let (mut claimed, mut deleted, mut cursor, mut from) = (Vec::new(), Vec::new(), None, Some(start));
-    let mut scan_budget = count * SCAN_FACTOR;
+    let (mut scan_budget, mut scanned_bytes, mut claimed_bytes) = (count * SCAN_FACTOR, 0, 0);
     while let Some(start) = from.take() {
         let mut batch = Vec::new();
         let visit = |id, pending: Pending| {
@@ -148,22 +149,25 @@ pub(crate) async fn xautoclaim(store: &Store<'_>, arguments: &[Bytes]) -> Result
             batch.len() < BATCH_ENTRIES
         };
         stream.visit_pending(group, start, visit).await?;
-        let ids: Vec<EntryId> = batch.iter().map(|(id, _)| *id).collect();
-        let entries = stream.find(&ids).await?;
-        for ((id, mut pending), entry) in batch.into_iter().zip(entries) {
-            if scan_budget == 0 || claimed.len() + deleted.len() >= count {
+        stream.prefetch_some(batch.iter().map(|(id, _)| *id)).await?;
+        let is_full_batch = batch.len() == BATCH_ENTRIES;
+        for (id, mut pending) in batch {
+            let is_too_large = claimed_bytes >= STEP_BYTES || scanned_bytes >= STEP_BYTES * SCAN_FACTOR;
+            if scan_budget == 0 || claimed.len() + deleted.len() >= count || is_too_large {
                 (cursor, from) = (Some(id), None);
                 break;
             }
             scan_budget -= 1;
             // Only a full batch can be followed by another.
-            from = id.next().filter(|_| ids.len() == BATCH_ENTRIES);
-            let Some(entry) = entry else {
+            from = id.next().filter(|_| is_full_batch);
+            let Some(entry) = stream.find_one(id).await? else {
                 stream.set_pending(group, id, None).await?;
                 deleted.push(Reply::Text(id.to_string()));
                 continue;
             };
+            scanned_bytes += entry.fields.iter().map(Bytes::len).sum::<usize>();
             if let Some(reply) = claim.apply(&mut pending, &entry) {
+                claimed_bytes += reply.bytes();
                 stream.set_pending(group, id, Some(&pending)).await?;
                 claimed.push(reply);
             }

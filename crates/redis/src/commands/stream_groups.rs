@@ -57,7 +57,8 @@ async fn deliver_new(
         replies.push(reply(&entry, now_ms.saturating_sub(before.delivered_ms), before.delivery_count));
     }
     let start = stream.count_up_to(stream.head.groups[group].last).await?;
-    let new = stream.entries(start..start.saturating_add(query.count - replies.len() as u64)).await?;
+    // Entries that do not fit are delivered by the next call.
+    let new = stream.first_entries(start..start.saturating_add(query.count - replies.len() as u64)).await?;
     let Some(last) = new.last() else { return Ok(replies) };
     let remaining = stream.len() - start - new.len() as u64;
     let (added, state) = (stream.head.added, &mut stream.head.groups[group]);
@@ -229,7 +230,7 @@ pub(crate) async fn xgroup(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
                 return Err(CommandError::Fixed("BUSYGROUP Consumer Group name already exists"));
             }
             let read = options.read.unwrap_or(READ_UNKNOWN);
-            stream.add_group(Group::new(name.clone(), last, read));
+            stream.add_group(Group::new(name.clone(), last, read))?;
             store.notify(key, "xgroup-create");
             Reply::OK
         }

@@ -26,7 +26,7 @@ impl DeletePolicy {
     }
 }
 
-/// Number of entries that `trim` examines at a time.
+/// Maximum number of entries that `trim` examines at a time.
 const BATCH_ENTRIES: u64 = 256;
 
 // The reply contains one of these result codes for each ID.
@@ -120,10 +120,10 @@ pub(super) async fn trim(
     let (max_deleted, mut deleted, mut examined) = (stream.head.max_deleted, 0, 0);
     while deleted < count && examined < candidates {
         let (start, batch) = (examined - deleted, BATCH_ENTRIES.min(count - deleted).min(candidates - examined));
-        for entry in stream.entries(start..start + batch).await? {
+        for entry in stream.first_entries(start..start + batch).await? {
             deleted += u64::from(remove(stream, entry.id, policy).await? == DELETED);
+            examined += 1;
         }
-        examined += batch;
     }
     // As in Redis, trimming does not count as deletion in XINFO.
     stream.head.max_deleted = max_deleted;

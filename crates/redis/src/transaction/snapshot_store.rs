@@ -457,6 +457,18 @@ impl CommandStore for SnapshotStore {
         Ok(())
     }
 
+    fn release_pages(&self) {
+        let State { snapshot, objects, written, slot: home, .. } = &mut *self.0.state.lock();
+        if snapshot.release_pages() {
+            let is_local_page = |key: &Bytes| is_page(key) && Some(slot(key)) == *home;
+            objects.retain(|key, object| !is_local_page(key) || object.is_empty() || written.contains(key));
+        }
+    }
+
+    fn written_bytes(&self) -> usize {
+        self.0.state.lock().written_bytes
+    }
+
     fn limits(&self) -> &Limits {
         &self.0.limits
     }

@@ -5,7 +5,7 @@
 //!
 //! An expired field is immediately invisible to all commands. It is deleted later, in batches in the background.
 
-use super::collection::{Collection, decode, hash_prefixed_keys};
+use super::collection::{Collection, STEP_BYTES, decode, hash_prefixed_keys};
 use super::encoding::field_order::FieldOrder;
 use super::value;
 use crate::collections::{Entry, Tree, hash_prefixed, name_of};
@@ -323,16 +323,18 @@ impl<'a> Hash<'a> {
     /// Deletes one batch of expired fields, and returns how many remain.
     pub(crate) async fn remove_expired_batch(&mut self) -> Result<u64, CommandError> {
         let count = self.expired_count.min(EXPIRED_BATCH_MAX);
-        let expired = self.collection.entries(EXPIRY_BY_TIME, 0..count).await?;
+        let expired = self.collection.first_entries(EXPIRY_BY_TIME, 0..count).await?;
         let fields: Vec<Bytes> = expired.iter().map(|entry| entry.key.slice(TIME_BYTES..)).collect();
-        self.collection.with_tree(EXPIRY_BY_TIME, |times| times.remove(0..count)).await?;
-        self.collection.prefetch_keys(FIELDS, &fields).await?;
+        self.collection.prefetch_some_keys(FIELDS, &fields).await?;
+        self.collection.prefetch_some_keys(EXPIRY_BY_NAME, &fields).await?;
+        let mut removed_bytes = 0;
         for field in &fields {
-            self.collection.store.record_changed_field(field);
-            self.take_entry(field).await?;
+            self.collection.release_pages();
+            removed_bytes += field.len() + self.take(field).await?.map_or(0, |value| value.len());
+            if removed_bytes + self.collection.unsaved_bytes() > STEP_BYTES {
+                break;
+            }
         }
-        self.collection.map_keys(EXPIRY_BY_NAME, &fields, |names, field| names.take(field)).await?;
-        self.expired_count -= count;
         Ok(self.expired_count)
     }
 
@@ -348,7 +350,8 @@ impl<'a> Hash<'a> {
     pub(crate) async fn entries_with_expiry(&mut self) -> Result<Vec<EntryWithExpiry>, CommandError> {
         let (mut all, mut bytes, mut from) = (Vec::new(), 0, 0);
         while from < self.collection.len() {
-            let batch = self.collection.entries(FIELDS, from..from + BATCH_FIELDS).await?;
+            let batch = self.collection.first_entries(FIELDS, from..from + BATCH_FIELDS).await?;
+            from += batch.len() as u64;
             let batch = self.attach_expiry(batch).await?;
             bytes += batch
                 .iter()
@@ -358,7 +361,6 @@ impl<'a> Hash<'a> {
                 return Err(CommandError::ReplyTooLarge { bytes_max: self.reply_bytes_max });
             }
             all.extend(batch);
-            from += BATCH_FIELDS;
         }
         Ok(all)
     }
@@ -410,14 +412,15 @@ impl<'a> Hash<'a> {
     async fn expired_ranks(&mut self) -> Result<Vec<u64>, CommandError> {
         let (mut ranks, mut from) = (Vec::new(), 0);
         while from < self.expired_count {
-            let batch =
-                self.collection.entries(EXPIRY_BY_TIME, from..self.expired_count.min(from + BATCH_FIELDS)).await?;
+            let end = self.expired_count.min(from + BATCH_FIELDS);
+            let batch = self.collection.first_entries(EXPIRY_BY_TIME, from..end).await?;
             let fields: Vec<Bytes> = batch.iter().map(|entry| entry.key.slice(TIME_BYTES..)).collect();
-            ranks.extend(
-                self.collection.map_keys(FIELDS, &fields, |fields, field| Ok(fields.rank(field)?.0)).await?,
-            );
-            self.collection.evict_clean_pages();
-            from += BATCH_FIELDS;
+            self.collection.prefetch_some_keys(FIELDS, &fields).await?;
+            for field in &fields {
+                ranks.push(self.collection.with_tree(FIELDS, |fields| fields.rank(field)).await?.0);
+                self.collection.release_pages();
+            }
+            from += batch.len() as u64;
         }
         ranks.sort_unstable();
         Ok(ranks)

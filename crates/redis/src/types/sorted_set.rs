@@ -3,23 +3,20 @@
 //! The order and the index are each a tree of a [`Collection`]. The tree nodes below the root, the *pages*, are stored under separate
 //! keys and read on demand, which is why most methods are async. Changes stay in memory until [`SortedSet::save`].
 
-use super::collection::{Collection, hash_prefixed_keys};
-use super::encoding::sorted_set::{
-    Members, UNINDEXED_MEMBERS_MAX, build_trees, decode_member, decode_score, encode_score, name_entry,
-    score_entry, score_key,
-};
-use crate::collections::{Entry, name_of};
+mod name_index;
+
+use super::collection::Collection;
+use super::encoding::sorted_set::{Members, build_trees, decode_member, encode_score, score_entry, score_key};
+use crate::collections::Entry;
 use crate::keyspace::{ReadResult, Store};
 use crate::protocol::error::CommandError;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use dynamo::object::Kind;
+use name_index::Search;
 use std::ops::Range;
 
 /// Index of the tree whose keys are a score followed by a member's name. Every sorted set has this tree.
 const BY_SCORE: usize = 0;
-/// Index of the tree that maps names to scores. Its keys are a hash of the name, followed by the name.
-/// It is added when a set grows beyond `UNINDEXED_MEMBERS_MAX` members.
-const BY_NAME: usize = 1;
 
 /// The metadata that marks a sorted set as free of NaN scores. Versions up to 0.3.0 could store NaN, as the product of an
 /// infinite score and a weight of 0. A stored NaN is read as 0.
@@ -30,13 +27,23 @@ const ALL_RANKS: Range<u64> = 0..u64::MAX;
 const LOWEST_NAME: &[u8] = b"";
 
 /// A sorted set opened by a command.
-pub(crate) struct SortedSet<'a>(Collection<'a>);
+pub(crate) struct SortedSet<'a> {
+    trees: Collection<'a>,
+    /// The last search for members, if the set has no complete index.
+    search: Search,
+    /// Whether the command has done its share of building the index.
+    has_extended_index: bool,
+}
 
 impl<'a> SortedSet<'a> {
+    fn new(trees: Collection<'a>) -> Self {
+        Self { trees, search: Search::default(), has_extended_index: false }
+    }
+
     /// Opens the sorted set at a key, or an empty one if the key does not exist.
     pub(crate) async fn open(store: &'a Store<'a>, key: &'a Bytes) -> Result<Self, CommandError> {
-        let mut set = Self(Collection::open(store, key, Kind::SortedSet).await?);
-        if set.0.metadata() != NO_NAN {
+        let mut set = Self::new(Collection::open(store, key, Kind::SortedSet).await?);
+        if set.trees.metadata() != NO_NAN {
             set.replace_nan().await?;
         }
         Ok(set)
@@ -49,14 +56,14 @@ impl<'a> SortedSet<'a> {
         key: &'a Bytes,
         found: &ReadResult,
     ) -> Result<Self, CommandError> {
-        Ok(Self(Collection::from_read(store, key, Kind::SortedSet, found)?))
+        Ok(Self::new(Collection::from_read(store, key, Kind::SortedSet, found)?))
     }
 
     /// Creates a sorted set with these members. Saving it replaces the key's current value.
     pub(crate) fn from_members(store: &'a Store<'a>, key: &'a Bytes, members: Members) -> Self {
         let mut set = Collection::from_trees(store, key, Kind::SortedSet, build_trees(members));
         set.set_metadata(Bytes::from_static(NO_NAN));
-        Self(set)
+        Self::new(set)
     }
 
     /// Moves the members that are stored with a NaN score to the score 0. A stored NaN sorts below -inf or above +inf, depending on
@@ -64,44 +71,28 @@ impl<'a> SortedSet<'a> {
     async fn replace_nan(&mut self) -> Result<(), CommandError> {
         let lowest = score_key(encode_score(f64::NEG_INFINITY), LOWEST_NAME);
         let past_highest = score_key(encode_score(f64::INFINITY) + 1, LOWEST_NAME);
-        self.0.prefetch_keys(BY_SCORE, &[lowest.clone(), past_highest.clone()]).await?;
+        self.trees.prefetch_keys(BY_SCORE, &[lowest.clone(), past_highest.clone()]).await?;
         let (first, end) = (self.count_below(&lowest).await?, self.count_below(&past_highest).await?);
         for ranks in [end..self.len(), 0..first] {
             let members = self.slice(ranks.clone()).await?;
-            self.0.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
+            self.trees.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
             // `slice` has decoded each NaN as 0. The old entries are already removed, so there is no old score.
             let old_score = None;
             for (member, score) in &members {
                 self.insert(member, old_score, *score).await?;
             }
         }
-        self.0.set_metadata(Bytes::from_static(NO_NAN));
+        self.trees.set_metadata(Bytes::from_static(NO_NAN));
         Ok(())
     }
 
-    pub(crate) async fn save(self) -> Result<(), CommandError> {
-        self.0.save().await
+    pub(crate) async fn save(mut self) -> Result<(), CommandError> {
+        self.index_after_search().await?;
+        self.trees.save().await
     }
 
     pub(crate) fn len(&self) -> u64 {
-        self.0.len()
-    }
-
-    fn has_name_index(&self) -> bool {
-        self.0.trees().len() > BY_NAME
-    }
-
-    /// Returns the scores of several members.
-    pub(crate) async fn scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
-        if !self.has_name_index() {
-            let all: Members = self.slice(ALL_RANKS).await?;
-            let score = |name: &Bytes| all.iter().find(|(member, _)| member == name).map(|(_, score)| *score);
-            return Ok(members.iter().map(score).collect());
-        }
-        let entries =
-            self.0.map_keys(BY_NAME, &hash_prefixed_keys(members), |names, name| names.find(name)).await?;
-        let score = |mut entry: Entry| entry.value.try_get_u64().ok().map(decode_score);
-        Ok(entries.into_iter().map(|entry| entry.and_then(score)).collect())
+        self.trees.len()
     }
 
     /// Returns the score of a member.
@@ -117,7 +108,8 @@ impl<'a> SortedSet<'a> {
         let old_keys =
             names.iter().zip(old_scores).filter_map(|(name, score)| Some(score_entry(name, score?).key));
         let keys: Vec<Bytes> = old_keys.chain(new_keys).collect();
-        self.0.prefetch_keys(BY_SCORE, &keys).await
+        self.trees.release_pages();
+        self.trees.prefetch_keys(BY_SCORE, &keys).await
     }
 
     /// Sets the score of a member. `old_score` must be its current score, or `None` if the member is new.
@@ -132,19 +124,11 @@ impl<'a> SortedSet<'a> {
                 return Ok(());
             }
             let old_key = score_entry(member, old_score).key;
-            self.0.with_tree(BY_SCORE, |by_score| by_score.take(&old_key)).await?;
+            self.trees.with_tree(BY_SCORE, |by_score| by_score.take(&old_key)).await?;
         }
-        let (by_score_entry, by_name_entry) = (score_entry(member, score), name_entry(member, score));
-        self.0.with_tree(BY_SCORE, |by_score| by_score.set(&by_score_entry)).await?;
-        if self.has_name_index() {
-            self.0.with_tree(BY_NAME, |names| names.set(&by_name_entry)).await?;
-        } else if self.len() > UNINDEXED_MEMBERS_MAX {
-            let all = self.slice(ALL_RANKS).await?;
-            let mut names: Vec<Entry> = all.iter().map(|(member, score)| name_entry(member, *score)).collect();
-            names.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-            self.0.add_tree(names);
-        }
-        Ok(())
+        let entry = score_entry(member, score);
+        self.trees.with_tree(BY_SCORE, |by_score| by_score.set(&entry)).await?;
+        self.index(member, score).await
     }
 
     /// Removes members, and returns how many existed.
@@ -153,30 +137,34 @@ impl<'a> SortedSet<'a> {
         let scores = self.scores(members).await?;
         let keys = members.iter().zip(scores).filter_map(|(member, score)| Some(score_entry(member, score?).key));
         let keys: Vec<Bytes> = keys.collect();
-        self.0.map_keys(BY_SCORE, &keys, |by_score, key| by_score.take(key)).await?;
-        self.remove_from_name_index(members).await?;
+        self.trees.map_keys(BY_SCORE, &keys, |by_score, key| by_score.take(key)).await?;
+        self.unindex(members).await?;
         Ok(old_len - self.len())
     }
 
     /// Removes and returns the members in a range of ranks.
     pub(crate) async fn take(&mut self, ranks: Range<u64>) -> Result<Members, CommandError> {
         let taken = self.slice(ranks.clone()).await?;
-        self.0.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
+        self.trees.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await?;
         let names: Vec<Bytes> = taken.iter().map(|(member, _)| member.clone()).collect();
-        self.remove_from_name_index(&names).await?;
+        self.unindex(&names).await?;
         Ok(taken)
     }
 
-    async fn remove_from_name_index(&mut self, members: &[Bytes]) -> Result<(), CommandError> {
-        if self.has_name_index() {
-            self.0.map_keys(BY_NAME, &hash_prefixed_keys(members), |names, name| names.take(name)).await?;
+    /// Removes the members in a range of ranks.
+    pub(crate) async fn remove_range(&mut self, ranks: Range<u64>) -> Result<(), CommandError> {
+        let mut indexed = ranks.start..ranks.end.min(self.indexed_count());
+        while !indexed.is_empty() {
+            let entries = self.trees.first_entries(BY_SCORE, indexed.clone()).await?;
+            self.unindex(&Vec::from_iter(entries.iter().map(|entry| decode_member(entry).0))).await?;
+            indexed.start += entries.len() as u64;
         }
-        Ok(())
+        self.trees.with_tree(BY_SCORE, |by_score| by_score.remove(ranks.clone())).await
     }
 
     /// Returns the members in a range of ranks with their scores, in ascending order.
     pub(crate) async fn slice(&mut self, ranks: Range<u64>) -> Result<Members, CommandError> {
-        Ok(self.0.entries(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
+        Ok(self.trees.entries(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
     }
 
     /// Calls `visit` for each member whose score is in one of these half-open ranges of geohashes, until `visit` returns `false`.
@@ -189,7 +177,7 @@ impl<'a> SortedSet<'a> {
         let boundary_key = |score: u64| score_key(encode_score(score as f64), LOWEST_NAME);
         let boundaries: Vec<Bytes> =
             ranges.iter().flat_map(|&(from, to)| [boundary_key(from), boundary_key(to)]).collect();
-        self.0.prefetch_keys(BY_SCORE, &boundaries).await?;
+        self.trees.prefetch_keys(BY_SCORE, &boundaries).await?;
         let mut ranks = Vec::with_capacity(ranges.len());
         for pair in boundaries.chunks_exact(2) {
             ranks.push(self.count_below(&pair[0]).await?..self.count_below(&pair[1]).await?);
@@ -199,12 +187,12 @@ impl<'a> SortedSet<'a> {
             visit(member, score)
         };
         let backwards = false;
-        self.0.walk_ranges(BY_SCORE, ranks, backwards, visit).await
+        self.trees.walk_ranges(BY_SCORE, ranks, backwards, visit).await
     }
 
     /// Returns the members at these ranks.
     pub(crate) async fn members_at(&mut self, ranks: &[u64]) -> Result<Members, CommandError> {
-        Ok(self.0.entries_at(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
+        Ok(self.trees.entries_at(BY_SCORE, ranks).await?.iter().map(decode_member).collect())
     }
 
     /// Returns the rank of a member with this score.
@@ -214,7 +202,9 @@ impl<'a> SortedSet<'a> {
 
     /// Returns the number of members that sort before this key of the `BY_SCORE` tree.
     async fn count_below(&mut self, key: &Bytes) -> Result<u64, CommandError> {
-        Ok(self.0.with_tree(BY_SCORE, |by_score| by_score.rank(key)).await?.0)
+        let (count, _) = self.trees.with_tree(BY_SCORE, |by_score| by_score.rank(key)).await?;
+        self.trees.release_pages();
+        Ok(count)
     }
 
     /// Returns the number of members whose names sort before the name in `key`, ignoring their scores. `key` must be built with `score`.
@@ -223,6 +213,7 @@ impl<'a> SortedSet<'a> {
         let (mut start, mut end) = (0, self.len());
         while start < end {
             let middle = u64::midpoint(start, end);
+            self.trees.release_pages();
             match self.members_at(&[middle]).await?.pop() {
                 Some((member, _)) if score_entry(&member, score).key < *key => start = middle + 1,
                 _ => end = middle,
@@ -254,18 +245,6 @@ impl<'a> SortedSet<'a> {
         };
         let (start, end) = (self.count_below(&first).await?, self.count_below(&end).await?);
         Ok(start..end.max(start))
-    }
-
-    /// Returns about `count` members starting at `cursor`, and the next cursor, which is 0 at the end. A set without a name
-    /// index is returned in one call.
-    pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Members, u64), CommandError> {
-        if !self.has_name_index() {
-            return Ok((self.slice(ALL_RANKS).await?, 0));
-        }
-        let (entries, next) = self.0.scan(BY_NAME, cursor, count).await?;
-        let member =
-            |mut entry: Entry| (name_of(&entry.key), decode_score(entry.value.try_get_u64().unwrap_or_default()));
-        Ok((entries.into_iter().map(member).collect(), next))
     }
 }
 

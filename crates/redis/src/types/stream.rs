@@ -9,7 +9,7 @@ mod producers;
 
 pub(crate) use producers::MessageId;
 
-use super::collection::Collection;
+use super::collection::{Collection, SMALL_ROOT_BYTES};
 use super::encoding::stream::{
     CORRUPT, Consumer, Group, Head, Pending, assemble, decode_consumer, decode_entry, decode_pending,
     encode_consumer, encode_entry, encode_pending, id_of, key_of, split_into_trees,
@@ -27,6 +27,10 @@ use std::ops::Range;
 
 /// The index of the tree of entries. The two trees of each group follow it.
 const ENTRIES: usize = 0;
+/// Maximum size of a group in the head, without its name: its counters, and the roots of its trees.
+const GROUP_BYTES: usize = 56 + 2 * SMALL_ROOT_BYTES;
+/// Maximum size of all groups in the head.
+const GROUPS_BYTES_MAX: usize = 7 << 20;
 
 /// Returns the index of the tree with a group's pending entries.
 fn pending_tree(group: usize) -> usize {
@@ -145,6 +149,23 @@ impl<'a> Stream<'a> {
         self.collection.entries(ENTRIES, indexes).await?.into_iter().map(decode_entry).collect()
     }
 
+    /// Returns as many of the first entries in a range of indexes as fit into one [step](super::collection::STEP_BYTES).
+    pub(crate) async fn first_entries(&mut self, indexes: Range<u64>) -> Result<Vec<Entry>, CommandError> {
+        self.collection.first_entries(ENTRIES, indexes).await?.into_iter().map(decode_entry).collect()
+    }
+
+    /// Prefetches some of the entries that the command may [look up one by one](Self::find_one).
+    pub(crate) async fn prefetch_some(&mut self, ids: impl Iterator<Item = EntryId>) -> Result<(), CommandError> {
+        let keys: Vec<Bytes> = ids.map(key_of).collect();
+        self.collection.prefetch_some_keys(ENTRIES, &keys).await
+    }
+
+    /// Looks up an entry. The caller must limit the size of the entries that it retains.
+    pub(crate) async fn find_one(&mut self, id: EntryId) -> Result<Option<Entry>, CommandError> {
+        self.collection.release_pages();
+        Ok(self.find(&[id]).await?.pop().flatten())
+    }
+
     /// Looks up entries by ID.
     pub(crate) async fn find(&mut self, ids: &[EntryId]) -> Result<Vec<Option<Entry>>, CommandError> {
         let keys: Vec<Bytes> = ids.iter().map(|&id| key_of(id)).collect();
@@ -171,11 +192,20 @@ impl<'a> Stream<'a> {
         self.head.groups.iter().position(|group| group.name == *name)
     }
 
-    pub(crate) fn add_group(&mut self, group: Group) {
+    /// Adds a group, unless the head could then outgrow the limit of a value.
+    pub(crate) fn add_group(&mut self, group: Group) -> Result<(), CommandError> {
         let index = self.head.groups.len();
+        let groups = self.head.groups.iter().chain([&group]);
+        if groups.map(|group| group.name.len() + GROUP_BYTES).sum::<usize>() > GROUPS_BYTES_MAX {
+            return Err(CommandError::Other(format!(
+                "ERR the stream's consumer groups would exceed the limit of {GROUPS_BYTES_MAX} bytes, with \
+                 {GROUP_BYTES} bytes plus its name for each; nothing was written. Destroy unused groups"
+            )));
+        }
         self.head.groups.push(group);
         self.collection.insert_tree(pending_tree(index), Vec::new());
         self.collection.insert_tree(consumer_tree(index), Vec::new());
+        Ok(())
     }
 
     pub(crate) async fn remove_group(&mut self, group: usize) -> Result<(), CommandError> {
@@ -258,7 +288,7 @@ impl<'a> Stream<'a> {
         let (start, _) = self.collection.with_tree(tree, |pending| pending.rank(&key)).await?;
         let visit = |_, stored| decode_pending(stored).map(|(id, pending)| visit(id, pending));
         let backwards = false;
-        self.collection.walk(tree, start..u64::MAX, backwards, visit).await
+        self.collection.search(tree, start..u64::MAX, backwards, visit).await
     }
 
     /// Returns a group's pending entry at an index.

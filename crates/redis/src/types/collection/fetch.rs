@@ -1,42 +1,136 @@
 //! Loads the pages of a collection. Each page is checked against the hash in its parent, so it may come from any source.
 
 use super::Collection;
-use crate::collections::PageRef;
+use crate::collections::{MissingPages, PageRef, Tree};
 use crate::protocol::error::CommandError;
 use crate::store::Consistency;
+use bytes::Bytes;
 use dynamo::object::{Object, Payload};
+use std::collections::BTreeSet;
 
+/// How much data a command that works in steps reads in each.
+pub(crate) const STEP_BYTES: usize = 8 << 20;
 /// Maximum number of pages to read in one batch.
 const BATCH_PAGES_MAX: usize = 256;
+/// Number of [possibly large](PageRef::may_be_large) pages in the first batch. It grows while the batches turn out to be small.
+const LARGE_PAGES_INITIAL: usize = 4;
 
 impl Collection<'_> {
+    /// Prefetches the pages that `visit` needs for each of `items`, in batches instead of one at a time.
+    pub(crate) async fn prefetch<T: Sync>(
+        &mut self,
+        tree: usize,
+        items: &[T],
+        visit: impl Fn(&mut Tree, &T) -> Result<(), MissingPages> + Send + Sync,
+    ) -> Result<(), CommandError> {
+        let is_complete = self.try_prefetch(tree, items, visit, self.read_bytes_max()).await?;
+        if is_complete { Ok(()) } else { Err(self.reads_too_much()) }
+    }
+
+    /// Prefetches the pages needed to look up these keys.
+    pub(crate) async fn prefetch_keys(&mut self, tree: usize, keys: &[Bytes]) -> Result<(), CommandError> {
+        self.prefetch(tree, keys, |tree, key| tree.load_key(key)).await
+    }
+
+    /// Like `prefetch_keys`, but stops after `STEP_BYTES`. It is for commands that may not get to all keys.
+    pub(crate) async fn prefetch_some_keys(&mut self, tree: usize, keys: &[Bytes]) -> Result<(), CommandError> {
+        self.try_prefetch(tree, keys, |tree, key| tree.load_key(key), STEP_BYTES).await.map(drop)
+    }
+
+    /// Like `prefetch`, but returns `false` as soon as the pages in memory exceed `bytes_max`.
+    pub(super) async fn try_prefetch<T: Sync>(
+        &mut self,
+        tree: usize,
+        items: &[T],
+        visit: impl Fn(&mut Tree, &T) -> Result<(), MissingPages> + Send + Sync,
+        bytes_max: usize,
+    ) -> Result<bool, CommandError> {
+        loop {
+            let mut missing = BTreeSet::new();
+            for item in items {
+                if let Err(MissingPages(pages)) = visit(&mut self.trees[tree], item) {
+                    missing.extend(pages);
+                }
+            }
+            if missing.is_empty() {
+                return Ok(true);
+            }
+            if !Box::pin(self.try_fetch(tree, missing.into_iter().collect(), bytes_max)).await? {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Evicts clean pages from memory. They still count towards the data that a transaction may read.
+    pub(crate) fn evict_clean_pages(&mut self) {
+        self.read_bytes = 0;
+        self.trees.iter_mut().for_each(Tree::evict_clean_pages);
+    }
+
+    /// If much data has been read, evicts the clean pages, and lets a transaction read others instead. The command must not retain more
+    /// than a bounded number of bytes from them.
+    pub(crate) fn release_pages(&mut self) {
+        if self.read_bytes > STEP_BYTES / 2 {
+            self.evict_clean_pages();
+            self.store.inner.release_pages();
+        }
+    }
+
+    /// Returns the maximum size of the pages in memory.
+    pub(super) fn read_bytes_max(&self) -> usize {
+        self.store.limits().connection_reply_bytes_max
+    }
+
+    fn reads_too_much(&self) -> CommandError {
+        CommandError::Other(format!(
+            "ERR the command reads more than the limit of {} bytes of a collection; nothing was written. \
+             Name fewer elements, or use a smaller count",
+            self.read_bytes_max()
+        ))
+    }
+
+    /// Fetches pages, or fails if they exceed the limit.
+    pub(super) async fn fetch(&mut self, tree: usize, pages: Vec<PageRef>) -> Result<(), CommandError> {
+        if self.try_fetch(tree, pages, self.read_bytes_max()).await? { Ok(()) } else { Err(self.reads_too_much()) }
+    }
+
     /// Fetches pages from the nearest replica, unless they were read ahead. If a page is missing or has the wrong hash there, reads it
-    /// from a quorum, without fallbacks or read leases.
-    pub(super) async fn fetch(&mut self, tree: usize, mut pages: Vec<PageRef>) -> Result<(), CommandError> {
+    /// from a quorum, without fallbacks or read leases. Returns `false` as soon as the pages in memory exceed `bytes_max`.
+    async fn try_fetch(
+        &mut self,
+        tree: usize,
+        mut pages: Vec<PageRef>,
+        bytes_max: usize,
+    ) -> Result<bool, CommandError> {
         if let Some(read_ahead) = self.store.read_ahead {
             pages.retain(|&page| {
                 let object = read_ahead.take(&self.page_key(page.number));
                 !object.is_some_and(|object| self.supply(tree, page, &object))
             });
         }
-        let bytes_max = self.store.limits().connection_reply_bytes_max;
+        // A program never waits for a read, so it loses nothing by reading large pages one at a time.
+        let large_pages_max = if self.store.inner.cluster().is_some() { BATCH_PAGES_MAX } else { 1 };
         let nearest = Consistency { read: Some(1), ..Consistency::default() };
         for consistency in [nearest, Consistency { strict: true, ..Consistency::default() }] {
-            let mut not_found = Vec::new();
-            for pages in pages.chunks(BATCH_PAGES_MAX) {
-                let keys = pages.iter().map(|page| self.page_key(page.number)).collect();
+            let (mut not_found, mut remaining, mut large_pages) = (Vec::new(), &pages[..], LARGE_PAGES_INITIAL);
+            while !remaining.is_empty() {
+                large_pages = large_pages.clamp(1, large_pages_max);
+                let (batch, bytes_before) = (take_batch(&mut remaining, large_pages), self.read_bytes);
+                let keys = batch.iter().map(|page| self.page_key(page.number)).collect();
                 let objects = self.store.get_all(keys, consistency).await;
-                for (&page, object) in pages.iter().zip(objects) {
+                for (&page, object) in batch.iter().zip(objects) {
                     let object = if consistency == nearest { object.unwrap_or_default() } else { object? };
                     let is_found = self.supply(tree, page, &object);
                     not_found.extend((!is_found).then_some(page));
                 }
                 if self.read_bytes > bytes_max {
-                    return Err(CommandError::ReplyTooLarge { bytes_max });
+                    return Ok(false);
                 }
+                let is_small = self.read_bytes - bytes_before < STEP_BYTES / 4;
+                large_pages = if is_small { large_pages * 4 } else { large_pages / 2 };
             }
             if not_found.is_empty() {
-                return Ok(());
+                return Ok(true);
             }
             pages = not_found;
         }
@@ -51,4 +145,16 @@ impl Collection<'_> {
             Payload::Tombstone => false,
         })
     }
+}
+
+/// Removes and returns the first pages, of which at most `large_max` may be large.
+fn take_batch<'a>(pages: &mut &'a [PageRef], large_max: usize) -> &'a [PageRef] {
+    let mut large = 0;
+    let fits = |page: &&PageRef| {
+        large += usize::from(page.may_be_large());
+        large <= large_max
+    };
+    let batch;
+    (batch, *pages) = pages.split_at(pages.iter().take(BATCH_PAGES_MAX).take_while(fits).count());
+    batch
 }

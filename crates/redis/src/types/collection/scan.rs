@@ -1,6 +1,6 @@
 //! Iterates over a set, hash or sorted set with a cursor.
 
-use super::Collection;
+use super::{Collection, STEP_BYTES};
 use crate::collections::{Entry, cursor_of, first_key_at_cursor, name_of};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
@@ -12,8 +12,8 @@ const COMPACT_MEMBERS_MAX: usize = 128;
 const COMPACT_FIELDS_MAX: usize = 512;
 
 impl Collection<'_> {
-    /// Returns about `count` entries starting at `cursor`, and the next cursor, which is zero at the end. The tree's keys must be
-    /// [prefixed with hashes](crate::collections::hash_prefixed), because a cursor is such a hash.
+    /// Returns about `count` entries starting at `cursor`, or fewer large ones, and the next cursor, which is zero at the end. The
+    /// tree's keys must be [prefixed with hashes](crate::collections::hash_prefixed), because a cursor is such a hash.
     pub(crate) async fn scan(
         &mut self,
         tree: usize,
@@ -28,20 +28,27 @@ impl Collection<'_> {
         }
         let first = first_key_at_cursor(cursor);
         let (start, _) = self.with_tree(tree, |tree| tree.rank(&first)).await?;
-        let mut end = start.saturating_add(count);
-        loop {
+        let (mut entries, mut bytes, mut next) = (Vec::<Entry>::new(), 0, 0);
+        while next == 0
+            && let from = start + entries.len() as u64
+            && from < self.trees[tree].len()
+        {
             // Read one extra entry to obtain the next cursor. Entries with the same hash are returned together.
-            let mut entries = self.entries(tree, start..end.saturating_add(1)).await?;
-            let next = match entries.last() {
-                Some(last) if entries.len() as u64 > end - start => cursor_of(&last.key),
-                _ => return Ok((entries, 0)),
+            let add = |_, entry: Entry| {
+                let (is_full, cursor) =
+                    (entries.len() as u64 >= count || bytes >= STEP_BYTES, cursor_of(&entry.key));
+                if is_full && entries.last().is_some_and(|last| cursor_of(&last.key) < cursor) {
+                    next = cursor;
+                    return Ok(false);
+                }
+                bytes += entry.bytes() + size_of::<Entry>();
+                entries.push(entry);
+                Ok(true)
             };
-            entries.truncate(entries.partition_point(|entry| cursor_of(&entry.key) < next));
-            if !entries.is_empty() {
-                return Ok((entries, next));
-            }
-            end = end.saturating_add(count);
+            let backwards = false;
+            self.search(tree, from..from.saturating_add(count).saturating_add(1), backwards, add).await?;
         }
+        Ok((entries, next))
     }
 }
 

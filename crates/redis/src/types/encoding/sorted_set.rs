@@ -6,7 +6,7 @@
 use crate::collections::{Entry, hash_prefixed};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// A set with at most this many members needs no index by name: a member's score is found by linear search.
+/// A set with more members than this gets an index by name. Without one, a member's score is found by linear search.
 pub(crate) const UNINDEXED_MEMBERS_MAX: u64 = 64;
 
 /// Members with their scores.

@@ -23,6 +23,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+/// Maximum size of the pages that a transaction may read and release again, as a search does. This limits how long it blocks its slot.
+const RELEASED_BYTES_MAX: usize = 512 << 20;
+
 /// The objects that were read, updated with the writes of the batch's transactions.
 pub(super) struct WorkingCopies {
     /// This node's local storage.
@@ -32,8 +35,10 @@ pub(super) struct WorkingCopies {
     pub(super) objects: Mutex<HashMap<Bytes, Object>>,
     /// The actors of the other slots that the batch has locked.
     pub(super) actors: Mutex<HashMap<u16, Actor>>,
-    /// Total size of the pages that the running transaction has read locally.
+    /// Total size of the pages that the running transaction has read locally, and still holds.
     page_bytes: AtomicUsize,
+    /// Total size of the pages that it has released.
+    released_bytes: AtomicUsize,
     /// Whether the running transaction is on a thread that may block on the disk.
     may_block: AtomicBool,
     /// Whether the running transaction was denied a page because reading the page could block.
@@ -53,6 +58,7 @@ impl WorkingCopies {
             objects: Mutex::default(),
             actors: Mutex::default(),
             page_bytes: AtomicUsize::new(0),
+            released_bytes: AtomicUsize::new(0),
             may_block: AtomicBool::new(false),
             has_skipped_pages: AtomicBool::new(false),
             other_databases: Mutex::default(),
@@ -91,6 +97,7 @@ impl WorkingCopies {
     /// Resets the page accounting before a program runs. `may_block` is true if its thread may block on the disk.
     pub(super) fn begin_program(&self, may_block: bool) {
         self.page_bytes.store(0, Ordering::Relaxed);
+        self.released_bytes.store(0, Ordering::Relaxed);
         self.may_block.store(may_block, Ordering::Relaxed);
         self.has_skipped_pages.store(false, Ordering::Relaxed);
     }
@@ -126,7 +133,9 @@ impl Objects for WorkingCopies {
         if found.is_some() || !is_local || self.has_read_too_much() {
             return found;
         }
-        if !self.may_block.load(Ordering::Relaxed) && self.replica.needs_prefetch(self.replica.token_of(key), key)
+        let is_long_search = self.released_bytes.load(Ordering::Relaxed) > READ_SET_BYTES_MAX / 2;
+        if !self.may_block.load(Ordering::Relaxed)
+            && (is_long_search || self.replica.needs_prefetch(self.replica.token_of(key), key))
         {
             self.has_skipped_pages.store(true, Ordering::Relaxed);
             return None;
@@ -136,6 +145,14 @@ impl Objects for WorkingCopies {
         // If the page is missing locally, return `None` so that it is read from a quorum. If the leader treated the page as
         // nonexistent, it would never delete the page, and other replicas that have it would keep it forever.
         Some(page).filter(|page| !page.is_empty())
+    }
+
+    fn release_pages(&self) -> bool {
+        let may_release = self.released_bytes.load(Ordering::Relaxed) < RELEASED_BYTES_MAX;
+        if may_release {
+            self.released_bytes.fetch_add(self.page_bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+        }
+        may_release
     }
 
     fn is_flushed(&self, key: &Bytes, written: Hlc) -> bool {

@@ -1,0 +1,164 @@
+//! Reads ranges of a collection's entries, in batches whose size in bytes is bounded.
+
+use super::Collection;
+use super::fetch::STEP_BYTES;
+use crate::collections::{Entry, Tree};
+use crate::protocol::error::CommandError;
+use std::ops::Range;
+
+/// Number of entries in the first batch.
+const BATCH_ENTRIES: u64 = 256;
+/// Maximum number of entries in a batch.
+const BATCH_ENTRIES_MAX: u64 = 1 << 16;
+/// The number of entries is adapted, to keep the size of a batch below this many bytes.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// What a walk does with the entries that it has visited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// It retains them, so they count towards the data that a transaction may read.
+    Collect,
+    /// It retains at most a few, so their pages can be [released](Collection::release_pages).
+    Search,
+}
+
+impl Collection<'_> {
+    /// Calls `visit` for each entry in a range of indexes, in reverse order if `backwards` is set, until it returns `false`.
+    pub(crate) async fn walk(
+        &mut self,
+        tree: usize,
+        range: Range<u64>,
+        backwards: bool,
+        visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
+    ) -> Result<(), CommandError> {
+        self.visit_ranges(tree, vec![range], backwards, Purpose::Collect, visit).await
+    }
+
+    /// Like `walk`, but for a sequence of ranges, whose pages are fetched together.
+    pub(crate) async fn walk_ranges(
+        &mut self,
+        tree: usize,
+        ranges: Vec<Range<u64>>,
+        backwards: bool,
+        visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
+    ) -> Result<(), CommandError> {
+        self.visit_ranges(tree, ranges, backwards, Purpose::Collect, visit).await
+    }
+
+    /// Like `walk`, but can visit more data than a transaction may hold. `visit` must retain only a bounded part of it.
+    pub(crate) async fn search(
+        &mut self,
+        tree: usize,
+        range: Range<u64>,
+        backwards: bool,
+        visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
+    ) -> Result<(), CommandError> {
+        self.release_pages();
+        self.visit_ranges(tree, vec![range], backwards, Purpose::Search, visit).await?;
+        self.release_pages();
+        Ok(())
+    }
+
+    async fn visit_ranges(
+        &mut self,
+        tree: usize,
+        mut remaining: Vec<Range<u64>>,
+        backwards: bool,
+        purpose: Purpose,
+        mut visit: impl FnMut(u64, Entry) -> Result<bool, CommandError> + Send,
+    ) -> Result<(), CommandError> {
+        let (length, mut batch_size) = (self.trees[tree].len(), BATCH_ENTRIES);
+        let bytes_max = if purpose == Purpose::Search { STEP_BYTES } else { self.read_bytes_max() };
+        remaining.iter_mut().for_each(|range| range.end = range.end.min(length));
+        remaining.reverse();
+        while !remaining.is_empty() {
+            let mut after_batch = remaining.clone();
+            let parts = pop_ranges(&mut after_batch, batch_size, backwards);
+            if batch_size > 1 && !self.try_prefetch(tree, &parts, Tree::load, bytes_max).await? {
+                batch_size = (batch_size / 16).max(1);
+            } else {
+                let mut bytes = 0;
+                for part in parts {
+                    let entries = self.with_tree(tree, |tree| tree.range(part.clone())).await?;
+                    bytes += entries.iter().map(Entry::bytes).sum::<usize>();
+                    let mut entries: Vec<_> = part.zip(entries).collect();
+                    if backwards {
+                        entries.reverse();
+                    }
+                    for (index, entry) in entries {
+                        if !visit(index, entry)? {
+                            return Ok(());
+                        }
+                    }
+                }
+                let is_small = bytes < BATCH_BYTES / 4;
+                batch_size = if is_small { batch_size * 4 } else { batch_size / 2 }.clamp(1, BATCH_ENTRIES_MAX);
+                remaining = after_batch;
+            }
+            match purpose {
+                Purpose::Collect => self.evict_clean_pages(),
+                Purpose::Search => self.release_pages(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the entries in a range of indexes. Fails if they exceed the maximum reply size.
+    pub(crate) async fn entries(&mut self, tree: usize, range: Range<u64>) -> Result<Vec<Entry>, CommandError> {
+        let bytes_max = self.store.limits().connection_reply_bytes_max;
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let add = |_, entry: Entry| {
+            bytes += entry.bytes() + size_of::<Entry>();
+            entries.push(entry);
+            if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(true) }
+        };
+        let backwards = false;
+        self.walk(tree, range, backwards, add).await?;
+        Ok(entries)
+    }
+
+    /// Returns as many of the first entries in a range of indexes as fit into `STEP_BYTES`, but at least one.
+    pub(crate) async fn first_entries(
+        &mut self,
+        tree: usize,
+        range: Range<u64>,
+    ) -> Result<Vec<Entry>, CommandError> {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let add = |_, entry: Entry| {
+            bytes += entry.bytes() + size_of::<Entry>();
+            entries.extend((bytes <= STEP_BYTES || entries.is_empty()).then_some(entry));
+            Ok(bytes < STEP_BYTES)
+        };
+        let backwards = false;
+        self.search(tree, range, backwards, add).await?;
+        Ok(entries)
+    }
+
+    /// Estimates the total size in bytes of all pages except the roots, by sampling the first entries of each tree.
+    pub(crate) async fn estimate_page_bytes(&mut self) -> Result<u64, CommandError> {
+        let mut bytes = 0;
+        for tree in (0..self.trees.len()).filter(|&tree| !self.trees[tree].is_leaf()).collect::<Vec<_>>() {
+            let sample = self.first_entries(tree, 0..BATCH_ENTRIES).await?;
+            let sampled: usize = sample.iter().map(|entry| entry.bytes() + 2).sum();
+            bytes += self.trees[tree].len() * sampled as u64 / (sample.len() as u64).max(1);
+        }
+        Ok(bytes)
+    }
+}
+
+/// Removes up to `count` indexes from `remaining`, starting with its last range, and returns them as ranges. If `backwards` is set,
+/// takes the highest indexes of each range first.
+fn pop_ranges(remaining: &mut Vec<Range<u64>>, mut count: u64, backwards: bool) -> Vec<Range<u64>> {
+    let mut parts = Vec::new();
+    while count > 0
+        && let Some(mut range) = remaining.pop()
+    {
+        let taken = count.min(range.end.saturating_sub(range.start));
+        let part = if backwards { range.end - taken..range.end } else { range.start..range.start + taken };
+        range = if backwards { range.start..part.start } else { part.end..range.end };
+        remaining.extend((!range.is_empty()).then_some(range));
+        parts.extend((taken > 0).then_some(part));
+        count -= taken;
+    }
+    parts
+}

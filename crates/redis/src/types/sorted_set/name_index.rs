@@ -1,0 +1,180 @@
+//! Finds the members of a sorted set by name.
+//!
+//! A small set is searched. A larger one has an *index*: a tree whose keys are a hash of a name followed by that name, and whose values
+//! are the scores. A transaction may be too small for the whole index, so writes build it in steps. An *unfinished* index has
+//! exactly the members with the lowest ranks, and the others are searched.
+
+use super::{ALL_RANKS, BY_SCORE, SortedSet};
+use crate::collections::{Entry, Tree, cursor_of, hash_prefixed, name_of};
+use crate::protocol::error::CommandError;
+use crate::store::SLOT_WRITTEN_BYTES_MAX;
+use crate::types::collection::{STEP_BYTES, hash_prefixed_keys};
+use crate::types::encoding::sorted_set::{
+    Members, UNINDEXED_MEMBERS_MAX, decode_member, decode_score, name_entry,
+};
+use bytes::{Buf, Bytes};
+use std::collections::BTreeMap;
+
+/// The number of the tree that is the index.
+const BY_NAME: usize = 1;
+/// A set also gets an index once a search reads more than this, however few members it has.
+const UNINDEXED_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of members that one command adds to an unfinished index.
+const STEP_MEMBERS_MAX: u64 = 256;
+/// A transaction that has written less than this is *small*. Larger ones may need all their room for their own members.
+const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
+
+/// The result of searching for members.
+#[derive(Default)]
+pub(super) struct Search {
+    /// The names that were searched for, with their current scores.
+    scores: BTreeMap<Bytes, Option<f64>>,
+    /// Total size of the members that are not in the index.
+    bytes: usize,
+}
+
+impl SortedSet<'_> {
+    /// Returns the scores of several members.
+    pub(crate) async fn scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
+        if self.has_full_index() {
+            return self.indexed_scores(members).await;
+        }
+        if !members.iter().all(|member| self.search.scores.contains_key(member)) {
+            let scores = members.iter().cloned().zip(self.indexed_scores(members).await?).collect();
+            let mut search = Search { scores, bytes: 0 };
+            let visit = |_, entry: Entry| {
+                let (member, score) = decode_member(&entry);
+                search.bytes += member.len();
+                if let Some(found) = search.scores.get_mut(&member) {
+                    *found = Some(score);
+                }
+                Ok(true)
+            };
+            let backwards = false;
+            self.trees.search(BY_SCORE, self.indexed_count()..self.len(), backwards, visit).await?;
+            self.search = search;
+        }
+        Ok(members.iter().map(|member| self.search.scores.get(member).copied().flatten()).collect())
+    }
+
+    /// Returns about `count` members starting at `cursor`, and the next cursor, which is 0 at the end. A set without an index is
+    /// returned in one call, unless it is large.
+    pub(crate) async fn scan(&mut self, cursor: u64, count: u64) -> Result<(Members, u64), CommandError> {
+        if self.has_full_index() {
+            let (entries, next) = self.trees.scan(BY_NAME, cursor, count).await?;
+            return Ok((entries.into_iter().map(|entry| (name_of(&entry.key), score_of(entry))).collect(), next));
+        }
+        let first = self.trees.first_entries(BY_SCORE, ALL_RANKS).await?;
+        if first.len() as u64 == self.len() {
+            return Ok((first.iter().map(decode_member).collect(), 0));
+        }
+        drop(first);
+        // Use the order of the index, so that the cursor stays valid when the index is finished.
+        let mut remaining = Vec::new();
+        let visit = |rank, entry: Entry| {
+            let position = cursor_of(&hash_prefixed(&decode_member(&entry).0));
+            remaining.extend((position >= cursor).then_some((position, rank, entry.bytes())));
+            Ok(true)
+        };
+        let backwards = false;
+        self.trees.search(BY_SCORE, ALL_RANKS, backwards, visit).await?;
+        remaining.sort_unstable();
+        let (mut ranks, mut bytes) = (Vec::new(), 0);
+        for group in remaining.chunk_by(|left, right| left.0 == right.0) {
+            if bytes >= STEP_BYTES {
+                return Ok((self.members_at(&ranks).await?, group[0].0));
+            }
+            ranks.extend(group.iter().map(|(_, rank, _)| rank));
+            bytes += group.iter().map(|(.., bytes)| bytes).sum::<usize>();
+        }
+        Ok((self.members_at(&ranks).await?, 0))
+    }
+
+    /// Returns the number of members in the index.
+    pub(super) fn indexed_count(&self) -> u64 {
+        self.trees.trees().get(BY_NAME).map_or(0, Tree::len)
+    }
+
+    /// Records the score of a member that has just been inserted in the order by score.
+    pub(super) async fn index(&mut self, member: &Bytes, score: f64) -> Result<(), CommandError> {
+        let mut belongs_in_index = self.has_full_index();
+        if let Some(found) = self.search.scores.get_mut(member) {
+            *found = Some(score);
+        }
+        if self.trees.has_unfinished_tree {
+            self.trees.with_tree(BY_NAME, |names| names.take(&hash_prefixed(member))).await?;
+            belongs_in_index = self.rank(member, score).await? < self.indexed_count();
+        }
+        if belongs_in_index {
+            let entry = name_entry(member, score);
+            self.trees.with_tree(BY_NAME, |names| names.set(&entry)).await?;
+        }
+        if self.len() > UNINDEXED_MEMBERS_MAX && !self.has_full_index() {
+            Box::pin(self.extend_index()).await?;
+        }
+        Ok(())
+    }
+
+    /// Forgets members that are removed from the order by score.
+    pub(super) async fn unindex(&mut self, members: &[Bytes]) -> Result<(), CommandError> {
+        self.search.scores.clear();
+        if self.indexed_count() > 0 {
+            self.trees.map_keys(BY_NAME, &hash_prefixed_keys(members), |names, name| names.take(name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Continues an unfinished index, or starts one if the command's search was expensive.
+    pub(super) async fn index_after_search(&mut self) -> Result<(), CommandError> {
+        let is_due = match self.trees.has_unfinished_tree {
+            true => self.search.bytes > 0,
+            false => self.search.bytes > UNINDEXED_BYTES_MAX && self.is_in_small_transaction(),
+        };
+        if is_due && !self.has_full_index() { Box::pin(self.extend_index()).await } else { Ok(()) }
+    }
+
+    /// Adds the next members to the index, while the transaction stays within `STEP_BYTES`. A small transaction always adds one.
+    async fn extend_index(&mut self) -> Result<(), CommandError> {
+        if std::mem::replace(&mut self.has_extended_index, true) {
+            return Ok(());
+        }
+        if !self.trees.has_unfinished_tree {
+            self.trees.add_tree(Vec::new());
+        }
+        let first = self.indexed_count();
+        for rank in first..self.len().min(first + STEP_MEMBERS_MAX) {
+            self.trees.release_pages();
+            let Some((member, score)) = self.members_at(&[rank]).await?.pop() else { break };
+            let unsaved_bytes = self.trees.unsaved_bytes();
+            let is_guaranteed = rank == first && self.is_in_small_transaction();
+            if unsaved_bytes + member.len() > if is_guaranteed { SLOT_WRITTEN_BYTES_MAX } else { STEP_BYTES } {
+                break;
+            }
+            let entry = name_entry(&member, score);
+            self.trees.with_tree(BY_NAME, |names| names.set(&entry)).await?;
+        }
+        self.trees.has_unfinished_tree = self.indexed_count() < self.len();
+        Ok(())
+    }
+
+    fn has_full_index(&self) -> bool {
+        self.trees.trees().len() > BY_NAME && !self.trees.has_unfinished_tree
+    }
+
+    fn is_in_small_transaction(&self) -> bool {
+        self.trees.store.inner.written_bytes() < SMALL_TRANSACTION_BYTES
+    }
+
+    async fn indexed_scores(&mut self, members: &[Bytes]) -> Result<Vec<Option<f64>>, CommandError> {
+        if self.indexed_count() == 0 {
+            return Ok(vec![None; members.len()]);
+        }
+        let keys = hash_prefixed_keys(members);
+        self.trees.map_keys(BY_NAME, &keys, |names, name| Ok(names.find(name)?.map(score_of))).await
+    }
+}
+
+/// Returns the score in an entry of the index.
+fn score_of(mut entry: Entry) -> f64 {
+    decode_score(entry.value.try_get_u64().unwrap_or_default())
+}
