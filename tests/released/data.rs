@@ -157,13 +157,11 @@ fn check_archive(release: &str) -> anyhow::Result<()> {
         ensure!(refused.iter().all(|line| is_expected_failure(line)), "refused now: {refused:#?}");
     }
     if !in_flight.is_empty() {
-        let logs =
-            (0..NODES).map(|node| std::fs::read_to_string(temp_dir.path().join(format!("node-{node}.log"))));
-        let logs = logs.collect::<Result<String, _>>()?;
+        let logs = ring.logs()?.concat();
         // A node logs this message when it recovers interrupted transactions.
         ensure!(logs.contains("recovering an undecided batch"), "no transaction was in flight");
     }
-    commands::check(&ring, &directory.join(COMMANDS))?;
+    commands::check(&ring, &directory.join(COMMANDS)).inspect_err(|_| ring.print_last_log_lines())?;
     ring.stop()
 }
 

@@ -71,6 +71,20 @@ impl Ring {
         error.lines().take(8).collect::<Vec<_>>().join("\n")
     }
 
+    /// Returns the log of each node.
+    pub fn logs(&self) -> std::io::Result<Vec<String>> {
+        (0..NODES).map(|node| std::fs::read_to_string(self.dir.join(format!("node-{node}.log")))).collect()
+    }
+
+    /// Prints the end of each node's log, which is deleted with the ring's directory.
+    pub fn print_last_log_lines(&self) {
+        for (node, log) in self.logs().unwrap_or_default().iter().enumerate() {
+            log.lines()
+                .skip(log.lines().count().saturating_sub(12))
+                .for_each(|line| eprintln!("node-{node}: {line}"));
+        }
+    }
+
     /// Returns the output of `annulus-node dev status --json`. A node's `answers` field is true if the node responds.
     pub fn status(&self) -> anyhow::Result<serde_json::Value> {
         let output =
