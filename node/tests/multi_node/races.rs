@@ -3,7 +3,7 @@
 //! The nodes run in virtual time, and each message takes a millisecond. Each race is played for every pair of nodes and every head
 //! start of whole milliseconds, so the second client's request arrives between any two messages of the first.
 
-use super::virtual_time::{VirtualRing, query};
+use super::virtual_time::{RESETS_CONNECTION, VirtualRing, query};
 use redis::aio::MultiplexedConnection;
 use redis::pipe;
 use std::collections::BTreeSet;
@@ -149,4 +149,25 @@ async fn watch_detects_a_key_that_was_created_and_deleted_long_ago() {
 #[tokio::test(start_paused = true)]
 async fn watch_of_a_deleted_key_outlasts_garbage_collection() {
     assert_eq!(commits_after_collection(false).await, NODES);
+}
+
+/// Nodes that are short of CPU miss heartbeats, and may close their streams several times during one request.
+#[tokio::test(start_paused = true)]
+async fn requests_survive_streams_that_close_repeatedly() {
+    let mut ring = VirtualRing::new();
+    ring.limits.read_leases = false;
+    ring.start().await;
+    let mut client = ring.client(0).await;
+    let key = (0..).map(|number| format!("{RESETS_CONNECTION}{number}")).find(|key| {
+        ring.view.placement(ring.view.partition(ring.view.token(key.as_bytes()))).unwrap().preference[0].0 == 0
+    });
+    let key = key.unwrap();
+    for (command, reply) in
+        [(format!("SET {key} 1"), "OK"), (format!("GET {key}"), "1"), (format!("INCR {key}"), "2")]
+    {
+        *ring.network.resets.lock().unwrap() = [([0, 1], 3), ([0, 2], 3)].into();
+        assert_eq!(query::<String>(&mut client, &command).await, reply);
+        assert!(ring.network.resets.lock().unwrap().values().any(|&left| left == 0), "{command} was not resent");
+        sleep(Duration::from_secs(5)).await;
+    }
 }

@@ -16,6 +16,7 @@ use dynamo::token::{HashKey, PartitionCount};
 use futures::StreamExt;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo};
+use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -32,6 +33,8 @@ use tonic::transport::Channel;
 pub const START_MS: u64 = 1_800_000_000_000;
 /// The virtual time that each commit to a node's storage takes.
 const COMMIT_TIME: Duration = Duration::from_millis(2);
+/// See [`Network::resets`].
+pub const RESETS_CONNECTION: &str = "resets-connection";
 const PIPE_BYTES: usize = 64 << 10;
 
 /// A simulated listening port. While its node is running, it holds the channel through which new connections reach the node.
@@ -72,6 +75,8 @@ pub struct Network {
     pub cut: watch::Sender<Vec<[usize; 2]>>,
     /// The nodes whose outgoing connections are held back. Connections that other nodes open to them still work.
     pub cannot_connect: watch::Sender<Vec<usize>>,
+    /// For each link, how many more messages that contain [`RESETS_CONNECTION`] close their connection instead of arriving.
+    pub resets: Mutex<HashMap<[usize; 2], u32>>,
     /// The nodes whose messages each take 200 ms longer.
     pub distant: Mutex<Vec<usize>>,
 }
@@ -291,7 +296,16 @@ async fn relay(
         let _ = network.cannot_connect.subscribe().wait_for(|nodes| !nodes.contains(&opener)).await.is_ok();
         let _ = network.cut.subscribe().wait_for(|cut| !cut.contains(&ends)).await.is_ok();
         let is_open = isolated.wait_for(|node| node.is_none_or(|node| !ends.contains(&node))).await.is_ok();
-        if bytes == 0 || !is_open {
+        let is_marked =
+            || buffer[..bytes].windows(RESETS_CONNECTION.len()).any(|part| part == RESETS_CONNECTION.as_bytes());
+        let is_reset = match network.resets.lock().unwrap().get_mut(&ends) {
+            Some(left @ 1..) if is_marked() => {
+                *left -= 1;
+                true
+            }
+            _ => false,
+        };
+        if bytes == 0 || !is_open || is_reset {
             return to.shutdown().await;
         }
         network.messages.fetch_add(1, Relaxed);

@@ -101,7 +101,7 @@ struct State {
     outstanding: usize,
     /// Peers that have been queried.
     queried: Vec<Arc<Peer>>,
-    /// Members whose stream closed during the read. Each is retried once.
+    /// Members whose stream closed during the read, once for each time.
     disconnected: Vec<MemberIndex>,
     /// If set, the read must restart with a ring of at least this epoch, usually because a preference list has changed.
     newer_epoch: Option<u64>,

@@ -10,7 +10,7 @@ mod hints;
 
 use super::{Cluster, Consistency, RequestError};
 use crate::fault_injection;
-use crate::peers::{PeerError, PeerResult};
+use crate::peers::{PeerError, PeerResult, RESENDS_MAX};
 use crate::replica::{NodeId, OperationGuard, ReplicaError};
 use crate::ring_state::InstalledRing;
 use crate::storage::{CommitListener, StorageError, Submitted};
@@ -260,9 +260,9 @@ impl Replication {
                 self.record_failure(&mut state, member, reason);
             }
             Event::StreamClosed(member) => {
-                let is_first_failure = state.failures.iter().all(|(failed, _)| *failed != member);
+                let failures = state.failures.iter().filter(|(failed, _)| *failed == member).count();
                 self.record_failure(&mut state, member, PeerError::Lost.to_string());
-                if is_first_failure {
+                if failures == 0 || (failures < RESENDS_MAX && !self.has_timed_out()) {
                     // Storing an object is idempotent, so resending is safe.
                     let placement_epoch = state.installed.view.placement_epoch(self.token);
                     self.send(&mut state, member, placement_epoch);

@@ -5,7 +5,7 @@ use super::{KeyRead, QuorumRead, State, large};
 use crate::coordinator::attempt::AttemptError;
 use crate::coordinator::{Cluster, Consistency, RequestError};
 use crate::fault_injection;
-use crate::peers::{Outage, Peer, PeerError, PeerResult};
+use crate::peers::{Outage, Peer, PeerError, PeerResult, RESENDS_MAX};
 use crate::replica::ReplicaError;
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Read, failure, read, reply, request::Operation};
@@ -274,7 +274,9 @@ impl QuorumRead {
                 }
                 self.record_failure(&mut state, member, &failure.message);
             }
-            Err(PeerError::Lost) if !state.disconnected.contains(&member) => {
+            Err(PeerError::Lost)
+                if state.disconnected.iter().filter(|&&lost| lost == member).count() < RESENDS_MAX =>
+            {
                 state.disconnected.push(member);
                 state.unqueried.push(member);
                 self.query_next(&mut state);

@@ -9,7 +9,7 @@ use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::get::encode_object;
 use crate::fault_injection;
-use crate::peers::{PeerError, failure_reply, invalid_request};
+use crate::peers::{PeerError, RESENDS_MAX, failure_reply, invalid_request};
 use crate::replica::{ReplicaError, slot_token};
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
@@ -191,15 +191,20 @@ impl Transactions {
                 let request = || placement.paxos_request(&message, self.cluster.replica.now());
                 // A Paxos request names a slot, so its key is empty.
                 let send = || peer.request(Bytes::new(), placement.placement_epoch, request());
-                match send().await {
-                    // Resending is safe, because a replica gives the same answer to a duplicate. If the retry fails, keep the
-                    // `Lost` error, because the replica may have accepted the first message.
-                    Err(PeerError::Lost) => match send().await {
-                        Ok(reply::Result::Failure(_)) | Err(_) => Err(PeerError::Lost),
-                        retried => retried,
-                    },
-                    answer => answer,
+                let mut answer = send().await;
+                // Resending is safe, because a replica gives the same answer to a duplicate. If a retry is refused, keep the `Lost`
+                // error, because the replica may have accepted an earlier message.
+                for _ in 0..RESENDS_MAX {
+                    if !matches!(answer, Err(PeerError::Lost)) {
+                        break;
+                    }
+                    match send().await {
+                        Ok(reply::Result::Failure(_))
+                        | Err(PeerError::Down | PeerError::Overloaded | PeerError::Protocol) => break,
+                        retried => answer = retried,
+                    }
                 }
+                answer
             }
             None => Err(PeerError::Down),
         };
