@@ -61,10 +61,16 @@ impl<'a> Document<'a> {
         let (result, text) = self.with_root(&mut Budget::default(), |mut root, budget| {
             Ok((change(&mut root, budget)?, root.to_text(self.store.limits().value_bytes_max)?))
         })?;
-        if text != self.text {
-            write(self.store, self.key, text.as_bytes(), self.expires_at_ms).await?;
+        self.save(&text).await.map(|()| result)
+    }
+
+    /// Replaces the document's text, and preserves the expiry time. Must be called in a transaction.
+    pub(crate) async fn save(&self, text: &str) -> Result<(), CommandError> {
+        if text == self.text {
+            Ok(())
+        } else {
+            write(self.store, self.key, text.as_bytes(), self.expires_at_ms).await
         }
-        Ok(result)
     }
 }
 

@@ -43,6 +43,47 @@ async fn nodes_are_set_read_and_deleted() {
 }
 
 #[tokio::test]
+async fn removing_the_last_child_of_the_root_deletes_the_key() {
+    let transcript = r#"
+        JSON.SET d $ {"a":1} => OK
+        JSON.DEL d $.a => :1
+        EXISTS d => :0
+        JSON.SET d $ [[1],2] => OK
+        JSON.DEL d $[0][0] => :1
+        JSON.GET d => [[],2]
+        JSON.FORGET d $[*] => :2
+        EXISTS d => :0
+        JSON.SET d $ [1] => OK
+        JSON.ARRPOP d => 1
+        JSON.DEL d $[0] => :0
+        JSON.GET d => []"#;
+    Client::new().await.check(transcript).await;
+}
+
+#[tokio::test]
+async fn mset_skips_a_path_that_it_has_removed_itself() {
+    let transcript = r#"
+        JSON.SET cart $ {"items":[1,2]} => OK
+        JSON.MSET cart $.total 3 cart $.items[2] 9 => -ERR array index out of range
+        JSON.MSET cart $.items [] cart $.items[0] 9 cart $.items[*] 9 cart $.total 0 => OK
+        JSON.GET cart => {"items":[],"total":0}"#;
+    Client::new().await.check(transcript).await;
+}
+
+#[tokio::test]
+async fn arithmetic_continues_beyond_signed_integers() {
+    let transcript = r#"
+        JSON.SET k $ {"ids":[5000000000000000000,1],"unsigned":10000000000000000000,"signed":5000000000000000000} => OK
+        JSON.NUMMULTBY k ids[0] 2 => 10000000000000000000
+        JSON.NUMINCRBY k $.ids[*] 7 => [10000000000000000007,8]
+        JSON.NUMMULTBY k ids[0] 2 => -ERR numeric overflow
+        JSON.NUMMULTBY k signed 2 => -ERR numeric overflow
+        JSON.NUMMULTBY k unsigned 2 => 2e19
+        JSON.GET k => {"ids":[10000000000000000007,8],"unsigned":2e19,"signed":5000000000000000000}"#;
+    Client::new().await.check(transcript).await;
+}
+
+#[tokio::test]
 async fn fpha_rounds_arrays_of_numbers() {
     let transcript = r#"
         JSON.SET k $ {"a":[[0.123456789,-0.1,2049,2051,65519,5e-8,1e-9],1],"b":0.123456789} FPHA fp16 NX => OK

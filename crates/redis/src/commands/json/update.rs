@@ -5,7 +5,7 @@ use super::arguments::{
     NO_SUCH_KEY, check_added_bytes, check_count, clamp_index, index_or, no_such_path, only_path, path_or_root,
 };
 use super::read::number_reply;
-use crate::json::{Json, Number, Path};
+use crate::json::{Budget, Json, JsonError, Number, Path};
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::{Protocol, Reply};
@@ -24,16 +24,28 @@ pub(crate) enum Arithmetic {
 }
 
 impl Arithmetic {
-    /// The result is an integer if both operands are.
-    fn apply(self, left: Number, right: Number) -> Result<Number, CommandError> {
+    /// The result is an integer if both operands are. As in Redis, integers above `i64::MAX` are exact only in an array of integers,
+    /// which `is_among_integers` tests. Elsewhere, such a result is a float if an operand is that large, and otherwise an overflow.
+    fn apply(
+        self,
+        left: Number,
+        right: Number,
+        is_among_integers: impl FnOnce() -> Result<bool, JsonError>,
+    ) -> Result<Number, CommandError> {
+        const OVERFLOW: CommandError = CommandError::Fixed("ERR numeric overflow");
+        let are_signed = matches!((left, right), (Number::Integer(_), Number::Integer(_)));
         if let Some((left, right)) = left.as_integer().zip(right.as_integer()) {
             let result = match self {
                 Self::Add => left.checked_add(right),
                 Self::Multiply => left.checked_mul(right),
                 Self::Power => u32::try_from(right).ok().and_then(|exponent| left.checked_pow(exponent)),
             };
-            let result = result.and_then(|result| i64::try_from(result).ok());
-            return result.map(Number::Integer).ok_or(CommandError::Fixed("ERR numeric overflow"));
+            match result.and_then(Number::from_integer) {
+                Some(result @ Number::Integer(_)) => return Ok(result),
+                result if is_among_integers()? => return result.ok_or(OVERFLOW),
+                _ if are_signed => return Err(OVERFLOW),
+                _ => {}
+            }
         }
         let (left, right) = (left.to_float(), right.to_float());
         let result = match self {
@@ -55,10 +67,20 @@ pub(crate) async fn calculate(
     let Json::Number(operand) = Json::parse(&arguments[3])? else {
         return Err(CommandError::Fixed("ERR bad input number"));
     };
-    let results = update(&document, &path, |node| {
-        let Json::Number(number) = node else { return Ok(None) };
-        *number = operation.apply(*number, operand)?;
-        Ok(Some(*number))
+    let results = update_at(&document, &path, |root, location, budget| {
+        let Some(&mut Json::Number(number)) = root.node_mut(location) else { return Ok(None) };
+        let is_among_integers = || match location.split_last().and_then(|(_, parent)| root.node_mut(parent)) {
+            Some(Json::Array(elements)) => {
+                budget.spend(elements.len())?;
+                Ok(elements.iter().all(|element| element.type_name() == "integer"))
+            }
+            _ => Ok(false),
+        };
+        let result = operation.apply(number, operand, is_among_integers)?;
+        if let Some(node) = root.node_mut(location) {
+            *node = Json::Number(result);
+        }
+        Ok(Some(result))
     });
     let results = results.await?.into_iter();
     if store.scope.protocol == Protocol::Resp3 {
@@ -174,15 +196,27 @@ async fn update<'d, T: Clone>(
     path: &Path<'_>,
     mut change: impl FnMut(&mut Json<'d>) -> Result<Option<T>, CommandError>,
 ) -> Result<Vec<Option<T>>, CommandError> {
+    let updated = update_at(document, path, |root, location, budget| {
+        let Some(node) = root.node_mut(location) else { return Ok(None) };
+        budget.spend(node.child_count())?;
+        change(node)
+    });
+    updated.await
+}
+
+/// Like [`update`], but passes the root and the location of the match.
+async fn update_at<'d, T: Clone>(
+    document: &'d Document<'_>,
+    path: &Path<'_>,
+    mut change: impl FnMut(&mut Json<'d>, &[usize], &mut Budget) -> Result<Option<T>, CommandError>,
+) -> Result<Vec<Option<T>>, CommandError> {
     let edited = document.edit(|root, budget| {
         let mut matches: Vec<_> = path.locate(root, budget)?.into_iter().enumerate().collect();
         let mut results = vec![None; matches.len()];
         // Start with the deepest matches, because changing an array moves its descendants.
         matches.sort_by_key(|(_, location)| Reverse(location.len()));
         for (index, location) in matches {
-            let Some(node) = root.node_mut(&location) else { continue };
-            budget.spend(node.child_count())?;
-            results[index] = change(node)?;
+            results[index] = change(root, &location, budget)?;
         }
         Ok(results)
     });

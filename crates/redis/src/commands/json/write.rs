@@ -8,6 +8,9 @@ use crate::protocol::reply::Reply;
 use crate::types::json::{self, Document};
 use bytes::Bytes;
 
+const NOT_SINGULAR: CommandError = CommandError::Fixed("ERR wrong static path");
+const NO_SUCH_INDEX: CommandError = CommandError::Fixed("ERR array index out of range");
+
 /// How a value is written to a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
@@ -37,14 +40,26 @@ pub(crate) async fn set(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply,
 
 /// `JSON.MSET key path value [key path value …]`
 pub(crate) async fn mset(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let (triples, []) = arguments[1..].as_chunks() else {
+    let (triples, []) = arguments[1..].as_chunks::<3>() else {
         return Err(CommandError::Arity(String::from("json.mset")));
     };
-    let mut are_all_written = true;
-    for [key, path, value] in triples {
-        are_all_written &= put(store, key, path, value, Mode::Set, None).await?;
+    let (mut originals, mut are_all_written) = (Vec::with_capacity(triples.len()), true);
+    for [key, ..] in triples {
+        originals.push(Document::open(store, key).await?);
+    }
+    for ([key, path, value], original) in triples.iter().zip(originals) {
+        match put(store, key, path, value, Mode::Set, None).await {
+            // Redis checks all paths before it writes, and then skips those that an earlier write has removed.
+            Err(error) if [NOT_SINGULAR, NO_SUCH_INDEX].contains(&error) && has_match(original, path)? => {}
+            is_written => are_all_written &= is_written?,
+        }
     }
     Ok(ok_or_null(are_all_written))
+}
+
+fn has_match(document: Option<Document<'_>>, path: &Bytes) -> Result<bool, CommandError> {
+    let (Some(document), path) = (document, Path::parse(path)?) else { return Ok(false) };
+    document.with_root(&mut Budget::default(), |root, budget| Ok(!path.locate(&root, budget)?.is_empty()))
 }
 
 /// `JSON.MERGE key path patch`
@@ -119,16 +134,16 @@ fn add_member<'a>(
     budget: &mut Budget,
 ) -> Result<bool, CommandError> {
     if !path.is_singular() {
-        return Err(CommandError::Fixed("ERR wrong static path"));
+        return Err(NOT_SINGULAR);
     }
-    let name = path.pop_name().ok_or(CommandError::Fixed("ERR array index out of range"))?;
+    let name = path.pop_name().ok_or(NO_SUCH_INDEX)?;
     let parent = path.locate(root, budget)?.pop().and_then(|location| root.node_mut(&location));
     let Some(Json::Object(members)) = parent else { return Ok(false) };
     members.push((name, value));
     Ok(true)
 }
 
-/// `JSON.DEL key [path]` and `JSON.FORGET`
+/// `JSON.DEL key [path]` and `JSON.FORGET`. Removing the last child of the root deletes the key.
 pub(crate) async fn delete(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (key, path) = (&arguments[1], only_path(arguments)?);
     let Some(document) = Document::open(store, key).await? else { return Ok(Reply::Integer(0)) };
@@ -136,7 +151,16 @@ pub(crate) async fn delete(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         store.delete(key.clone()).await?;
         return Ok(Reply::Integer(1));
     }
-    document.edit(|root, budget| Ok(Reply::count(root.remove(path.locate(root, budget)?)))).await
+    let (count, text) = document.with_root(&mut Budget::default(), |mut root, budget| {
+        let count = root.remove(path.locate(&root, budget)?);
+        let is_emptied = count > 0 && root.child_count() == 0;
+        Ok((count, if is_emptied { None } else { Some(root.to_text(store.limits().value_bytes_max)?) }))
+    })?;
+    match text {
+        Some(text) => document.save(&text).await?,
+        None => _ = store.delete(key.clone()).await?,
+    }
+    Ok(Reply::count(count))
 }
 
 /// `JSON.CLEAR key [path]`: empties arrays and objects, and sets numbers to 0. Returns the number of nodes that have changed.
