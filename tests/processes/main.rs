@@ -12,7 +12,8 @@ mod from_redis; // Migration from a Redis server.
 mod full_disk;
 mod functions;
 mod import_cycles;
-mod large_elements;
+mod large_elements; // Collections whose elements are near the size limit.
+mod large_values; // Bitmaps, Bloom filters, HyperLogLogs and JSON documents at the size limits.
 mod late; // Requests that a node receives while paused, and executes when it resumes.
 mod long_transactions;
 mod memory;

@@ -109,6 +109,12 @@ impl<'a> Store<'a> {
         MemoryReservation::try_new_transient(memory, bytes).map(Some).ok_or(CommandError::NeedsMemory { bytes })
     }
 
+    /// Returns `error`, unless it invites a retry that would fail because the command itself holds `own_bytes` of client memory.
+    pub(crate) fn unless_over_memory_limit(&self, error: CommandError, own_bytes: usize) -> CommandError {
+        let (CommandError::NeedsMemory { bytes }, Some(memory)) = (&error, self.memory) else { return error };
+        memory.check_request_fits(own_bytes, *bytes).err().unwrap_or(error)
+    }
+
     /// Whether collections may be written as [B+trees](crate::collections). That requires data level 2 or higher.
     pub(crate) fn supports_trees(&self) -> bool {
         self.inner.level() > DATA_LEVEL_1

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use dynamo::object::{Object, Refusal};
 use dynamo::token::slot;
 use std::collections::HashMap;
+use std::time::Duration;
 
 /// Maximum number of bytes that a transaction writes to one hash slot, because a Paxos proposal carries the writes of two batches.
 pub const SLOT_WRITTEN_BYTES_MAX: usize = 16 << 20;
@@ -16,6 +17,9 @@ pub const WRITTEN_BYTES_MAX: usize = 32 << 20;
 /// The writes to a slot may exceed [`SLOT_WRITTEN_BYTES_MAX`] by this much, for their keys and the inner pages of collections. A sorted
 /// set stores a member of the maximum size twice.
 const SLOT_OVERHEAD_BYTES: usize = 1 << 20;
+
+/// What a client can do about a transaction that exceeds a limit. A single command may be a transaction too.
+const SIZE_REMEDY: &str = "Use fewer or smaller values in each command, script or MULTI";
 
 /// Checks the size of a transaction's writes, and returns it.
 ///
@@ -41,7 +45,10 @@ pub fn check_written_bytes(writes: &[(Bytes, Object)]) -> Result<usize, RequestE
 
 /// Returns the error for a transaction that writes too much.
 pub fn writes_too_large(bytes: usize, bytes_max: usize) -> RequestError {
-    RequestError::Invalid(format!("the transaction writes {bytes} bytes; the limit is {bytes_max}"))
+    let scope = if bytes_max == SLOT_WRITTEN_BYTES_MAX { " for each hash slot" } else { "" };
+    RequestError::Invalid(format!(
+        "the transaction writes {bytes} bytes; the limit is {bytes_max}{scope}. Nothing was written. {SIZE_REMEDY}"
+    ))
 }
 
 /// Maximum total size of the objects that are read for a transaction, in bytes.
@@ -50,7 +57,18 @@ pub const READ_SET_BYTES_MAX: usize = 32 << 20;
 /// Returns the error for a transaction whose keys hold more than [`READ_SET_BYTES_MAX`].
 #[must_use]
 pub fn read_set_too_large() -> RequestError {
-    RequestError::Invalid(format!("the keys of the transaction hold more than {READ_SET_BYTES_MAX} bytes"))
+    RequestError::Invalid(format!(
+        "the keys of the transaction hold more than {READ_SET_BYTES_MAX} bytes, the limit for its reads. Nothing was \
+         written. {SIZE_REMEDY}"
+    ))
+}
+
+/// Returns the error for a transaction that has spent its whole timeout on reading keys.
+#[must_use]
+pub fn reads_too_slow(timeout: Duration) -> RequestError {
+    RequestError::Invalid(format!(
+        "the transaction needs more than {timeout:?} to read its keys. Nothing was written. {SIZE_REMEDY}"
+    ))
 }
 
 /// Maximum overhead of a string's object beyond the string itself, in bytes.

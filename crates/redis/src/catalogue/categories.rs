@@ -85,6 +85,18 @@ pub(crate) fn may_write(spec: &Spec, arguments: &[Bytes]) -> bool {
     }
 }
 
+/// Whether the reply of a command may contain stored data of any size.
+pub(crate) fn returns_data(spec: &Spec, arguments: &[Bytes]) -> bool {
+    match spec.id {
+        Id::Set => arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get")),
+        Id::Eval | Id::Evalsha | Id::Fcall | Id::Sort | Id::Georadius | Id::Georadiusbymember => true,
+        Id::Getdel | Id::Getex | Id::Getset | Id::Hgetdel | Id::Hgetex | Id::JsonArrpop => true,
+        Id::Lmove | Id::Lmpop | Id::Lpop | Id::Rpop | Id::Rpoplpush | Id::Spop => true,
+        Id::Zmpop | Id::Zpopmax | Id::Zpopmin | Id::Xautoclaim | Id::Xclaim | Id::Xreadgroup => true,
+        _ => spec.access != Access::Write,
+    }
+}
+
 /// Returns the categories of a command, or of one of its subcommands.
 pub(crate) fn categories(spec: &Spec, subcommand: Option<&str>) -> Vec<&'static str> {
     let name = subcommand.map_or_else(|| spec.name.to_owned(), |subcommand| format!("{}|{subcommand}", spec.name));

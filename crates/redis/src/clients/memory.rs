@@ -9,6 +9,7 @@
 
 use super::eviction::{Candidate, Evictor, Pinned};
 use crate::config::Limits;
+use crate::protocol::error::CommandError;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -87,6 +88,21 @@ impl Memory {
     fn admits_reply(&self, bytes: usize) -> bool {
         // `reclaim` evicts clients and returns the bytes that they will release. Passing those as `own_bytes` counts them as free.
         self.can_reserve_reply(0, bytes) || self.can_reserve_reply(self.evictor.reclaim(), bytes)
+    }
+
+    /// Returns how much a connection counts at most for replies that have not arrived. A higher estimate could keep its own command
+    /// from reserving the memory for the reply.
+    pub(crate) fn estimate_bytes_max(&self) -> usize {
+        self.bytes_max / 4
+    }
+
+    /// Fails if a request that holds `own_bytes` may be unable to reserve `bytes` more even on an idle node.
+    pub(crate) fn check_request_fits(&self, own_bytes: usize, bytes: usize) -> Result<(), CommandError> {
+        let bytes_max = self.bytes_max - self.estimate_bytes_max();
+        match own_bytes + self.estimate_bytes_max() > self.bytes_max / 2 && own_bytes + bytes > bytes_max {
+            true => Err(CommandError::MemoryLimit { bytes: own_bytes + bytes, bytes_max }),
+            false => Ok(()),
+        }
     }
 
     /// Returns the maximum size of a connection's requests. Any size fits while other connections hold at most a quarter of the
@@ -231,6 +247,11 @@ impl MemoryReservation {
     /// Returns the account of this reservation.
     pub fn account(&self) -> &Arc<Account> {
         &self.account
+    }
+
+    /// Returns the size of the reservation.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Relaxed)
     }
 
     /// Grows the reservation by `bytes`.

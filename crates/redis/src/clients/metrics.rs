@@ -253,7 +253,7 @@ impl Collector for FrontEndMetrics {
             ("annulus_resp_commands_refused", "RESP commands rejected before execution", &self.refused),
             (
                 "annulus_resp_non_atomic_execs",
-                "EXECs that exceeded the limits of one transaction and executed slot by slot",
+                "EXECs that exceeded the limits of one transaction and executed in parts",
                 &self.non_atomic_execs,
             ),
             ("annulus_resp_connections_accepted", "RESP connections accepted", &self.accepted),

@@ -3,34 +3,21 @@
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::store::{SLOT_WRITTEN_BYTES_MAX, writes_too_large};
+use crate::store::{READ_SET_BYTES_MAX, SLOT_WRITTEN_BYTES_MAX, read_set_too_large, writes_too_large};
 use crate::types::chunks::CHUNK_BYTES;
 use crate::types::string::{self, StoredString};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// `BITOP AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destination key [key …]`
 pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let keys = &arguments[3..];
+    let (mut accumulator, keys) = (Accumulator::new(arguments)?, &arguments[3..]);
     request_pages(store, keys).await?;
-    let result = match arguments[1].to_ascii_lowercase().as_slice() {
-        b"and" => reduce(store, keys, |a, b| a & b).await?,
-        b"or" => reduce(store, keys, |a, b| a | b).await?,
-        b"xor" => reduce(store, keys, |a, b| a ^ b).await?,
-        b"not" if keys.len() == 1 => Bitmap::read(store, &keys[0]).await?.inverted()?,
-        b"not" => return Err(CommandError::Fixed("ERR BITOP NOT must be called with a single source key.")),
-        name @ (b"diff" | b"diff1" | b"andor") if keys.len() == 1 => {
-            let name = String::from_utf8_lossy(name).to_ascii_uppercase();
-            return Err(CommandError::Other(format!(
-                "ERR BITOP {name} must be called with at least two source keys."
-            )));
-        }
-        b"diff" => with_union(store, keys, |first, others| first & !others).await?,
-        b"diff1" => with_union(store, keys, |first, others| !first & others).await?,
-        b"andor" => with_union(store, keys, |first, others| first & others).await?,
-        b"one" => in_exactly_one(store, keys).await?,
-        _ => return Err(CommandError::Syntax),
-    };
+    for key in keys {
+        accumulator.add(Bitmap::read(store, key, 0..usize::MAX).await?);
+    }
+    let result = accumulator.finish()?;
     result.write(store, &arguments[2]).await?;
     Ok(Reply::count(result.length))
 }
@@ -38,70 +25,160 @@ pub(crate) async fn bitop(store: &Store<'_>, arguments: &[Bytes]) -> Result<Repl
 /// Requests the missing pages of all operands together. Otherwise the transaction would run again for each operand. Other errors
 /// are reported when the operand is read.
 async fn request_pages(store: &Store<'_>, keys: &[Bytes]) -> Result<(), CommandError> {
-    let mut lacks_pages = false;
-    for key in keys {
-        let Ok(mut string) = StoredString::open(store, key).await else { break };
+    let (mut strings, mut lacks_pages) = (Vec::new(), false);
+    for key in BTreeSet::from_iter(keys) {
+        strings.extend(StoredString::open(store, key).await.ok());
+    }
+    // Reading up to the limit would hold the locks of all operands for seconds.
+    if strings.iter().map(StoredString::stored_bytes).sum::<usize>() > READ_SET_BYTES_MAX {
+        return Err(read_set_too_large().into());
+    }
+    for mut string in strings {
         let all = 0..string.len();
         lacks_pages |= matches!(string.walk(all, |_, _| true).await, Err(CommandError::MissingPages));
     }
     if lacks_pages { Err(CommandError::MissingPages) } else { Ok(()) }
 }
 
-async fn reduce(
-    store: &Store<'_>,
-    keys: &[Bytes],
-    operation: impl Fn(u8, u8) -> u8,
-) -> Result<Bitmap, CommandError> {
-    let mut result = Bitmap::read(store, &keys[0]).await?;
-    for key in &keys[1..] {
-        result = result.combine(&Bitmap::read(store, key).await?, &operation);
-    }
-    Ok(result)
+#[derive(Clone, Copy)]
+enum Operation {
+    And,
+    Or,
+    Xor,
+    Not,
+    Diff,
+    Diff1,
+    AndOr,
+    One,
 }
 
-/// Combines the first string with the union of the others.
-async fn with_union(
-    store: &Store<'_>,
-    keys: &[Bytes],
-    operation: impl Fn(u8, u8) -> u8,
-) -> Result<Bitmap, CommandError> {
-    Ok(Bitmap::read(store, &keys[0]).await?.combine(&reduce(store, &keys[1..], |a, b| a | b).await?, operation))
+/// Applies an operation to one operand after the other.
+pub(crate) struct Accumulator {
+    operation: Operation,
+    /// The first operand, into which `AND`, `OR` and `XOR` combine the others. For `ONE`, the union of all operands.
+    first: Option<Bitmap>,
+    /// The union of the other operands. For `ONE`, the bits that are set in several operands.
+    others: Bitmap,
 }
 
-async fn in_exactly_one(store: &Store<'_>, keys: &[Bytes]) -> Result<Bitmap, CommandError> {
-    let (mut in_any, mut in_several) = (Bitmap::default(), Bitmap::default());
-    for key in keys {
-        let next = Bitmap::read(store, key).await?;
-        in_several = in_several.combine(&next.clone().combine(&in_any, |a, b| a & b), |a, b| a | b);
-        in_any = in_any.combine(&next, |a, b| a | b);
+impl Accumulator {
+    /// Starts the operation of a `BITOP` with these arguments.
+    pub(crate) fn new(arguments: &[Bytes]) -> Result<Self, CommandError> {
+        let has_one_source = arguments[3..].len() == 1;
+        let operation = match arguments[1].to_ascii_lowercase().as_slice() {
+            b"and" => Operation::And,
+            b"or" => Operation::Or,
+            b"xor" => Operation::Xor,
+            b"not" if has_one_source => Operation::Not,
+            b"not" => return Err(CommandError::Fixed("ERR BITOP NOT must be called with a single source key.")),
+            name @ (b"diff" | b"diff1" | b"andor") if has_one_source => {
+                let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+                return Err(CommandError::Other(format!(
+                    "ERR BITOP {name} must be called with at least two source keys."
+                )));
+            }
+            b"diff" => Operation::Diff,
+            b"diff1" => Operation::Diff1,
+            b"andor" => Operation::AndOr,
+            b"one" => Operation::One,
+            _ => return Err(CommandError::Syntax),
+        };
+        Ok(Self { operation, first: None, others: Bitmap::default() })
     }
-    Ok(in_any.combine(&in_several, |a, b| a & !b))
+
+    /// Adds the next operand.
+    pub(crate) fn add(&mut self, next: Bitmap) {
+        let Some(first) = &mut self.first else { return self.first = Some(next) };
+        match self.operation {
+            Operation::And => first.combine(&next, |a, b| a & b),
+            Operation::Or => first.combine(&next, |a, b| a | b),
+            Operation::Xor => first.combine(&next, |a, b| a ^ b),
+            Operation::Not | Operation::Diff | Operation::Diff1 | Operation::AndOr => {
+                self.others.combine(&next, |a, b| a | b);
+            }
+            Operation::One => {
+                let mut repeated = next.clone();
+                repeated.combine(first, |a, b| a & b);
+                self.others.combine(&repeated, |a, b| a | b);
+                first.combine(&next, |a, b| a | b);
+            }
+        }
+    }
+
+    /// Returns the result.
+    pub(crate) fn finish(self) -> Result<Bitmap, CommandError> {
+        let mut result = self.first.unwrap_or_default();
+        match self.operation {
+            Operation::And | Operation::Or | Operation::Xor => {}
+            Operation::Not => result.combine(&Bitmap::ones(result.length)?, |a, b| a ^ b),
+            Operation::Diff | Operation::One => result.combine(&self.others, |first, others| first & !others),
+            Operation::Diff1 => result.combine(&self.others, |first, others| !first & others),
+            Operation::AndOr => result.combine(&self.others, |first, others| first & others),
+        }
+        Ok(result)
+    }
 }
 
 /// A string in memory.
 #[derive(Clone, Default)]
-struct Bitmap {
-    length: usize,
+pub(crate) struct Bitmap {
+    pub(crate) length: usize,
     /// The start of each chunk, by offset. All other bytes are zero.
-    chunks: BTreeMap<usize, Vec<u8>>,
+    pub(crate) chunks: BTreeMap<usize, Vec<u8>>,
 }
 
 impl Bitmap {
-    async fn read(store: &Store<'_>, key: &Bytes) -> Result<Self, CommandError> {
+    /// Reads a range of a string, as far as it exists. The range must start at a chunk.
+    pub(crate) async fn read(store: &Store<'_>, key: &Bytes, range: Range<usize>) -> Result<Self, CommandError> {
         let mut string = StoredString::open(store, key).await?;
-        let mut bitmap = Self { length: string.len(), ..Self::default() };
+        let range = range.start..range.end.min(string.len());
+        let (start, mut bitmap) = (range.start, Self { length: range.len(), ..Self::default() });
         let add = |offset: usize, part: Bytes| {
-            bitmap
-                .chunks
-                .extend((offset..).step_by(CHUNK_BYTES).zip(part.chunks(CHUNK_BYTES).map(<[u8]>::to_vec)));
+            bitmap.insert(offset - start, &part);
             true
         };
-        string.walk(0..bitmap.length, add).await?;
+        string.walk(range, add).await?;
         Ok(bitmap)
     }
 
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
+        let mut bitmap = Self { length: bytes.len(), ..Self::default() };
+        bitmap.insert(0, bytes);
+        bitmap
+    }
+
+    /// Returns the string, including its zeros.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        let mut bytes = vec![0; self.length];
+        self.chunks.iter().for_each(|(&offset, chunk)| bytes[offset..][..chunk.len()].copy_from_slice(chunk));
+        bytes.into()
+    }
+
+    /// Appends a string. Fails if the result is too large to be written. This string must end at a chunk.
+    pub(crate) fn append(&mut self, other: Self) -> Result<(), CommandError> {
+        for (offset, mut chunk) in other.chunks {
+            let Some(last) = chunk.iter().rposition(|&byte| byte != 0) else { continue };
+            chunk.truncate(last + 1);
+            chunk.shrink_to_fit();
+            self.chunks.insert(self.length + offset, chunk);
+        }
+        self.length += other.length;
+        check_writable(self.chunks.values().map(Vec::len).sum())
+    }
+
+    fn ones(length: usize) -> Result<Self, CommandError> {
+        check_writable(length)?;
+        let ones =
+            (0..length).step_by(CHUNK_BYTES).map(|offset| (offset, vec![0xff; CHUNK_BYTES.min(length - offset)]));
+        Ok(Self { length, chunks: ones.collect() })
+    }
+
+    fn insert(&mut self, offset: usize, bytes: &[u8]) {
+        self.chunks.extend((offset..).step_by(CHUNK_BYTES).zip(bytes.chunks(CHUNK_BYTES).map(<[u8]>::to_vec)));
+    }
+
     /// Applies an operation that maps two zeros to zero.
-    fn combine(mut self, other: &Self, operation: impl Fn(u8, u8) -> u8) -> Self {
+    fn combine(&mut self, other: &Self, operation: impl Fn(u8, u8) -> u8) {
         self.length = self.length.max(other.length);
         for &offset in other.chunks.keys() {
             self.chunks.entry(offset).or_default();
@@ -112,17 +189,6 @@ impl Bitmap {
             left.iter_mut().zip(right).for_each(|(left, &right)| *left = operation(*left, right));
             left[right.len()..].iter_mut().for_each(|left| *left = operation(*left, 0));
         }
-        self
-    }
-
-    fn inverted(self) -> Result<Self, CommandError> {
-        let length = self.length;
-        if length > SLOT_WRITTEN_BYTES_MAX {
-            return Err(writes_too_large(length, SLOT_WRITTEN_BYTES_MAX).into());
-        }
-        let ones =
-            (0..length).step_by(CHUNK_BYTES).map(|offset| (offset, vec![0xff; CHUNK_BYTES.min(length - offset)]));
-        Ok(Self { length, chunks: ones.collect() }.combine(&self, |a, b| a ^ b))
     }
 
     /// Overwrites a key, with one value if the string fits. An empty string deletes the key.
@@ -131,9 +197,8 @@ impl Bitmap {
             return Ok(store.delete(key.clone()).await.map(drop)?);
         }
         if self.length <= store.limits().value_bytes_max {
-            let (mut bytes, no_expiry) = (vec![0; self.length], None);
-            self.chunks.iter().for_each(|(&offset, chunk)| bytes[offset..][..chunk.len()].copy_from_slice(chunk));
-            return string::write(store, key, bytes.into(), no_expiry).await;
+            let no_expiry = None;
+            return string::write(store, key, self.to_bytes(), no_expiry).await;
         }
         let mut string = StoredString::new(store, key);
         string.extend_to(self.length).await?;
@@ -141,5 +206,13 @@ impl Bitmap {
             string.write(offset, chunk).await?;
         }
         string.save().await
+    }
+}
+
+fn check_writable(bytes: usize) -> Result<(), CommandError> {
+    if bytes > SLOT_WRITTEN_BYTES_MAX {
+        Err(writes_too_large(bytes, SLOT_WRITTEN_BYTES_MAX).into())
+    } else {
+        Ok(())
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 const NOT_FOUND: CommandError = CommandError::Fixed("ERR not found");
 const EXISTS: CommandError = CommandError::Fixed("ERR item exists");
 /// Maximum length of the data in a reply of `BF.SCANDUMP`.
-const DUMP_BYTES_MAX: usize = 1 << 20;
+pub(crate) const DUMP_BYTES_MAX: usize = 1 << 20;
 
 /// The parameters of a new filter.
 struct Options {

@@ -10,7 +10,9 @@ use super::{
     keys, lcs, lists, multi_key, numbers, object, pubsub, scan, set, sets, slot_keys, sort, sorted_set_algebra,
     stream_appends, stream_claims, stream_groups, stream_info, stream_removal, streams, strings,
 };
+use crate::catalogue::categories::returns_data;
 use crate::catalogue::table::{Access, Id, Spec, for_commands};
+use crate::clients::memory::MemoryReservation;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -28,14 +30,38 @@ pub(crate) async fn execute(
 ) -> Result<Reply, CommandError> {
     // Reject the command if it needs a higher data level than the cluster has.
     check_level(store.inner, spec, arguments)?;
-    let _reservation = if spec.group == "json" { reserve_for_parsing(store, arguments)? } else { None };
-    let reply = call_handler(spec.id, store, arguments).await?;
+    let reservation = if spec.group == "json" { reserve_for_parsing(store, arguments) } else { Ok(None) };
+    let reservation = reservation.map_err(|error| clarify(error, store, spec, arguments, None))?;
+    let reply = call_handler(spec.id, store, arguments).await;
+    let reply = reply.map_err(|error| clarify(error, store, spec, arguments, reservation.as_ref()))?;
     // Limit the size of the reply. If an `HMGET` names one field a million times, the field's value is in memory only once, but
     // would be sent a million times.
     let bytes_max = store.limits().connection_reply_bytes_max;
     match spec.access == Access::Read && reply.bytes() > bytes_max {
         true => Err(CommandError::ReplyTooLarge { bytes_max }),
         false => Ok(reply),
+    }
+}
+
+/// Corrects the errors of code that does not know which command it serves. `reservation` is the memory for the parsed arguments.
+fn clarify(
+    error: CommandError,
+    store: &Store<'_>,
+    spec: &Spec,
+    arguments: &[Bytes],
+    reservation: Option<&MemoryReservation>,
+) -> CommandError {
+    match error {
+        CommandError::ReplyTooLarge { bytes_max } if !returns_data(spec, arguments) && !spec.is_blocking() => {
+            CommandError::ReadTooLarge { bytes_max }
+        }
+        CommandError::NeedsMemory { .. } => {
+            // A program is a second copy of the request.
+            let copies = if store.is_program() { 2 } else { 1 };
+            let request_bytes = copies * arguments.iter().map(Bytes::len).sum::<usize>();
+            store.unless_over_memory_limit(error, request_bytes + reservation.map_or(0, MemoryReservation::bytes))
+        }
+        error => error,
     }
 }
 

@@ -21,7 +21,9 @@ pub(crate) async fn increx(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         |(time, unit)| expires_at("increx", integer(time).ok_or(CommandError::NotInteger)?, unit, now_ms);
     let requested_ms = options.time.map(to_expiry).transpose()?;
     let found = store.read(key).await?;
-    let before = string::load(store, key, &found).await?.unwrap_or(Bytes::from_static(b"0"));
+    let not_number = if options.is_float { CommandError::Fixed(NOT_FLOAT) } else { CommandError::NotInteger };
+    let before = string::load_at_most(store, key, &found, store.limits().value_bytes_max, not_number).await?;
+    let before = before.unwrap_or(Bytes::from_static(b"0"));
     let (after, reply) = if options.is_float {
         options.add_float(&before, store.scope.protocol)?
     } else {

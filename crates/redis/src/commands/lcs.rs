@@ -36,7 +36,9 @@ struct Run {
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`. The two keys are not read atomically.
 pub(crate) async fn lcs(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
-    let strings = futures::try_join!(string::read(store, &arguments[1]), string::read(store, &arguments[2]));
+    let read =
+        |key| async move { string::load_at_most(store, key, &store.read(key).await?, CELLS_MAX, TOO_LONG).await };
+    let strings = futures::try_join!(read(&arguments[1]), read(&arguments[2]));
     let (first, second) =
         strings.map_err(|error| if error == CommandError::WrongType { NOT_STRING } else { error })?;
     let (first, second) = (first.unwrap_or_default(), second.unwrap_or_default());

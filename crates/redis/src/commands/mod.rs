@@ -11,7 +11,7 @@ pub use wait_condition::available_items;
 pub(crate) mod annulus;
 pub(crate) mod arguments;
 pub(crate) mod bitfield;
-mod bitop;
+pub(crate) mod bitop;
 pub(crate) mod bits;
 pub(crate) mod bloom;
 pub(crate) mod concurrent_reads;

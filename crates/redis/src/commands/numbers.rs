@@ -32,7 +32,8 @@ pub(crate) async fn decrby(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
 /// `INCRBYFLOAT key number`
 pub(crate) async fn incrbyfloat(store: &Store<'_>, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let key = &arguments[1];
-    let before = string::read(store, key).await?;
+    let (found, bytes_max) = (store.read(key).await?, store.limits().value_bytes_max);
+    let before = string::load_at_most(store, key, &found, bytes_max, CommandError::Fixed(NOT_FLOAT)).await?;
     let sum = add_floats(before.as_ref().map_or(b"0", |before| &before[..]), &arguments[2], NOT_FLOAT)?;
     overwrite_keeping_ttl(store, key, sum.clone()).await?;
     Ok(Reply::Bulk(sum))

@@ -24,7 +24,7 @@ pub(crate) async fn mget(store: &Store<'_>, keys: &[Bytes]) -> Result<Reply, Com
         match value {
             Ok(Some(value)) => (bytes, replies[index]) = (bytes + value.len(), Reply::Bulk(value)),
             Ok(None) | Err(CommandError::WrongType) => {}
-            Err(error) => return Err(error),
+            Err(error) => return Err(store.unless_over_memory_limit(error, bytes)),
         }
         if bytes > bytes_max { Err(CommandError::ReplyTooLarge { bytes_max }) } else { Ok(()) }
     };

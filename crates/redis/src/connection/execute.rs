@@ -1,7 +1,8 @@
 //! Executes commands, either key by key or as one [`program`].
 
+mod batches;
+mod bitop;
 mod blocking;
-mod bloom;
 mod pipeline;
 pub(super) mod plan;
 mod program;
@@ -83,8 +84,9 @@ async fn run_without_blocking(server: &Server, command: &mut Command) {
         }
     };
     match is_atomic {
-        true if matches!(spec.id, Id::BfMadd | Id::BfInsert) => {
-            Box::pin(bloom::add_in_batches(server, command)).await
+        true if spec.id == Id::Bitop => command.outcome = Some(Box::pin(bitop::run(server, command)).await),
+        true if batches::is_divisible(spec.id) => {
+            command.outcome = Some(Box::pin(batches::run(server, command)).await)
         }
         true => Box::pin(run_as_transaction(server, command)).await,
         false => command.outcome = Some(run_per_key(server, command).await),
@@ -160,6 +162,9 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     }
     drop(permit);
     // Fall back to a transaction, during which the collection cannot change.
+    if batches::is_divisible(spec.id) {
+        return Box::pin(batches::run(server, command)).await;
+    }
     Box::pin(run_as_transaction(server, command)).await;
     Ok(command.take_reply())
 }

@@ -89,7 +89,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Bytes of unread replies, and those reserved for commands in flight.
     fn reply_bytes(&self) -> usize {
-        self.replies.bytes() + self.scheduler.data_commands * self.reservation_bytes()
+        let estimate_bytes = self.scheduler.data_commands * self.reservation_bytes();
+        self.replies.bytes() + estimate_bytes.min(self.server.memory.estimate_bytes_max())
     }
 
     /// Bytes reserved for one reply: its estimated size, times the number of replicas whose copies may be in memory at once.

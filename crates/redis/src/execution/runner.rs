@@ -137,6 +137,9 @@ impl Runner {
                 store.abort(CommandError::ReplyTooLarge { bytes_max }.to_string());
                 break;
             }
+            if store.is_aborted() {
+                break;
+            }
             replies.push(reply.encoded(protocol));
         }
         Some(finish(store.finish(), replies, snapshot))

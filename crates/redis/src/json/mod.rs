@@ -36,7 +36,9 @@ pub(crate) enum JsonError {
     OutOfRange(String),
     #[error("JSON document too deep (limit {LEVELS_MAX} levels)")]
     TooDeep,
-    #[error("JSON text too large (limit {bytes_max} bytes)")]
+    #[error(
+        "JSON text too large (limit {bytes_max} bytes); nothing was written. Divide the document among several keys"
+    )]
     TooLarge { bytes_max: usize },
     #[error(
         "the command visits too many JSON nodes; nothing was written. Use a more specific path, or fewer keys"

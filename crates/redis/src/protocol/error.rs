@@ -5,6 +5,7 @@ use super::unsupported;
 use crate::store::RequestError;
 use bytes::Bytes;
 use dynamo::object::Refusal;
+use std::fmt::Display;
 
 /// Maximum number of bytes of client input that an error quotes in one place, as in Redis.
 const QUOTED_BYTES_MAX: usize = 128;
@@ -59,6 +60,17 @@ pub(crate) enum CommandError {
         /// The size of the expanded value.
         bytes: usize,
     },
+    /// The request needs more client memory than is free, and a retry would fail even on an idle node. Nothing was written.
+    #[error(
+        "ERR the request needs {bytes} bytes of client memory (limit {bytes_max}); nothing was written. Use fewer or \
+         smaller values, or give the nodes more memory"
+    )]
+    MemoryLimit {
+        /// The memory for the request and for its expanded values.
+        bytes: usize,
+        /// The limit.
+        bytes_max: usize,
+    },
     /// A blocking command was interrupted, so that its client can retry on another node. The connection closes without a reply, so
     /// no client sees this error. Nothing was written.
     #[error("CLUSTERDOWN the node is shutting down")]
@@ -78,9 +90,18 @@ pub(crate) enum CommandError {
     /// A cursor that no SCAN returned.
     #[error("ERR invalid cursor")]
     Cursor,
-    /// The reply would exceed the connection's limit on unread replies.
-    #[error("ERR reply too large (over {bytes_max} bytes, the limit for a connection's unread replies)")]
+    /// The reply would exceed the connection's limit on unread replies, or the limit for the result of a script.
+    #[error("ERR reply too large (limit {bytes_max} bytes); nothing was written. Request less data at a time")]
     ReplyTooLarge {
+        /// The limit.
+        bytes_max: usize,
+    },
+    /// A command would have to hold too much stored data in memory, although it does not return that data.
+    #[error(
+        "ERR the command reads too much data (limit {bytes_max} bytes); nothing was written. Process the data in \
+         smaller parts"
+    )]
+    ReadTooLarge {
         /// The limit.
         bytes_max: usize,
     },
@@ -120,7 +141,8 @@ impl CommandError {
         match self {
             // The reason comes from the slot's leader, and older versions send only its text.
             Self::Aborted(reason) if reason == TIME_LIMIT_ERROR => ProgramFailure::TooSlow,
-            Self::Aborted(_) => ProgramFailure::OverLimit,
+            Self::Aborted(reason) if reason.starts_with("OVERLOADED") => ProgramFailure::Overloaded,
+            Self::Aborted(_) | Self::MemoryLimit { .. } => ProgramFailure::OverLimit,
             Self::CrossSlot => ProgramFailure::Refused,
             Self::Request(error) => match error {
                 RequestError::Invalid(_) | RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } => {
@@ -135,6 +157,15 @@ impl CommandError {
                 | RequestError::NoRing => ProgramFailure::Final,
             },
             _ => ProgramFailure::Final,
+        }
+    }
+
+    /// Whether a program has failed because it reads, writes or computes more than one transaction can.
+    pub(crate) fn is_transaction_too_large(&self) -> bool {
+        match self {
+            Self::Request(RequestError::Invalid(_)) => true,
+            Self::Aborted(reason) => reason.starts_with("ERR invalid request:"),
+            _ => false,
         }
     }
 
@@ -189,10 +220,13 @@ fn refusal_message(refusal: &Refusal) -> String {
         Refusal::NotInteger => CommandError::NotInteger.to_string(),
         Refusal::FieldNotInteger => String::from("ERR hash value is not an integer"),
         Refusal::Overflow => String::from("ERR increment or decrement would overflow"),
-        Refusal::TooLarge { bytes, bytes_max } => {
-            format!("ERR value too large ({bytes} bytes, limit {bytes_max})")
-        }
+        Refusal::TooLarge { bytes, bytes_max } => value_too_large(bytes, bytes_max),
     }
+}
+
+/// Returns the error reply for a value that exceeds a size limit.
+pub(super) fn value_too_large<T: Display>(bytes: T, bytes_max: T) -> String {
+    format!("ERR value too large ({bytes} bytes, limit {bytes_max}); compress it, or divide it among several keys")
 }
 
 /// Returns the error reply for a store error.
@@ -208,11 +242,9 @@ fn request_error_message(error: &RequestError) -> String {
         RequestError::Overloaded(_) => format!("OVERLOADED {error}"),
         RequestError::DiskFull(_) => format!("DISKFULL {error}"),
         RequestError::Storage(_) => format!("IOERR {error}"),
-        RequestError::ValueTooLong { bytes, bytes_max } => {
-            format!("ERR value too large ({bytes} bytes, limit {bytes_max})")
-        }
+        RequestError::ValueTooLong { bytes, bytes_max } => value_too_large(bytes, bytes_max),
         RequestError::KeyTooLong { bytes, bytes_max } => {
-            format!("ERR key too large ({bytes} bytes, limit {bytes_max})")
+            format!("ERR key too large ({bytes} bytes, limit {bytes_max}); use a shorter key")
         }
         RequestError::TooManySiblings(_) | RequestError::Invalid(_) => format!("ERR {error}"),
     }

@@ -3,7 +3,7 @@
 //! The parser owns no bytes. It scans the connection's read buffer, remembers its position, and splits each complete request off
 //! the front of the buffer. Every argument is a slice of that buffer, never a copy.
 
-use super::error::CommandError;
+use super::error::{CommandError, value_too_large};
 use super::inline;
 use crate::config::Limits;
 use bytes::{Buf, Bytes, BytesMut};
@@ -17,6 +17,8 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// An oversized argument of up to this many bytes is skipped, and its request fails. A longer argument closes the connection, as
 /// in Redis.
 const SKIP_BYTES_MAX: i64 = 512 << 20;
+/// Maximum length of an argument of `BF.LOADCHUNK`. Redis's `BF.SCANDUMP` returns this much, which is not stored as one value.
+const FILTER_DUMP_BYTES_MAX: usize = 16 << 20;
 
 /// Memory overhead of an argument, in bytes: the `Range` that locates it during parsing, plus its final `Bytes` handle.
 pub(crate) const ARGUMENT_BYTES: usize = size_of::<Range<usize>>() + size_of::<Bytes>();
@@ -48,7 +50,7 @@ pub(crate) enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Oversize {
     /// An argument is longer than both the maximum key length and the maximum value length.
-    #[error("ERR value too large ({bytes} bytes, limit {bytes_max})")]
+    #[error("{}", value_too_large(.bytes, .bytes_max))]
     Argument {
         /// Its length.
         bytes: usize,
@@ -62,7 +64,9 @@ pub(crate) enum Oversize {
         bytes: usize,
     },
     /// The arguments together are too large.
-    #[error("ERR command too large (over {bytes_max} bytes, the limit for a connection's pending requests)")]
+    #[error(
+        "ERR command too large (limit {bytes_max} bytes); nothing was written. Divide it into several commands"
+    )]
     Request {
         /// The limit.
         bytes_max: usize,
@@ -261,7 +265,12 @@ impl RequestParser {
             return Err(ProtocolError::UnauthenticatedBulkLength);
         }
         self.bulk_length = Some(length);
-        let ParserLimits { argument_bytes_max, request_bytes_max, .. } = self.limits;
+        let ParserLimits { mut argument_bytes_max, request_bytes_max, .. } = self.limits;
+        if length > argument_bytes_max
+            && self.arguments.first().is_some_and(|name| input[name.clone()].eq_ignore_ascii_case(b"bf.loadchunk"))
+        {
+            argument_bytes_max = argument_bytes_max.max(FILTER_DUMP_BYTES_MAX);
+        }
         if length > argument_bytes_max {
             self.oversize = Some(Oversize::Argument { bytes: length, bytes_max: argument_bytes_max });
         } else if self.oversize.is_none() && self.position + length > request_bytes_max {

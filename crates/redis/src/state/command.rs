@@ -2,6 +2,7 @@
 //!
 //! A *local* command (`Plan::Local`), such as `SELECT`, is answered by the connection without accessing the store.
 
+use crate::catalogue::categories::returns_data;
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::database::Database;
 use crate::keyspace::Scope;
@@ -120,12 +121,7 @@ impl Command {
                 // Inside a transaction, a blocking command returns its data without waiting.
                 queued.any(|command| command.plan == Plan::Blocking || command.returns_data())
             }
-            Id::Set => self.arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get")),
-            Id::Eval | Id::Evalsha | Id::Fcall | Id::Sort | Id::Georadius | Id::Georadiusbymember => true,
-            Id::Getdel | Id::Getex | Id::Getset | Id::Hgetdel | Id::Hgetex | Id::JsonArrpop => true,
-            Id::Lmove | Id::Lmpop | Id::Lpop | Id::Rpop | Id::Rpoplpush | Id::Spop => true,
-            Id::Zmpop | Id::Zpopmax | Id::Zpopmin | Id::Xautoclaim | Id::Xclaim | Id::Xreadgroup => true,
-            _ => self.spec.access != Access::Write,
+            _ => returns_data(self.spec, &self.arguments),
         }
     }
 
@@ -133,6 +129,21 @@ impl Command {
     /// therefore unknown until the EXEC finishes.
     pub(crate) fn changes_session(&self) -> bool {
         self.transaction.as_deref().is_some_and(Transaction::has_local_commands)
+    }
+
+    /// Creates a command that does part of this command's work, with the same connection settings.
+    pub(crate) fn part(&self, spec: &'static Spec, arguments: Vec<Bytes>) -> Self {
+        Self {
+            spec,
+            arguments,
+            bytes: 0,
+            plan: spec.plan,
+            user: None,
+            transaction: None,
+            footprint: KeyFootprint::Empty,
+            outcome: None,
+            ..*self
+        }
     }
 
     /// Takes the reply of an executed command.

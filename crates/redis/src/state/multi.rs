@@ -79,9 +79,10 @@ impl MultiState {
     fn reserve(&mut self, bytes: usize, bytes_max: usize) -> Result<(), CommandError> {
         if self.bytes + bytes > bytes_max {
             self.mark_aborted();
-            return Err(CommandError::Fixed(
-                "ERR transaction too large: it exceeds the size limit for a connection's pending requests",
-            ));
+            return Err(CommandError::Other(format!(
+                "ERR transaction too large (limit {bytes_max} bytes of requests); nothing was written. Divide it into \
+                 several transactions"
+            )));
         }
         self.bytes += bytes;
         Ok(())

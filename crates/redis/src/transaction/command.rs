@@ -12,7 +12,7 @@ use crate::commands::{annulus, dispatch};
 use crate::keyspace::{Scope, Store};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::store::CommandStore;
+use crate::store::{CommandStore, read_set_too_large};
 use bytes::Bytes;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -71,7 +71,12 @@ pub(crate) fn execute_command(
                 // they have been read. Continue with a placeholder reply, to discover which pages later commands need.
                 Err(CommandError::MissingPages) => Ok(Reply::Null),
                 // The other commands must not commit without this one.
-                Err(error @ CommandError::NeedsMemory { .. }) => {
+                Err(error @ (CommandError::NeedsMemory { .. } | CommandError::MemoryLimit { .. })) => {
+                    store.abort(error.to_string());
+                    Err(error)
+                }
+                // The command has predicted that the transaction would exceed its limit for reads.
+                Err(error @ CommandError::Request(_)) if error == read_set_too_large().into() => {
                     store.abort(error.to_string());
                     Err(error)
                 }

@@ -233,6 +233,11 @@ impl SnapshotStore {
         self.0.state.lock().effects.abort_reason.get_or_insert(reason);
     }
 
+    /// Whether this run of the transaction has exceeded a limit.
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.0.state.lock().effects.abort_reason.is_some()
+    }
+
     /// Returns the time in microseconds since 1970. The milliseconds are frozen during a transaction. The microseconds come from
     /// the logical counter of the transaction's timestamp, so that two transactions rarely get the same time.
     pub(crate) fn now_us(&self) -> u64 {

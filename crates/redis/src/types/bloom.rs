@@ -23,8 +23,10 @@ const PROBES_MAX: usize = 1 << 22;
 const PROBE_STEPS: usize = 16;
 
 const FULL: CommandError = CommandError::Fixed("ERR non scaling filter is full");
-pub(crate) const TOO_LARGE: CommandError =
-    CommandError::Fixed("ERR filter too large (limits: 512 MiB, 128 sub-filters, 256 hash functions)");
+pub(crate) const TOO_LARGE: CommandError = CommandError::Fixed(
+    "ERR filter too large (limits: 512 MiB, 128 sub-filters, 256 hash functions); use several filters, or a higher \
+     error rate",
+);
 
 /// A Bloom filter opened by a command.
 pub(crate) struct Filter<'a> {
@@ -146,7 +148,9 @@ impl<'a> Filter<'a> {
         self.store.spend_steps(offsets.len() * PROBE_STEPS)?;
         self.probes += offsets.len();
         if self.probes > PROBES_MAX {
-            return Err(CommandError::Fixed("ERR too many items for this filter; split the command"));
+            return Err(CommandError::Other(format!(
+                "ERR too many items for this filter (limit {PROBES_MAX} bits to test or set); split the command"
+            )));
         }
         self.chunks.prefetch(&offsets).await
     }

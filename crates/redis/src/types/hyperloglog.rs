@@ -7,6 +7,7 @@
 //! a client copies a value from Redis with `GET` and `SET`. The imported module `hyperloglog` implements Redis's format.
 
 use super::encoding::hyperloglog::{self, REGISTERS};
+use super::string;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -23,6 +24,10 @@ const SPARSE_MAGIC: &[u8] = b"HYLL\x01";
 const ENTRY_BYTES: usize = 3;
 /// The prefix of the dense format. It is followed by all registers, one byte each.
 const DENSE_MAGIC: &[u8] = b"HYLL\x02";
+/// No string in any of the formats is longer.
+const ENCODED_BYTES_MAX: usize = 4 * REGISTERS;
+
+const INVALID: CommandError = CommandError::Fixed("WRONGTYPE Key is not a valid HyperLogLog string value.");
 
 /// The registers of a HyperLogLog.
 pub(crate) struct Registers(Vec<u8>);
@@ -35,8 +40,7 @@ impl Registers {
         if hyperloglog::has_redis_header(value) {
             return hyperloglog::decode(value).map(Self).ok_or(corrupt);
         }
-        let invalid = CommandError::Fixed("WRONGTYPE Key is not a valid HyperLogLog string value.");
-        Self::decode_native(value).ok_or(if value.starts_with(SPARSE_MAGIC) { corrupt } else { invalid })
+        Self::decode_native(value).ok_or(if value.starts_with(SPARSE_MAGIC) { corrupt } else { INVALID })
     }
 
     fn decode_native(value: &[u8]) -> Option<Self> {
@@ -174,7 +178,7 @@ pub(crate) fn to_redis_format(string: &Bytes) -> Bytes {
 
 /// Returns whether a key exists, and its registers.
 pub(crate) async fn read(store: &Store<'_>, key: &Bytes) -> Result<(bool, Registers), CommandError> {
-    let value = super::string::read(store, key).await?;
+    let value = string::load_at_most(store, key, &store.read(key).await?, ENCODED_BYTES_MAX, INVALID).await?;
     Ok((value.is_some(), Registers::decode(value.as_ref())?))
 }
 

@@ -88,6 +88,20 @@ pub(crate) async fn load(
     if string.exists { string.read(0..string.len()).await.map(Some) } else { Ok(None) }
 }
 
+/// Like [`load`], for a command that has no use for a long string. Fails with `too_long` instead of reading more than `bytes_max`.
+pub(crate) async fn load_at_most(
+    store: &Store<'_>,
+    key: &Bytes,
+    found: &ReadResult,
+    bytes_max: usize,
+    too_long: CommandError,
+) -> Result<Option<Bytes>, CommandError> {
+    if StoredString::from_read(store, key, found)?.len() > bytes_max {
+        return Err(too_long);
+    }
+    load(store, key, found).await
+}
+
 /// Overwrites a key with a string of any length. Must be called in a transaction.
 pub(crate) async fn write(
     store: &Store<'_>,
@@ -183,7 +197,12 @@ impl<'a> StoredString<'a> {
         Self::from_read(store, key, &store.read(key).await?)
     }
 
-    fn from_read(store: &'a Store<'a>, key: &'a Bytes, found: &ReadResult) -> Result<Self, CommandError> {
+    /// Opens the string at a key that has already been read.
+    pub(crate) fn from_read(
+        store: &'a Store<'a>,
+        key: &'a Bytes,
+        found: &ReadResult,
+    ) -> Result<Self, CommandError> {
         let Some(visible) = found.visible() else { return Ok(Self::new(store, key)) };
         let content = if visible.kind == Kind::String {
             Content::Whole(visible.string())
@@ -199,6 +218,18 @@ impl<'a> StoredString<'a> {
         match &self.content {
             Content::Whole(bytes) => bytes.len(),
             Content::Chunked(_, totals) => totals.length as usize,
+        }
+    }
+
+    /// Estimates the length without the zeros that are not stored.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        match &self.content {
+            Content::Whole(bytes) => bytes.len(),
+            Content::Chunked(chunks, totals) => {
+                // A chunk ends at its last set bit. With n bits at random offsets, that is after n / (n + 1) of its size.
+                let (count, ones) = (chunks.0.len(), totals.ones.iter().sum::<u64>());
+                (count * CHUNK_BYTES as u64 * ones / (ones + count).max(1)) as usize
+            }
         }
     }
 

@@ -26,6 +26,79 @@ async fn bitmap_has_up_to_2_to_the_32_bits() {
 }
 
 #[tokio::test]
+async fn only_commands_that_return_a_long_string_report_a_large_reply() {
+    let transcript = "
+        SETBIT b 4294967295 1 => :0
+        PFADD b x => -WRONGTYPE Key is not a valid HyperLogLog string value.
+        PFCOUNT b => -WRONGTYPE Key is not a valid HyperLogLog string value.
+        INCRBYFLOAT b 1 => -ERR value is not a valid float
+        INCREX b => -ERR value is not an integer or out of range
+        LCS b b => -ERR the strings are too long to be compared…
+        GETDEL b => -ERR reply too large (limit 33554432 bytes); nothing was written. Request less data at a time
+        SET b short => OK";
+    Client::new().await.check(transcript).await;
+    let limits = Limits { connection_reply_bytes_max: 100_000, ..Limits::default() };
+    let mut client = Client::start(MemoryStore::new(limits), "resp2").await;
+    for part in 0..3 {
+        client.check(&format!("SETRANGE b {} {} => :…", part * 50_000, "x".repeat(50_000))).await;
+    }
+    client.check("COPY b copy => -ERR the command reads too much data (limit 100000 bytes)…").await;
+}
+
+/// Stores strings of zeros that are too large for `BITOP` to read in a transaction. Returns their names.
+async fn store_large_sources(client: &mut Client) -> String {
+    let names = ["z1", "z2", "z3", "z4", "z5"];
+    for name in names {
+        client.check(&format!("SETBIT tiny 55999999 0 => :0\nBITOP OR {name} tiny => :7000000")).await;
+    }
+    names.join(" ")
+}
+
+/// The large sources contain only zeros, so the result must equal that of a transaction in which a missing key replaces them.
+#[tokio::test]
+async fn bitop_of_sources_beyond_the_read_limit_equals_that_of_a_transaction() {
+    let mut client = Client::new().await;
+    let zeros = store_large_sources(&mut client).await;
+    let setup = format!(
+        "SETRANGE a 8388000 {} => :8391000
+        SETRANGE a 5 abc => :8391000
+        SETRANGE b 8388607 yz => :8388609
+        SETBIT b 200000000 1 => :0
+        SETRANGE short 6999999 ! => :7000000",
+        "x".repeat(3000)
+    );
+    client.check(&setup).await;
+    for operation in ["AND", "OR", "XOR", "DIFF", "DIFF1", "ANDOR", "ONE"] {
+        let transcript = format!(
+            "BITOP {operation} expected a b missing short => :25000001
+            SET found old EX 100 => OK
+            BITOP {operation} found a b {zeros} short => :25000001
+            TTL found => :-1
+            BITOP XOR difference found expected => :25000001
+            BITCOUNT difference => :0"
+        );
+        client.check(&transcript).await;
+    }
+    let transcript = format!(
+        "BITOP OR short {zeros} short => :7000000
+        BITCOUNT short => :2
+        LPUSH list x => :1
+        BITOP OR short {zeros} list => -WRONGTYPE…
+        BITOP NAND short {zeros} => -ERR syntax error"
+    );
+    client.check(&transcript).await;
+}
+
+#[tokio::test]
+async fn large_bitop_does_not_undo_a_write_to_a_destination_that_it_reads() {
+    let mut client = Client::new().await;
+    let zeros = store_large_sources(&mut client).await;
+    client.check("SETBIT sum 0 1 => :0").await;
+    client.server.store.conflicts_left.store(2, SeqCst);
+    client.check(&format!("BITOP OR sum sum {zeros} => -TRYAGAIN…\nSTRLEN sum => :1")).await;
+}
+
+#[tokio::test]
 async fn setbit_rewrites_only_a_few_pages() {
     let mut client = Client::new().await;
     client.check(&format!("SET b {} => OK\nSETBIT b 0 1 => :0", "x".repeat(1 << 20))).await;

@@ -99,6 +99,28 @@ async fn large_filter_is_restored_in_parts() {
 }
 
 #[tokio::test]
+async fn loadchunk_accepts_more_than_a_value() {
+    let limits = Limits { value_bytes_max: 2 << 20, ..Limits::default() };
+    let mut client = Client::start(MemoryStore::new(limits), "resp2").await;
+    client.check("BF.RESERVE f 0.01 2000000 => OK").await;
+    let bits = async |client: &mut Client| {
+        scandump(client, "f").await.into_iter().skip(1).flat_map(|(_, data)| data).collect::<Vec<u8>>()
+    };
+    let zeros = bits(&mut client).await;
+    let data = Vec::from_iter((0..zeros.len()).map(|offset| (offset % 251) as u8));
+    let load = |iterator: usize| command("bf.LoadChunk f").arg(iterator).arg(&data).clone();
+    for iterator in [data.len(), data.len() + 2] {
+        assert_eq!(
+            load(iterator).exec_async(&mut client.connection).await.unwrap_err().detail(),
+            Some("invalid offset")
+        );
+        assert!(bits(&mut client).await == zeros);
+    }
+    load(data.len() + 1).exec_async(&mut client.connection).await.unwrap();
+    assert!(bits(&mut client).await == data);
+}
+
+#[tokio::test]
 async fn batch_that_exceeds_a_limit_is_halved() {
     let limits = Limits { connection_reply_bytes_max: 2000, ..Limits::default() };
     let mut client = Client::start(MemoryStore::new(limits), "resp2").await;

@@ -106,6 +106,52 @@ async fn below_the_atomic_level_a_conflict_in_the_second_watched_slot_returns_un
 }
 
 #[tokio::test]
+async fn oversized_exec_on_one_slot_is_divided_only_if_it_has_many_commands_and_is_not_watched() {
+    use CrossSlotTransactions::{Atomic, Batch, Refuse};
+    for (setting, commands, is_watched, has_other_slot, is_divided) in [
+        (Atomic, 65, false, false, true),
+        (Atomic, 65, false, true, true),
+        (Batch, 65, false, false, true),
+        (Atomic, 64, false, false, false),
+        (Atomic, 65, true, false, false),
+        (Refuse, 65, false, false, false),
+    ] {
+        let (server, mut connection) = start(DATA_LEVEL_CLAIMS, Some(setting)).await;
+        connection.set::<_, _, ()>("{a}source", vec![1_u8; 300_000]).await.unwrap();
+        if is_watched {
+            cmd("WATCH").arg("a").exec_async(&mut connection).await.unwrap();
+        }
+        // Each command copies the result of the previous one, so the last key exists only if they execute in order.
+        let (mut exec, mut source) = (pipe(), String::from("{a}source"));
+        exec.cmd("MULTI").ignore();
+        for number in 0..commands {
+            exec.cmd("COPY").arg(&source).arg(format!("{{a}}{number}")).ignore();
+            source = format!("{{a}}{number}");
+        }
+        if has_other_slot {
+            exec.incr("b", 1).ignore();
+        }
+        match exec.cmd("EXEC").query_async::<(Vec<u32>,)>(&mut connection).await {
+            Ok((replies,)) => assert!(is_divided && replies == vec![1; commands + usize::from(has_other_slot)]),
+            Err(error) => {
+                assert!(!is_divided && error.to_string().contains("Nothing was written. Use"), "{error}")
+            }
+        }
+        assert_eq!(connection.exists(&["{a}0", &source]).await, Ok(if is_divided { 2 } else { 0 }));
+        assert_eq!(server.front_metrics.non_atomic_execs.load(SeqCst), u64::from(is_divided));
+    }
+}
+
+#[tokio::test]
+async fn script_that_never_finds_its_keys_gets_a_permanent_error() {
+    let (_server, mut connection) = start(DATA_LEVEL_CLAIMS, None).await;
+    connection.set::<_, _, ()>("a", 1).await.unwrap();
+    let script = "for i = 1, 40 do if #redis.call('KEYS', string.rep('*', i)) == 0 then return end end";
+    let error = cmd("EVAL").arg(script).arg(0).exec_async(&mut connection).await.unwrap_err();
+    assert!(error.code() == Some("ERR") && error.to_string().contains("more than 32 runs"), "{error}");
+}
+
+#[tokio::test]
 async fn oversized_exec_runs_slot_by_slot_only_if_it_is_large_and_not_watched() {
     let (server, mut connection) = start(DATA_LEVEL_CLAIMS, None).await;
     connection.setrange::<_, _, ()>("source", 7_000_000, "x").await.unwrap();

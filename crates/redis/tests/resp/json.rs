@@ -212,7 +212,7 @@ async fn exceeding_a_limit_writes_nothing() {
         r#"JSON.SET k $ [{deep}] => -ERR JSON document too deep (limit 128 levels)
         JSON.SET k $ ["{long}",0] => OK
         JSON.SET k $[1] {deep} => -ERR JSON document too deep…
-        JSON.SET k $[1] "{long}" => -ERR JSON text too large (limit 1000 bytes)
+        JSON.SET k $[1] "{long}" => -ERR JSON text too large (limit 1000 bytes); nothing was written. Divide the document among several keys
         JSON.SET deep $ {deep} => OK
         JSON.DEL deep $..*..*..*..* => -ERR the command visits too many JSON nodes…
         MULTI => OK
@@ -223,6 +223,16 @@ async fn exceeding_a_limit_writes_nothing() {
         JSON.GET k [1] => 0"#
     );
     let store = MemoryStore::new(Limits { value_bytes_max: 1000, ..Limits::default() });
+    Client::start(store, "resp2").await.check(&transcript).await;
+}
+
+#[tokio::test]
+async fn formatted_text_beyond_the_reply_limit_is_reported_as_a_reply() {
+    let store = MemoryStore::new(Limits { connection_reply_bytes_max: 1000, ..Limits::default() });
+    let transcript = format!(
+        "JSON.SET k $ [1,2] => OK\nJSON.GET k INDENT {} => -ERR reply too large (limit 1000 bytes)…",
+        "_".repeat(600)
+    );
     Client::start(store, "resp2").await.check(&transcript).await;
 }
 

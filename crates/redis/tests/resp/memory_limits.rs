@@ -90,6 +90,33 @@ async fn pipelined_reads_of_a_sparse_bitmap_stay_within_the_memory_limit() {
     assert_eq!(client.query("GET b").await.len(), 2_000_001);
 }
 
+/// The connection's estimate of its next reply must not take the memory that the reply needs.
+#[tokio::test]
+async fn large_bitmap_can_be_read_repeatedly() {
+    let mut client = client_with_memory(8 << 20).await;
+    client.check("SETBIT b 31999999 1 => :0").await;
+    for _ in 0..3 {
+        let reply = client.query("GET b").await;
+        assert_eq!(reply.len(), 4_000_000, "{reply:.200}");
+    }
+}
+
+#[tokio::test]
+async fn request_that_can_never_get_its_memory_is_not_told_to_retry() {
+    let mut client = client_with_memory(8 << 20).await;
+    let (array, value) = (format!("[{}0]", "0,".repeat(149_999)), "x".repeat(5 << 20));
+    let transcript = format!(
+        "JSON.SET large $ {array} => OK
+        JSON.ARRAPPEND large . {array} => -ERR the request needs…
+        JSON.ARRPOP large => 0
+        SETBIT b 39999999 1 => :0
+        MGET b b => -ERR the request needs 10000000 bytes of client memory (limit 6291456); nothing was written…
+        HSET h f {value} => -ERR the request needs…
+        EXISTS h => :0"
+    );
+    client.check(&transcript).await;
+}
+
 #[tokio::test]
 async fn parsed_json_needs_free_memory() {
     let mut client = client_with_memory(8 << 20).await;

@@ -220,8 +220,14 @@ async fn store_errors_have_the_prefixes_that_clients_know() {
         ),
         (RequestError::DiskFull("disk full: 1 bytes free".to_owned()), "-DISKFULL disk full: 1 bytes free"),
         (RequestError::Storage("x\r\ny".into()), "-IOERR storage failed: x  y\r\n"),
-        (RequestError::ValueTooLong { bytes, bytes_max }, "-ERR value too large (9 bytes, limit 8)\r\n"),
-        (RequestError::KeyTooLong { bytes, bytes_max }, "-ERR key too large (9 bytes, limit 8)\r\n"),
+        (
+            RequestError::ValueTooLong { bytes, bytes_max },
+            "-ERR value too large (9 bytes, limit 8); compress it, or divide it among several keys\r\n",
+        ),
+        (
+            RequestError::KeyTooLong { bytes, bytes_max },
+            "-ERR key too large (9 bytes, limit 8); use a shorter key\r\n",
+        ),
     ] {
         *server.store.failure.lock().unwrap() = Some(failure);
         let mut connection = TcpStream::connect(server.address).await.unwrap();
@@ -264,7 +270,9 @@ async fn oversized_value_is_rejected_and_the_connection_stays_open() {
     let mut request = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1000000\r\n".to_vec();
     request.extend(vec![b'x'; 1_000_000]);
     request.extend(b"\r\nPING\r\n");
-    exchange(&mut connection, &request, "-ERR value too large (1000000 bytes, limit 100000)\r\n+PONG\r\n").await;
+    let refusal =
+        "-ERR value too large (1000000 bytes, limit 100000); compress it, or divide it among several keys";
+    exchange(&mut connection, &request, &format!("{refusal}\r\n+PONG\r\n")).await;
     assert!(server.store.object(b"a").is_empty());
     // A key just below the size limit for keys is accepted.
     let request = [b"SET " as &[u8], &[b'k'; 65_000], b" v\r\n"].concat();

@@ -169,7 +169,10 @@ pub(super) fn error_from_failure(failure: Failure) -> RequestError {
         Ok(failure::Code::Overloaded) => {
             RequestError::Overloaded("another node's queue is full, or it could not lock hash slots in time")
         }
-        Ok(failure::Code::Invalid) => RequestError::Invalid(failure.message),
+        Ok(failure::Code::Invalid) => {
+            // The message is a formatted error, whose prefix must not be repeated.
+            RequestError::Invalid(failure.message.trim_start_matches("invalid request: ").to_owned())
+        }
         Ok(failure::Code::Unavailable) => RequestError::Unavailable { got: 0, need: 1, missing: failure.message },
         Ok(failure::Code::DiskFull) => RequestError::DiskFull(failure.message),
         Ok(failure::Code::TooManySiblings) => RequestError::TooManySiblings(failure.message),

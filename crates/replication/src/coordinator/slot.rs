@@ -305,7 +305,9 @@ impl Transactions {
 
     pub(super) fn check_transaction(&self, keys: &[Bytes]) -> Result<(), RequestError> {
         if keys.is_empty() || keys.len() > KEYS_MAX {
-            return Err(RequestError::Invalid(format!("a transaction must have 1 to {KEYS_MAX} keys")));
+            return Err(RequestError::Invalid(format!(
+                "a transaction must have 1 to {KEYS_MAX} keys. Nothing was written. Use fewer keys"
+            )));
         }
         keys.iter().try_for_each(|key| self.cluster.check_key(key))
     }

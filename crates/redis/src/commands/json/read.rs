@@ -85,7 +85,11 @@ fn format(
             }),
         };
         let text = writer.finish();
-        written.and(budget.spend_bytes(text.len()))?;
+        written.map_err(|error| match error {
+            JsonError::TooLarge { bytes_max } => CommandError::ReplyTooLarge { bytes_max },
+            error => error.into(),
+        })?;
+        budget.spend_bytes(text.len())?;
         Ok(Ok(text.into()))
     })
 }

@@ -52,6 +52,15 @@ pub(super) async fn run_as_transaction(server: &Server, command: &mut Command) {
     }
 }
 
+/// Executes a [part](Command::part) of a command as one transaction, and returns its reply.
+pub(super) async fn run_part(server: &Server, mut part: Command) -> Result<Reply, CommandError> {
+    run_as_transaction(server, &mut part).await;
+    match part.outcome.unwrap_or(Ok(Reply::Null))? {
+        Reply::Error(error) => Err(CommandError::Other(error)),
+        reply => Ok(reply),
+    }
+}
+
 pub(super) fn fail_all(commands: &mut [Command], error: &CommandError) {
     commands.iter_mut().for_each(|command| command.outcome = Some(Err(error.clone())));
 }
@@ -202,16 +211,18 @@ pub(super) async fn wait_for_memory(server: &Server, bytes: usize, deadline: Ins
     }
 }
 
-/// Reserves memory for an encoded program. If there is not enough, waits for a fraction of the request timeout, because other
-/// programs release their memory soon.
-async fn reserve_program_memory(server: &Server, bytes: usize) -> Result<MemoryReservation, RequestError> {
+/// Reserves memory for an encoded program of `bytes`. If there is not enough, waits for a fraction of the request timeout, because
+/// other programs release their memory soon.
+async fn reserve_program_memory(server: &Server, bytes: usize) -> Result<MemoryReservation, CommandError> {
     let deadline = memory_deadline(server);
     loop {
         if let Some(reservation) = MemoryReservation::try_new_transient(&server.memory, bytes) {
             return Ok(reservation);
         }
         if Instant::now() >= deadline {
-            return Err(RequestError::Overloaded("not enough memory to run the transaction or script"));
+            // The connection holds the requests that the program is a copy of.
+            server.memory.check_request_fits(bytes, bytes)?;
+            return Err(RequestError::Overloaded("not enough memory to run the transaction or script").into());
         }
         sleep(RETRY_INTERVAL).await;
     }
@@ -274,7 +285,10 @@ async fn run_program(
             program.options.listings.push(list_keys(server, listing, user).await?);
         }
     }
-    Err(CommandError::Contended)
+    Err(CommandError::Aborted(format!(
+        "ERR the script needs more than {ATTEMPTS_MAX} runs to find its keys; nothing was written. Declare its keys, \
+         and call KEYS and SCAN outside it"
+    )))
 }
 
 /// Lists the keys that match a script's pattern. The listing is not part of the transaction.

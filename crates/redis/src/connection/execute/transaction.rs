@@ -2,8 +2,9 @@
 //!
 //! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, [`CrossSlotTransactions`] decides
 //! whether it is atomic. An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form
-//! one transaction.
+//! one transaction. Without `WATCH`, many commands on one slot are divided further if they are too large for a transaction.
 
+use super::batches::first_item;
 use super::program::{
     Origin, are_in_same_slot, are_unchanged, declared_stored_keys, fail_all, run_atomically, run_commands,
 };
@@ -36,17 +37,15 @@ const ATOMIC_KEYS_MAX: usize = 5000;
 const BULK_COUNT: usize = 64;
 /// An `EXEC` whose arguments have more bytes than this is also a bulk `EXEC`.
 const BULK_BYTES: usize = 1 << 20;
+/// Maximum number of commands in each part, if the commands on one slot are divided.
+const PART_COMMANDS_MAX: usize = 256;
 
 /// `WATCH key [key …]`: records the state of each key that is not watched yet.
 pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, CommandError> {
     let Some(Transaction { watched, .. }) = command.transaction.as_deref() else { return Ok(Reply::OK) };
     let (store, database) = (&*server.store, command.scope.database);
-    let read = |key: Bytes| async move {
-        // Copy the key, so that it does not keep the read buffer allocated.
-        let stored_key = Bytes::copy_from_slice(&database.stored_key(&key));
-        let _watcher = store.watchers().map(|watchers| watchers.watch(stored_key.clone()));
-        read_watched(store, stored_key).await.map(|state| (key, Watch { state, _watcher }))
-    };
+    let read =
+        |key: Bytes| async move { watch_key(store, database.stored_key(&key)).await.map(|watch| (key, watch)) };
     let mut keys = command.arguments[1..].to_vec();
     keys.retain(|key| watched.lock().get(&(database, key.clone())).is_none_or(Option::is_none));
     let mut reads = stream::iter(keys).map(read).buffer_unordered(OPERATIONS_MAX);
@@ -54,6 +53,14 @@ pub(super) async fn watch(server: &Server, command: &Command) -> Result<Reply, C
         watched.lock().entry((database, key)).or_default().get_or_insert(watch);
     }
     Ok(Reply::OK)
+}
+
+/// Starts to watch a stored key.
+pub(super) async fn watch_key(store: &dyn KeyValue, key: Bytes) -> Result<Watch, CommandError> {
+    // Copy the key, so that it does not keep the read buffer allocated.
+    let key = Bytes::copy_from_slice(&key);
+    let _watcher = store.watchers().map(|watchers| watchers.watch(key.clone()));
+    Ok(Watch { state: read_watched(store, key).await?, _watcher })
 }
 
 /// Reads the state of a key from a majority, as a transaction does. Claims the key if its plain writes could bypass the slot's leader,
@@ -108,7 +115,14 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
             run_slot_by_slot(server, commands, watched).await?
         }
         Some(keys) if !keys.is_empty() && are_in_same_slot(&keys) => {
-            run_atomically(server, commands, watched).await?
+            if !watched.is_empty() || mode == CrossSlotTransactions::Refuse {
+                run_atomically(server, commands, watched).await?
+            } else {
+                if run_or_divide(server, commands).await? {
+                    server.metrics.non_atomic_execs.fetch_add(1, Relaxed);
+                }
+                true
+            }
         }
         // Fail if this node has no ring yet. Atomicity across slots depends on the ring's data level, so a ring that arrived in the
         // middle of the `EXEC` could change how it must execute.
@@ -148,7 +162,7 @@ async fn try_atomically(
         return Ok(false);
     }
     let watched = Vec::new();
-    if key_count.max(commands.len()) <= BULK_COUNT && bytes <= BULK_BYTES {
+    if key_count.max(count_operations(&*commands)) <= BULK_COUNT && bytes <= BULK_BYTES {
         return run_atomically(server, commands, watched).await.or_else(|error| match error.program_failure() {
             // At these levels, the slot's leader may be an older version, which has lower limits.
             ProgramFailure::OverLimit if server.store.level() < DATA_LEVEL_CLAIMS => Ok(false),
@@ -161,6 +175,62 @@ async fn try_atomically(
             ProgramFailure::Refused | ProgramFailure::Final => Err(error),
         }
     })
+}
+
+/// Executes commands on one slot as a transaction, or in parts if they are many and exceed its limits. Returns whether they were
+/// divided. Each command rewrites whole pages of a large value, so a few thousand small commands can exceed the size limits.
+async fn run_or_divide(server: &Server, commands: &mut [Command]) -> Result<bool, CommandError> {
+    // Without a time limit, items of a large filter could use up the request timeout before they reach a size limit.
+    let filter_operations = count_operations(commands.iter().filter(|command| command.spec.group == "bloom"));
+    let origin = if filter_operations > BULK_COUNT { Origin::Bulk } else { Origin::Atomic };
+    let watched = Vec::new();
+    match run_commands(server, &mut Vec::from_iter(&mut *commands), watched, origin).await {
+        Err(error) if error.is_transaction_too_large() && count_operations(&*commands) > BULK_COUNT => {}
+        Err(error) if origin == Origin::Bulk && error.program_failure() == ProgramFailure::TooSlow => {}
+        result => return result.map(|_| false),
+    }
+    run_in_parts(server, commands).await;
+    Ok(true)
+}
+
+/// Counts commands, and for those that take any number of items of a Bloom filter, their items.
+fn count_operations<'a>(commands: impl IntoIterator<Item = &'a Command>) -> usize {
+    commands
+        .into_iter()
+        .map(|command| first_item(command).map_or(1, |first| command.arguments.len() - first))
+        .sum()
+}
+
+/// Executes commands as a sequence of transactions, whose size adapts to the limits. If a transaction fails for another reason, so do
+/// all later commands.
+async fn run_in_parts(server: &Server, mut commands: &mut [Command]) {
+    let bytes_max = server.store.limits().connection_reply_bytes_max;
+    let (mut part_size, mut reply_bytes) = (commands.len().div_ceil(2), 0);
+    while !commands.is_empty() {
+        part_size = part_size.min(PART_COMMANDS_MAX).min(commands.len());
+        let result = match &mut commands[..part_size] {
+            _ if reply_bytes > bytes_max => Err(CommandError::ReplyTooLarge { bytes_max }),
+            [single] if single.outcome.is_none() => {
+                run_without_blocking(server, single).await;
+                Ok(())
+            }
+            part => run_atomically(server, part, Vec::new()).await.map(drop),
+        };
+        match result {
+            Ok(()) => {
+                let (part, rest) = commands.split_at_mut(part_size);
+                let replies = part.iter().flat_map(|command| command.outcome.iter().flatten());
+                reply_bytes += replies.map(Reply::bytes).sum::<usize>();
+                (commands, part_size) = (rest, part_size + 1);
+            }
+            Err(error) if part_size > 1 && error.program_failure() == ProgramFailure::OverLimit => part_size /= 2,
+            Err(error) => {
+                return commands
+                    .iter_mut()
+                    .for_each(|command| _ = command.outcome.get_or_insert(Err(error.clone())));
+            }
+        }
+    }
 }
 
 /// Whether a command may touch keys that are not among its arguments.
@@ -204,7 +274,7 @@ async fn execute_groups(
     mut watched: Vec<WatchedKey>,
     reordered_count: usize,
 ) -> Result<bool, CommandError> {
-    let (mut position, mut has_written) = (0, false);
+    let (mut position, mut has_written, may_divide) = (0, false, watched.is_empty());
     for group in
         commands.chunk_by_mut(|previous, next| previous.slot().is_some() && previous.slot() == next.slot())
     {
@@ -218,6 +288,11 @@ async fn execute_groups(
             watched.extract_if(.., |watched| Some(slot(&watched.key)) == group_slot).collect();
         match &mut *group {
             [single] if watched_in_group.is_empty() => run_without_blocking(server, single).await,
+            group if may_divide => {
+                if let Err(error) = run_or_divide(server, group).await {
+                    fail_all(group, &error);
+                }
+            }
             group => match run_atomically(server, group, watched_in_group).await {
                 Ok(true) => {}
                 Ok(false) if has_written => {

@@ -145,9 +145,10 @@ fn execute_command(state: &mut ScriptState, arguments: &[Bytes]) -> Result<Reply
         Id::Publish | Id::Spublish => {
             state.published_bytes += arguments.iter().map(Bytes::len).sum::<usize>();
             if state.published_bytes > OUTPUT_BYTES_MAX {
-                return Err(CommandError::Fixed(
-                    "ERR the total size of the messages published by the script is too large",
-                ));
+                return Err(CommandError::Other(format!(
+                    "ERR the total size of the messages published by the script is too large (limit \
+                     {OUTPUT_BYTES_MAX} bytes); publish fewer in each script"
+                )));
             }
         }
         Id::Xread | Id::Xreadgroup => {}

@@ -20,7 +20,7 @@ use crate::fault_injection;
 use crate::replica::ReplicaError;
 use crate::storage::Work;
 use annulus_proto::v1::attempt::Outcome;
-use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large};
+use annulus_store::{Objects, ProgramOutcome, RequestError, Snapshot, read_set_too_large, reads_too_slow};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object};
@@ -40,6 +40,8 @@ pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 const BATCH_TIME_MAX: Duration = Duration::from_millis(100);
 /// Replaces [`BATCH_TIME_MAX`] for a batch that has locked other slots.
 const LOCKED_TIME_MAX: Duration = Duration::from_millis(20);
+/// A transaction that discovers more data than this in other slots spends its time on reading it, rather than on waiting for locks.
+const LARGE_READ_BYTES: usize = 1 << 20;
 
 /// Transactions that execute together.
 pub(super) struct Batch {
@@ -246,7 +248,14 @@ impl Transactions {
                 reply_without_executing(request, &leader.receipts(), &run.receipts, needs_more_than_quorum);
             let reply = match known {
                 Some(reply) => reply,
-                None => self.run_one(leader, locks, &mut run, request, batch.deadline).await?,
+                None => {
+                    let (since, bytes_before) = (Instant::now(), locks.read_bytes);
+                    let reply = self.run_one(leader, locks, &mut run, request, batch.deadline).await;
+                    if locks.read_bytes > bytes_before + LARGE_READ_BYTES {
+                        request.large_read_time += since.elapsed();
+                    }
+                    reply?
+                }
             };
             run.bytes += reply.as_ref().map_or(0, Bytes::len);
             run.replies.push(reply);
@@ -300,8 +309,7 @@ impl Transactions {
                     return Ok(run.complete(&request.transaction.delivery, reply, writes).map_err(Into::into));
                 }
                 ProgramOutcome::NeedsKeys(_) if Instant::now() >= deadline.max(locks.deadline()) => {
-                    let reason = String::from("the script keeps accessing additional keys");
-                    return Ok(Err(RequestError::Invalid(reason).into()));
+                    return Ok(Err(reads_too_slow(self.cluster.limits.request_timeout).into()));
                 }
                 ProgramOutcome::NeedsKeys(_) if run.copies.has_read_too_much() => {
                     return Ok(Err(read_set_too_large().into()));

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -125,6 +126,7 @@ impl Transactions {
             since_ms: replica.now_ms(),
             deadline,
             retries: 0,
+            large_read_time: Duration::ZERO,
             needs_own_batch: false,
             reply_tx,
             // Delays the garbage collection of tombstones. After a lost ballot, the leader needs them to find out whether the
@@ -306,8 +308,10 @@ impl Transactions {
         let (mut retried, expired): (Vec<_>, Vec<_>) = blocked
             .into_iter()
             .partition(|request| retry_at < request.deadline + extra_timeout(request.other_slots.len()));
-        let timed_out = RequestError::Overloaded("the hash slots of the transaction could not be locked in time");
-        expired.into_iter().for_each(|request| request.reply(Err(timed_out.clone().into())));
+        for request in expired {
+            let error = request.timeout_error(self.cluster.limits.request_timeout);
+            request.reply(Err(error.into()));
+        }
         retried.iter_mut().for_each(|request| request.retries += 1);
         let transactions = self.clone();
         tokio::spawn(async move {

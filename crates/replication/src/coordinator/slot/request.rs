@@ -5,6 +5,7 @@
 use super::Transaction;
 use crate::coordinator::attempt::AttemptError;
 use crate::replica::OperationGuard;
+use annulus_store::{RequestError, reads_too_slow};
 use bytes::Bytes;
 use dynamo::token::slot;
 use std::collections::BTreeSet;
@@ -41,6 +42,8 @@ pub(super) struct QueuedTransaction {
     pub(super) deadline: Instant,
     /// Number of times that another slot has blocked it.
     pub(super) retries: u32,
+    /// How long it has executed in attempts that read much data from other slots.
+    pub(super) large_read_time: Duration,
     /// Whether it gets its own batch, because it was in a batch that read too many bytes.
     pub(super) needs_own_batch: bool,
     pub(super) reply_tx: oneshot::Sender<Reply>,
@@ -53,6 +56,15 @@ impl QueuedTransaction {
     pub(super) fn reply(self, reply: Reply) {
         // The client may have stopped waiting.
         let _ = self.reply_tx.send(reply);
+    }
+
+    /// Returns the error for a transaction that has not got its locks and keys in time. If its own reads have taken much of that time, a
+    /// retry would fail too.
+    pub(super) fn timeout_error(&self, request_timeout: Duration) -> RequestError {
+        match self.large_read_time > request_timeout / 2 {
+            true => reads_too_slow(request_timeout),
+            false => RequestError::Overloaded("the hash slots of the transaction could not be locked in time"),
+        }
     }
 
     /// Handles a read of `keys` that has failed in `slots`. The transaction certainly needs only the first key; the remaining keys
