@@ -3,7 +3,7 @@
 use super::expiring::Decoded;
 use super::libraries::LIBRARY;
 use super::reader::Reader;
-use super::{AUX_FIELD, METADATA, RdbError, VALKEY_VERSION_MIN, foreign, modules, value};
+use super::{AUX_FIELD, METADATA, RdbError, VALKEY_VERSION_MIN, foreign, module_fields, value};
 use crate::protocol::parse::integer;
 use crate::types::value::Value;
 use bytes::Bytes;
@@ -152,7 +152,7 @@ impl<R: Read> File<R> {
             METADATA => foreign::skip_metadata(input)?,
             SLOT_INFO => drop((input.length()?, input.length()?, input.length()?)),
             LIBRARY => self.libraries.push(input.string()?),
-            MODULE_AUX => input.length().and_then(|_id| modules::skip_fields(input))?,
+            MODULE_AUX => input.length().and_then(|_id| module_fields::skip_fields(input))?,
             AUX_FIELD => drop((input.string()?, input.string()?)),
             RESIZE_DB => drop((input.length()?, input.length()?)),
             _ => return Err(RdbError::UnknownOpcode(opcode)),

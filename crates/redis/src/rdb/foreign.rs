@@ -2,8 +2,9 @@
 //!
 //! A *length* is RDB's variable-length integer, which encodes all kinds of numbers, not only lengths.
 
+use super::RdbError;
+use super::module_fields::skip_fields;
 use super::reader::Reader;
-use super::{RdbError, modules};
 use std::io::Read;
 
 // RDB type bytes.
@@ -93,7 +94,7 @@ fn skip_chunks<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
 pub(super) fn skip_metadata<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
     for _ in 0..input.length()? {
         input.skip(4)?;
-        modules::skip_fields(input)?;
+        skip_fields(input)?;
     }
     Ok(())
 }

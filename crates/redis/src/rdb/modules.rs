@@ -1,19 +1,21 @@
 //! The values of Redis modules. Such a value is an ID, which names its type and the version of its encoding, and a list of fields.
 
+use super::module_fields::{DOUBLE, END, Field, STRING, UNSIGNED, read_fields};
 use super::reader::Reader;
 use super::writer::{Drain, put_length, put_long_string, put_string};
-use super::{RdbError, cbor};
+use super::{RdbError, cbor, json_tree};
 use crate::json::Json;
 use crate::store::SLOT_WRITTEN_BYTES_MAX;
 use crate::types::encoding::bloom::{Header, SUB_FILTERS_MAX, SubFilter};
 use crate::types::value::Value;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use std::io::Read;
 
 /// The type byte of a module's value.
 pub(super) const MODULE: u8 = 7;
 
 const JSON_TYPE: &str = "ReJSON-RL";
+const JSON_TREE_VERSION: u64 = 0;
 /// The encoding of a document as one string of JSON text. Version 2 may have further fields.
 const JSON_TEXT_VERSION: u64 = 3;
 const JSON_CBOR_VERSION: u64 = 4;
@@ -26,29 +28,18 @@ const FIELDS_MAX: usize = 4 + 8 * SUB_FILTERS_MAX;
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 const VERSION_BITS: u32 = 10;
 
-// The opcodes that precede fields.
-const END: u64 = 0;
-const SIGNED: u64 = 1;
-const UNSIGNED: u64 = 2;
-const FLOAT: u64 = 3;
-const DOUBLE: u64 = 4;
-const STRING: u64 = 5;
-
-enum Field {
-    Integer(u64),
-    Double(f64),
-    String(Bytes),
-    Other,
-}
-
 /// Reads a module's value.
 ///
 /// # Errors
 /// After [`RdbError::Unsupported`], the value has been skipped and reading can continue.
 pub(super) fn read<R: Read>(input: &mut Reader<R>) -> Result<Value, RdbError> {
     let (name, version) = read_id(input)?;
-    let fields =
-        read_fields(input, if [JSON_TYPE, BLOOM_TYPE].contains(&name.as_str()) { FIELDS_MAX } else { 0 })?;
+    if name == JSON_TYPE && version == JSON_TREE_VERSION {
+        let text = read_fields(input, |fields| json_tree::to_text(fields))?;
+        return document(text.as_ref().and_then(|text| Json::parse(text.as_bytes()).ok()));
+    }
+    let count_max = if [JSON_TYPE, BLOOM_TYPE].contains(&name.as_str()) { FIELDS_MAX } else { 0 };
+    let fields: Vec<Field> = read_fields(input, |fields| fields.take(count_max).collect())?;
     match (name.as_str(), version, &fields[..]) {
         (JSON_TYPE, 2 | JSON_TEXT_VERSION, [Field::String(text), ..]) => document_from_text(text),
         (JSON_TYPE, JSON_CBOR_VERSION, [Field::String(encoded)]) => document(cbor::decode(encoded)),
@@ -69,32 +60,15 @@ fn read_id<R: Read>(input: &mut Reader<R>) -> Result<(String, u64), RdbError> {
 /// Estimates the memory that [`read`] needs to parse a JSON document. Returns 0 for other values.
 pub(super) fn parsed_bytes<R: Read>(input: &mut Reader<R>) -> Result<usize, RdbError> {
     let (name, version) = read_id(input)?;
+    if name == JSON_TYPE && version == JSON_TREE_VERSION {
+        let text = read_fields(input, |fields| json_tree::to_text(fields))?;
+        return Ok(text.map_or(0, |text| Json::parsed_bytes(text.as_bytes())));
+    }
     if name != JSON_TYPE || input.length()? != STRING {
         return Ok(0);
     }
     let encoded = input.string()?;
     Ok(if version == JSON_CBOR_VERSION { cbor::parsed_bytes(&encoded) } else { Json::parsed_bytes(&encoded) })
-}
-
-/// Skips the fields that a module has saved.
-pub(super) fn skip_fields<R: Read>(input: &mut Reader<R>) -> Result<(), RdbError> {
-    read_fields(input, 0).map(drop)
-}
-
-/// Reads all fields, and returns the first `count_max`.
-fn read_fields<R: Read>(input: &mut Reader<R>, count_max: usize) -> Result<Vec<Field>, RdbError> {
-    let mut fields = Vec::new();
-    loop {
-        let field = match input.length()? {
-            END => return Ok(fields),
-            SIGNED | UNSIGNED => Field::Integer(input.length()?),
-            FLOAT => input.skip(4).map(|()| Field::Other)?,
-            DOUBLE => Field::Double(f64::from_le_bytes(input.array()?)),
-            STRING => Field::String(input.string()?),
-            _ => return Err(RdbError::Corrupt("module data cannot be skipped")),
-        };
-        fields.extend((fields.len() < count_max).then_some(field));
-    }
 }
 
 /// Validates and normalizes a JSON text.
