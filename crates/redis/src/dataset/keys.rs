@@ -4,7 +4,7 @@
 //! *stored key*, which encodes the database and the name. A large collection keeps its elements in further objects, its *pages*.
 
 use super::current::visible_value;
-use super::large::{Split, argument, difference, split};
+use super::large::{Part, Split, argument, difference, split};
 use crate::clients::memory::Memory;
 use crate::collections::{is_page, referenced_collections};
 use crate::commands::scan::flush;
@@ -27,13 +27,18 @@ use annulus_store::hidden_keys::{is_library, is_moved_value};
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
 use dynamo::ring::DATA_LEVEL_MODULE_TYPES;
-use dynamo::token::hash_tag;
+use dynamo::token::slot;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The prefix of the temporary key to which a large collection is first written.
 const TEMPORARY_KEY_PREFIX: &str = "annulus-restore:";
-const TEMPORARY_KEY_TTL_MS: u64 = 3_600_000;
+/// The TTL of a temporary key in seconds, which each part renews.
+const TEMPORARY_KEY_TTL_SECONDS: &str = "600";
+/// Number of attempts to delete a temporary key after a failure. They outlast the failover of a slot's leader.
+const DISCARD_ATTEMPTS: u32 = 5;
+const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason why a key was not restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -144,7 +149,7 @@ fn to_item(pages: &SnapshotStore, stored: &Bytes, object: Object) -> Result<Opti
     Ok(visible.map(item))
 }
 
-/// Writes an item to the store, overwriting the key's current value.
+/// Writes an item to the store, overwriting the key's current value. The key is written completely or not at all.
 ///
 /// # Errors
 /// Returns a [`PutError`] if the key was not restored.
@@ -159,18 +164,11 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
         store.overwrite(key.clone(), string.clone(), expires_at_ms).await?;
         return Ok(());
     }
-    let parts = split(key, value);
-    // Write a list that has several parts to a unique temporary key. An RPUSH that seemed to fail may still be executed later. If it
-    // went to `key`, it could append duplicates to the list that a retry of this function has written. Likewise, clients
-    // must not see a string or filter whose parts are still zero.
-    if matches!(value, Value::List(_) | Value::String(_) | Value::Bloom(..))
-        && !parts.rest.is_empty()
-        && let Some(temporary) = write_temporary(store, database, key, value).await?
-    {
-        let commands = vec![vec![argument("RENAME"), temporary, key.clone()], expiry_command(key, expires_at_ms)];
-        return execute(store, database, key, commands).await.map(drop);
+    let (parts, replace) = (split(value), true);
+    if !parts.rest.is_empty() {
+        return put_in_parts(store, database, item, parts, replace).await.map(drop);
     }
-    write_parts(store, database, key, parts, expires_at_ms).await
+    execute(store, database, key, vec![restore_command(key, &parts.first, expires_at_ms, replace)]).await.map(drop)
 }
 
 /// Writes an item only if its key does not exist, like `SET NX`. Returns whether it was written.
@@ -196,30 +194,14 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     if database_view.read(key).await?.visible().is_some() {
         return Ok(false);
     }
-    let Split { first, rest } = split(key, value);
-    if rest.is_empty() {
-        let replace = false;
-        let restore = vec![restore_command(key, &first, item.expires_at_ms, replace)];
-        return match execute(store, database, key, restore).await {
-            Err(PutError::Refused(reason)) if reason.starts_with("BUSYKEY") => Ok(false),
-            written => written.map(|_| true),
-        };
+    let (parts, replace) = (split(value), false);
+    if !parts.rest.is_empty() {
+        return put_in_parts(store, database, item, parts, replace).await;
     }
-    // Use a temporary key, so that `key` never holds a partial collection. Clients would see it, and a retry would conclude that the
-    // key already exists.
-    let Some(temporary) = write_temporary(store, database, key, value).await? else {
-        let reason = "it is large, and its name is empty or contains a closing brace, so it can only be written by overwriting the key";
-        return Err(PutError::Refused(String::from(reason)));
-    };
-    let commands = vec![
-        expiry_command(&temporary, item.expires_at_ms),
-        vec![argument("RENAMENX"), temporary.clone(), key.clone()],
-        vec![argument("DEL"), temporary],
-    ];
-    match execute(store, database, key, commands).await {
-        // The collection has expired in the meantime, so there was nothing to rename.
-        Err(PutError::Refused(_)) if item.expires_at_ms.is_some_and(|at_ms| at_ms <= store.now_ms()) => Ok(true),
-        replies => Ok(replies?.get(1).is_some_and(|renamed| renamed.starts_with(b":1"))),
+    let restore = vec![restore_command(key, &parts.first, item.expires_at_ms, replace)];
+    match execute(store, database, key, restore).await {
+        Err(PutError::Refused(reason)) if reason.starts_with("BUSYKEY") => Ok(false),
+        written => written.map(|_| true),
     }
 }
 
@@ -236,23 +218,60 @@ fn check_storable<'a>(store: &dyn KeyValue, item: &'a Item) -> Result<(Database,
     Ok((Database::from_number(item.database).ok_or_else(no_database)?, value))
 }
 
-/// Writes a collection to a unique temporary key in the same hash slot, and returns that key. The temporary key expires after
-/// `TEMPORARY_KEY_TTL_MS`. Returns `None` if `key` has no hash tag and cannot serve as one: it is empty or contains `}`.
-async fn write_temporary(
+/// Writes a value that has several parts to a unique temporary key, and then renames that key. The item's key therefore never holds a
+/// partial value, and a part that seemed to fail cannot be added to it later. Returns `false` if an existing key was kept.
+async fn put_in_parts(
     store: &dyn KeyValue,
     database: Database,
-    key: &Bytes,
-    value: &Value,
-) -> Result<Option<Bytes>, PutError> {
-    let prefix = format!("{TEMPORARY_KEY_PREFIX}{:x}:", store.unique_number());
-    let temporary = Bytes::from(match hash_tag(key) {
-        Some(_) => [prefix.as_bytes(), key].concat(),
-        None if key.is_empty() || key.contains(&b'}') => return Ok(None),
-        None => [prefix.as_bytes(), b"{", key, b"}"].concat(),
-    });
-    let expires_at_ms = Some(store.now_ms() + TEMPORARY_KEY_TTL_MS);
-    write_parts(store, database, &temporary, split(&temporary, value), expires_at_ms).await?;
-    Ok(Some(temporary))
+    item: &Item,
+    parts: Split,
+    replace: bool,
+) -> Result<bool, PutError> {
+    let (key, temporary) = (&item.key, temporary_key(store, slot(&database.stored_key(&item.key))));
+    let delete = |key: &Bytes| vec![argument("DEL"), key.clone()];
+    let rename = vec![
+        expiry_command(&temporary, item.expires_at_ms),
+        vec![argument(if replace { "RENAME" } else { "RENAMENX" }), temporary.clone(), key.clone()],
+        delete(&temporary),
+    ];
+    let written = async {
+        write_parts(store, database, &temporary, parts).await?;
+        execute(store, database, key, rename).await
+    };
+    let error = match written.await {
+        Ok(replies) => return Ok(replies.get(1).is_some_and(|renamed| renamed != ":0\r\n")),
+        Err(PutError::Refused(reason)) if reason == "ERR no such key" => temporary_key_lost(),
+        Err(error) => error,
+    };
+    for _ in 0..DISCARD_ATTEMPTS {
+        match execute(store, database, &temporary, vec![delete(&temporary)]).await {
+            Err(PutError::Request(_)) => tokio::time::sleep(DISCARD_RETRY_DELAY).await,
+            _ => break,
+        }
+    }
+    match has_expired(item, store.now_ms()) {
+        true if replace => execute(store, database, key, vec![delete(key)]).await.map(|_| true),
+        true => Ok(true),
+        false => Err(error),
+    }
+}
+
+/// Returns a unique key in this hash slot. Its hash tag is a number, because not every key can serve as a tag.
+fn temporary_key(store: &dyn KeyValue, hash_slot: u16) -> Bytes {
+    // Each slot has such a number below 110,000.
+    let tag = (0..u32::MAX).find(|tag| slot(tag.to_string().as_bytes()) == hash_slot).unwrap_or_default();
+    format!("{TEMPORARY_KEY_PREFIX}{{{tag}}}:{:x}", store.unique_number()).into()
+}
+
+fn temporary_key_lost() -> PutError {
+    RequestError::Overloaded("a large value expired or was evicted while it was being written").into()
+}
+
+/// Whether the key or all of its fields have expired.
+fn has_expired(item: &Item, now_ms: u64) -> bool {
+    let is_past = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+    is_past(item.expires_at_ms)
+        || matches!(&item.value, Ok(Value::Hash(fields)) if fields.iter().all(|field| is_past(field.expires_at_ms)))
 }
 
 /// Builds the command that sets or clears a key's expiry time.
@@ -263,23 +282,26 @@ fn expiry_command(key: &Bytes, expires_at_ms: Option<u64>) -> Vec<Bytes> {
     }
 }
 
-/// Writes a collection that has been split into parts small enough for one transaction each.
+/// Writes all parts of a value to a temporary key.
 async fn write_parts(
     store: &dyn KeyValue,
     database: Database,
     key: &Bytes,
     Split { first, rest }: Split,
-    expires_at_ms: Option<u64>,
 ) -> Result<(), PutError> {
-    // The first part replaces the whole key, including anything that an interrupted attempt has left.
-    let replace = true;
-    let restore_first = restore_command(key, &first, expires_at_ms, replace);
-    // Set the expiry time again with every later part. Otherwise, if the key expired between two parts, the next part would recreate
-    // the key without an expiry time.
-    let expire = expires_at_ms.is_some().then(|| expiry_command(key, expires_at_ms));
-    let rest = rest.into_iter().map(|part| part.into_iter().chain(expire.clone()).collect());
-    for commands in std::iter::once(vec![restore_first]).chain(rest) {
-        execute(store, database, key, commands).await?;
+    let renew = || vec![argument("EXPIRE"), key.clone(), argument(TEMPORARY_KEY_TTL_SECONDS)];
+    let (expires_at_ms, replace) = (None, true);
+    execute(store, database, key, vec![restore_command(key, &first, expires_at_ms, replace), renew()]).await?;
+    let mut remaining: Vec<Part> = rest.into_iter().rev().collect();
+    while let Some(part) = remaining.pop() {
+        // If the earlier parts are gone, this one creates a new key.
+        let commands = [vec![vec![argument("EXISTS"), key.clone()]], part.commands(key), vec![renew()]].concat();
+        match execute(store, database, key, commands).await {
+            Ok(replies) if replies.first().is_some_and(|exists| exists == ":1\r\n") => {}
+            Ok(_) => return Err(temporary_key_lost()),
+            Err(error @ PutError::Refused(_)) => remaining.extend(part.halves().ok_or(error)?.into_iter().rev()),
+            Err(error) => return Err(error),
+        }
     }
     Ok(())
 }
@@ -325,9 +347,6 @@ pub async fn read_chunked_string(
     match string::load(&Store { memory: Some(memory), ..Store::new(store, Scope::default()) }, key, &found).await {
         Err(CommandError::MissingPages) => {}
         Err(CommandError::Request(error)) => return Err(error.into()),
-        Err(CommandError::NeedsMemory { .. }) => {
-            return Err(RequestError::Overloaded("not enough memory for a large value").into());
-        }
         string => return string.map_err(|error| refused(&error)),
     }
     // The chunks cannot change during a transaction.
@@ -353,12 +372,18 @@ async fn execute(
     let result = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
     match result.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {
         None => Ok(result.replies),
-        Some(reason) => Err(PutError::Refused(String::from_utf8_lossy(reason).trim_end().to_owned())),
+        Some(reason) => Err(refused(&String::from_utf8_lossy(reason).trim_end())),
     }
 }
 
-fn refused(error: &CommandError) -> PutError {
-    PutError::Refused(error.to_string())
+/// Converts the error of a command. Only a lack of memory is transient.
+fn refused(error: &impl ToString) -> PutError {
+    match error.to_string() {
+        reason if reason.starts_with("OVERLOADED") => {
+            RequestError::Overloaded("not enough memory for a large value").into()
+        }
+        reason => PutError::Refused(reason),
+    }
 }
 
 /// Deletes all keys and function libraries of a store, but not the metadata stored by `set_metadata`.

@@ -8,9 +8,9 @@ use crate::types::entry_id::EntryId;
 use crate::types::value::{Entry, Field, Group, Pending, Stream, Value};
 use bytes::Bytes;
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-/// A part ends with the element that brings it to this many bytes.
+/// Maximum size of a part, unless it is a single element.
 const PART_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of elements in a part.
 const PART_ELEMENTS_MAX: usize = 2000;
@@ -26,63 +26,106 @@ pub(super) fn argument(text: &'static str) -> Bytes {
 pub(super) struct Split {
     /// The first part, which is written with RESTORE.
     pub(super) first: Value,
-    /// The transactions that add the remaining parts. A transaction is a list of commands, and a command is a list of arguments.
-    pub(super) rest: Vec<Vec<Vec<Bytes>>>,
+    /// The parts to add afterwards, in this order.
+    pub(super) rest: Vec<Part>,
+}
+
+/// A part that one transaction adds to a key.
+pub(super) enum Part {
+    Members(Vec<Bytes>),
+    Fields(Vec<Field>),
+    ScoredMembers(Vec<(Bytes, f64)>),
+    /// Commands without their first argument, which is the key.
+    Commands(Vec<Vec<Bytes>>),
+}
+
+impl Part {
+    fn command(name: &'static str, arguments: impl IntoIterator<Item = Bytes>) -> Self {
+        Self::Commands(vec![command(name, arguments)])
+    }
+
+    /// Returns the commands that add this part to `key`.
+    pub(super) fn commands(&self, key: &Bytes) -> Vec<Vec<Bytes>> {
+        let mut commands = match self {
+            Self::Members(members) => vec![command("SADD", members.iter().cloned())],
+            Self::Fields(fields) => {
+                fields.chunk_by(|left, right| left.expires_at_ms == right.expires_at_ms).map(set_fields).collect()
+            }
+            Self::ScoredMembers(members) => {
+                let pairs = members.iter().map(|(member, score)| [format_double(*score).into(), member.clone()]);
+                vec![command("ZADD", pairs.flatten())]
+            }
+            Self::Commands(commands) => commands.clone(),
+        };
+        commands.iter_mut().for_each(|command| command.insert(1, key.clone()));
+        commands
+    }
+
+    /// Divides a part that is too large for a transaction. Each member or field may rewrite another page, so the size of a part does
+    /// not bound the size of its transaction. Returns `None` if the part cannot be divided.
+    pub(super) fn halves(&self) -> Option<[Self; 2]> {
+        fn halves<T: Clone>(elements: &[T], part: fn(Vec<T>) -> Part) -> Option<[Part; 2]> {
+            let (left, right) = elements.split_at(elements.len() / 2);
+            (!left.is_empty()).then(|| [part(left.to_vec()), part(right.to_vec())])
+        }
+        match self {
+            Self::Members(members) => halves(members, Self::Members),
+            Self::Fields(fields) => halves(fields, Self::Fields),
+            Self::ScoredMembers(members) => halves(members, Self::ScoredMembers),
+            Self::Commands(_) => None,
+        }
+    }
+}
+
+fn command(name: &'static str, arguments: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
+    std::iter::once(argument(name)).chain(arguments).collect()
 }
 
 /// Splits a value into parts. A small value has only one.
-pub(super) fn split(key: &Bytes, value: &Value) -> Split {
-    let to_transactions = |name: &'static str, parts: Vec<Vec<Bytes>>| {
-        let command = |part: Vec<Bytes>| [vec![argument(name), key.clone()], part].concat();
-        parts.into_iter().map(|part| vec![command(part)]).collect()
-    };
+pub(super) fn split(value: &Value) -> Split {
     match value {
         Value::String(string) if string.len() > PART_BYTES_MAX => {
-            let parts = nonzero_parts(string).map(|(offset, part)| vec![offset.to_string().into(), part]);
-            Split { first: Value::String(Bytes::new()), rest: to_transactions("SETRANGE", parts.collect()) }
+            let set_range =
+                |(offset, part): (usize, _)| Part::command("SETRANGE", [offset.to_string().into(), part]);
+            Split { first: Value::String(Bytes::new()), rest: nonzero_parts(string).map(set_range).collect() }
         }
         Value::Bloom(header, bits) if bits.len() > PART_BYTES_MAX => {
-            let parts =
-                nonzero_parts(bits).map(|(offset, part)| vec![(1 + offset + part.len()).to_string().into(), part]);
-            let mut rest: Vec<_> = to_transactions(
-                "BF.LOADCHUNK",
-                [vec![argument("1"), header.encode()]].into_iter().chain(parts).collect(),
-            );
             // RESTORE cannot create a filter without its bits, so the first part is a placeholder that the header replaces.
-            rest[0].insert(0, vec![argument("DEL"), key.clone()]);
+            let create = vec![command("DEL", []), command("BF.LOADCHUNK", [argument("1"), header.encode()])];
+            let chunks = nonzero_parts(bits).map(|(offset, part)| {
+                Part::command("BF.LOADCHUNK", [(1 + offset + part.len()).to_string().into(), part])
+            });
+            let rest = std::iter::once(Part::Commands(create)).chain(chunks).collect();
             Split { first: Value::String(Bytes::new()), rest }
         }
         Value::String(_) | Value::Json(_) | Value::Bloom(..) => Split { first: value.clone(), rest: Vec::new() },
         Value::List(elements) => {
-            let (first, rest) = split_parts(elements, Bytes::len);
-            let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();
-            Split { first: Value::List(first.to_vec()), rest: to_transactions("RPUSH", rest) }
+            split_elements(elements, Bytes::len, Value::List, |elements| Part::command("RPUSH", elements))
         }
-        Value::Set(members) => {
-            let (first, rest) = split_parts(members, Bytes::len);
-            let rest = rest.into_iter().map(<[Bytes]>::to_vec).collect();
-            Split { first: Value::Set(first.to_vec()), rest: to_transactions("SADD", rest) }
-        }
+        Value::Set(members) => split_elements(members, Bytes::len, Value::Set, Part::Members),
         Value::Hash(fields) => {
             let mut fields = fields.clone();
             // Start with the longest-lived fields. Otherwise the key could expire with its first part, before the rest is written.
             fields.sort_by_key(|field| Reverse(field.expires_at_ms.unwrap_or(u64::MAX)));
-            let (first, rest) = split_parts(&fields, |field| field.name.len() + field.value.len());
-            let to_commands = |part: &[Field]| {
-                let groups = part.chunk_by(|left, right| left.expires_at_ms == right.expires_at_ms);
-                groups.map(|fields| set_fields(key, fields)).collect()
-            };
-            Split { first: Value::Hash(first.to_vec()), rest: rest.into_iter().map(to_commands).collect() }
+            split_elements(&fields, |field| field.name.len() + field.value.len(), Value::Hash, Part::Fields)
         }
         Value::SortedSet(members) => {
-            let (first, rest) = split_parts(members, |(member, _)| member.len());
-            let arguments = |part: &[(Bytes, f64)]| {
-                part.iter().flat_map(|(member, score)| [format_double(*score).into(), member.clone()]).collect()
-            };
-            let rest = to_transactions("ZADD", rest.into_iter().map(arguments).collect());
-            Split { first: Value::SortedSet(first.to_vec()), rest }
+            split_elements(members, |(member, _)| member.len(), Value::SortedSet, Part::ScoredMembers)
         }
-        Value::Stream(stream) => split_stream(key, stream),
+        Value::Stream(stream) => split_stream(stream),
+    }
+}
+
+fn split_elements<T: Clone>(
+    elements: &[T],
+    bytes: fn(&T) -> usize,
+    first_part: fn(Vec<T>) -> Value,
+    later_part: fn(Vec<T>) -> Part,
+) -> Split {
+    let (first, rest) = split_parts(elements, bytes);
+    Split {
+        first: first_part(first.to_vec()),
+        rest: rest.into_iter().map(<[T]>::to_vec).map(later_part).collect(),
     }
 }
 
@@ -93,13 +136,13 @@ fn nonzero_parts(bytes: &Bytes) -> impl Iterator<Item = (usize, Bytes)> {
 }
 
 /// Builds the command that sets these fields, which must have the same expiry time.
-fn set_fields(key: &Bytes, fields: &[Field]) -> Vec<Bytes> {
+fn set_fields(fields: &[Field]) -> Vec<Bytes> {
     let number = |number: u64| Bytes::from(number.to_string());
     let mut command = match fields.first().and_then(|field| field.expires_at_ms) {
-        None => vec![argument("HSET"), key.clone()],
+        None => vec![argument("HSET")],
         Some(at_ms) => {
             let count = number(fields.len() as u64);
-            vec![argument("HSETEX"), key.clone(), argument("PXAT"), number(at_ms), argument("FIELDS"), count]
+            vec![argument("HSETEX"), argument("PXAT"), number(at_ms), argument("FIELDS"), count]
         }
     };
     command.extend(fields.iter().flat_map(|field| [field.name.clone(), field.value.clone()]));
@@ -165,25 +208,53 @@ fn entry_bytes(entry: &Entry) -> usize {
     entry.fields.iter().map(Bytes::len).sum()
 }
 
-/// Splits a stream. Its consumer groups are restored with the first part.
-fn split_stream(key: &Bytes, stream: &Stream) -> Split {
-    let (groups, claims) = split_groups(key, stream);
+fn find_entry(stream: &Stream, id: EntryId) -> Option<&Entry> {
+    stream.entries.binary_search_by_key(&id, |entry| entry.id).ok().map(|index| &stream.entries[index])
+}
+
+/// Returns an entry that stands in for a deleted one.
+fn placeholder(id: EntryId) -> Entry {
+    Entry { id, fields: vec![Bytes::new(), Bytes::new()] }
+}
+
+/// Splits a stream. XCLAIM cannot add a pending entry that was deleted from the stream. If the first part cannot hold all of these,
+/// the stream gets placeholders for them, which the last parts delete.
+fn split_stream(stream: &Stream) -> Split {
+    let pending = stream.groups.iter().flat_map(|group| &group.pending).map(|pending| pending.id);
+    let deleted: Vec<_> = pending.filter(|&id| id <= stream.last && find_entry(stream, id).is_none()).collect();
+    if deleted.len() <= PENDING_MAX {
+        return split_entries(stream);
+    }
+    let deleted = Vec::from_iter(BTreeSet::from_iter(deleted));
+    let mut padded = stream.clone();
+    padded.entries.extend(deleted.iter().copied().map(placeholder));
+    padded.entries.sort_by_key(|entry| entry.id);
+    padded.added = padded.added.max(padded.entries.len() as u64);
+    let Split { first, mut rest } = split_entries(&padded);
+    let delete = |ids: &[EntryId]| Part::command("XDEL", ids.iter().copied().map(id_argument));
+    rest.extend(deleted.chunks(PART_ELEMENTS_MAX).map(delete));
+    Split { first, rest }
+}
+
+/// Splits the entries of a stream. Its consumer groups are restored with the first part.
+fn split_entries(stream: &Stream) -> Split {
+    let (groups, claims) = split_groups(stream);
     let (first, rest) = split_parts(&stream.entries, entry_bytes);
     let Some(first_part_last_id) = first.last().filter(|_| !rest.is_empty()).map(|entry| entry.id) else {
         return Split { first: Value::Stream(Stream { groups, ..stream.clone() }), rest: claims };
     };
-    let xadd = |entry: &Entry| {
-        [vec![argument("XADD"), key.clone(), id_argument(entry.id)], entry.fields.clone()].concat()
-    };
-    let mut transactions: Vec<Vec<Vec<Bytes>>> = rest.iter().map(|part| part.iter().map(xadd).collect()).collect();
+    let xadd = |entry: &Entry| [vec![argument("XADD"), id_argument(entry.id)], entry.fields.clone()].concat();
+    let mut parts: Vec<Part> = rest.iter().map(|part| Part::Commands(part.iter().map(xadd).collect())).collect();
     let mut added_later = rest.iter().map(|part| part.len() as u64).sum::<u64>();
     // If the stream's last ID belongs to a deleted entry, reproduce that ID by adding and deleting a placeholder.
     if stream.entries.last().is_some_and(|entry| entry.id < stream.last) {
-        let placeholder = Entry { id: stream.last, fields: vec![Bytes::new(), Bytes::new()] };
-        transactions.push(vec![xadd(&placeholder), vec![argument("XDEL"), key.clone(), id_argument(stream.last)]]);
+        parts.push(Part::Commands(vec![
+            xadd(&placeholder(stream.last)),
+            command("XDEL", [id_argument(stream.last)]),
+        ]));
         added_later += 1;
     }
-    transactions.extend(claims);
+    parts.extend(claims);
     let first = Stream {
         entries: first.to_vec(),
         last: first_part_last_id,
@@ -192,48 +263,42 @@ fn split_stream(key: &Bytes, stream: &Stream) -> Split {
         added: stream.added.saturating_sub(added_later),
         groups,
     };
-    Split { first: Value::Stream(first), rest: transactions }
+    Split { first: Value::Stream(first), rest: parts }
 }
 
-/// Returns the consumer groups to restore with the first part, and the transactions to execute after all entries are written.
+/// Returns the consumer groups to restore with the first part, and the parts to add after all entries are written.
 ///
-/// If there are at most `PENDING_MAX` pending entries, they stay in their groups. Otherwise the transactions add them with XCLAIM.
-/// The exception is pending entries that were deleted from the stream, which XCLAIM cannot claim. Up to `PENDING_MAX` of them stay in
-/// their groups, and any beyond that limit are dropped.
-fn split_groups(key: &Bytes, stream: &Stream) -> (Vec<Group>, Vec<Vec<Vec<Bytes>>>) {
-    let (mut groups, mut transactions, mut budget) = (stream.groups.clone(), Vec::new(), PENDING_MAX);
-    if groups.iter().map(|group| group.pending.len()).sum::<usize>() <= budget {
-        return (groups, transactions);
+/// If there are at most `PENDING_MAX` pending entries, they stay in their groups. Otherwise the later parts add them with XCLAIM,
+/// except for those that were deleted from the stream.
+fn split_groups(stream: &Stream) -> (Vec<Group>, Vec<Part>) {
+    let (mut groups, mut parts) = (stream.groups.clone(), Vec::new());
+    if groups.iter().map(|group| group.pending.len()).sum::<usize>() <= PENDING_MAX {
+        return (groups, parts);
     }
-    let entry = |pending: &Pending| {
-        let index = stream.entries.binary_search_by_key(&pending.id, |entry| entry.id);
-        index.ok().map(|index| &stream.entries[index])
-    };
+    let entry = |pending: &Pending| find_entry(stream, pending.id);
     for group in &mut groups {
         let pending = std::mem::take(&mut group.pending).into_iter();
         let (existing, deleted): (Vec<_>, Vec<_>) = pending.partition(|pending| entry(pending).is_some());
         group.pending = deleted;
-        group.pending.truncate(budget);
-        budget -= group.pending.len();
         // XCLAIM reads the entries, so their size counts towards `PART_BYTES_MAX`.
         let (first, rest) = split_parts(&existing, |pending| entry(pending).map_or(0, entry_bytes));
         for part in std::iter::once(first).chain(rest).filter(|part| !part.is_empty()) {
             let delivery =
                 |pending: &Pending| (pending.consumer.clone(), pending.delivered_ms, pending.delivery_count);
             let batches = part.chunk_by(|left, right| delivery(left) == delivery(right));
-            transactions.push(batches.map(|pending| claim(key, &group.name, pending)).collect());
+            parts.push(Part::Commands(batches.map(|pending| claim(&group.name, pending)).collect()));
         }
     }
-    (groups, transactions)
+    (groups, parts)
 }
 
 /// Builds the XCLAIM that assigns these pending entries, using the consumer, delivery time and delivery count of the first.
-fn claim(key: &Bytes, group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
+fn claim(group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
     let Pending { consumer, delivered_ms, delivery_count, .. } = &pending[0];
     let (delivery_time, delivery_count) =
         (Bytes::from(delivered_ms.to_string()), Bytes::from(delivery_count.to_string()));
     let min_idle_ms = argument("0");
-    let head = [argument("XCLAIM"), key.clone(), group.clone(), consumer.clone(), min_idle_ms];
+    let head = [argument("XCLAIM"), group.clone(), consumer.clone(), min_idle_ms];
     let options = [
         argument("TIME"),
         delivery_time,
@@ -249,15 +314,14 @@ fn claim(key: &Bytes, group: &Bytes, pending: &[Pending]) -> Vec<Bytes> {
 fn split_parts<T>(elements: &[T], bytes: impl Fn(&T) -> usize) -> (&[T], Vec<&[T]>) {
     let (mut parts, mut start, mut size) = (Vec::new(), 0, 0);
     for (index, element) in elements.iter().enumerate() {
-        size += bytes(element);
-        if size >= PART_BYTES_MAX || index + 1 - start >= PART_ELEMENTS_MAX {
-            parts.push(&elements[start..=index]);
-            (start, size) = (index + 1, 0);
+        let element_bytes = bytes(element);
+        if index > start && (size + element_bytes > PART_BYTES_MAX || index - start == PART_ELEMENTS_MAX) {
+            parts.push(&elements[start..index]);
+            (start, size) = (index, 0);
         }
+        size += element_bytes;
     }
-    if start < elements.len() || parts.is_empty() {
-        parts.push(&elements[start..]);
-    }
+    parts.push(&elements[start..]);
     let first = parts.remove(0);
     (first, parts)
 }

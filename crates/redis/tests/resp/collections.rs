@@ -422,13 +422,12 @@ async fn put_if_absent_keeps_existing_keys_and_restores_missing_ones_whole() {
     assert_eq!(connection.get::<_, String>("string").await.unwrap(), "old");
     assert_eq!(connection.smembers::<_, Vec<String>>("set").await.unwrap(), ["old"]);
 
-    // A large value is first written to a temporary key in the same hash slot. No such key can be formed if the name contains a
-    // closing brace but no hash tag.
+    // A large value is first written to a temporary key in the same hash slot. That must also work if the name cannot serve as a
+    // hash tag.
     let large = large_values().remove(0);
-    for (key, is_written) in [("{tag}x", true), ("a{b", true), ("a}b", false), ("{}", false)] {
-        let written = put_if_absent(&memory, &item(key.to_owned(), large.clone())).await;
-        assert_eq!(written.is_ok(), is_written, "{key}: {written:?}");
-        assert_eq!(connection.llen::<_, usize>(key).await.unwrap(), if is_written { 5000 } else { 0 });
+    for key in ["{tag}x", "a{b", "a}b", "{}"] {
+        assert_eq!(put_if_absent(&memory, &item(key.to_owned(), large.clone())).await, Ok(true), "{key}");
+        assert_eq!(connection.llen::<_, usize>(key).await.unwrap(), 5000);
     }
     let keys: Vec<String> = connection.keys("annulus-restore*").await.unwrap();
     assert!(keys.is_empty(), "{keys:?}");

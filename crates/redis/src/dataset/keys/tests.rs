@@ -46,6 +46,8 @@ struct TransactionStore {
     stalls_at: usize,
     /// The number of the transaction that is rejected as too large. 0 means none.
     refuses_at: usize,
+    /// The number of the transaction before which all keys are evicted. 0 means none.
+    evicts_at: usize,
     /// The keys and the program (the encoded commands) of the stalled transaction.
     stalled: Mutex<Option<(Vec<Bytes>, Bytes)>>,
 }
@@ -118,6 +120,9 @@ impl KeyValue for TransactionStore {
             return Err(crate::store::read_set_too_large());
         }
         let mut all = self.objects.lock();
+        if number == self.evicts_at {
+            all.0.clear();
+        }
         let timestamp = Hlc::from_wall(NOW_MS + 1000 * number as u64);
         // An arbitrary writer ID for the version vectors.
         let actor = Actor { incarnation: 1, birth: 1 };
@@ -177,6 +182,66 @@ async fn late_write_does_not_duplicate_a_part_of_a_list() {
     assert!(store.values()[&item.key] == list, "a part was written twice");
 }
 
+/// Returns the item for a set with 5000 members, which has three parts.
+fn large_set(key: &Bytes) -> Item {
+    let value = Value::Set((0..5000).map(|number| Bytes::from(format!("member-{number}"))).collect());
+    Item { database: 0, key: key.clone(), value: Ok(value), expires_at_ms: None }
+}
+
+#[tokio::test]
+async fn interrupted_write_leaves_the_old_value() {
+    for key in ["set", "", "a}b", "{}"].map(Bytes::from) {
+        let (store, (old_item, old_value)) =
+            (TransactionStore { stalls_at: 3, ..TransactionStore::default() }, set_of(&["old"], None));
+        put(&store, &Item { key: key.clone(), ..old_item }).await.unwrap();
+        let item = large_set(&key);
+        assert!(matches!(put(&store, &item).await, Err(PutError::Request(_))));
+        assert!(store.values() == HashMap::from([(key.clone(), old_value)]), "{key:?}");
+        put(&store, &item).await.unwrap();
+        assert!(store.values()[&key].is_same(&item.value.unwrap()), "{key:?}");
+    }
+}
+
+#[tokio::test]
+async fn eviction_between_two_parts_is_detected() {
+    for evicts_at in 2..=4 {
+        let store = TransactionStore { evicts_at, ..TransactionStore::default() };
+        assert!(matches!(put(&store, &large_set(&"set".into())).await, Err(PutError::Request(_))), "{evicts_at}");
+        assert!(store.values().is_empty(), "{evicts_at}");
+    }
+}
+
+#[tokio::test]
+async fn part_that_exceeds_the_limits_of_a_transaction_is_halved() {
+    let (store, item) =
+        (TransactionStore { refuses_at: 2, ..TransactionStore::default() }, large_set(&"set".into()));
+    put(&store, &item).await.unwrap();
+    assert!(store.values()[&item.key].is_same(&item.value.unwrap()));
+}
+
+/// A consumer that never acknowledges leaves such entries in a stream that is trimmed.
+#[tokio::test]
+async fn stream_with_many_deleted_pending_entries_is_restored() {
+    const LAST_MS: u64 = 10_100;
+    let id = |ms| EntryId { ms, sequence: 0 };
+    let pending = |ms| Pending { id: id(ms), consumer: "consumer".into(), delivered_ms: 5, delivery_count: 1 };
+    let group = Group {
+        name: "group".into(),
+        last: id(LAST_MS),
+        read: LAST_MS,
+        pending: (1..=LAST_MS).map(pending).collect(),
+        consumers: vec![Consumer { name: "consumer".into(), seen_ms: 5 }],
+    };
+    let entries = [7, LAST_MS - 1].map(|ms| Entry { id: id(ms), fields: vec!["name".into(), "value".into()] });
+    let (last, groups) = (id(LAST_MS), vec![group]);
+    let value = Value::Stream(Stream { entries: entries.into(), last, max_deleted: last, added: LAST_MS, groups });
+    let item = Item { database: 0, key: "stream".into(), value: Ok(value.clone()), expires_at_ms: None };
+    let store = TransactionStore::default();
+    put(&store, &item).await.unwrap();
+    let found = store.values().remove(&item.key).unwrap();
+    assert!(found.is_same(&value) && matches!(found, Value::Stream(Stream { added: LAST_MS, .. })));
+}
+
 /// There are more pending entries than fit in the stream's first part. The first part must still carry those that refer to deleted
 /// entries, because `XCLAIM` cannot add them later.
 #[tokio::test]
@@ -209,7 +274,7 @@ async fn stream_with_many_pending_entries_is_restored() {
             groups: (0..GROUPS).map(group).collect(),
         };
         let (key, value) = (Bytes::from("stream"), Value::Stream(stream.clone()));
-        let Value::Stream(first) = split(&key, &value).first else { panic!("expected a stream") };
+        let Value::Stream(first) = split(&value).first else { panic!("expected a stream") };
         let pending_in_first_part: usize = first.groups.iter().map(|group| group.pending.len()).sum();
         assert_eq!(pending_in_first_part as u64, GROUPS * DELETED_ENTRIES);
 
