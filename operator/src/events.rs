@@ -123,7 +123,11 @@ pub fn for_jobs(before: &JobReport, after: &JobReport) -> Vec<Event> {
             JobPhase::Succeeded => {
                 let (keys, skipped) = (job.keys.unwrap_or(0), job.skipped.unwrap_or(0));
                 let note = format!("{from} is restored: {keys} keys; {skipped} could not be restored");
-                events.push(normal("RestoreCompleted", note));
+                events.push(match &job.message {
+                    Some(message) if skipped > 0 => warning("RestoreCompleted", format!("{note}: {message}")),
+                    _ if skipped > 0 => warning("RestoreCompleted", note),
+                    _ => normal("RestoreCompleted", note),
+                });
             }
             JobPhase::Failed => {
                 events

@@ -8,6 +8,7 @@
 //! `fill` writes keys of all types, `Clients` change them at random, and `Probe` measures latency. `wait_for` waits for any of its
 //! `|`-separated phrases in the copy's progress message. `compare` fails unless both sides are equal, and returns the number of keys.
 
+mod skipped_keys;
 mod world;
 
 pub(crate) use world::CopyProcess;

@@ -25,6 +25,7 @@ mod reference; // The pages in `docs/reference`, and links in the documentation.
 mod released; // Compatibility with earlier releases.
 mod restart;
 mod sidecar;
+mod skipped_keys; // Restores of keys that cannot be stored.
 mod standby; // Backups that a standby must not or cannot apply.
 mod tenants;
 mod to_redis; // Migration to a Redis server.

@@ -3454,6 +3454,11 @@ spec:
                   completes. It runs only once, so this field can stay in the manifest. Existing data is never overwritten.
                 nullable: true
                 properties:
+                  allowSkippedKeys:
+                    description: |-
+                      Lets the restore succeed even if the cluster cannot store some keys or function libraries, such as oversized values. The
+                      status lists them. If unset, the restore fails after it has written the other keys. Has no effect on a continuous archive.
+                    type: boolean
                   follow:
                     description: |-
                       Makes this cluster a standby, which keeps restoring the archive or the backups in `from` and blocks clients. Remove this
@@ -3927,7 +3932,9 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Number of keys that could not be restored.
+                        description: >-
+                          Number of keys and function libraries that could not be restored. `message`
+                          lists the first ones.
                         format: int64
                         nullable: true
                         type: integer
@@ -4001,7 +4008,9 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Number of keys that could not be restored.
+                        description: >-
+                          Number of keys and function libraries that could not be restored. `message`
+                          lists the first ones.
                         format: int64
                         nullable: true
                         type: integer
@@ -4079,7 +4088,9 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Number of keys that could not be restored.
+                        description: >-
+                          Number of keys and function libraries that could not be restored. `message`
+                          lists the first ones.
                         format: int64
                         nullable: true
                         type: integer
@@ -4341,7 +4352,9 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Number of keys that could not be restored.
+                        description: >-
+                          Number of keys and function libraries that could not be restored. `message`
+                          lists the first ones.
                         format: int64
                         nullable: true
                         type: integer
@@ -4549,7 +4562,9 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Number of keys that could not be restored.
+                        description: >-
+                          Number of keys and function libraries that could not be restored. `message`
+                          lists the first ones.
                         format: int64
                         nullable: true
                         type: integer
@@ -4640,7 +4655,9 @@ spec:
                         - Failed
                         type: string
                       skipped:
-                        description: Number of keys that could not be restored.
+                        description: >-
+                          Number of keys and function libraries that could not be restored. `message`
+                          lists the first ones.
                         format: int64
                         nullable: true
                         type: integer

@@ -18,6 +18,11 @@ pub enum Error {
     /// succeed.
     #[error("{0}")]
     Credentials(String),
+    /// A restore or live migration has written everything else, but has skipped keys or libraries. Its report lists them.
+    #[error(
+        "the cluster cannot store all of the data. Correct the causes and run this again, or accept the loss with --allow-skipped-keys (on Kubernetes, spec.restore.allowSkippedKeys)"
+    )]
+    Skipped,
     /// A file is corrupt or missing.
     #[error("{file} is corrupt: {why}")]
     Corrupt {
@@ -43,7 +48,7 @@ impl Error {
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         match self {
-            Self::Invalid(_) | Self::Credentials(_) | Self::Corrupt { .. } => true,
+            Self::Invalid(_) | Self::Credentials(_) | Self::Skipped | Self::Corrupt { .. } => true,
             Self::Store(error) => is_permanent(error),
             Self::Upload(error) => is_out_of_space(error),
             Self::Cluster(_) => false,

@@ -38,6 +38,7 @@ mod registration;
 mod replicas;
 mod restore;
 mod retention;
+mod skipped;
 mod snapshots;
 // Finds the backup or RDB file that a restore reads.
 mod source;
@@ -57,6 +58,7 @@ pub use marker::{ReplayState, RestoreMarker, read_marker, write_marker};
 pub use progress::{ArchiveReport, BaseReport, Phase, Progress, Report};
 pub use restore::{restore, wait_for_all_members};
 pub use retention::Retention;
+pub use skipped::{LOGGED_KEYS_MAX, Skipped};
 pub use snapshots::Cut;
 pub use source::RestoreOptions;
 /// Root certificates of the public CAs. They are embedded because the node image has no CA bundle.

@@ -7,6 +7,7 @@ use crate::encryption::Identity;
 use crate::existing_keys::{Comparison, ExistingKeys};
 use crate::file::{DataFile, Download, read_verified};
 use crate::progress::Progress;
+use crate::skipped::Skipped;
 use crate::{Error, Location};
 use annulus_redis::dataset::{self, Key, PutError};
 use annulus_redis::rdb::{self, File, Item, Value};
@@ -32,8 +33,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay before the first retry. It doubles with each retry, up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Maximum number of skipped or incompletely restored keys that are logged by name. Further keys are only counted.
-const LOGGED_KEYS_MAX: u64 = 1000;
 
 /// Writes keys into a cluster.
 pub(crate) struct Loader {
@@ -92,15 +91,14 @@ impl Loader {
         let error_handle = download.error_handle();
         let (sender, mut items) = ItemSender::new();
         let (keys, now_ms, identity) = (self.keys.clone(), self.now_ms, self.identity.clone());
-        let data_level = self.store.level();
         let wanted = move |item: &Item| {
             item.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms)
                 && keys.as_ref().is_none_or(|pattern| rdb::matches(pattern, &item.key))
         };
         let reading = tokio::task::spawn_blocking(move || match manifest_entry {
-            None => read_items(download, now_ms, data_level, &wanted, &sender),
+            None => read_items(download, now_ms, &wanted, &sender),
             Some(entry) => read_verified(download, identity.as_ref(), &entry, |input| {
-                read_items(input, now_ms, data_level, &wanted, &sender)
+                read_items(input, now_ms, &wanted, &sender)
             }),
         });
         let mut writes = JoinSet::new();
@@ -175,8 +173,10 @@ impl Loader {
     async fn put_libraries(&self, libraries: &[Bytes]) -> Result<(), Error> {
         let replace = !self.only_missing;
         let put = || async { Ok(dataset::put_libraries(&*self.store, libraries, replace).await?) };
-        for why in with_retries(put).await?.unwrap_or_else(|why| vec![why]) {
-            tracing::warn!(why, "a function library was not restored");
+        for description in
+            with_retries(put).await?.unwrap_or_else(|why| vec![format!("function libraries: {why}")])
+        {
+            self.progress.update(|report| report.skipped.add(&description));
         }
         Ok(())
     }
@@ -226,33 +226,14 @@ impl ItemSender {
 fn read_items(
     mut input: impl Read,
     now_ms: u64,
-    data_level: u32,
     wanted: &dyn Fn(&Item) -> bool,
     sender: &ItemSender,
 ) -> Result<Vec<Bytes>, String> {
-    let mut file = File::open(&mut input).map_err(|error| error.to_string())?.as_of(now_ms).for_level(data_level);
-    let mut keys_with_lost_expiries = 0;
+    let mut file = File::open(&mut input).map_err(|error| error.to_string())?.as_of(now_ms);
     while let Some(item) = file.next_item().map_err(|error| error.to_string())? {
-        if !wanted(&item) {
-            continue;
-        }
-        // `lost_expiries` counts this key's fields or members whose own expiry times the cluster cannot store.
-        if file.lost_expiries() > 0 {
-            keys_with_lost_expiries += 1;
-            if keys_with_lost_expiries <= LOGGED_KEYS_MAX {
-                let (key, parts) = (String::from_utf8_lossy(&item.key), file.lost_expiries());
-                tracing::warn!(%key, parts, "fields or members of a key were restored without their expiry");
-            }
-        }
-        if sender.send(item).is_none() {
+        if wanted(&item) && sender.send(item).is_none() {
             return Err(String::from("it was not read completely"));
         }
-    }
-    if keys_with_lost_expiries > 0 {
-        tracing::warn!(
-            keys = keys_with_lost_expiries,
-            "some keys were restored without the expiry of their fields or members"
-        );
     }
     let libraries = file.libraries().to_vec();
     // Read to the end, because the checksum also covers the bytes after the keys.
@@ -318,11 +299,7 @@ async fn put(
                 let remove = || async { Ok(dataset::remove(&*store, &key_of(&item)).await?) };
                 with_retries(remove).await?.map_err(Error::Cluster)?;
             }
-            progress.update(|report| report.skipped += 1);
-            if progress.report().skipped <= LOGGED_KEYS_MAX {
-                let key = String::from_utf8_lossy(&item.key);
-                tracing::warn!(%key, database = item.database, why, "a key cannot be restored");
-            }
+            progress.update(|report| report.skipped.add(&Skipped::describe(&key_of(&item), &why)));
         }
     }
     Ok(())
@@ -380,10 +357,9 @@ mod tests {
         writer.add(&piece);
         let file: Vec<u8> = [header, piece, writer.end()].concat();
         let (sender, mut items) = ItemSender::new();
-        let (now_ms, data_level) = (0, 1);
-        let reading = tokio::task::spawn_blocking(move || {
-            read_items(&file[..], now_ms, data_level, &|_: &Item| true, &sender)
-        });
+        let now_ms = 0;
+        let reading =
+            tokio::task::spawn_blocking(move || read_items(&file[..], now_ms, &|_: &Item| true, &sender));
         let mut waiting = Vec::new();
         while let Ok(Some(item)) = tokio::time::timeout(Duration::from_secs(1), items.recv()).await {
             waiting.push(item);

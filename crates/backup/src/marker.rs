@@ -4,6 +4,7 @@
 
 use crate::loader::with_retries;
 use crate::manifest::rfc3339;
+use crate::skipped::Skipped;
 use crate::{Error, Manifest};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
@@ -23,7 +24,8 @@ pub struct RestoreMarker {
     /// markers of earlier releases.
     #[serde(default)]
     pub(crate) version: String,
-    /// Number of files that have been restored. It is zero while a non-empty cluster is being synchronized with a backup.
+    /// Number of files that have been restored, up to the first one with a skipped key. It is zero while a non-empty cluster is
+    /// being synchronized with a backup.
     pub(crate) files: usize,
     /// Whether the restore or migration is complete.
     pub is_done: bool,
@@ -46,6 +48,9 @@ pub struct RestoreMarker {
     /// Set if the source is a continuous archive. Nodes then suspend their sweeps until the restore is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ReplayState>,
+    /// What was skipped, with the user's permission. Set once the whole source has been read.
+    #[serde(default, skip_serializing_if = "Skipped::is_empty")]
+    pub skipped: Skipped,
 }
 
 /// The checkpoint of the restore of an archive.

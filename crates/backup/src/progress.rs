@@ -1,5 +1,6 @@
 //! Progress reports of a backup or restore, for users and for the operator.
 
+use crate::skipped::Skipped;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::sync::Arc;
@@ -25,8 +26,9 @@ pub struct Report {
     pub bytes: u64,
     /// Number of keys that a restore left unchanged, because the cluster already had them.
     pub kept: u64,
-    /// Number of keys that could not be written. The log lists the first ones.
-    pub skipped: u64,
+    /// The keys and function libraries that the cluster cannot store.
+    #[serde(serialize_with = "Skipped::serialize_count")]
+    pub skipped: Skipped,
     /// Whether the backup was taken after its cluster had lost data, and before an administrator confirmed the loss.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
@@ -112,5 +114,16 @@ impl Progress {
         // Clients may add keys during a backup, so `keys` can exceed `keys_total`. Omit the total in that case.
         let keys_total = report.keys_total.filter(|total| *total >= report.keys);
         Report { keys_total, ..report }
+    }
+
+    /// Returns the current report for users and the operator. Its message lists the skipped keys.
+    #[must_use]
+    pub fn published_report(&self) -> Report {
+        let mut report = self.report();
+        if !report.skipped.is_empty() {
+            let separator = if report.message.is_empty() { "" } else { "; " };
+            report.message = format!("{}{separator}{}", report.message, report.skipped);
+        }
+        report
     }
 }

@@ -17,6 +17,7 @@ use crate::file::DataFile;
 use crate::loader::{Loader, SyncState, cluster_error};
 use crate::marker::{RestoreMarker, StandbyState, read_marker, write_marker};
 use crate::progress::{Phase, Progress};
+use crate::skipped::Skipped;
 use crate::source::{RestoreOptions, Source, find};
 use crate::standby::{Promotion, next_source};
 use crate::{Error, Location, Manifest};
@@ -44,8 +45,9 @@ struct PreparedRestore {
 /// latest backup is restored.
 ///
 /// For a full restore, the cluster must be empty or contain only data from an earlier attempt of this restore. With
-/// [`may_replace`](RestoreOptions::may_replace), it may also contain data from another incomplete restore, which is replaced. Keys
-/// that cannot be stored are logged and counted, and expired keys are skipped.
+/// [`may_replace`](RestoreOptions::may_replace), it may also contain data from another incomplete restore, which is replaced.
+/// Expired keys are omitted. If a key cannot be stored, the other keys are restored, and the restore then fails unless
+/// [`allow_skipped_keys`](RestoreOptions::allow_skipped_keys) is set.
 ///
 /// If the cluster is a [standby](RestoreOptions::follow), it need not be empty. It is synchronized with the backup and then promoted.
 ///
@@ -77,7 +79,7 @@ pub async fn restore(
 }
 
 /// Restores the newest backup in a directory, and then each newer one when it is complete, until the process is interrupted.
-/// Fails if it cannot start, or if the object store rejects the credentials.
+/// Fails if it cannot start, if it skips keys without permission, or if the object store rejects the credentials.
 async fn follow(
     cluster: &Arc<dyn Cluster>,
     store: &Arc<dyn KeyValue>,
@@ -104,6 +106,7 @@ async fn follow(
                 }
             }
             Ok(None) => return Err(Error::Invalid(progress.report().message)),
+            Err(Error::Skipped) => return Err(Error::Skipped),
             Err(error) if error.is_permanent() && !has_started => return Err(error),
             // The credentials may have been rotated, and only a new pod reads their Secret again. So exit, but with
             // `Error::Cluster`, which counts as retryable.
@@ -151,6 +154,7 @@ async fn catch_up(
     {
         let why = format!("already restored at {}; nothing was written", done.started_at);
         progress.update(|report| (report.name, report.message) = (done.name.clone(), why));
+        progress.update(|report| report.skipped = done.skipped.clone());
         return Ok(None);
     }
     if let Some(source) = archive::find_source(from, resumable, options, now_ms).await? {
@@ -162,9 +166,24 @@ async fn catch_up(
         false => Some(find_or_resume(from, resumable, options, now_ms).await?),
     };
     // `next_source` returns `None` if the standby is up to date.
-    let Some(source) = source else { return Ok(resumable.cloned()) };
-    let PreparedRestore { source, mut marker, has_extra_keys } =
-        prepare(&**store, url, source, (previous.as_ref(), resumable), options, progress).await?;
+    let Some(source) = source else {
+        let skipped = resumable.map(|marker| marker.skipped.clone()).unwrap_or_default();
+        progress.update(|report| report.skipped = skipped.clone());
+        return skipped.check(options.allow_skipped_keys).map(|()| resumable.cloned());
+    };
+    let prepared = prepare(&**store, url, source, (previous.as_ref(), resumable), options, progress).await?;
+    load((cluster, store), prepared, now_ms, options, progress).await
+}
+
+/// Writes the keys of a backup or RDB file that are unexpired at `now_ms`. Returns the marker, unless the restore is selective.
+async fn load(
+    (cluster, store): (&Arc<dyn Cluster>, &Arc<dyn KeyValue>),
+    PreparedRestore { source, mut marker, has_extra_keys }: PreparedRestore,
+    now_ms: u64,
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<Option<RestoreMarker>, Error> {
+    let is_full = options.is_full();
     report_start(&source, &marker, is_full, progress);
     let loader = Loader {
         store: store.clone(),
@@ -181,14 +200,16 @@ async fn catch_up(
         }
         source => load_files(&loader, source, &mut marker, is_full).await?,
     }
+    let report = progress.report();
+    report.skipped.check(options.allow_skipped_keys)?;
     if !is_full {
-        let report = progress.report();
         // A matching key was written (`keys`), existed already (`kept`), or could not be written (`skipped`).
-        return match report.keys + report.kept + report.skipped {
+        return match report.keys + report.kept + report.skipped.count {
             0 => Err(Error::Invalid(no_match_message(&source, options))),
             _ => Ok(None),
         };
     }
+    marker.skipped = report.skipped;
     if let Source::Backup(_, manifest) = &source
         && marker.standby.is_some()
     {
@@ -290,7 +311,7 @@ fn report_start(source: &Source, marker: &RestoreMarker, is_full: bool, progress
     progress.update(|report| {
         report.phase = Phase::Running;
         report.message.clear();
-        (report.keys, report.bytes, report.skipped) = (0, 0, 0);
+        (report.keys, report.bytes, report.skipped) = (0, 0, Skipped::default());
         if let Source::Backup(_, manifest) = source {
             report.name.clone_from(&manifest.name);
             report.keys_total = is_full.then_some(manifest.keys);
@@ -328,8 +349,9 @@ async fn load_files(
                 loader.restore_file(location, bytes, manifest_entry, sync_state).await?;
             }
         }
-        marker.files += 1;
-        if is_full {
+        // A later attempt must read a file with skipped keys again, to restore or report them.
+        if is_full && loader.progress.report().skipped.is_empty() {
+            marker.files += 1;
             write_marker(&*loader.store, marker).await?;
         }
     }

@@ -15,6 +15,8 @@ pub struct RestoreOptions {
     pub keys: Option<Bytes>,
     /// Restore only the keys that the cluster does not have. The cluster then does not have to be empty.
     pub only_missing: bool,
+    /// Succeed even if the cluster cannot store some keys or function libraries. It has no effect on the restore of an archive.
+    pub allow_skipped_keys: bool,
     /// How long to wait for unreachable members.
     pub wait_max: Duration,
     /// Private key for an encrypted backup.

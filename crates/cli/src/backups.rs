@@ -62,13 +62,21 @@ pub async fn restore(
     secret_name: Option<&str>,
     keys: Option<&str>,
     only_missing: bool,
+    allow_skipped_keys: bool,
 ) -> anyhow::Result<String> {
     let mut restore = json!({"from": from, "secretName": secret_name, "keys": keys.unwrap_or("*")});
-    if only_missing {
+    for (field, is_set) in [("onlyMissing", only_missing), ("allowSkippedKeys", allow_skipped_keys)] {
         // Sent only if set, because older operators reject unknown fields.
-        restore["onlyMissing"] = json!(true);
+        if is_set {
+            restore[field] = json!(true);
+        }
     }
     let job = run_request(kubernetes, cluster, &json!({"restore": restore})).await?;
+    format_restore(&job, from, allow_skipped_keys)
+}
+
+/// Formats the result of a successful restore Job. Older operators report success even if it has skipped keys without permission.
+fn format_restore(job: &Value, from: &str, allow_skipped_keys: bool) -> anyhow::Result<String> {
     let count_clause = |name: &str, description: &str| match job[name].as_i64() {
         Some(keys @ 1..) => format!("; {keys} {description}"),
         _ => String::new(),
@@ -78,8 +86,14 @@ pub async fn restore(
         count_clause("skipped", "could not be restored"),
     );
     // Prefer the name that the Job reports, because `from` may be just a directory or end in `latest`.
-    let name = Some(string_field(&job, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
-    Ok(format!("restored from {name}: {}{kept}{skipped}", format_totals(&job)))
+    let name = Some(string_field(job, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
+    let summary = format!("restored from {name}: {}{kept}{skipped}", format_totals(job));
+    if skipped.is_empty() {
+        return Ok(summary);
+    }
+    let details = job["message"].as_str().unwrap_or("the log of the Job's pod lists them");
+    ensure!(allow_skipped_keys, "{summary}\n{details}");
+    Ok(format!("{summary}\n{details}"))
 }
 
 /// Sends a request to the operator, and prints the Job's progress until the Job finishes. Returns the Job's final status.
@@ -234,6 +248,14 @@ mod tests {
             ]
         );
         assert_eq!(format_table("nothing\n"), "there are no backups");
+    }
+
+    #[test]
+    fn restore_that_skipped_keys_fails_unless_that_is_allowed() {
+        let job = json!({"keys": 7, "skipped": 1, "message": "skipped 1: key \"large\""});
+        assert!(format_restore(&job, "latest", false).unwrap_err().to_string().contains("\"large\""));
+        assert!(format_restore(&job, "latest", true).unwrap().contains("\"large\""));
+        assert!(format_restore(&json!({"keys": 7, "skipped": 0}), "latest", false).is_ok());
     }
 
     #[test]

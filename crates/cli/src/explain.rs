@@ -113,7 +113,8 @@ fn pluralize(number: i64, noun: &str) -> String {
 /// Appends the state of backups and restores.
 fn append_jobs(text: &mut String, status: &Value) {
     let restore = &status["restore"];
-    if restore["job"]["phase"].as_str().is_some_and(|phase| phase != "Succeeded") {
+    let has_skipped_keys = restore["job"]["skipped"].as_i64() > Some(0);
+    if has_skipped_keys || restore["job"]["phase"].as_str().is_some_and(|phase| phase != "Succeeded") {
         let from = restore["from"].as_str().unwrap_or_default();
         let _ = write!(text, "\nRestore of {from}: {}.", backups::format_progress(&restore["job"]));
     }

@@ -111,6 +111,9 @@ enum Command {
         /// backup.
         #[arg(long)]
         only_missing: bool,
+        /// Succeed even if the cluster cannot store some keys, and list them.
+        #[arg(long)]
+        allow_skipped_keys: bool,
     },
     /// Acknowledge data loss and clear the DataLost condition, after you have restored the data or accepted its loss.
     ConfirmLoss {
@@ -132,9 +135,20 @@ async fn main() -> anyhow::Result<()> {
                 print(&backups::backup(&kubernetes, name, backup.as_deref()).await?)?;
                 return Ok(());
             }
-            Command::Restore { name, from, secret_name, keys, only_missing } => {
+            Command::Restore { name, from, secret_name, keys, only_missing, allow_skipped_keys } => {
                 let (secret_name, keys) = (secret_name.as_deref(), keys.as_deref());
-                print(&backups::restore(&kubernetes, name, from, secret_name, keys, *only_missing).await?)?;
+                print(
+                    &backups::restore(
+                        &kubernetes,
+                        name,
+                        from,
+                        secret_name,
+                        keys,
+                        *only_missing,
+                        *allow_skipped_keys,
+                    )
+                    .await?,
+                )?;
                 return Ok(());
             }
             Command::Backups { name, at, secret_name, archives } => {

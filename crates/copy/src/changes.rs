@@ -141,7 +141,7 @@ async fn start_replication(
         let database = earlier.map_or(UNKNOWN_DATABASE, |position| position.database.load(Relaxed));
         let mut link = Link::open(config, address).await?;
         // With `capa eof`, the server delays a full resynchronization to wait for more replicas. That leaves time to disconnect.
-        link.request(&[b"REPLCONF", b"capa", b"eof"]).await.map_err(as_refusal)?;
+        link.request(&[b"REPLCONF", b"capa", b"eof"]).await.map_err(SourceError::into_refusal)?;
         let next_offset = (offset + 1).to_string();
         let psync_reply = timeout(
             PSYNC_TIMEOUT * attempt,
@@ -150,7 +150,7 @@ async fn start_replication(
         .await;
         match psync_reply {
             Ok(Ok(Reply::Simple(word))) if word.starts_with("CONTINUE") => {}
-            Ok(Err(error)) => return Err(as_refusal(error)),
+            Ok(Err(error)) => return Err(error.into_refusal()),
             _ => continue,
         }
         let position = StreamPosition { replication_id, offset: offset.into(), database: database.into() };
@@ -223,6 +223,7 @@ async fn read_stream(
 ) -> io::Error {
     let (start_offset, start_bytes) = (position.offset.load(Relaxed), incoming.bytes);
     loop {
+        let bytes_before = incoming.bytes;
         let command = match timeout(READ_TIMEOUT, incoming.next(KEY_BYTES_MAX)).await {
             Ok(Ok(command)) => into_strings(command),
             Ok(Err(error)) => return error,
@@ -237,7 +238,8 @@ async fn read_stream(
             ChangedKeys::Keys(keys) => {
                 let (mut changes, now) = (changes.lock(), Instant::now());
                 for (key_database, name) in keys {
-                    changes.add(Key { database: key_database.unwrap_or(database), name }, now);
+                    let key = Key { database: key_database.unwrap_or(database), name };
+                    add_change(&mut changes, key, incoming.bytes - bytes_before, now);
                 }
             }
             // An overflowed queue means that any key may have changed.
@@ -245,6 +247,12 @@ async fn read_stream(
         }
         position.offset.store(start_offset + incoming.bytes - start_bytes, Relaxed);
     }
+}
+
+/// Queues a key that was named in a message of `message_bytes`. If its name may have been too long to read, a full comparison must
+/// find the key, so that it is reported as skipped.
+fn add_change(changes: &mut KeyQueue, key: Key, message_bytes: u64, now: Instant) {
+    if key.name.is_empty() && message_bytes > KEY_BYTES_MAX { changes.overflow() } else { changes.add(key, now) }
 }
 
 fn into_strings(reply: Reply) -> Vec<Bytes> {
@@ -267,7 +275,7 @@ async fn subscribe(
                 control
                     .request(&[b"CONFIG", b"SET", SETTING, format!("{flags}EA").as_bytes()])
                     .await
-                    .map_err(as_refusal)?;
+                    .map_err(SourceError::into_refusal)?;
             }
             true
         }
@@ -277,7 +285,7 @@ async fn subscribe(
         }
     };
     let mut link = Link::open(config, address).await?;
-    link.request(&[b"PSUBSCRIBE", b"__keyevent@*__:*"]).await.map_err(as_refusal)?;
+    link.request(&[b"PSUBSCRIBE", b"__keyevent@*__:*"]).await.map_err(SourceError::into_refusal)?;
     let (incoming, outgoing) = link.split();
     let (changes, is_enabled) = (changes.clone(), Arc::new(AtomicBool::new(is_enabled)));
     let has_received = is_enabled.clone();
@@ -290,25 +298,18 @@ async fn subscribe(
     Ok(ChangeFeed::Notifications { task: AbortOnDropHandle::new(task), is_enabled })
 }
 
-/// Treats any `ERR` reply, which `Link` reports as transient, as a permanent refusal. The caller then falls back to another feed.
-fn as_refusal(error: SourceError) -> SourceError {
-    match error {
-        SourceError::Transient(why) if why.starts_with("ERR") => SourceError::Refused(why),
-        error => error,
-    }
-}
-
 async fn read_notifications(
     mut incoming: Incoming<impl AsyncRead + Send + Unpin>,
     changes: &Mutex<KeyQueue>,
     has_received: &AtomicBool,
 ) -> io::Error {
     loop {
+        let bytes_before = incoming.bytes;
         match timeout(READ_TIMEOUT, incoming.next(KEY_BYTES_MAX)).await {
             Ok(Ok(message)) => {
                 if let Some(key) = notification_key(&into_strings(message)) {
                     has_received.store(true, Relaxed);
-                    changes.lock().add(key, Instant::now());
+                    add_change(&mut changes.lock(), key, incoming.bytes - bytes_before, Instant::now());
                 }
             }
             Ok(Err(error)) => return error,

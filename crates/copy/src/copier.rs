@@ -9,10 +9,12 @@
 
 use super::changes::ChangeQueue;
 use super::key_queue::KeyQueue;
+use super::libraries::Libraries;
 use super::link::SourceError;
+use super::skipped_keys::SkippedKeys;
 use super::source::{CUTOVER_KEY, Cursor, Source, SourceValue};
 use super::target::{self, SyncOutcome};
-use annulus_backup::Progress;
+use annulus_backup::{Progress, Skipped};
 use annulus_redis::dataset::{self, Key};
 use annulus_redis::store::KeyValue;
 use std::collections::HashMap;
@@ -41,9 +43,6 @@ const MISMATCHED_KEYS_MAX: usize = 10_000;
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks for the cutover key.
 const CUTOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of keys that are logged by name. The limit applies separately to skipped keys, and to hashes whose fields were
-/// copied without their expiry. Further keys are only counted.
-const LOGGED_KEYS_MAX: u64 = 1000;
 
 /// A scan over all keys.
 enum Pass {
@@ -64,6 +63,8 @@ pub struct Copier {
     unverified: KeyQueue,
     /// For each key, how often it has failed verification without having changed.
     mismatches: HashMap<Key, u32>,
+    /// Whether a key can be assumed to be unchanged if the source reports no change.
+    counts_mismatches: bool,
     pass: Option<Pass>,
     pass_started: Instant,
     /// Whether another full comparison must follow this pass.
@@ -75,19 +76,21 @@ pub struct Copier {
     cutover_checked_at: Instant,
     /// Number of keys scanned in this pass.
     scanned_keys: u64,
-    /// Number of keys whose fields were copied without their expiry.
-    keys_with_lost_expiries: u64,
+    skipped: SkippedKeys,
+    libraries: Libraries,
     /// Large collections, each with the time before which it is not copied again.
     throttled: HashMap<Key, Instant>,
     /// Whether a key has differed or failed to be written in the current iteration of the loop in `run`.
     found_difference: bool,
-    /// Why the last write to the cluster, or scan of it, failed.
+    /// Why a write to the cluster, or a scan of it, has failed in that iteration.
     failure: Option<String>,
     /// Whether changes on the source may have been missed.
     missed_changes: bool,
     /// Allows the migration's first passes to delete most of the cluster's keys, if the source lacks them. This flag disables
     /// `check_source_data_loss`, and is cleared when those passes are complete.
     pub may_shrink: bool,
+    /// Whether the cutover succeeds even if keys are skipped.
+    pub may_skip: bool,
 }
 
 impl Copier {
@@ -105,6 +108,7 @@ impl Copier {
             progress,
             unverified: KeyQueue::new(QUEUE_BYTES_MAX),
             mismatches: HashMap::new(),
+            counts_mismatches: false,
             pass: Some(Pass::Source { cursor: Cursor::default(), compare: !is_cluster_empty }),
             pass_started: Instant::now(),
             needs_another_pass: false,
@@ -112,12 +116,14 @@ impl Copier {
             once,
             cutover_checked_at: Instant::now(),
             scanned_keys: 0,
-            keys_with_lost_expiries: 0,
+            skipped: SkippedKeys::default(),
+            libraries: Libraries::default(),
             throttled: HashMap::new(),
             found_difference: false,
             failure: None,
             missed_changes: false,
             may_shrink: false,
+            may_skip: false,
         }
     }
 
@@ -144,7 +150,10 @@ impl Copier {
             // Changes beyond the cutover offsets can be ignored: the applications have stopped, so such changes are only expirations.
             let reached_cutover =
                 self.cutover_offsets.as_ref().is_some_and(|offsets| source.has_received(offsets));
+            self.counts_mismatches =
+                !source.may_miss_all_changes() || self.cutover_offsets.is_some() && !self.once;
             self.found_difference = false;
+            self.failure = self.libraries.synchronize(source, &*self.store).await?.err();
             let (mut busy, is_drained) = self.copy_changed(source).await?;
             // The last step of a pass may queue keys for deletion, so the migration cannot finish in the same iteration.
             let is_scanning = self.advance_pass(source).await?;
@@ -158,18 +167,18 @@ impl Copier {
             if self.changes.lock().take_overflow() | self.unverified.take_overflow() | is_comparison_due {
                 self.needs_another_pass = true;
             }
-            if self.pass.is_none() && self.needs_another_pass {
+            if self.pass.is_none() && (self.needs_another_pass || self.skipped.needs_pass()) {
                 self.start_pass(/* compare */ true);
             }
             // Once no pass remains, the cluster mirrors the source, so `check_source_data_loss` applies again.
             self.may_shrink &= self.pass.is_some();
+            self.report_progress();
             let is_in_sync =
-                self.unverified.is_empty() && !self.found_difference || self.once && self.failure.is_none();
+                self.failure.is_none() && (self.once || self.unverified.is_empty() && !self.found_difference);
             if reached_cutover && is_drained && !is_scanning && self.pass.is_none() && is_in_sync {
                 return Ok(());
             }
             self.poll_cutover(source).await?;
-            self.report_progress();
             if self.failure.is_some() {
                 tokio::time::sleep(FAILURE_BACKOFF).await;
             } else if !busy {
@@ -232,7 +241,7 @@ impl Copier {
         self.pass = Some(Pass::Source { cursor: Cursor::default(), compare });
         self.pass_started = Instant::now();
         self.scanned_keys = 0;
-        self.progress.update(|report| report.skipped = 0);
+        self.skipped.start_pass();
         // A full comparison follows the initial load.
         self.needs_another_pass = !compare;
     }
@@ -246,8 +255,10 @@ impl Copier {
                 // Put the pass back before checking for an error, so that the pass is not forgotten if the connection has failed.
                 self.pass = Some(Pass::Source { cursor, compare });
                 match page? {
-                    None if compare => self.pass = Some(Pass::Target { position: 0 }),
-                    None => self.pass = None,
+                    None => {
+                        self.skipped.finish_pass();
+                        self.pass = compare.then_some(Pass::Target { position: 0 });
+                    }
                     Some(keys) => {
                         self.scanned_keys += keys.len() as u64;
                         for keys in keys.chunks(source.batch_size()) {
@@ -275,10 +286,7 @@ impl Copier {
 
     /// Synchronizes `keys`. With `compare`, keys that already match are not written. Keys that fail are queued again.
     async fn copy(&mut self, source: &mut Source, mut keys: Vec<Key>, compare: bool) -> Result<(), SourceError> {
-        keys.retain(|key| key.name != CUTOVER_KEY);
-        if !keys.is_empty() {
-            self.failure = None;
-        }
+        keys.retain(|key| key.database != 0 || key.name != CUTOVER_KEY);
         while !keys.is_empty() {
             // A read has a size limit, and returns the keys that did not fit as `unread`.
             let (values, unread) = match source.read(keys.clone()).await {
@@ -297,13 +305,16 @@ impl Copier {
 
     async fn write(&mut self, values: Vec<(Key, SourceValue)>, compare: bool) {
         let is_initial_load = matches!(self.pass, Some(Pass::Source { compare: false, .. }));
+        let limit = |(key, value): (Key, _)| self.limit_mismatches(&key, value).map(|value| (key, value));
+        let values = values.into_iter().filter_map(limit).collect();
         for (key, outcome) in target::write(&self.store, values, compare).await {
             match outcome {
                 SyncOutcome::Equal => {
+                    self.skipped.remove(&key);
                     self.mismatches.remove(&key);
                 }
-                SyncOutcome::Changed { lost_expiries, duration } => {
-                    self.log_lost_expiries(&key, lost_expiries);
+                SyncOutcome::Changed { duration } => {
+                    self.skipped.remove(&key);
                     self.found_difference = true;
                     if duration > SLOW_WRITE {
                         let now = Instant::now();
@@ -314,7 +325,7 @@ impl Copier {
                         self.verify_later(key, compare);
                     }
                 }
-                SyncOutcome::Refused(why) => self.skip(&key, &why),
+                SyncOutcome::Refused(why) => self.skipped.insert(key, &why),
                 SyncOutcome::Failed(why) => {
                     self.failure = Some(why);
                     self.found_difference = true;
@@ -324,34 +335,23 @@ impl Copier {
         }
     }
 
-    /// Queues a key for verification. `is_mismatch` means that the key was copied because a comparison found it different. A key
-    /// with too many mismatches is skipped instead.
+    /// Queues a key for verification. `is_mismatch` means that the key was copied because a comparison found it different.
     fn verify_later(&mut self, key: Key, is_mismatch: bool) {
-        if is_mismatch && self.mismatches.len() < MISMATCHED_KEYS_MAX {
-            let count = self.mismatches.entry(key.clone()).or_default();
-            *count += 1;
-            if *count > MISMATCHES_MAX {
-                self.mismatches.remove(&key);
-                return self.skip(&key, "it still differs after being copied");
-            }
+        if is_mismatch && self.counts_mismatches && self.mismatches.len() < MISMATCHED_KEYS_MAX {
+            *self.mismatches.entry(key.clone()).or_default() += 1;
         }
         self.unverified.add(key, Instant::now());
     }
 
-    fn skip(&self, key: &Key, why: &str) {
-        self.progress.update(|report| report.skipped += 1);
-        if self.progress.report().skipped <= LOGGED_KEYS_MAX {
-            let name = String::from_utf8_lossy(&key.name);
-            tracing::warn!(key = %name, database = key.database, why, "a key was not copied");
+    /// Ends the verification of a key with too many mismatches. The key is then skipped, unless it is about to expire, because the
+    /// clocks of the source and the cluster may differ. Returns the value to write, if any.
+    fn limit_mismatches(&mut self, key: &Key, value: SourceValue) -> Option<SourceValue> {
+        if self.mismatches.get(key).is_none_or(|&count| count <= MISMATCHES_MAX) {
+            return Some(value);
         }
-    }
-
-    fn log_lost_expiries(&mut self, key: &Key, lost_expiries: u64) {
-        self.keys_with_lost_expiries += u64::from(lost_expiries > 0);
-        if lost_expiries > 0 && self.keys_with_lost_expiries <= LOGGED_KEYS_MAX {
-            let name = String::from_utf8_lossy(&key.name);
-            tracing::warn!(key = %name, database = key.database, lasting = lost_expiries, "fields of a key were copied without their expiry");
-        }
+        self.mismatches.remove(key);
+        let is_expiring = value.expires_by(self.store.now_ms() + target::EXPIRY_TOLERANCE_MS);
+        (!is_expiring).then(|| SourceValue::Unsupported(String::from("it still differs after being copied")))
     }
 
     /// Checks whether an administrator has requested the cutover. With `once`, the cutover counts as requested from the start.
@@ -362,6 +362,7 @@ impl Copier {
             self.cutover_checked_at = Instant::now();
             if self.once || source.is_cutover_requested().await? {
                 self.cutover_offsets = Some(source.offsets().await?);
+                self.libraries.invalidate();
                 // Without a replication stream, some changes are found only by a full comparison.
                 self.needs_another_pass |= !source.reports_all_changes();
             }
@@ -371,6 +372,7 @@ impl Copier {
 
     /// Updates the progress report.
     fn report_progress(&self) {
+        let skipped = self.skipped.summary(&self.libraries.skipped());
         let changes = self.changes.lock();
         let age = changes.age(Instant::now());
         let backlog = format!("{} changes pending, the oldest for {age:.1?}", changes.len());
@@ -386,16 +388,25 @@ impl Copier {
             None if age > LAG_THRESHOLD => {
                 String::from("all keys were compared, but they change faster than they are copied")
             }
+            None if !skipped.is_empty() && !self.may_skip => String::from(
+                "a cutover would fail. Correct or delete the skipped keys at the source, or accept their loss with --allow-skipped-keys (on Kubernetes, spec.restore.allowSkippedKeys)",
+            ),
             None => format!(
-                "all keys are equal. To switch, stop the applications, and then SET {CUTOVER_KEY} 1 EX 3600 at the source"
+                "{}. To switch, stop the applications, and then SET {CUTOVER_KEY} 1 EX 3600 at the source",
+                equality(&skipped)
             ),
         };
         drop(changes);
         self.progress.update(|report| {
-            report.message = format!("{activity}; {backlog}");
+            (report.message, report.skipped) = (format!("{activity}; {backlog}"), skipped);
             if self.pass.is_some() {
                 report.keys = self.scanned_keys;
             }
         });
     }
+}
+
+/// Describes a cluster that has received all changes.
+pub fn equality(skipped: &Skipped) -> &'static str {
+    if skipped.is_empty() { "all keys are equal" } else { "all keys except the skipped ones are equal" }
 }

@@ -7,7 +7,9 @@
 mod changes;
 mod copier;
 mod key_queue;
+mod libraries;
 mod link;
+mod skipped_keys;
 mod source;
 mod target;
 
@@ -15,7 +17,7 @@ use annulus_backup::{Error, Phase, Progress, RestoreMarker, read_marker, write_m
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
 use changes::ChangeQueue;
-use copier::{Copier, QUEUE_BYTES_MAX};
+use copier::{Copier, QUEUE_BYTES_MAX, equality};
 use key_queue::KeyQueue;
 pub use link::SourceConfig;
 use link::SourceError;
@@ -33,6 +35,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Options {
     /// Finish as soon as all keys are copied and verified, without waiting for cutover.
     pub once: bool,
+    /// Succeed even if the cluster cannot store some keys or function libraries.
+    pub allow_skipped_keys: bool,
     /// Copy even if the cluster has already completed a migration, or contains other keys. Set by `--anew`.
     pub overwrite: bool,
     /// Allow deleting the data of another migration or restore that is incomplete. Set it only if the cluster has not served any
@@ -45,14 +49,15 @@ pub struct Options {
 /// Migrates the source's data into a cluster, until cutover.
 ///
 /// # Errors
-/// Fails with [`Error`] if the cluster contains other data or is unavailable, or if the source refuses the first connection.
+/// Fails with [`Error`] if the cluster contains other data or is unavailable, if the source refuses the first connection, or if
+/// keys are skipped at cutover without permission.
 pub async fn copy(
     source_config: &SourceConfig,
     store: Arc<dyn KeyValue>,
     options: Options,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let once = options.once;
+    let Options { once, allow_skipped_keys, .. } = options;
     let Some(PreparedMigration { mut marker, is_empty, is_resumed, may_shrink }) =
         prepare(&*store, source_config, options, progress).await?
     else {
@@ -60,14 +65,16 @@ pub async fn copy(
     };
     let changes = Arc::new(Mutex::new(KeyQueue::new(QUEUE_BYTES_MAX)));
     let mut copier = Copier::new(store.clone(), changes.clone(), progress.clone(), is_empty, once);
-    copier.may_shrink = may_shrink;
+    (copier.may_shrink, copier.may_skip) = (may_shrink, allow_skipped_keys);
     tokio::select! {
         copied = run(source_config, &changes, copier, is_resumed, progress) => copied?,
         () = log_progress(progress) => {}
     }
+    marker.skipped = progress.report().skipped;
+    marker.skipped.check(allow_skipped_keys)?;
     marker.is_done = true;
     write_marker(&*store, &marker).await?;
-    progress.update(|report| report.message = String::from("all keys are equal"));
+    progress.update(|report| report.message = String::from(equality(&marker.skipped)));
     Ok(())
 }
 
@@ -100,7 +107,7 @@ async fn prepare(
             "{from} was already copied at {}; nothing was written. Use --anew to copy it again",
             done.started_at
         );
-        progress.update(|report| report.message = why);
+        progress.update(|report| (report.message, report.skipped) = (why, done.skipped.clone()));
         return Ok(None);
     }
     let has_keys = dataset::has_keys(store).await.map_err(|error| Error::Cluster(error.to_string()))?;
@@ -169,7 +176,7 @@ async fn log_progress(progress: &Progress) {
         tracing::info!(
             keys = report.keys,
             total = report.keys_total,
-            skipped = report.skipped,
+            skipped = report.skipped.count,
             "{}",
             report.message
         );

@@ -179,6 +179,16 @@ impl std::fmt::Display for Address {
     }
 }
 
+impl SourceError {
+    /// Treats any `ERR` reply, which `Link` reports as transient, as a permanent refusal.
+    pub fn into_refusal(self) -> Self {
+        match self {
+            Self::Transient(why) if why.starts_with("ERR") => Self::Refused(why),
+            error => error,
+        }
+    }
+}
+
 impl Requests {
     /// Adds a request.
     pub fn add(&mut self, words: &[&[u8]]) {

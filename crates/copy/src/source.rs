@@ -76,11 +76,19 @@ pub enum SourceValue {
         value: Value,
         /// Expiry time, in milliseconds since the Unix epoch.
         expires_at_ms: Option<u64>,
-        /// Number of members whose own expiry time is lost, because Annulus supports such times only for hash fields.
-        lost_expiries: u64,
     },
     /// A value that Annulus cannot store, with the reason.
     Unsupported(String),
+}
+
+impl SourceValue {
+    /// Whether the key or any of its fields expires by this time.
+    pub fn expires_by(&self, time_ms: u64) -> bool {
+        let Self::Value { value, expires_at_ms } = self else { return false };
+        let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= time_ms);
+        is_due(*expires_at_ms)
+            || matches!(value, Value::Hash(fields) if fields.iter().any(|field| is_due(field.expires_at_ms)))
+    }
 }
 
 /// The position of a scan over the source's keys.
@@ -132,6 +140,11 @@ impl Source {
             positions: self.servers.iter().filter_map(|server| server.feed.position().cloned()).collect(),
             addresses: self.servers.iter().map(|server| server.address.clone()).collect(),
         }
+    }
+
+    /// Returns the connection for commands to each server.
+    pub fn links(&mut self) -> impl Iterator<Item = &mut Link> {
+        self.servers.iter_mut().map(|server| &mut server.link)
     }
 
     /// Returns whether all servers have a replication stream, so that every change is reported.
@@ -392,10 +405,10 @@ fn parse_value(ttl: &Reply, payload: &Reply, now_ms: u64) -> SourceValue {
     match rdb::restore_at(payload, now_ms) {
         // -2 means that the key did not exist when `PTTL` ran. It was created just before `DUMP`, so its expiry time is unknown.
         _ if *ttl_ms == -2 => SourceValue::Missing,
-        Ok((value, _)) if value.is_empty_collection() => SourceValue::Missing,
-        Ok((value, lost_expiries)) => {
+        Ok(value) if value.is_empty_collection() => SourceValue::Missing,
+        Ok(value) => {
             let expires_at_ms = u64::try_from(*ttl_ms).ok().map(|ttl_ms| now_ms + ttl_ms);
-            SourceValue::Value { value, expires_at_ms, lost_expiries }
+            SourceValue::Value { value, expires_at_ms }
         }
         Err(error) => SourceValue::Unsupported(error.to_string()),
     }

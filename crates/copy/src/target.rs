@@ -4,7 +4,6 @@ use super::source::SourceValue;
 use annulus_redis::dataset::{self, Key, PutError};
 use annulus_redis::rdb::{Item, Value};
 use annulus_redis::store::KeyValue;
-use dynamo::ring::DATA_LEVEL_3;
 use futures::stream::{self, StreamExt};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +11,7 @@ use std::time::{Duration, Instant};
 /// Maximum number of concurrent writes.
 const WRITES_IN_FLIGHT_MAX: usize = 256;
 /// Tolerance for comparing expiry times, in milliseconds. They are inexact because the source reports only the remaining TTL.
-const EXPIRY_TOLERANCE_MS: u64 = 1000;
+pub const EXPIRY_TOLERANCE_MS: u64 = 1000;
 
 /// A collection with at least this many elements is read before it is written, because much of it may already be in the cluster.
 const LARGE_ELEMENTS_MIN: usize = 1000;
@@ -27,8 +26,6 @@ pub enum SyncOutcome {
     Equal,
     /// It was written or deleted.
     Changed {
-        /// Number of hash fields that were copied without their expiry.
-        lost_expiries: u64,
         /// For a large collection, the time from the start of the `write` call until the collection was stored. Otherwise zero.
         duration: Duration,
     },
@@ -44,8 +41,6 @@ pub async fn write(
     incoming: Vec<(Key, SourceValue)>,
     compare: bool,
 ) -> Vec<(Key, SyncOutcome)> {
-    let incoming =
-        incoming.into_iter().map(|(key, incoming)| (key, downgrade(incoming, store.level()))).collect::<Vec<_>>();
     let started = Instant::now();
     // Read a large collection before writing it, so that only the differences are written.
     let needs_read = |incoming: &SourceValue| match incoming {
@@ -58,7 +53,7 @@ pub async fn write(
     let current = if keys.is_empty() { Vec::new() } else { dataset::read_keys(&**store, &keys).await };
     let is_equal = |incoming: &SourceValue, current: &Result<CurrentValue, String>| match (incoming, current) {
         (SourceValue::Missing, Ok(None)) => true,
-        (SourceValue::Value { value, expires_at_ms, .. }, Ok(Some((current, current_expiry)))) => {
+        (SourceValue::Value { value, expires_at_ms }, Ok(Some((current, current_expiry)))) => {
             let difference_ms = match (expires_at_ms, current_expiry) {
                 (None, None) => 0,
                 (Some(a), Some(b)) => a.abs_diff(*b),
@@ -88,17 +83,6 @@ pub async fn write(
     outcomes
 }
 
-/// Drops the expiries of hash fields if the cluster is below data level 3, and therefore cannot store them.
-fn downgrade(incoming: SourceValue, level: u32) -> SourceValue {
-    match incoming {
-        SourceValue::Value { mut value, expires_at_ms, lost_expiries } if level < DATA_LEVEL_3 => {
-            let lost_expiries = lost_expiries + value.persist_fields();
-            SourceValue::Value { value, expires_at_ms, lost_expiries }
-        }
-        incoming => incoming,
-    }
-}
-
 /// Replaces a key's value in the cluster with `incoming`. If `current` is known, only the difference is written. The duration in
 /// the outcome is measured from `started`.
 async fn replace(
@@ -108,14 +92,14 @@ async fn replace(
     current: CurrentValue,
     started: Instant,
 ) -> SyncOutcome {
-    let (value, expires_at_ms, lost_expiries) = match incoming {
-        SourceValue::Value { value, expires_at_ms, lost_expiries } => (value, expires_at_ms, lost_expiries),
+    let (value, expires_at_ms) = match incoming {
+        SourceValue::Value { value, expires_at_ms } => (value, expires_at_ms),
         incoming => {
             // The source has no storable value, so any value in the cluster is stale.
             return match (dataset::remove(store, key).await, incoming) {
                 (Err(error), _) => SyncOutcome::Failed(error.to_string()),
                 (Ok(()), SourceValue::Unsupported(why)) => SyncOutcome::Refused(why),
-                _ => SyncOutcome::Changed { lost_expiries: 0, duration: Duration::ZERO },
+                _ => SyncOutcome::Changed { duration: Duration::ZERO },
             };
         }
     };
@@ -126,10 +110,7 @@ async fn replace(
         None => dataset::put(store, &item).await,
     };
     match put {
-        Ok(()) => SyncOutcome::Changed {
-            lost_expiries,
-            duration: if is_large { started.elapsed() } else { Duration::ZERO },
-        },
+        Ok(()) => SyncOutcome::Changed { duration: if is_large { started.elapsed() } else { Duration::ZERO } },
         // The new value cannot be stored, and the cluster's old value is stale, so delete the key.
         Err(PutError::Refused(why)) => match dataset::remove(store, key).await {
             Ok(()) => SyncOutcome::Refused(why),

@@ -110,6 +110,10 @@ pub struct Restore {
     /// without --follow.
     #[arg(long, conflicts_with_all = ["keys", "only_missing"])]
     follow: bool,
+    /// Succeed even if the cluster cannot store some keys or function libraries, and list them. An archive is always restored
+    /// completely or fails.
+    #[arg(long, env = "ANNULUS_ALLOW_SKIPPED_KEYS")]
+    allow_skipped_keys: bool,
     /// Maximum value size that the cluster accepts, in bytes.
     #[arg(long, env = "ANNULUS_VALUE_BYTES_MAX", default_value_t = Limits::default().value_bytes_max)]
     value_bytes_max: usize,
@@ -233,8 +237,19 @@ impl Archive {
 impl Restore {
     /// Restores a backup or an RDB file.
     pub async fn run(self) -> Result<(), Error> {
-        let Self { from, until, workers, limit, keys, only_missing, may_replace, follow, value_bytes_max, guest } =
-            self;
+        let Self {
+            from,
+            until,
+            workers,
+            limit,
+            keys,
+            only_missing,
+            may_replace,
+            follow,
+            allow_skipped_keys,
+            value_bytes_max,
+            guest,
+        } = self;
         let (keys, wait_max) = (keys.map(Bytes::from), Duration::from_secs(guest.wait));
         guest
             .run_with_progress(async |progress| {
@@ -244,6 +259,7 @@ impl Restore {
                 let options = RestoreOptions {
                     keys,
                     only_missing,
+                    allow_skipped_keys,
                     wait_max,
                     identity,
                     may_replace,
@@ -361,7 +377,7 @@ impl GuestArguments {
             Ok(()) => report.phase = Phase::Succeeded,
             Err(error) => (report.phase, report.message) = (Phase::Failed, error.to_string()),
         });
-        let mut final_report = progress.report();
+        let mut final_report = progress.published_report();
         final_report.message.truncate(final_report.message.floor_char_boundary(MESSAGE_BYTES_MAX));
         let final_report = serde_json::to_string(&final_report).unwrap_or_default();
         if let Some(path) = &self.result

@@ -18,6 +18,9 @@ pub struct Arguments {
     /// Replace existing keys instead of leaving them unchanged.
     #[arg(long)]
     replace: bool,
+    /// Succeed even if Annulus cannot store the types of some keys, and list them.
+    #[arg(long, env = "ANNULUS_ALLOW_SKIPPED_KEYS")]
+    allow_skipped_keys: bool,
 }
 
 /// Writes the commands to standard output, and reports on standard error any data that cannot be converted.
@@ -35,10 +38,14 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         |key, warning| eprintln!("key {:?}: {warning}", String::from_utf8_lossy(key)),
     );
     let stats = result.with_context(|| format!("reading {}", path.display()))?;
-    let ConversionStats { keys, lost_expiries, expired, unsupported, libraries } = stats;
+    let ConversionStats { keys, expired, unsupported, libraries } = stats;
     eprintln!(
-        "{keys} keys converted, of which {lost_expiries} lost the expiry of their fields or members; \
-         {libraries} function libraries converted; skipped: {expired} expired keys, {unsupported} that cannot be stored"
+        "{keys} keys converted; {libraries} function libraries converted; \
+         skipped: {expired} expired keys, {unsupported} that cannot be stored"
+    );
+    anyhow::ensure!(
+        unsupported == 0 || arguments.allow_skipped_keys,
+        "the output lacks the keys that cannot be stored; to accept their loss, add --allow-skipped-keys"
     );
     Ok(())
 }

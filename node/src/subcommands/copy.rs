@@ -26,6 +26,9 @@ pub struct Arguments {
     /// have are deleted.
     #[arg(long = "anew")]
     overwrite: bool,
+    /// Succeed even if the cluster cannot store some keys or function libraries, and list them.
+    #[arg(long, env = "ANNULUS_ALLOW_SKIPPED_KEYS")]
+    allow_skipped_keys: bool,
     /// Maximum value size that the cluster accepts, in bytes.
     #[arg(long, env = "ANNULUS_VALUE_BYTES_MAX", default_value_t = Limits::default().value_bytes_max)]
     value_bytes_max: usize,
@@ -35,7 +38,7 @@ pub struct Arguments {
 
 /// Runs the migration until cutover (the key `annulus:switch` is set on the source), or with `--once` until all keys are verified.
 pub async fn run(arguments: Arguments) -> Result<(), Error> {
-    let Arguments { from, once, overwrite, value_bytes_max, guest } = arguments;
+    let Arguments { from, once, overwrite, allow_skipped_keys, value_bytes_max, guest } = arguments;
     guest
         .run_with_progress(async |progress| {
             let source = SourceConfig::parse(&from, &environment());
@@ -51,7 +54,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Error> {
             copy(
                 &source,
                 cluster.store(),
-                Options { once, overwrite, may_replace, run: backup::run_id() },
+                Options { once, allow_skipped_keys, overwrite, may_replace, run: backup::run_id() },
                 progress,
             )
             .await

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 pub fn routes(progress: Progress) -> Router {
     let detector = Arc::new(Mutex::new(StallDetector { counters: [0; 4], changed_at: Instant::now() }));
     let respond = move |uri: Uri| async move {
-        let report = progress.report();
-        let counters = [report.keys, report.bytes, report.kept, report.skipped];
+        let report = progress.published_report();
+        let counters = [report.keys, report.bytes, report.kept, report.skipped.count];
         let status = detector.lock().unwrap_or_else(PoisonError::into_inner).check(counters, &uri, Instant::now());
         (status, Json(report))
     };

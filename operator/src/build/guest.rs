@@ -52,6 +52,8 @@ const JOB_UID_ENV: &str = "ANNULUS_JOB_UID";
 /// Environment variable that allows a restore to delete the data of an unfinished earlier restore. It is not a command-line flag,
 /// because older images would reject an unknown flag.
 const RESTART_RESTORE_ENV: &str = "ANNULUS_RESTORE_ANEW";
+/// Environment variable that lets a restore succeed although it has skipped keys. Older images ignore it, and always succeed.
+const ALLOW_SKIPPED_KEYS_ENV: &str = "ANNULUS_ALLOW_SKIPPED_KEYS";
 /// Environment variable that marks a backup as taken after data loss, so that a restore of `latest` skips it.
 const AFTER_LOSS_ENV: &str = "ANNULUS_AFTER_LOSS";
 /// Environment variable with the time of the data loss. Older releases do not mark the backups that they take after a loss, so
@@ -82,6 +84,8 @@ pub enum Task {
         keys: Option<String>,
         /// Restores only keys that the cluster does not have.
         only_missing: bool,
+        /// Succeeds even if the cluster cannot store some keys.
+        allow_skipped_keys: bool,
         /// Keeps restoring each newer backup, for a standby cluster.
         follow: bool,
         /// The time up to which an archive is restored.
@@ -163,6 +167,9 @@ pub(super) fn guest_pod(
         |name: &str, value: String| EnvVar { name: name.to_owned(), value: Some(value), value_from: None };
     let set_to_true = |name| variable(name, "true".to_owned());
     let env = container.env.get_or_insert_default();
+    if let Task::Restore { allow_skipped_keys: true, .. } = task {
+        env.push(set_to_true(ALLOW_SKIPPED_KEYS_ENV));
+    }
     match task {
         Task::Restore { keys: None, only_missing: false, .. } => {
             // Let a full restore delete the data of an unfinished earlier restore. That is safe only during the cluster's initial
@@ -263,10 +270,20 @@ fn container(
 /// Returns whether a Job is configured to mark its backup as taken after data loss.
 #[must_use]
 pub fn marks_data_loss(job: &Job) -> bool {
+    has_variable(job, AFTER_LOSS_ENV)
+}
+
+/// Returns whether a Job may succeed although it has skipped keys.
+#[must_use]
+pub fn allows_skipped_keys(job: &Job) -> bool {
+    has_variable(job, ALLOW_SKIPPED_KEYS_ENV)
+}
+
+fn has_variable(job: &Job, name: &str) -> bool {
     let pod = job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
     let mut env =
         pod.into_iter().flat_map(|pod| &pod.containers).flat_map(|container| container.env.iter().flatten());
-    env.any(|variable| variable.name == AFTER_LOSS_ENV)
+    env.any(|variable| variable.name == name)
 }
 
 /// Returns a guest's resources. Its limits are those of the cluster's nodes, because some namespaces require limits. Its requests are
@@ -302,7 +319,7 @@ fn arguments(cluster: &KeyValueCluster, task: &Task, location: &Location) -> Vec
             arguments.extend(keep_days.iter().map(|days| format!("--keep-days={days}")));
             arguments.extend(workers.iter().map(|workers| format!("--workers={workers}")));
         }
-        Task::Restore { keys, only_missing, follow, until, workers } => {
+        Task::Restore { keys, only_missing, follow, until, workers, allow_skipped_keys: _ } => {
             arguments.push(format!("--from={url}"));
             arguments.extend(keys.iter().map(|keys| format!("--keys={keys}")));
             arguments.extend(only_missing.then(|| "--only-missing".to_owned()));

@@ -83,6 +83,9 @@ pub enum Command {
         /// Whether to keep existing keys instead of overwriting them.
         #[serde(default)]
         only_missing: bool,
+        /// Whether to succeed even if the cluster cannot store some keys.
+        #[serde(default)]
+        allow_skipped_keys: bool,
     },
 }
 
@@ -194,6 +197,7 @@ pub fn jobs(
             task: Task::Restore {
                 keys: None,
                 only_missing: restore.only_missing,
+                allow_skipped_keys: restore.allow_skipped_keys,
                 follow: restore.follow,
                 until,
                 workers,
@@ -205,12 +209,13 @@ pub fn jobs(
         };
         let secret_name = restore.secret_name.as_deref().unwrap_or_default();
         let only_missing = if restore.only_missing { " onlyMissing" } else { "" };
+        let skipped = if restore.allow_skipped_keys { " allowSkippedKeys" } else { "" };
         let until = until.map(|until| format!(" until {until}")).unwrap_or_default();
         let workers = workers.map(|workers| format!(" workers {workers}")).unwrap_or_default();
         let name_seed = match restore.follow {
             // This Job runs for years, so its name depends on its whole spec. An upgrade or a spec change then replaces it.
             true => serde_json::to_string(&job_spec(cluster, defaults, &parameters)).unwrap_or_default(),
-            false => format!("{} {secret_name}{only_missing}{until}{workers}", restore.from),
+            false => format!("{} {secret_name}{only_missing}{skipped}{until}{workers}", restore.from),
         };
         jobs.insert(JobPurpose::Restore, job(cluster, defaults, &parameters, &name_seed));
     }
@@ -286,7 +291,7 @@ fn job_for_request(
         Command::Backups { at: None, secret_name, archives } => {
             (Task::List { archives }, default_location(secret_name)?)
         }
-        Command::Restore { from, secret_name, keys, only_missing } => {
+        Command::Restore { from, secret_name, keys, only_missing, allow_skipped_keys } => {
             let location = match from.contains("://") {
                 true => (from, secret_name),
                 // `from` names one of the cluster's own backups.
@@ -295,7 +300,18 @@ fn job_for_request(
                     (format!("{}/{from}", directory.trim_end_matches('/')), secret_name)
                 }
             };
-            (Task::Restore { keys: Some(keys), only_missing, follow: false, until: None, workers: None }, location)
+            let keys = Some(keys);
+            (
+                Task::Restore {
+                    keys,
+                    only_missing,
+                    allow_skipped_keys,
+                    follow: false,
+                    until: None,
+                    workers: None,
+                },
+                location,
+            )
         }
     };
     let parameters = JobParameters {

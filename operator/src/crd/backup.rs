@@ -89,6 +89,10 @@ pub struct Restore {
     /// supported for a running Redis server. If unset, the cluster must be empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_missing: bool,
+    /// Lets the restore succeed even if the cluster cannot store some keys or function libraries, such as oversized values. The
+    /// status lists them. If unset, the restore fails after it has written the other keys. Has no effect on a continuous archive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_skipped_keys: bool,
     /// Makes this cluster a standby, which keeps restoring the archive or the backups in `from` and blocks clients. Remove this
     /// field to promote the standby: it restores the newest recovery point, and then accepts clients.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -224,7 +228,7 @@ pub struct JobStatus {
     /// Number of keys that were not restored because they already existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<i64>,
-    /// Number of keys that could not be restored.
+    /// Number of keys and function libraries that could not be restored. `message` lists the first ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped: Option<i64>,
     /// Whether the backup was taken while the cluster reported data loss.

@@ -27,6 +27,7 @@ mod pairs;
 mod rbac;
 mod service_accounts;
 mod sick;
+mod skipped_keys;
 mod stalls;
 mod standby;
 mod status;

@@ -221,6 +221,13 @@ impl CopyProcess {
     }
 }
 
+impl Drop for CopyProcess {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
 /// Ends the migration as an administrator would: setting the key `annulus:switch` on the source tells the copy process to finish.
 /// Returns how long the process took to exit.
 pub fn cut_over(source: &RedisServer, copy: CopyProcess) -> anyhow::Result<Duration> {

@@ -53,7 +53,11 @@ pub async fn read_keys(store: &dyn KeyValue, keys: &[Key]) -> Vec<Result<Option<
     let objects = store.get_all(keys.iter().map(stored).collect(), Consistency::default()).await;
     let values = keys.iter().zip(objects).map(async |(key, object)| {
         let Some(database) = Database::from_number(key.database) else { return Ok(None) };
-        visible_value(store, database, &key.name, object.map_err(|error| error.to_string())?).await
+        match object {
+            Ok(object) => visible_value(store, database, &key.name, object).await,
+            Err(RequestError::KeyTooLong { .. }) => Ok(None),
+            Err(error) => Err(error.to_string()),
+        }
     });
     join_all(values).await
 }
@@ -79,7 +83,11 @@ pub(super) async fn visible_value(
 pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError> {
     let Some(database) = Database::from_number(key.database) else { return Ok(()) };
     let store = Store::for_database(store, database);
-    store.delete(key.name.clone()).await.map(drop)
+    match store.delete(key.name.clone()).await {
+        // Such a key cannot exist.
+        Err(RequestError::KeyTooLong { .. }) => Ok(()),
+        deleted => deleted.map(drop),
+    }
 }
 
 /// Returns one page of the live keys of all client databases, starting at `cursor`. A scan starts at 0. The page also includes the

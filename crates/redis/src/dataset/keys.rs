@@ -10,10 +10,11 @@ use crate::collections::{is_page, referenced_collections};
 use crate::commands::scan::flush;
 use crate::database::Database;
 use crate::keyspace::{ReadResult, Scope, Store};
-use crate::protocol::error::CommandError;
+use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::unsupported::NEEDS_LEVEL_6;
 use crate::rdb::{Item, restore_command};
-use crate::scripting::functions::Functions;
+use crate::scripting::functions::{Functions, already_exists};
+use crate::scripting::libraries::parse_name;
 use crate::scripting::scripts::scripts_database;
 use crate::store::{Consistency, KeyValue, RequestError, placeholder_actor};
 use crate::transaction::command::block_on;
@@ -26,7 +27,7 @@ use crate::types::value::Value;
 use annulus_store::hidden_keys::{is_library, is_moved_value};
 use bytes::Bytes;
 use dynamo::object::{Change, Condition, Expiry, Object, Outcome};
-use dynamo::ring::DATA_LEVEL_MODULE_TYPES;
+use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_MODULE_TYPES};
 use dynamo::token::slot;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -213,6 +214,9 @@ fn check_storable<'a>(store: &dyn KeyValue, item: &'a Item) -> Result<(Database,
         .map_err(|type_name| PutError::Refused(format!("{type_name} cannot be stored in Annulus")))?;
     if value.is_module_type() && store.level() < DATA_LEVEL_MODULE_TYPES {
         return Err(PutError::Refused(format!("its type {NEEDS_LEVEL_6}")));
+    }
+    if store.level() < DATA_LEVEL_3 && value.has_expiring_fields() {
+        return Err(PutError::Refused(String::from("its expiring fields need data level 3")));
     }
     let no_database = || PutError::Refused(String::from("there are only 16 databases"));
     Ok((Database::from_number(item.database).ok_or_else(no_database)?, value))
@@ -405,8 +409,8 @@ pub async fn remove_libraries(store: &dyn KeyValue) -> Result<(), String> {
     Functions::default().flush(store).await.map_err(|error| error.to_string())
 }
 
-/// Loads function libraries from their source code. Returns an error message for each library that was rejected, for example because
-/// its name is in use and `replace` is not set.
+/// Loads function libraries from their source code. Unless `replace` is set, libraries of the same name are kept. Returns the name
+/// and the reason for each library that was rejected.
 ///
 /// # Errors
 /// Returns the store's [`RequestError`]. Some libraries may already have been loaded.
@@ -422,11 +426,12 @@ pub async fn put_libraries(
         return Ok(errors);
     }
     for code in codes {
-        let client_command = None;
+        let (name, client_command) = (parse_name(code).unwrap_or_else(|_| excerpt(Some(code))), None);
         match functions.load(store, code, replace, client_command).await {
             Ok(_) => {}
             Err(CommandError::Request(error)) => return Err(error),
-            Err(error) => errors.push(error.to_string()),
+            Err(error) if error == already_exists(&name) => {}
+            Err(error) => errors.push(format!("function library {name:?}: {error}")),
         }
     }
     Ok(errors)

@@ -11,8 +11,6 @@ use std::io::{Read, Write};
 pub struct ConversionStats {
     /// Number of keys that the commands restore.
     pub keys: u64,
-    /// Number of restored keys whose fields or members lost their own TTLs, because Annulus has no such TTLs for the key's type.
-    pub lost_expiries: u64,
     /// Number of keys that were skipped because they had expired.
     pub expired: u64,
     /// Number of keys that were skipped because Annulus cannot store their type.
@@ -22,7 +20,7 @@ pub struct ConversionStats {
 }
 
 /// Writes a RESTORE command for each key of an RDB file, followed by commands that load its function libraries. Calls `report_loss`
-/// for each key that cannot be converted completely. Unless `replace` is set, the commands do not overwrite existing keys or
+/// for each key that cannot be converted. Unless `replace` is set, the commands do not overwrite existing keys or
 /// libraries.
 ///
 /// # Errors
@@ -50,14 +48,6 @@ pub fn convert(
             }
             Ok(value) => value,
         };
-        stats.lost_expiries += u64::from(file.lost_expiries() > 0);
-        match file.lost_expiries() {
-            0 => {}
-            1 => report_loss(&item.key, "one field or member lost its TTL and will not expire"),
-            count => {
-                report_loss(&item.key, &format!("{count} fields or members lost their TTL and will not expire"))
-            }
-        }
         if item.database != selected_database {
             selected_database = item.database;
             write_request(&mut output, &[Bytes::from("SELECT"), selected_database.to_string().into()])?;

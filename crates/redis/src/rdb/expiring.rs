@@ -19,6 +19,18 @@ pub(super) struct Decoded {
     pub(super) member_expiries: Vec<(Bytes, u64)>,
 }
 
+impl Decoded {
+    /// Returns the value without the fields and members that have expired by `now_ms`. If members have yet to expire, returns a
+    /// description of the value's type instead, because only hash fields can expire in Annulus.
+    pub(super) fn into_value(self, now_ms: u64) -> Result<Value, String> {
+        let Self { mut value, member_expiries } = self;
+        match value.expire(member_expiries, now_ms) {
+            0 => Ok(value),
+            _ => Err(String::from("a set with expiring members")),
+        }
+    }
+}
+
 /// The epoch from which Dragonfly counts seconds: February 2023.
 const DRAGONFLY_EPOCH_S: u64 = 1_675_209_600;
 

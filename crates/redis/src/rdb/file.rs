@@ -1,13 +1,11 @@
 //! Reads RDB files such as `dump.rdb`, which contain the keys of all databases in sequence.
 
-use super::expiring::Decoded;
 use super::libraries::LIBRARY;
 use super::reader::Reader;
 use super::{AUX_FIELD, METADATA, RdbError, VALKEY_VERSION_MIN, foreign, module_fields, value};
 use crate::protocol::parse::integer;
 use crate::types::value::Value;
 use bytes::Bytes;
-use dynamo::ring::{DATA_LEVEL_3, DATA_LEVEL_MAX};
 use std::io::Read;
 
 /// Each record starts with one byte: the value type of a key, or an *opcode* for any other record. Bytes from this value up are
@@ -48,13 +46,10 @@ pub struct File<R> {
     version: u32,
     /// Fields and members that have expired by this time are omitted. Zero omits none.
     now_ms: u64,
-    /// The data level of the cluster that will store the keys.
-    level: u32,
     /// The opcode or type byte that follows the most recent key, if it has already been read.
     next: Option<Result<u8, RdbError>>,
     database: u64,
     libraries: Vec<Bytes>,
-    lost_expiries: u64,
 }
 
 impl<R: Read> File<R> {
@@ -68,17 +63,7 @@ impl<R: Read> File<R> {
         let version = magic.strip_prefix(b"REDIS").or_else(|| magic.strip_prefix(b"VALKEY"));
         let version = version.and_then(|version| std::str::from_utf8(version).ok()?.parse().ok());
         let version = version.ok_or(RdbError::Corrupt("not an RDB file"))?;
-        let level = DATA_LEVEL_MAX;
-        Ok(Self {
-            input,
-            version,
-            now_ms: 0,
-            level,
-            next: None,
-            database: 0,
-            libraries: Vec::new(),
-            lost_expiries: 0,
-        })
+        Ok(Self { input, version, now_ms: 0, next: None, database: 0, libraries: Vec::new() })
     }
 
     /// Makes the reader omit fields and members that have expired by `now_ms`, in milliseconds since 1970.
@@ -87,23 +72,10 @@ impl<R: Read> File<R> {
         Self { now_ms, ..self }
     }
 
-    /// Makes the reader drop the expiry times of hash fields if `level` is below data level 3, which introduced them.
-    #[must_use]
-    pub fn for_level(self, level: u32) -> Self {
-        Self { level, ..self }
-    }
-
     /// Returns the source code of the function libraries read so far.
     #[must_use]
     pub fn libraries(&self) -> &[Bytes] {
         &self.libraries
-    }
-
-    /// Returns how many fields or members of the most recent key lost their own expiry times, and so will never expire in
-    /// Annulus.
-    #[must_use]
-    pub fn lost_expiries(&self) -> u64 {
-        self.lost_expiries
     }
 
     /// Returns the next key, or `None` once the end of the file has been reached and verified.
@@ -111,7 +83,6 @@ impl<R: Read> File<R> {
     /// # Errors
     /// Returns an [`RdbError`] if the file cannot be read. Reading cannot continue after an error.
     pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
-        self.lost_expiries = 0;
         let mut expires_at_ms = None;
         loop {
             let next = self.next.take().unwrap_or_else(|| self.input.byte())?;
@@ -168,25 +139,19 @@ impl<R: Read> File<R> {
                 return Err(RdbError::UnknownKey { key: String::from_utf8_lossy(&key).into(), kind });
             }
             Err(error) => return Err(error),
-            Ok(Decoded { mut value, mut member_expiries }) => {
-                self.next = Some(self.read_keydb_expiries(&mut member_expiries));
-                // Remove the fields and members that have expired. Only hash fields can keep a future expiry time, and only from data
-                // level 3. Both calls return the number of future expiry times that they drop.
-                self.lost_expiries = value.expire(member_expiries, self.now_ms);
-                if self.level < DATA_LEVEL_3 {
-                    self.lost_expiries += value.persist_fields();
-                }
-                if let Value::SortedSet(members) = &mut value {
+            Ok(mut decoded) => {
+                self.next = Some(self.read_keydb_expiries(&mut decoded.member_expiries));
+                if let Value::SortedSet(members) = &mut decoded.value {
                     // Backups made by earlier releases may contain NaN scores.
                     members.iter_mut().filter(|(_, score)| score.is_nan()).for_each(|(_, score)| *score = 0.0);
                 }
-                if value.is_empty_collection() {
-                    // All members of the collection have expired, so the key itself has expired.
-                    expires_at_ms = Some(0);
-                }
-                Ok(value)
+                decoded.into_value(self.now_ms)
             }
         };
+        if value.as_ref().is_ok_and(Value::is_empty_collection) {
+            // All members of the collection have expired, so the key itself has expired.
+            expires_at_ms = Some(0);
+        }
         Ok(Item { database: self.database, key, value, expires_at_ms })
     }
 

@@ -22,7 +22,10 @@ pub(crate) fn dump_libraries<'a>(sources: impl Iterator<Item = &'a Bytes>) -> By
 }
 
 /// Decodes a FUNCTION DUMP payload from Annulus or Redis into the code of each library.
-pub(crate) fn restore_libraries(payload: &[u8]) -> Result<Vec<Bytes>, RdbError> {
+///
+/// # Errors
+/// Returns an [`RdbError`] if the payload is invalid.
+pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Bytes>, RdbError> {
     let (data, _version) = verify_footer(payload)?;
     let mut input = Reader::new(data).with_decompression_limit(DECOMPRESSED_BYTES_MAX);
     let mut sources = Vec::new();

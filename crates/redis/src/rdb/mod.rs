@@ -28,7 +28,8 @@ pub use crate::types::value::{Consumer, Entry, Field, Group, Pending, Stream, Va
 pub(crate) use convert::restore_command;
 pub use convert::{ConversionStats, convert};
 pub use file::{File, Item};
-pub(crate) use libraries::{dump_libraries, restore_libraries};
+pub(crate) use libraries::dump_libraries;
+pub use libraries::restore_libraries;
 pub use pieces::{FileWriter, Piece, encode_key};
 
 use crate::json::Json;
@@ -126,29 +127,17 @@ fn verify_footer(payload: &[u8]) -> Result<(&[u8], u32), RdbError> {
 /// # Errors
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
 pub fn restore(payload: &[u8]) -> Result<Value, RdbError> {
-    let Decoded { mut value, member_expiries } = decode(payload, DECOMPRESSED_BYTES_MAX)?;
-    // `expire` returns the number of unexpired set members whose expiry time it discards. Use time 0, so that none has expired.
     let now_ms = 0;
-    let lost_expiries = value.expire(member_expiries, now_ms);
-    match lost_expiries {
-        0 => Ok(value),
-        // Members of sets cannot expire in Annulus. Reject the value instead of silently dropping their expiry times.
-        _ => Err(RdbError::Unsupported(String::from("a set with expiring members"))),
-    }
+    decode(payload, DECOMPRESSED_BYTES_MAX)?.into_value(now_ms).map_err(RdbError::Unsupported)
 }
 
 /// Decodes a DUMP payload from a Redis server, without a size limit. Omits the hash fields and members that have expired by
 /// `now_ms`, in milliseconds since 1970.
 ///
-/// Some servers let members of sets and sorted sets expire, but Annulus does not. Such members are kept without an expiry time,
-/// and their number is returned with the value.
-///
 /// # Errors
 /// Returns an [`RdbError`] if the payload is invalid or Annulus cannot store the value.
-pub fn restore_at(payload: &[u8], now_ms: u64) -> Result<(Value, u64), RdbError> {
-    let Decoded { mut value, member_expiries } = decode(payload, u64::MAX)?;
-    let lost_expiries = value.expire(member_expiries, now_ms);
-    Ok((value, lost_expiries))
+pub fn restore_at(payload: &[u8], now_ms: u64) -> Result<Value, RdbError> {
+    decode(payload, u64::MAX)?.into_value(now_ms).map_err(RdbError::Unsupported)
 }
 
 /// Estimates the memory that [`restore`] needs to parse the JSON document in a payload. Returns 0 if there is none.

@@ -5,7 +5,6 @@ use super::convert::convert;
 use super::value::put_value;
 use super::writer::{put_length, put_string};
 use super::*;
-use dynamo::ring::DATA_LEVEL_3;
 
 fn id(ms: u64, sequence: u64) -> EntryId {
     EntryId { ms, sequence }
@@ -225,10 +224,7 @@ fn file_is_converted_to_commands_and_skipped_keys_are_reported() {
     let converted = convert(&file[..], &mut commands, replace, now_ms, |key, loss| {
         unsupported.push((key.to_vec(), loss.to_owned()))
     });
-    assert_eq!(
-        converted.unwrap(),
-        ConversionStats { keys: 2, lost_expiries: 0, expired: 1, unsupported: 1, libraries: 1 }
-    );
+    assert_eq!(converted.unwrap(), ConversionStats { keys: 2, expired: 1, unsupported: 1, libraries: 1 });
     let reason = String::from("skipped: data of the module AAAAAAAAA cannot be stored in Annulus");
     assert_eq!(unsupported, [(b"foreign".to_vec(), reason)]);
     let payload = dump(&value).escape_ascii().to_string();
@@ -256,12 +252,11 @@ fn file_of(magic: &str, parts: &[&[u8]]) -> Vec<u8> {
     [magic.as_bytes(), &parts.concat(), b"\xff", &[0; 8]].concat()
 }
 
-/// Reads all keys of a file, omitting members that have expired by `now_ms`. Each key comes with the number of its members whose
-/// expiry times Annulus cannot store.
-fn read_items(file: &[u8], now_ms: u64) -> Result<Vec<(Item, u64)>, RdbError> {
+/// Reads all keys of a file, omitting members that have expired by `now_ms`.
+fn read_items(file: &[u8], now_ms: u64) -> Result<Vec<Item>, RdbError> {
     let (mut file, mut items) = (File::open(file)?.as_of(now_ms), Vec::new());
     while let Some(item) = file.next_item()? {
-        items.push((item, file.lost_expiries()));
+        items.push(item);
     }
     Ok(items)
 }
@@ -304,27 +299,20 @@ fn expiring_fields_are_read_in_every_servers_format() {
         let file = file_of(magic, &[&[kind], b"\x01h", &bytes]);
         let found = |now_ms| {
             let items = read_items(&file, now_ms).unwrap_or_else(|error| panic!("type {kind}: {error}"));
-            let [(item, lost_expiries)] = &items[..] else { panic!("type {kind}: {items:?}") };
-            (item.value.clone().unwrap(), *lost_expiries)
+            let [item] = &items[..] else { panic!("type {kind}: {items:?}") };
+            item.value.clone()
         };
         let (before_expiry, after_expiry) = (found(1_899_999_999_999), found(1_900_000_000_123));
         if kind == 32 {
-            let members =
-                |members: &[&'static str]| Value::Set(members.iter().map(|&name| Bytes::from(name)).collect());
-            assert_eq!((before_expiry, after_expiry), ((members(&["a", "b"]), 1), (members(&["b"]), 0)));
+            assert_eq!(before_expiry, Err(String::from("a set with expiring members")));
+            assert_eq!(after_expiry, Ok(Value::Set(vec![Bytes::from("b")])));
             continue;
         }
         // Dragonfly's resolution is one second.
         let at_ms = if kind == 31 { 1_900_000_000_000 } else { 1_900_000_000_123 };
         let both = Value::Hash(vec![field("a", "1", Some(at_ms)), field("b", "2", None)]);
-        assert_eq!(before_expiry, (both, 0), "type {kind}");
-        assert_eq!(after_expiry, (Value::Hash(vec![field("b", "2", None)]), 0), "type {kind}");
-        // Below data level 3, Annulus cannot store the expiry times of hash fields.
-        let mut reader = File::open(&file[..]).unwrap().for_level(DATA_LEVEL_3 - 1);
-        let without_expiry =
-            value::hash(vec![(Bytes::from("a"), Bytes::from("1")), (Bytes::from("b"), Bytes::from("2"))]);
-        assert_eq!(reader.next_item().unwrap().unwrap().value.unwrap(), without_expiry);
-        assert_eq!(reader.lost_expiries(), 1);
+        assert_eq!(before_expiry, Ok(both), "type {kind}");
+        assert_eq!(after_expiry, Ok(Value::Hash(vec![field("b", "2", None)])), "type {kind}");
     }
 }
 
@@ -332,7 +320,7 @@ fn expiring_fields_are_read_in_every_servers_format() {
 fn huge_expiry_time_does_not_panic() {
     // A Dragonfly hash whose field expires after `i64::MAX` seconds.
     let file = file_of("REDIS0009", &[b"\x1f\x01h", b"\x01\x01a\x011\x139223372036854775807"]);
-    assert!(read_items(&file, 0).unwrap()[0].0.value.as_ref().unwrap().has_expiring_fields());
+    assert!(read_items(&file, 0).unwrap()[0].value.as_ref().unwrap().has_expiring_fields());
 }
 
 #[test]
@@ -369,19 +357,17 @@ fn keydb_auxiliary_fields_after_values_are_read() {
         b"\0\x01x\x01y",
     ];
     let items = read_items(&file_of("REDIS0009", &parts), 2000).unwrap();
-    let found: Vec<_> = items
-        .iter()
-        .map(|(item, lost_expiries)| (&item.key[..], &item.value, item.expires_at_ms, *lost_expiries))
-        .collect();
+    let found: Vec<_> = items.iter().map(|item| (&item.key[..], &item.value, item.expires_at_ms)).collect();
     let members =
         |members: &[&'static str]| Ok(Value::Set(members.iter().map(|&member| Bytes::from(member)).collect()));
     let expected = [
-        (&b"s"[..], &members(&["b", "c"]), None, 1),
-        (b"t", &members(&[]), Some(0), 0),
-        (b"task", &Err(String::from("a KeyDB cron job")), None, 0),
-        (b"x", &Ok(Value::String(Bytes::from("y"))), None, 0),
+        (&b"s"[..], &Err(String::from("a set with expiring members")), None),
+        (b"t", &members(&[]), Some(0)),
+        (b"task", &Err(String::from("a KeyDB cron job")), None),
+        (b"x", &Ok(Value::String(Bytes::from("y"))), None),
     ];
     assert_eq!(found, expected);
+    assert_eq!(read_items(&file_of("REDIS0009", &parts), 3000).unwrap()[0].value, members(&["c"]));
 }
 
 /// Dragonfly's types are skipped, and unknown types are reported by number.
@@ -401,8 +387,8 @@ fn unsupported_types_are_reported() {
         // The unsupported key is followed by Dragonfly's memcached metadata and the string x, which must still be read.
         let file = file_of("REDIS0009", &[&[kind], b"\x01k", &bytes, b"\xdc\x02\0\0\0\0\0\0\0\0\x01x\x01y"]);
         let items = read_items(&file, 0).unwrap_or_else(|error| panic!("type {kind}: {error}"));
-        assert_eq!(items[0].0.value, Err(description.to_owned()));
-        assert_eq!((items.len(), &items[1].0.key[..]), (2, &b"x"[..]));
+        assert_eq!(items[0].value, Err(description.to_owned()));
+        assert_eq!((items.len(), &items[1].key[..]), (2, &b"x"[..]));
     }
     let unknown = read_items(&file_of("REDIS0016", &[b"\0\x01x\x01y", b"\x24\x03key\x01"]), 0).unwrap_err();
     let expected = "key \"key\" has unknown type 36. Its length is unknown, so the keys after it \
@@ -444,7 +430,7 @@ fn streams_are_read_in_every_encoding() {
     ] {
         let items = read_items(&file_of("REDIS0014", &[&[kind], b"\x01s", &bytes]), 0);
         let items = items.unwrap_or_else(|error| panic!("type {kind}: {error}"));
-        assert_eq!(items[0].0.value, Ok(Value::Stream(expected)), "type {kind}");
+        assert_eq!(items[0].value, Ok(Value::Stream(expected)), "type {kind}");
     }
 }
 
@@ -457,7 +443,7 @@ fn nan_score_is_zero_in_a_backup_and_rejected_by_restore() {
     let (mut piece, database, expires_at_ms) = (Piece::default(), 0, None);
     piece.push(database, b"z", &members(f64::NAN), expires_at_ms);
     let items = read_items(&file_of("REDIS0009", &[&piece.into_bytes()]), 0).unwrap();
-    assert_eq!(items[0].0.value, Ok(members(0.0)));
+    assert_eq!(items[0].value, Ok(members(0.0)));
 }
 
 #[test]

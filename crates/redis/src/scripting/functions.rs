@@ -360,7 +360,7 @@ impl Functions {
     }
 }
 
-fn already_exists(name: &str) -> CommandError {
+pub(crate) fn already_exists(name: &str) -> CommandError {
     CommandError::Other(format!("ERR Library '{name}' already exists"))
 }
 

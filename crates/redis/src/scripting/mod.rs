@@ -2,6 +2,6 @@
 //! `libraries` loads a function library by running its code.
 
 pub(crate) mod functions;
-mod libraries;
+pub(crate) mod libraries;
 pub(crate) mod lua;
 pub(crate) mod scripts;

@@ -136,12 +136,6 @@ impl Value {
         }
         expiring.values().filter(|&&at_ms| at_ms > now_ms).count() as u64
     }
-
-    /// Clears the expiry times of all fields. Returns how many had one.
-    pub fn persist_fields(&mut self) -> u64 {
-        let Self::Hash(fields) = self else { return 0 };
-        fields.iter_mut().map(|field| u64::from(field.expires_at_ms.take().is_some())).sum()
-    }
 }
 
 /// A complete stream. Its protobuf encoding is also the storage format at data level 1.

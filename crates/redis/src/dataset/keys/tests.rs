@@ -12,7 +12,7 @@ use crate::store::{
     Written,
 };
 use crate::types::entry_id::EntryId;
-use crate::types::value::{Consumer, Entry, Group, Pending, Stream};
+use crate::types::value::{Consumer, Entry, Field, Group, Pending, Stream};
 use async_trait::async_trait;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, WriteContext};
@@ -217,6 +217,14 @@ async fn part_that_exceeds_the_limits_of_a_transaction_is_halved() {
         (TransactionStore { refuses_at: 2, ..TransactionStore::default() }, large_set(&"set".into()));
     put(&store, &item).await.unwrap();
     assert!(store.values()[&item.key].is_same(&item.value.unwrap()));
+}
+
+#[tokio::test]
+async fn expiring_fields_are_refused_below_data_level_3() {
+    let field = Field { name: "name".into(), value: "value".into(), expires_at_ms: Some(NOW_MS + 1000) };
+    let item = Item { database: 0, key: "hash".into(), value: Ok(Value::Hash(vec![field])), expires_at_ms: None };
+    let written = put(&TransactionStore::default(), &item).await;
+    assert!(matches!(written, Err(PutError::Refused(why)) if why.contains("data level 3")));
 }
 
 /// A consumer that never acknowledges leaves such entries in a stream that is trimmed.
