@@ -106,38 +106,40 @@ async fn below_the_atomic_level_a_conflict_in_the_second_watched_slot_returns_un
 }
 
 #[tokio::test]
-async fn oversized_exec_on_one_slot_is_divided_only_if_it_has_many_commands_and_is_not_watched() {
+async fn oversized_exec_on_one_slot_is_divided_only_if_it_sets_many_bits_and_is_not_watched() {
     use CrossSlotTransactions::{Atomic, Batch, Refuse};
-    for (setting, commands, is_watched, has_other_slot, is_divided) in [
-        (Atomic, 65, false, false, true),
-        (Atomic, 65, false, true, true),
-        (Batch, 65, false, false, true),
-        (Atomic, 64, false, false, false),
-        (Atomic, 65, true, false, false),
-        (Refuse, 65, false, false, false),
+    for (setting, commands, is_watched, counter, is_divided) in [
+        (Atomic, 65, false, None, true),
+        (Atomic, 65, false, Some("b"), true),
+        (Atomic, 65, false, Some("a"), false),
+        (Batch, 65, false, None, true),
+        (Atomic, 64, false, None, false),
+        (Atomic, 65, true, None, false),
+        (Refuse, 65, false, None, false),
     ] {
         let (server, mut connection) = start(DATA_LEVEL_CLAIMS, Some(setting)).await;
-        connection.set::<_, _, ()>("{a}source", vec![1_u8; 300_000]).await.unwrap();
+        let (mut exec, keys) = (pipe(), Vec::from_iter((0..commands).map(|number| format!("{{a}}{number}"))));
+        exec.cmd("MULTI").ignore();
+        for key in &keys {
+            // Setting a bit rewrites this string as chunks.
+            connection.set::<_, _, ()>(key, vec![0x7f_u8; 300_000]).await.unwrap();
+            exec.setbit(key, 0, true).ignore();
+        }
+        if let Some(counter) = counter {
+            exec.incr(counter, 0).ignore();
+        }
         if is_watched {
             cmd("WATCH").arg("a").exec_async(&mut connection).await.unwrap();
         }
-        // Each command copies the result of the previous one, so the last key exists only if they execute in order.
-        let (mut exec, mut source) = (pipe(), String::from("{a}source"));
-        exec.cmd("MULTI").ignore();
-        for number in 0..commands {
-            exec.cmd("COPY").arg(&source).arg(format!("{{a}}{number}")).ignore();
-            source = format!("{{a}}{number}");
-        }
-        if has_other_slot {
-            exec.incr("b", 1).ignore();
-        }
         match exec.cmd("EXEC").query_async::<(Vec<u32>,)>(&mut connection).await {
-            Ok((replies,)) => assert!(is_divided && replies == vec![1; commands + usize::from(has_other_slot)]),
+            Ok((replies,)) => assert!(is_divided && replies == vec![0; commands + usize::from(counter.is_some())]),
             Err(error) => {
                 assert!(!is_divided && error.to_string().contains("Nothing was written. Use"), "{error}")
             }
         }
-        assert_eq!(connection.exists(&["{a}0", &source]).await, Ok(if is_divided { 2 } else { 0 }));
+        for key in [&keys[0], &keys[commands - 1]] {
+            assert_eq!(connection.getbit(key, 0).await, Ok(is_divided));
+        }
         assert_eq!(server.front_metrics.non_atomic_execs.load(SeqCst), u64::from(is_divided));
     }
 }

@@ -18,8 +18,6 @@ use crate::types::string::StoredString;
 use bytes::Bytes;
 use std::ops::Range;
 
-/// Sources of up to this size are read in a transaction. One that reads up to its limit may not finish in time.
-const ATOMIC_BYTES_MAX: usize = READ_SET_BYTES_MAX / 2;
 /// The size of a window. A string that is stored whole fits into one.
 const WINDOW_BYTES: usize = 8 << 20;
 /// The result, and four windows: two in the accumulator, and two copies of the next operand.
@@ -51,7 +49,7 @@ pub(super) async fn run(server: &Server, command: &Command) -> Result<Reply, Com
     Ok(writes.iter_mut().map(Command::take_reply).find(Reply::is_error).unwrap_or(Reply::count(length)))
 }
 
-/// Whether the sources exceed [`ATOMIC_BYTES_MAX`]. Errors are left to the transaction to report.
+/// Whether the sources exceed [`READ_SET_BYTES_MAX`]. Errors are left to the transaction to report.
 async fn are_too_large(store: &Store<'_>, sources: &[Bytes]) -> bool {
     let (mut keys, mut bytes) = (Vec::from_iter(sources), 0);
     keys.sort_unstable();
@@ -59,10 +57,10 @@ async fn are_too_large(store: &Store<'_>, sources: &[Bytes]) -> bool {
     let _ = read_each(store, keys.iter().copied(), |index, found| {
         bytes += StoredString::from_read(store, keys[index], &found)?.stored_bytes();
         // An error stops the remaining reads.
-        if bytes > ATOMIC_BYTES_MAX { Err(CommandError::NeedsProgram) } else { Ok(()) }
+        if bytes > READ_SET_BYTES_MAX { Err(CommandError::NeedsProgram) } else { Ok(()) }
     })
     .await;
-    bytes > ATOMIC_BYTES_MAX
+    bytes > READ_SET_BYTES_MAX
 }
 
 /// Returns the result of the operation.

@@ -2,7 +2,7 @@
 //!
 //! An `EXEC` is one transaction if its keys are in one hash slot. With several slots, [`CrossSlotTransactions`] decides
 //! whether it is atomic. An `EXEC` that is not atomic executes slot by slot: consecutive commands on the same slot form
-//! one transaction. Without `WATCH`, many commands on one slot are divided further if they are too large for a transaction.
+//! one transaction. Without `WATCH`, many commands that only set bits are divided further if they are too large for a transaction.
 
 use super::batches::first_item;
 use super::program::{
@@ -177,15 +177,18 @@ async fn try_atomically(
     })
 }
 
-/// Executes commands on one slot as a transaction, or in parts if they are many and exceed its limits. Returns whether they were
-/// divided. Each command rewrites whole pages of a large value, so a few thousand small commands can exceed the size limits.
+/// Executes commands on one slot as a transaction. Many commands on bitmaps and Bloom filters execute in parts if they exceed its limits,
+/// because each rewrites a whole page, and repeating them after a partial failure is harmless. Returns whether they were divided.
 async fn run_or_divide(server: &Server, commands: &mut [Command]) -> Result<bool, CommandError> {
+    let is_filter_command = |command: &Command| command.spec.group == "bloom";
+    let is_divisible = count_operations(&*commands) > BULK_COUNT
+        && commands.iter().all(|command| is_filter_command(command) || command.spec.id == Id::Setbit);
     // Without a time limit, items of a large filter could use up the request timeout before they reach a size limit.
-    let filter_operations = count_operations(commands.iter().filter(|command| command.spec.group == "bloom"));
-    let origin = if filter_operations > BULK_COUNT { Origin::Bulk } else { Origin::Atomic };
+    let origin =
+        if is_divisible && commands.iter().any(is_filter_command) { Origin::Bulk } else { Origin::Atomic };
     let watched = Vec::new();
     match run_commands(server, &mut Vec::from_iter(&mut *commands), watched, origin).await {
-        Err(error) if error.is_transaction_too_large() && count_operations(&*commands) > BULK_COUNT => {}
+        Err(error) if is_divisible && error.is_transaction_too_large() => {}
         Err(error) if origin == Origin::Bulk && error.program_failure() == ProgramFailure::TooSlow => {}
         result => return result.map(|_| false),
     }

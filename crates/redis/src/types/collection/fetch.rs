@@ -82,11 +82,7 @@ impl Collection<'_> {
     }
 
     fn reads_too_much(&self) -> CommandError {
-        CommandError::Other(format!(
-            "ERR the command reads more than the limit of {} bytes of a collection; nothing was written. \
-             Name fewer elements, or use a smaller count",
-            self.read_bytes_max()
-        ))
+        CommandError::ReadTooLarge { bytes_max: self.read_bytes_max() }
     }
 
     /// Fetches pages, or fails if they exceed the limit.
