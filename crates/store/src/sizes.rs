@@ -1,9 +1,9 @@
 //! The size limits of transactions and objects.
 
-use super::RequestError;
+use super::{PageKey, RequestError};
 use crate::config::Limits;
 use bytes::Bytes;
-use dynamo::object::{Object, Refusal};
+use dynamo::object::{Object, Payload, Refusal};
 use dynamo::token::slot;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,9 +14,13 @@ pub const SLOT_WRITTEN_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of bytes that a transaction writes to all hash slots, because one message may carry all these writes.
 pub const WRITTEN_BYTES_MAX: usize = 32 << 20;
 
-/// The writes to a slot may exceed [`SLOT_WRITTEN_BYTES_MAX`] by this much, for their keys and the inner pages of collections. A sorted
-/// set stores a member of the maximum size twice.
+/// The writes to a slot may exceed [`SLOT_WRITTEN_BYTES_MAX`] by this much, for their keys and for small pages. A sorted set stores a
+/// member of the maximum size twice.
 const SLOT_OVERHEAD_BYTES: usize = 1 << 20;
+
+/// Maximum size of the inner pages on the path to a large element. They contain the prefixes that neighbouring elements share, and
+/// every change below them rewrites them. This many bytes of inner pages do not count towards [`SLOT_WRITTEN_BYTES_MAX`].
+pub const PATH_BYTES_MAX: usize = 7 << 20;
 
 /// What a client can do about a transaction that exceeds a limit. A single command may be a transaction too.
 const SIZE_REMEDY: &str = "Use fewer or smaller values in each command, script or MULTI";
@@ -32,15 +36,28 @@ pub fn check_written_bytes(writes: &[(Bytes, Object)]) -> Result<usize, RequestE
         return Err(writes_too_large(bytes, WRITTEN_BYTES_MAX));
     }
     if bytes > SLOT_WRITTEN_BYTES_MAX {
-        let mut by_slot: HashMap<u16, usize> = HashMap::new();
-        writes.iter().for_each(|write| *by_slot.entry(slot(&write.0)).or_default() += bytes_of(write));
-        if let Some(bytes) =
-            by_slot.into_values().find(|&bytes| bytes > SLOT_WRITTEN_BYTES_MAX + SLOT_OVERHEAD_BYTES)
-        {
+        // For each slot, the size of all writes, and of the inner pages among them.
+        let mut by_slot: HashMap<u16, (usize, usize)> = HashMap::new();
+        for write @ (key, object) in writes {
+            let (bytes, path_bytes) = by_slot.entry(slot(key)).or_default();
+            *bytes += bytes_of(write);
+            *path_bytes += if is_inner_page(key, object) { bytes_of(write) } else { 0 };
+        }
+        let is_too_large = |&(bytes, path_bytes): &(usize, usize)| {
+            bytes > SLOT_WRITTEN_BYTES_MAX + SLOT_OVERHEAD_BYTES + path_bytes.min(PATH_BYTES_MAX)
+        };
+        if let Some((bytes, _)) = by_slot.into_values().find(is_too_large) {
             return Err(writes_too_large(bytes, SLOT_WRITTEN_BYTES_MAX));
         }
     }
     Ok(bytes)
+}
+
+/// The first byte of a tree's page is the number of levels below it.
+fn is_inner_page(key: &Bytes, object: &Object) -> bool {
+    let has_levels = |payload: &Payload| matches!(payload, Payload::Bytes(page) if page.first() > Some(&0));
+    PageKey::from_stored(key).is_some_and(|page| page.is_content_addressed())
+        && object.siblings().any(|(_, value)| has_levels(&value.payload))
 }
 
 /// Returns the error for a transaction that writes too much.

@@ -8,14 +8,12 @@
 
 use super::items::Entry;
 use super::node::{LARGE_BYTES, MissingPages, Node, PageRef, SMALL_PAGE_BYTES_MAX, SuppliedPages, hash};
+use annulus_store::PATH_BYTES_MAX;
 use bytes::Bytes;
 use std::ops::Range;
 
 /// A collection is a single page up to this size, so that `HSCAN` and the like return it in one reply, as Redis does.
 const ROOT_BYTES_MAX: usize = 8 << 10;
-/// Maximum size of the inner pages above a new large key. They contain the prefixes that neighbouring keys share, and even a small
-/// change rewrites them. A transaction must have room for two such paths, because a new score moves a member.
-const PATH_BYTES_MAX: usize = 7 << 20;
 
 /// The changes to a tree that must be persisted.
 #[derive(Debug, Default)]
