@@ -1,6 +1,7 @@
 //! Converts an RDB file such as `dump.rdb` to commands for `redis-cli --pipe`.
 
 use super::{File, RdbError, dump};
+use crate::database::Database;
 use crate::protocol::write_request;
 use crate::types::value::Value;
 use bytes::Bytes;
@@ -44,6 +45,12 @@ pub fn convert(
             Err(unsupported_type) => {
                 stats.unsupported += 1;
                 report_loss(&item.key, &format!("skipped: {unsupported_type} cannot be stored in Annulus"));
+                continue;
+            }
+            // `SELECT` would fail, and the key would be written to the previous database.
+            Ok(_) if Database::from_number(item.database).is_none() => {
+                stats.unsupported += 1;
+                report_loss(&item.key, "skipped: there are only 16 databases");
                 continue;
             }
             Ok(value) => value,

@@ -247,6 +247,14 @@ fn file_is_converted_to_commands_and_skipped_keys_are_reported() {
     assert!(matches!(corrupted, Err(RdbError::Checksum)), "{corrupted:?}");
 }
 
+#[test]
+fn conversion_skips_the_keys_of_missing_databases() {
+    let (file, mut commands) = (file_of("REDIS0009", &[b"\xfe\x10", b"\0\x01k\x01v"]), Vec::new());
+    let (replace, now_ms) = (true, 0);
+    let converted = convert(&file[..], &mut commands, replace, now_ms, |_, _| {}).unwrap();
+    assert_eq!((converted.keys, converted.unsupported, commands), (0, 1, Vec::new()));
+}
+
 /// Builds an RDB file from a header such as `REDIS0009` and raw records, without a checksum.
 fn file_of(magic: &str, parts: &[&[u8]]) -> Vec<u8> {
     [magic.as_bytes(), &parts.concat(), b"\xff", &[0; 8]].concat()
