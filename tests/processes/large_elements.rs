@@ -77,6 +77,23 @@ fn large_sorted_set_without_an_index_gets_one_in_steps() -> Result<()> {
 }
 
 #[test]
+fn bulk_loads_finish_an_unfinished_index() -> Result<()> {
+    let (_ring, mut server) = start()?;
+    for (key, first_bytes, count, bytes) in [("large", 10, 70, 100 << 10), ("small", 5_000_000, 1000, 10)] {
+        for load in 0..4 {
+            let member = |number| (number, element(number, if number == 0 { first_bytes } else { bytes }));
+            let members: Vec<(usize, String)> = (load * count..(load + 1) * count).map(member).collect();
+            ensure!(server.zadd_multiple::<_, _, _, usize>(key, &members)? == count);
+        }
+        // Only an index lets a scan return so few members.
+        let (_, found): (u64, Vec<String>) =
+            cmd("ZSCAN").arg(key).arg(0).arg("COUNT").arg(1).query(&mut server)?;
+        ensure!(found.len() == 2, "the index of {key} is unfinished");
+    }
+    Ok(())
+}
+
+#[test]
 fn members_with_too_long_common_prefixes_are_refused_in_time() -> Result<()> {
     let (_ring, mut server) = start()?;
     let add =

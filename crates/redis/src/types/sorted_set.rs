@@ -31,13 +31,13 @@ pub(crate) struct SortedSet<'a> {
     trees: Collection<'a>,
     /// The last search for members, if the set has no complete index.
     search: Search,
-    /// Whether the command has done its share of building the index.
-    has_extended_index: bool,
+    /// Number of members that the command has inserted or moved.
+    inserted: u64,
 }
 
 impl<'a> SortedSet<'a> {
     fn new(trees: Collection<'a>) -> Self {
-        Self { trees, search: Search::default(), has_extended_index: false }
+        Self { trees, search: Search::default(), inserted: 0 }
     }
 
     /// Opens the sorted set at a key, or an empty one if the key does not exist.

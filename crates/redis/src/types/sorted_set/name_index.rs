@@ -19,8 +19,12 @@ use std::collections::BTreeMap;
 const BY_NAME: usize = 1;
 /// A set also gets an index once a search reads more than this, however few members it has.
 const UNINDEXED_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of members that one command adds to an unfinished index.
+/// Maximum number of members that one command adds to an unfinished index, beyond the number that it has inserted itself.
 const STEP_MEMBERS_MAX: u64 = 256;
+/// A command may extend an unfinished index until its transaction has written this much. The rest is left to later commands.
+const STEP_WRITTEN_BYTES: usize = 4 << 20;
+/// Maximum size of the pages that indexing a member modifies, without the member itself.
+const MEMBER_OVERHEAD_BYTES: usize = 16 << 10;
 /// A transaction that has written less than this is *small*. Larger ones may need all their room for their own members.
 const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
 
@@ -109,7 +113,8 @@ impl SortedSet<'_> {
             let entry = name_entry(member, score);
             self.trees.with_tree(BY_NAME, |names| names.set(&entry)).await?;
         }
-        if self.len() > UNINDEXED_MEMBERS_MAX && !self.has_full_index() {
+        self.inserted += 1;
+        if self.len() > UNINDEXED_MEMBERS_MAX && self.trees.trees().len() == BY_NAME {
             Box::pin(self.extend_index()).await?;
         }
         Ok(())
@@ -127,29 +132,34 @@ impl SortedSet<'_> {
     /// Continues an unfinished index, or starts one if the command's search was expensive.
     pub(super) async fn index_after_search(&mut self) -> Result<(), CommandError> {
         let is_due = match self.trees.has_unfinished_tree {
-            true => self.search.bytes > 0,
+            true => self.search.bytes > 0 || self.inserted > 0,
             false => self.search.bytes > UNINDEXED_BYTES_MAX && self.is_in_small_transaction(),
         };
         if is_due && !self.has_full_index() { Box::pin(self.extend_index()).await } else { Ok(()) }
     }
 
-    /// Adds the next members to the index, while the transaction stays within `STEP_BYTES`. A small transaction always adds one.
+    /// Adds the next members to the index. A large command indexes a little more than it has added, so that a bulk load finishes the
+    /// index. A small transaction adds at least one member of any size.
     async fn extend_index(&mut self) -> Result<(), CommandError> {
-        if std::mem::replace(&mut self.has_extended_index, true) {
-            return Ok(());
-        }
         if !self.trees.has_unfinished_tree {
             self.trees.add_tree(Vec::new());
         }
-        let first = self.indexed_count();
-        for rank in first..self.len().min(first + STEP_MEMBERS_MAX) {
+        let (first, mut bytes) = (self.indexed_count(), self.trees.unsaved_bytes());
+        let own_bytes = bytes - self.trees.store.inner.written_bytes();
+        let step_bytes = (bytes + own_bytes + own_bytes / 4).clamp(STEP_WRITTEN_BYTES, SLOT_WRITTEN_BYTES_MAX);
+        for rank in first..self.len().min(first + STEP_MEMBERS_MAX + self.inserted) {
             self.trees.release_pages();
             let Some((member, score)) = self.members_at(&[rank]).await?.pop() else { break };
-            let unsaved_bytes = self.trees.unsaved_bytes();
             let is_guaranteed = rank == first && self.is_in_small_transaction();
-            if unsaved_bytes + member.len() > if is_guaranteed { SLOT_WRITTEN_BYTES_MAX } else { STEP_BYTES } {
+            let bytes_max = if is_guaranteed { SLOT_WRITTEN_BYTES_MAX } else { step_bytes };
+            // `bytes` is an upper estimate, because the exact size is expensive.
+            if bytes + member.len() > bytes_max {
+                bytes = self.trees.unsaved_bytes();
+            }
+            if bytes + member.len() > bytes_max {
                 break;
             }
+            bytes += member.len() + MEMBER_OVERHEAD_BYTES;
             let entry = name_entry(&member, score);
             self.trees.with_tree(BY_NAME, |names| names.set(&entry)).await?;
         }
