@@ -20,7 +20,9 @@ if [[ ! -x $binary ]]; then
   # CARGO_TARGET_DIR receives only the binary.
   # RUSTC_WORKSPACE_WRAPPER is a wrapper that does nothing. Cargo hashes its path into the names of workspace artifacts, so the
   # release's crates do not overwrite this checkout's. It also overrides Clippy as the wrapper, because old code may fail new lints.
-  CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/released RUSTC_WORKSPACE_WRAPPER=/usr/bin/env CARGO_INCREMENTAL=0 \
+  # Releases up to 0.7.0 request debug information, with which they could share no dependency.
+  CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/released RUSTC_WORKSPACE_WRAPPER=/usr/bin/env \
+    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
     cargo build --workspace --locked --bin "$program" --manifest-path "$source/Cargo.toml" >&2
   install -D "$target/released/debug/$program" "$binary"
 fi
