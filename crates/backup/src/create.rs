@@ -14,12 +14,13 @@ use crate::cut::{self, NO_CUT_WARNING};
 use crate::encryption::Recipient;
 use crate::fence::{self, UNFENCED_WARNING};
 use crate::file::DataFileWriter;
+use crate::history::Lineage;
 use crate::manifest::{default_name, rfc3339};
 use crate::progress::{Phase, Progress};
+use crate::promotion::Promotion;
 use crate::reader::{Batch, FileBatch, POLL_INTERVAL, Reader, no_ring_error, span_slots};
 use crate::registration::{self, UNREGISTERED_WARNING};
 use crate::retention::Retention;
-use crate::standby::Promotion;
 use crate::{Error, Location, Manifest};
 use dynamo::ring::Ring;
 use dynamo::token::SLOTS;
@@ -68,6 +69,8 @@ pub struct Options {
     pub file_bytes: u64,
     /// The public key to encrypt the backup for, or `None` for no encryption.
     pub recipient: Option<Recipient>,
+    /// Where the cluster's data came from, if that is known.
+    pub lineage: Option<Lineage>,
 }
 
 impl Default for Options {
@@ -84,6 +87,7 @@ impl Default for Options {
             fence_wait_max: Duration::ZERO,
             file_bytes: 256 << 20,
             recipient: None,
+            lineage: None,
         }
     }
 }
@@ -138,7 +142,12 @@ pub async fn create(
     let interrupted = if is_abandoned(&directory, now_ms).await? { None } else { interrupted };
     let reader = Arc::new(Reader::new(cluster.clone(), options.bytes_per_second, options.wait_max));
     let cluster_bytes = reader.wait_for_replicas(progress).await?;
-    let new = Manifest { encrypted_for, fenced, ..Manifest::new(&name, cluster_uid, now_ms) };
+    let new = Manifest {
+        encrypted_for,
+        fenced,
+        lineage: options.lineage.clone(),
+        ..Manifest::new(&name, cluster_uid, now_ms)
+    };
     let manifest = resume_or_start(&*cluster, interrupted, new).await?;
     let after_loss = options.after_loss || manifest.after_loss;
     let (run, lost_at) = (options.run.clone(), options.lost_at.clone().or(manifest.lost_at.clone()));

@@ -3,10 +3,11 @@
 //! No key is in two files, and each file selects a database before its first key. The files' contents can therefore be concatenated
 //! without decoding them, between a single header and trailer.
 
+use crate::choice::Purpose;
 use crate::encryption::Identity;
 use crate::file::{Download, read_verified};
-use crate::restore::check_decryption_key;
-use crate::source::{Source, find};
+use crate::rdb_restore::check_decryption_key;
+use crate::source::{RdbFiles, RestoreOptions, Source, find};
 use crate::{Error, Location, Manifest};
 use annulus_redis::rdb::FileWriter;
 use std::io::{self, Read, Write};
@@ -28,10 +29,15 @@ pub async fn export(
     now_ms: u64,
     mut output: impl Write,
 ) -> Result<Manifest, Error> {
-    let resumed_name = "";
-    let Source::Backup(directory, manifest) = find(from, resumed_name, now_ms).await? else {
-        return Err(Error::Invalid(format!("{} is already an RDB file; specify a backup", from.path())));
+    let found = find(from, Purpose::Keys(None), &RestoreOptions::default(), now_ms).await?;
+    let (directory, manifest) = match found.source {
+        Some(Source::Files(RdbFiles::Backup(directory, manifest))) => (directory, manifest),
+        Some(Source::Files(RdbFiles::Dump(..))) => {
+            return Err(Error::Invalid(format!("{} is already an RDB file; specify a backup", from.path())));
+        }
+        _ => return Err(Error::Invalid(String::from("an archive cannot be exported; specify a backup"))),
     };
+    found.warning.inspect(|warning| tracing::warn!(warning));
     check_decryption_key(&manifest, identity)?;
     let unwritable = |error: io::Error| Error::Invalid(format!("cannot write the RDB file: {error}"));
     let (mut rdb, header) = FileWriter::begin();

@@ -11,6 +11,8 @@
 #![forbid(unsafe_code)]
 
 pub mod archive;
+mod catalog;
+mod choice;
 mod cleanup;
 mod cluster;
 mod create;
@@ -24,6 +26,7 @@ mod existing_keys;
 mod export;
 mod fence;
 mod file;
+mod history;
 mod loader;
 mod location;
 mod manifest;
@@ -31,7 +34,9 @@ mod manifest;
 mod marker;
 mod merge;
 mod progress;
+mod promotion;
 mod rate_limiter;
+mod rdb_restore;
 mod reader;
 // Registers a running backup with the cluster, below data level 5.
 mod registration;
@@ -40,9 +45,8 @@ mod restore;
 mod retention;
 mod skipped;
 mod snapshots;
-// Finds the backup or RDB file that a restore reads.
+// Finds the source that a restore reads.
 mod source;
-mod standby;
 // Opens the object store for a URL.
 mod stores;
 
@@ -52,6 +56,7 @@ pub use encryption::{Identity, Recipient};
 pub use error::Error;
 pub use export::export;
 pub use file::DataFile;
+pub use history::Lineage;
 pub use location::Location;
 pub use manifest::{Manifest, backups, default_name, verify};
 pub use marker::{ReplayState, RestoreMarker, read_marker, write_marker};

@@ -116,6 +116,21 @@ impl Location {
         Ok(listed.objects.iter().filter_map(|file| file.location.filename()).map(str::to_owned).collect())
     }
 
+    /// Folds all files below this directory that are not empty, in any order. `add` receives the names of a file's directory and of the file.
+    pub(crate) async fn fold_files<T: Default>(&self, add: impl Fn(&mut T, &str, &str)) -> Result<T, Error> {
+        let fold = || async {
+            let (mut files, mut folded) = (self.store.list(Some(&self.path)), T::default());
+            while let Some(file) = files.try_next().await? {
+                let mut names = file.location.as_ref().rsplit('/');
+                if let (Some(name), Some(directory), 1..) = (names.next(), names.next(), file.size) {
+                    add(&mut folded, directory, name);
+                }
+            }
+            Ok(folded)
+        };
+        Ok(retry(fold).await?)
+    }
+
     /// Returns the latest modification time of the files in this directory, in milliseconds since the Unix epoch, or 0 if there
     /// are no files.
     pub(crate) async fn last_modified_ms(&self) -> Result<u64, Error> {

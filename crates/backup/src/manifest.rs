@@ -1,8 +1,10 @@
 //! The manifest, which describes a backup. It is written last, so a backup without one is incomplete. Until then, the
 //! backup records its progress in an *unfinished* manifest under another file name.
 
+use crate::archive::parse_time_ms;
 use crate::encryption::Identity;
 use crate::file::{DataFile, Download, read_verified};
+use crate::history::Lineage;
 use crate::location::{MANIFEST, UNFINISHED};
 use crate::reader::SPAN_SLOTS_MAX;
 use crate::{Cut, Error, Location};
@@ -35,6 +37,9 @@ pub struct Manifest {
     /// earlier versions.
     #[serde(default)]
     pub data: Uuid,
+    /// Where the cluster's data came from. Versions before 0.8.0 do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<Lineage>,
     /// ID of the run that took the backup, such as a Job's UID. A retry of that run treats the backup as done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<String>,
@@ -166,6 +171,15 @@ impl Manifest {
         self.started_at > rfc3339(now_ms + CLOCK_SKEW_MS_MAX)
     }
 
+    pub(crate) fn started_ms(&self) -> u64 {
+        parse_time_ms(&self.started_at).unwrap_or(0)
+    }
+
+    /// Returns the ID of the backup's [history](crate::history).
+    pub(crate) fn history(&self) -> Uuid {
+        if self.data.is_nil() { self.cluster } else { self.data }
+    }
+
     /// Returns whether `file` is the manifest or one of the files that it lists.
     pub(crate) fn lists_file(&self, file: &str) -> bool {
         file == MANIFEST || self.files.iter().any(|listed| listed.name == file)
@@ -205,12 +219,16 @@ pub(crate) struct Listing {
 impl Listing {
     /// Lists the complete backups. Fails if there are manifests, but none is readable.
     pub(crate) async fn read(directory: &Location) -> Result<Self, Error> {
-        let mut listing =
-            Self::read_with(directory, |location| async move { Manifest::read(&location).await }).await?;
+        let mut listing = Self::read_all(directory).await?;
         match listing.unreadable.pop_if(|_| listing.backups.is_empty()) {
             Some((_, error)) => Err(error),
             None => Ok(listing),
         }
+    }
+
+    /// Lists the complete backups, even if none is readable.
+    pub(crate) async fn read_all(directory: &Location) -> Result<Self, Error> {
+        Self::read_with(directory, |location| async move { Manifest::read(&location).await }).await
     }
 
     async fn read_with<F>(directory: &Location, read: impl Fn(Location) -> F) -> Result<Self, Error>
@@ -231,17 +249,6 @@ impl Listing {
         }
         listing.backups.sort_by(|a, b| (&b.started_at, &b.name).cmp(&(&a.started_at, &a.name)));
         Ok(listing)
-    }
-
-    /// Returns a warning if an unreadable backup may be newer than all readable backups, judging by when its files were written.
-    pub(crate) async fn newer_unreadable(&self, directory: &Location) -> Result<Option<String>, Error> {
-        let newest = self.backups.first().map(|newest| newest.started_at.as_str()).unwrap_or_default();
-        for (name, error) in &self.unreadable {
-            if rfc3339(directory.child(name).last_modified_ms().await?).as_str() >= newest {
-                return Ok(Some(format!("backup {name} is skipped, and may be the newest: {error}")));
-            }
-        }
-        Ok(None)
     }
 }
 

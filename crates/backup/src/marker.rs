@@ -2,6 +2,8 @@
 //!
 //! To *synchronize* a non-empty cluster with a backup is to add, replace and delete keys until the cluster matches the backup.
 
+use crate::archive::parse_time_ms;
+use crate::history::Lineage;
 use crate::loader::with_retries;
 use crate::manifest::rfc3339;
 use crate::skipped::Skipped;
@@ -48,6 +50,9 @@ pub struct RestoreMarker {
     /// Set if the source is a continuous archive. Nodes then suspend their sweeps until the restore is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ReplayState>,
+    /// What the cluster's own archive and backups record about this restore. Absent in markers of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) lineage: Option<Lineage>,
     /// What was skipped, with the user's permission. Set once the whole source has been read.
     #[serde(default, skip_serializing_if = "Skipped::is_empty")]
     pub skipped: Skipped,
@@ -65,6 +70,9 @@ pub struct ReplayState {
     pub(crate) applied: u64,
     /// The segment that is being restored. The data is inconsistent until it has been applied.
     pub(crate) goal: u64,
+    /// The time of that segment, which distinguishes it from others with its number. Zero in markers of earlier releases.
+    #[serde(default)]
+    pub(crate) goal_ms: u64,
     /// The archive's flush times that have been applied, by database.
     pub(crate) flushed_until: Vec<u64>,
 }
@@ -117,6 +125,11 @@ impl StandbyState {
         manifest.cluster == self.cluster || !self.data.is_nil() && manifest.data == self.data
     }
 
+    /// Returns the recovery point in milliseconds since the Unix epoch, or zero.
+    pub(crate) fn time_ms(&self) -> u64 {
+        parse_time_ms(&self.started_at).unwrap_or(0)
+    }
+
     /// Returns the recovery point: the start time of the backup. Once any synchronization in progress is complete, the standby has
     /// every write that was acknowledged before that time.
     pub(crate) fn recovery_point(&self) -> Option<String> {
@@ -125,6 +138,13 @@ impl StandbyState {
 }
 
 impl RestoreMarker {
+    /// Returns the state of a standby. One that follows an archive is in sync between two segments.
+    pub(crate) fn standby_state(&self) -> Option<StandbyState> {
+        let standby = self.standby.clone()?;
+        let is_whole = self.archive.as_ref().map_or(standby.is_in_sync, |state| state.applied == state.goal);
+        Some(StandbyState { is_in_sync: is_whole && !self.is_synchronizing, ..standby })
+    }
+
     /// Creates the marker for a restore or migration that starts now. The fields that describe a backup are left empty.
     #[must_use]
     pub fn new(from: String, run: String, now_ms: u64) -> Self {

@@ -1,416 +1,353 @@
-//! Restores a backup or a Redis RDB file into a cluster.
+//! Restores an archive, a backup or a Redis RDB file into a cluster.
 //!
 //! * A *full* restore loads all keys. It records its source and progress in the *marker*, a hidden record in the cluster, so that it
 //!   can be resumed. A *selective* restore loads only some keys, and has no marker.
-//! * A *standby* is a cluster without clients that *follows* another cluster: it restores each new backup of that cluster. It is
+//! * A *standby* is a cluster without clients that *follows* another cluster: it restores that cluster's new segments or backups. It is
 //!   *promoted* when it stops following and may serve clients.
 //! * To *synchronize* a non-empty cluster with a backup is to write and delete keys until the cluster equals the backup.
 //!
 //! The functions share some parameters. `store` reads and writes the keys of the cluster, and `cluster` queries its members. `from`
 //! is the source's URL and parsed location.
 
-use crate::archive;
+use crate::archive::{Archive, FlaggedSlots, Segment, Session};
+use crate::choice::{Purpose, Scope};
 use crate::cluster::Cluster;
-use crate::encryption::Identity;
-use crate::existing_keys::ExistingKeys;
-use crate::file::DataFile;
-use crate::loader::{Loader, SyncState, cluster_error};
+use crate::history::Lineage;
+use crate::loader::cluster_error;
 use crate::marker::{RestoreMarker, StandbyState, read_marker, write_marker};
 use crate::progress::{Phase, Progress};
-use crate::skipped::Skipped;
-use crate::source::{RestoreOptions, Source, find};
-use crate::standby::{Promotion, next_source};
-use crate::{Error, Location, Manifest};
+use crate::promotion::Promotion;
+use crate::rdb_restore::{load, prepare};
+use crate::source::{Found, RdbFiles, RestoreOptions, Source, find};
+use crate::{Error, Location};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-/// Interval at which a standby checks for a newer backup.
-const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval at which a standby checks for a new segment of an archive.
-const SEGMENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A standby looks for a newer source after a tenth of the time since it has last advanced, within these bounds.
+const FOLLOW_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const FOLLOW_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// A restore that is ready to run.
-struct PreparedRestore {
-    source: Source,
-    marker: RestoreMarker,
-    /// Whether the cluster may contain keys that the source lacks.
-    has_extra_keys: bool,
-}
-
-/// Restores from `from`, which is a backup, a file that ends in `.rdb`, or a backup directory. For a directory or `…/latest`, the
-/// latest backup is restored.
+/// Restores from `from`, which is a backup, a file that ends in `.rdb`, or a backup directory or part of one.
 ///
 /// For a full restore, the cluster must be empty or contain only data from an earlier attempt of this restore. With
 /// [`may_replace`](RestoreOptions::may_replace), it may also contain data from another incomplete restore, which is replaced.
 /// Expired keys are omitted. If a key cannot be stored, the other keys are restored, and the restore then fails unless
 /// [`allow_skipped_keys`](RestoreOptions::allow_skipped_keys) is set.
 ///
-/// If the cluster is a [standby](RestoreOptions::follow), it need not be empty. It is synchronized with the backup and then promoted.
+/// If the cluster is a [standby](RestoreOptions::follow), it need not be empty. It receives the newest data, and is then promoted.
 ///
 /// # Errors
 /// Fails with [`Error`]. Running the same restore again resumes it.
 pub async fn restore(
     cluster: Arc<dyn Cluster>,
     store: Arc<dyn KeyValue>,
-    from: (&str, &Location),
+    (url, location): (&str, &Location),
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<(), Error> {
+    let restore = Restore { cluster, store, url, location, options, progress, flagged: Arc::default() };
     if options.follow {
-        return follow(&cluster, &store, from, options, progress).await;
+        return restore.follow().await;
     }
-    let Some(mut marker) = catch_up(&cluster, &store, from, &Arc::default(), options, progress).await? else {
-        return Ok(());
-    };
-    let (url, location) = from;
+    if !options.is_full() {
+        return restore.selected_keys().await;
+    }
+    let Some(Reached { mut marker, .. }) = restore.catch_up().await? else { return Ok(()) };
     if let Some(standby) = &marker.standby {
         // Write a file next to the backups, from which the original cluster learns that this standby has replaced it.
-        Promotion::record(&archive::backup_directory(location), standby, &*store, progress).await;
+        Promotion::record(&Scope::of(location).0, standby, &*restore.store, progress).await;
     }
     // A standby may follow a directory, but be promoted with the URL of one backup. Record the URL of this restore. If this
     // restore is repeated, the URL then matches the marker, and nothing is restored twice.
     url.clone_into(&mut marker.from);
+    marker.lineage.iter_mut().for_each(|lineage| lineage.restored_ms = restore.store.now_ms());
     marker.is_done = true;
-    write_marker(&*store, &marker).await
+    write_marker(&*restore.store, &marker).await
 }
 
-/// Restores the newest backup in a directory, and then each newer one when it is complete, until the process is interrupted.
-/// Fails if it cannot start, if it skips keys without permission, or if the object store rejects the credentials.
-async fn follow(
-    cluster: &Arc<dyn Cluster>,
-    store: &Arc<dyn KeyValue>,
-    from: (&str, &Location),
-    options: &RestoreOptions,
-    progress: &Progress,
-) -> Result<(), Error> {
-    if !options.may_replace {
-        return Err(Error::Invalid(String::from(
-            "--follow deletes all keys that are not in the backups; block client access, and add --anew",
-        )));
-    }
-    // Whether the cluster has become a standby. Until it has, every permanent error ends the process.
-    let mut has_started =
-        read_marker(&**store).await?.is_some_and(|marker| !marker.is_done && marker.standby.is_some());
-    let flagged = Arc::default();
-    loop {
-        match catch_up(cluster, store, from, &flagged, options, progress).await {
-            Ok(Some(marker)) => {
-                has_started = true;
-                if marker.archive.is_some() && progress.report().phase == Phase::Running {
-                    tokio::time::sleep(SEGMENT_POLL_INTERVAL).await;
-                    continue;
+struct Restore<'a> {
+    cluster: Arc<dyn Cluster>,
+    store: Arc<dyn KeyValue>,
+    url: &'a str,
+    location: &'a Location,
+    options: &'a RestoreOptions,
+    progress: &'a Progress,
+    flagged: FlaggedSlots,
+}
+
+/// A cluster that holds a whole recovery point.
+struct Reached {
+    /// The caller must store it as done before clients get access.
+    marker: RestoreMarker,
+    /// Whether the cluster can continue with the next segment of an archive.
+    is_following: bool,
+}
+
+impl Restore<'_> {
+    /// Restores the newest data in a directory, and then all newer data, until the process is interrupted. Fails if it cannot start, if
+    /// it skips keys without permission, or if the object store rejects the credentials.
+    async fn follow(&self) -> Result<(), Error> {
+        if !self.options.may_replace {
+            return Err(Error::Invalid(String::from(
+                "--follow deletes all keys that are not in the backups; block client access, and add --anew",
+            )));
+        }
+        if self.location.name().ends_with(".rdb") {
+            return Err(Error::Invalid(String::from(
+                "a standby cannot follow an RDB file; specify a backup directory",
+            )));
+        }
+        // Whether the cluster has become a standby. Until it has, every permanent error ends the process.
+        let mut has_started =
+            read_marker(&*self.store).await?.is_some_and(|marker| !marker.is_done && marker.standby.is_some());
+        let mut advanced_at = Instant::now();
+        loop {
+            let up_to = self.progress.report().up_to;
+            let outcome = match self.catch_up().await {
+                Ok(Some(Reached { marker, is_following })) => {
+                    has_started = true;
+                    if is_following { self.session(marker).follow().await } else { Ok(()) }
+                }
+                Ok(None) => return Err(Error::Invalid(self.progress.report().message)),
+                Err(error) => Err(error),
+            };
+            match outcome {
+                Ok(()) => {}
+                Err(Error::Skipped) => return Err(Error::Skipped),
+                Err(error) if error.is_permanent() && !has_started => return Err(error),
+                // The credentials may have been rotated, and only a new pod reads their Secret again. So exit, but with
+                // `Error::Cluster`, which counts as retryable.
+                Err(error @ (Error::Store(_) | Error::Credentials(_))) if error.is_permanent() => {
+                    return Err(Error::Cluster(error.to_string()));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "trying again");
+                    self.warn(Some(error.to_string()));
                 }
             }
-            Ok(None) => return Err(Error::Invalid(progress.report().message)),
-            Err(Error::Skipped) => return Err(Error::Skipped),
-            Err(error) if error.is_permanent() && !has_started => return Err(error),
-            // The credentials may have been rotated, and only a new pod reads their Secret again. So exit, but with
-            // `Error::Cluster`, which counts as retryable.
-            Err(error @ (Error::Store(_) | Error::Credentials(_))) if error.is_permanent() => {
-                return Err(Error::Cluster(error.to_string()));
+            if self.progress.report().up_to != up_to {
+                advanced_at = Instant::now();
             }
-            Err(error) => {
-                tracing::warn!(%error, "trying again");
-                progress.update(|report| (report.phase, report.message) = (Phase::Waiting, error.to_string()));
-            }
+            sleep((advanced_at.elapsed() / 10).clamp(FOLLOW_INTERVAL_MIN, FOLLOW_INTERVAL_MAX)).await;
         }
-        tokio::time::sleep(FOLLOW_INTERVAL).await;
     }
-}
 
-/// Restores the data that the cluster lacks. Returns the marker, which the caller must store as done before clients get access.
-/// Returns `None` if there is no marker to store: the restore is selective, or was already done.
-async fn catch_up(
-    cluster: &Arc<dyn Cluster>,
-    store: &Arc<dyn KeyValue>,
-    from: (&str, &Location),
-    flagged: &archive::FlaggedSlots,
-    options: &RestoreOptions,
-    progress: &Progress,
-) -> Result<Option<RestoreMarker>, Error> {
-    let (url, location) = from;
-    let is_full = options.is_full();
-    let previous = if is_full { read_marker(&**store).await? } else { None };
-    let resumable = previous
-        .as_ref()
-        .filter(|previous| !previous.is_done && (previous.run == options.run || options.may_replace));
-    let standby = resumable.and_then(|resumable| resumable.standby.as_ref());
-    progress.update(|report| report.up_to = standby.and_then(StandbyState::recovery_point));
-    // Checking that a cluster is empty requires all members. A standby skips that check: its keys are compared with the backup, which
-    // works while a member is down.
-    if standby.is_none() {
-        wait_for_all_members(&**cluster, options.wait_max, progress).await?;
-    }
-    let now_ms = cluster.now_ms();
-    if let Some(done) = previous.as_ref().filter(|previous| previous.from == url && previous.is_done)
-        && (options.until_ms.is_none() && done.archive.is_none()
-            || done.standby.is_some()
-            || done.version == archive::version(options))
-        && dataset::has_keys(&**store).await.map_err(cluster_error)?
-    {
-        let why = format!("already restored at {}; nothing was written", done.started_at);
-        progress.update(|report| (report.name, report.message) = (done.name.clone(), why));
-        progress.update(|report| report.skipped = done.skipped.clone());
-        return Ok(None);
-    }
-    if let Some(source) = archive::find_source(from, resumable, options, now_ms).await? {
-        let marker = archive::restore((cluster, store), (url, source), resumable, flagged, options, progress);
-        return marker.await.map(Some);
-    }
-    let source = match options.follow || standby.is_some() && !location.name().ends_with(".rdb") {
-        true => next_source(from, resumable, options.follow, now_ms, progress).await?,
-        false => Some(find_or_resume(from, resumable, options, now_ms).await?),
-    };
-    // `next_source` returns `None` if the standby is up to date.
-    let Some(source) = source else {
-        let skipped = resumable.map(|marker| marker.skipped.clone()).unwrap_or_default();
-        progress.update(|report| report.skipped = skipped.clone());
-        return skipped.check(options.allow_skipped_keys).map(|()| resumable.cloned());
-    };
-    let prepared = prepare(&**store, url, source, (previous.as_ref(), resumable), options, progress).await?;
-    load((cluster, store), prepared, now_ms, options, progress).await
-}
-
-/// Writes the keys of a backup or RDB file that are unexpired at `now_ms`. Returns the marker, unless the restore is selective.
-async fn load(
-    (cluster, store): (&Arc<dyn Cluster>, &Arc<dyn KeyValue>),
-    PreparedRestore { source, mut marker, has_extra_keys }: PreparedRestore,
-    now_ms: u64,
-    options: &RestoreOptions,
-    progress: &Progress,
-) -> Result<Option<RestoreMarker>, Error> {
-    let is_full = options.is_full();
-    report_start(&source, &marker, is_full, progress);
-    let loader = Loader {
-        store: store.clone(),
-        keys: options.keys.clone(),
-        only_missing: options.only_missing,
-        now_ms,
-        identity: options.identity.clone(),
-        progress: progress.clone(),
-    };
-    match &source {
-        Source::Backup(directory, manifest) if has_extra_keys => {
-            let existing = ExistingKeys::open(cluster.clone(), options.wait_max, progress).await?;
-            synchronize(&loader, (directory, manifest), &mut marker, existing).await?;
-        }
-        source => load_files(&loader, source, &mut marker, is_full).await?,
-    }
-    let report = progress.report();
-    report.skipped.check(options.allow_skipped_keys)?;
-    if !is_full {
-        // A matching key was written (`keys`), existed already (`kept`), or could not be written (`skipped`).
-        return match report.keys + report.kept + report.skipped.count {
-            0 => Err(Error::Invalid(no_match_message(&source, options))),
-            _ => Ok(None),
+    async fn selected_keys(&self) -> Result<(), Error> {
+        wait_for_all_members(&*self.cluster, self.options.wait_max, self.progress).await?;
+        let Found { source: Some(Source::Files(files)), lineage, warning, .. } =
+            self.find(Purpose::Keys(None)).await?
+        else {
+            return Err(Error::Invalid(String::from(
+                "selected keys cannot be restored from an archive; specify a backup",
+            )));
         };
+        self.load_files((files, lineage), None, None).await?;
+        self.warn(warning);
+        Ok(())
     }
-    marker.skipped = report.skipped;
-    if let Source::Backup(_, manifest) = &source
-        && marker.standby.is_some()
-    {
-        marker.standby = Some(StandbyState::of(manifest));
-        progress.update(|report| report.up_to = Some(manifest.started_at.clone()));
-        write_marker(&**store, &marker).await?;
-    }
-    Ok(Some(marker))
-}
 
-/// Finds the source at a URL. If a restore from that URL is incomplete, returns the backup that it had started with.
-async fn find_or_resume(
-    (url, directory): (&str, &Location),
-    incomplete: Option<&RestoreMarker>,
-    options: &RestoreOptions,
-    now_ms: u64,
-) -> Result<Source, Error> {
-    let resumable = incomplete.filter(|incomplete| incomplete.from == url);
-    // The second argument of `find` names the backup to resume. An empty name lets `find` choose.
-    let found = find(directory, resumable.map_or("", |resumable| &resumable.name), now_ms).await;
-    match found {
-        // The backup that the restore had started with is gone, but there may be another.
-        Err(Error::Invalid(_)) if resumable.is_some() && options.may_replace => find(directory, "", now_ms).await,
-        found => found,
-    }
-}
-
-/// Checks that the source may be restored, and prepares the cluster. `previous` is the marker of the previous restore.
-/// `resumable` is the same marker if this run may resume that restore.
-async fn prepare(
-    store: &dyn KeyValue,
-    url: &str,
-    source: Source,
-    (previous, resumable): (Option<&RestoreMarker>, Option<&RestoreMarker>),
-    options: &RestoreOptions,
-    progress: &Progress,
-) -> Result<PreparedRestore, Error> {
-    if let Source::Backup(_, manifest) = &source {
-        check_decryption_key(manifest, options.identity.as_ref())?;
-    }
-    let is_same_restore = |resumable: &&RestoreMarker| {
-        resumable.from == url
-            && resumable.refers_to(&source)
-            && resumable.standby.is_none()
-            && resumable.archive.is_none()
-            && !resumable.is_synchronizing
-    };
-    if let Some(resumable) = resumable.filter(is_same_restore).filter(|_| !options.follow) {
-        return Ok(PreparedRestore { source, marker: resumable.clone(), has_extra_keys: false });
-    }
-    let (name, version, run) = (source.name().to_owned(), source.version(), options.run.clone());
-    let mut marker = RestoreMarker { name, version, ..RestoreMarker::new(url.to_owned(), run, store.now_ms()) };
-    let standby = resumable.and_then(|resumable| resumable.standby.as_ref());
-    if let Source::Backup(_, manifest) = &source
-        && (options.follow || standby.is_some())
-    {
-        let previous_state = standby.filter(|standby| standby.is_same_cluster(manifest)).cloned();
-        marker.standby = Some(previous_state.unwrap_or_else(|| StandbyState::unsynchronized(manifest)));
-    }
-    let may_have_keys = standby.is_some() || resumable.is_some_and(|resumable| resumable.is_synchronizing);
-    if !options.is_full() || !may_have_keys && !dataset::has_keys(store).await.map_err(cluster_error)? {
-        return Ok(PreparedRestore { source, marker, has_extra_keys: false });
-    }
-    // The cluster has keys. They may be deleted only with `may_replace`, which guarantees that no client has written them.
-    if let Some(resumable) = resumable.filter(|_| options.may_replace) {
-        // The collections of a partly restored archive cannot be read, and so cannot be compared with a backup.
-        let is_backup = matches!(source, Source::Backup(..)) && resumable.archive.is_none();
-        if !is_backup {
-            // Update the marker before deleting, so that a retry does not assume that the files restored so far are still there.
-            write_marker(store, &RestoreMarker { is_synchronizing: true, standby: None, ..resumable.clone() })
-                .await?;
-            clear_cluster(store, &resumable.from, progress).await?;
+    /// Restores the data that the cluster lacks. Returns `None` if the restore was already done.
+    async fn catch_up(&self) -> Result<Option<Reached>, Error> {
+        let (options, previous) = (self.options, read_marker(&*self.store).await?);
+        let mut resumable = previous
+            .clone()
+            .filter(|marker| !marker.is_done && (marker.run == options.run || options.may_replace));
+        let standby = resumable.as_ref().and_then(|resumable| resumable.standby.clone());
+        self.progress.update(|report| report.up_to = standby.as_ref().and_then(StandbyState::recovery_point));
+        // Checking that a cluster is empty requires all members. A standby skips that check, because its keys may be replaced.
+        if standby.is_none() {
+            wait_for_all_members(&*self.cluster, options.wait_max, self.progress).await?;
         }
-        return Ok(PreparedRestore { source, marker, has_extra_keys: is_backup });
-    }
-    Err(Error::Invalid(match previous.filter(|previous| !previous.is_done) {
-        Some(RestoreMarker { from, .. }) => format!(
-            "the cluster holds an incomplete restore of {from}; to delete it and restore another backup, add --anew"
-        ),
-        None => String::from(
-            "the cluster holds keys, which a restore never replaces; restore into a new cluster, or select keys to restore",
-        ),
-    }))
-}
-
-/// Deletes all keys before a Redis RDB file is restored. The cluster cannot be synchronized with an RDB file, because that requires
-/// keys that are sorted by hash slot, as in a backup. `from` is the URL of the incomplete restore whose keys are deleted.
-async fn clear_cluster(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
-    tracing::warn!(from, "removing an earlier incomplete restore");
-    progress.update(|report| report.message = format!("removing the incomplete restore of {from}"));
-    dataset::remove_all(store).await.map_err(Error::Cluster)?;
-    match dataset::has_keys(store).await.map_err(cluster_error)? {
-        true => Err(Error::Cluster(format!("the cluster still holds keys of {from}"))),
-        false => Ok(()),
-    }
-}
-
-fn report_start(source: &Source, marker: &RestoreMarker, is_full: bool, progress: &Progress) {
-    progress.update(|report| {
-        report.phase = Phase::Running;
-        report.message.clear();
-        (report.keys, report.bytes, report.skipped) = (0, 0, Skipped::default());
-        if let Source::Backup(_, manifest) = source {
-            report.name.clone_from(&manifest.name);
-            report.keys_total = is_full.then_some(manifest.keys);
-            report.keys = manifest.files.iter().take(marker.files).map(|file| file.keys).sum();
+        if self.is_done(previous.as_ref()).await? {
+            return Ok(None);
         }
-    });
-}
-
-/// Restores the files that have not been restored yet.
-async fn load_files(
-    loader: &Loader,
-    source: &Source,
-    marker: &mut RestoreMarker,
-    is_full: bool,
-) -> Result<(), Error> {
-    if is_full {
-        write_marker(&*loader.store, marker).await?;
-    }
-    let files = match source {
-        Source::Backup(_, manifest) => manifest.files.clone(),
-        Source::Rdb(file, bytes) => {
-            vec![DataFile { name: file.name().to_owned(), bytes: *bytes, ..DataFile::default() }]
-        }
-    };
-    for file in files.into_iter().skip(marker.files) {
-        let bytes = file.bytes;
-        // Keys are written without comparing them with the cluster's keys.
-        let sync_state = None;
-        match source {
-            Source::Backup(directory, _) => {
-                loader.restore_file(&directory.child(&file.name), bytes, Some(file), sync_state).await?;
-            }
-            Source::Rdb(location, _) => {
-                let manifest_entry = None;
-                loader.restore_file(location, bytes, manifest_entry, sync_state).await?;
+        let (mut is_following, mut obstacle) = (false, None);
+        if let Some(marker) = &mut resumable
+            && self.continues_archive(marker).await?
+        {
+            let session = self.session(marker.clone());
+            obstacle = session.resume().await?;
+            (*marker, is_following) = (session.marker(), obstacle.is_none());
+            if marker.standby.is_none() || options.until_ms.is_some() {
+                let reached = Reached { marker: session.marker(), is_following };
+                return obstacle.map_or(Ok(Some(reached)), |obstacle| Err(Error::Invalid(obstacle)));
             }
         }
-        // A later attempt must read a file with skipped keys again, to restore or report them.
-        if is_full && loader.progress.report().skipped.is_empty() {
-            marker.files += 1;
-            write_marker(&*loader.store, marker).await?;
-        }
+        let Found { source, lineage, warning, .. } = self.find_next(resumable.as_ref(), is_following).await?;
+        let (marker, is_following) = match source {
+            Some(Source::Archive(archive, point)) => {
+                (self.start_archive((archive, &point), lineage, resumable.as_ref()).await?, true)
+            }
+            Some(Source::Files(files)) => {
+                let loaded = self.load_files((files, lineage), previous.as_ref(), resumable.as_ref()).await?;
+                (loaded.unwrap_or_default(), false)
+            }
+            None => {
+                let marker = self.keep(resumable.unwrap_or_default(), obstacle, warning)?;
+                return Ok(Some(Reached { marker, is_following }));
+            }
+        };
+        self.warn(warning);
+        Ok(Some(Reached { marker, is_following }))
     }
-    Ok(())
-}
 
-/// Makes a non-empty cluster equal to a backup: writes the keys that differ, and deletes the keys that the backup lacks. An
-/// interrupted synchronization cannot be resumed; the next one starts from the first file.
-async fn synchronize(
-    loader: &Loader,
-    (directory, manifest): (&Location, &Manifest),
-    marker: &mut RestoreMarker,
-    existing: ExistingKeys,
-) -> Result<(), Error> {
-    if let Some(standby) = &mut marker.standby {
-        standby.is_in_sync = false;
-    }
-    marker.is_synchronizing = true;
-    write_marker(&*loader.store, marker).await?;
-    // The files are only roughly sorted by hash slot: a key can be out of order by up to `span_slots` slots.
-    let mut sync = SyncState::new(existing, manifest.span_slots);
-    for file in &manifest.files {
-        let location = directory.child(&file.name);
-        let written = loader.restore_file(&location, file.bytes, Some(file.clone()), Some(&mut sync)).await;
-        if matches!(written, Err(Error::Corrupt { .. })) && Manifest::read(directory).await?.is_none() {
-            let why = "was removed while it was being applied; continuing with the next backup";
-            return Err(Error::Cluster(format!("{} {why}", directory.path())));
+    /// Returns whether the cluster's marker shows that this restore has succeeded before, and reports that.
+    async fn is_done(&self, marker: Option<&RestoreMarker>) -> Result<bool, Error> {
+        let Some(done) = marker.filter(|marker| marker.from == self.url && marker.is_done) else {
+            return Ok(false);
+        };
+        let is_same = self.options.until_ms.is_none() && done.archive.is_none()
+            || done.standby.is_some()
+            || done.version == self.options.archive_version();
+        if !is_same || !dataset::has_keys(&*self.store).await.map_err(cluster_error)? {
+            return Ok(false);
         }
-        written?;
+        let why = format!("already restored at {}; nothing was written", done.started_at);
+        self.progress.update(|report| {
+            (report.name, report.message, report.skipped) = (done.name.clone(), why, done.skipped.clone());
+        });
+        Ok(true)
     }
-    loader.finish_sync(sync).await?;
-    (marker.files, marker.is_synchronizing) = (manifest.files.len(), false);
-    Ok(())
-}
 
-/// Returns the error message for a selective restore that found no keys.
-fn no_match_message(source: &Source, options: &RestoreOptions) -> String {
-    let contents = match source {
-        Source::Backup(_, manifest) => {
-            format!("backup {} from {} holds {} keys", manifest.name, manifest.started_at, manifest.keys)
+    /// Returns whether the restore continues from the marker's checkpoint in an archive.
+    async fn continues_archive(&self, marker: &RestoreMarker) -> Result<bool, Error> {
+        let Some(state) = marker.archive.as_ref().filter(|_| !marker.is_synchronizing) else { return Ok(false) };
+        let is_in_scope = match Scope::of(self.location).1 {
+            Scope::Directory => RdbFiles::at(self.location).await?.is_none(),
+            Scope::Backups => false,
+            Scope::Archives => true,
+            Scope::Archive(id) => id == state.data,
+        };
+        let is_same = marker.from == self.url && marker.version == self.options.archive_version();
+        Ok(is_in_scope && (is_same || marker.standby.is_some()))
+    }
+
+    /// Finds the source that a new cluster or a standby restores next. `resumable` is the marker of an incomplete restore.
+    async fn find_next(&self, resumable: Option<&RestoreMarker>, is_following: bool) -> Result<Found, Error> {
+        let Some((marker, state)) = resumable.and_then(|marker| Some((marker, marker.standby_state()?))) else {
+            return self.find_first(resumable).await;
+        };
+        if self.options.until_ms.is_some() {
+            let why = "this standby does not follow that archive; create a new cluster to restore it to a time";
+            return Err(Error::Invalid(why.to_owned()));
         }
-        Source::Rdb(file, _) => format!("{} was read", file.path()),
-    };
-    let pattern = options.keys.as_ref().map(|keys| format!("matches {} and ", String::from_utf8_lossy(keys)));
-    format!("nothing was restored: {contents}, but no key {}is unexpired", pattern.unwrap_or_default())
-}
-
-/// Checks that the backup can be decrypted.
-pub(crate) fn check_decryption_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Error> {
-    let Some(key) = &manifest.encrypted_for else { return Ok(()) };
-    let found = identity.map(|identity| identity.recipient().to_string());
-    if found.as_ref() == Some(key) {
-        return Ok(());
+        let is_promotion = !self.options.follow;
+        let mut found = self.find(Purpose::Standby { state: &state, is_following, is_promotion }).await?;
+        if found.lacks_primary && marker.archive.is_some() && state.recovery_point().is_some() {
+            let (path, cluster) = (self.location.path(), state.cluster);
+            let advice =
+                found.warning.unwrap_or_else(|| String::from("specify the same backup directory as before"));
+            return Err(Error::Invalid(format!("{path} has no archive of cluster {cluster}; {advice}")));
+        }
+        if found.lacks_primary && marker.from != self.url {
+            // Start over as a new standby, so that an administrator can correct a mistyped URL.
+            return self.find(Purpose::NewStandby).await;
+        }
+        match &found.source {
+            Some(Source::Files(files)) if state.is_in_sync && marker.refers_to(files) => found.source = None,
+            // The standby deletes its data first, so it must be sure that it can replace it.
+            Some(Source::Archive(archive, point)) if state.is_in_sync => match archive.verify_point(point).await {
+                Err(error @ Error::Corrupt { .. }) => {
+                    (found.source, found.warning) = (None, Some(error.to_string()))
+                }
+                verified => verified?,
+            },
+            _ => {}
+        }
+        Ok(found)
     }
-    let found = found.map(|found| format!(", not the one for {found}")).unwrap_or_default();
-    Err(Error::Credentials(format!(
-        "backup {} is encrypted for {key}: ANNULUS_BACKUP_IDENTITY must be the matching secret key{found}",
-        manifest.name
-    )))
+
+    /// Finds the source of a new cluster. An incomplete restore from the same URL continues with its backup, if that still exists.
+    async fn find_first(&self, resumable: Option<&RestoreMarker>) -> Result<Found, Error> {
+        let is_resumed = |marker: &&RestoreMarker| {
+            marker.from == self.url && !marker.name.is_empty() && self.options.until_ms.is_none()
+        };
+        if self.options.follow {
+            return self.find(Purpose::NewStandby).await;
+        }
+        if let Some(marker) = resumable.filter(is_resumed)
+            && let Some(files) = RdbFiles::at(&Scope::of(self.location).0.child(&marker.name)).await?
+            && marker.refers_to(&files)
+        {
+            let lineage = marker.lineage.clone().unwrap_or_default();
+            return Ok(Found { source: Some(Source::Files(files)), lineage, ..Found::default() });
+        }
+        self.find(Purpose::NewCluster).await
+    }
+
+    async fn find(&self, purpose: Purpose<'_>) -> Result<Found, Error> {
+        find(self.location, purpose, self.options, self.cluster.now_ms()).await
+    }
+
+    /// Replaces the data of an incomplete restore, if any, with a recovery point.
+    async fn start_archive(
+        &self,
+        (archive, point): (Archive, &Segment),
+        lineage: Lineage,
+        resumable: Option<&RestoreMarker>,
+    ) -> Result<RestoreMarker, Error> {
+        let data = archive.history();
+        let standby =
+            resumable.and_then(|resumable| resumable.standby.clone()).map(|standby| match standby.data {
+                followed if followed == data => StandbyState { is_in_sync: false, ..standby },
+                _ => StandbyState { cluster: point.cluster, data, ..StandbyState::default() },
+            });
+        let new = RestoreMarker::new(self.url.to_owned(), self.options.run.clone(), self.store.now_ms());
+        let marker =
+            RestoreMarker { version: self.options.archive_version(), standby, lineage: Some(lineage), ..new };
+        let session = Session::new((&self.store, &self.flagged), archive, marker, self.options, self.progress);
+        session.start(&self.cluster, point, resumable.is_some()).await?;
+        Ok(session.marker())
+    }
+
+    async fn load_files(
+        &self,
+        source: (RdbFiles, Lineage),
+        previous: Option<&RestoreMarker>,
+        resumable: Option<&RestoreMarker>,
+    ) -> Result<Option<RestoreMarker>, Error> {
+        let (options, progress) = (self.options, self.progress);
+        let prepared = prepare(&*self.store, self.url, source, (previous, resumable), options, progress).await?;
+        load((&self.cluster, &self.store), prepared, self.cluster.now_ms(), options, progress).await
+    }
+
+    /// Reports on a standby for which there is no newer source. Fails unless it holds a whole recovery point.
+    fn keep(
+        &self,
+        marker: RestoreMarker,
+        obstacle: Option<String>,
+        warning: Option<String>,
+    ) -> Result<RestoreMarker, Error> {
+        let obstacle = obstacle.map(|obstacle| format!("{obstacle}, so this cluster lacks all later writes"));
+        let why = obstacle.into_iter().chain(warning).reduce(|first, second| format!("{first}; {second}"));
+        if marker.standby_state().is_none_or(|state| !state.is_in_sync) {
+            let why = why.unwrap_or_else(|| String::from("there is no complete backup or recovery point"));
+            let why = format!("{}: {why}", self.location.path());
+            return Err(if self.options.follow { Error::Cluster(why) } else { Error::Invalid(why) });
+        }
+        self.warn(why);
+        self.progress.update(|report| report.skipped = marker.skipped.clone());
+        marker.skipped.check(self.options.allow_skipped_keys).map(|()| marker)
+    }
+
+    /// Reports that newer data is left out, or that none is.
+    fn warn(&self, warning: Option<String>) {
+        self.progress.update(|report| {
+            report.phase = if warning.is_some() { Phase::Waiting } else { Phase::Running };
+            report.message = warning.unwrap_or_default();
+        });
+    }
+
+    /// Returns the session that continues from a marker's checkpoint.
+    fn session(&self, marker: RestoreMarker) -> Session<'_> {
+        let data = marker.archive.as_ref().map(|state| state.data).unwrap_or_default();
+        let archive = Archive::new(&Scope::of(self.location).0, data);
+        Session::new((&self.store, &self.flagged), archive, marker, self.options, self.progress)
+    }
 }
 
 /// Waits until all members respond. Otherwise the cluster could appear empty although an unreachable member has keys.
@@ -439,6 +376,6 @@ pub async fn wait_for_all_members(
             return Err(Error::Cluster(why));
         }
         progress.update(|report| report.message = why);
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        sleep(Duration::from_millis(500)).await;
     }
 }

@@ -1,15 +1,18 @@
-//! The options of a restore, and its source: a named backup, the latest backup in a directory, or a Redis RDB file.
+//! The options of a restore, and its source: a recovery point of an archive, an RDB backup, or a Redis RDB file.
 
+use crate::archive::{Archive, Segment};
+use crate::catalog::Catalog;
+use crate::choice::{Choice, Point, Purpose, Request, Scope, check_repetition, choose};
 use crate::encryption::Identity;
-use crate::manifest::backups;
+use crate::history::{History, Lineage, Parent};
 use crate::marker::RestoreMarker;
-use crate::retention::latest;
 use crate::{Error, Location, Manifest};
 use bytes::Bytes;
 use std::time::Duration;
+use uuid::Uuid;
 
 /// Options for a restore.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct RestoreOptions {
     /// Restore only the keys that match this pattern, replacing existing ones. The cluster then does not have to be empty.
     pub keys: Option<Bytes>,
@@ -27,7 +30,7 @@ pub struct RestoreOptions {
     /// An ID that all retries of this restore share. Without `may_replace`, an incomplete restore is resumed only if its ID is the
     /// same. If the ID differs, clients may have written to the cluster between the two restores.
     pub run: String,
-    /// Run as a standby: restore each newer backup of the same cluster until interrupted. A restore without this option promotes
+    /// Run as a standby: restore all newer data of the same cluster until interrupted. A restore without this option promotes
     /// the standby.
     pub follow: bool,
     /// Restore an archive's last recovery point before this time, in milliseconds since the Unix epoch.
@@ -36,6 +39,10 @@ pub struct RestoreOptions {
     pub workers: usize,
     /// Maximum write rate of each of those workers.
     pub bytes_per_second: Option<u64>,
+    /// The restored cluster's own backup directory. It may have newer data, from an earlier restore of the same source.
+    pub own_directory: Option<Location>,
+    /// ID of the history with that newer data, if the user wants to repeat the restore anyway.
+    pub discard: Option<Uuid>,
 }
 
 impl RestoreOptions {
@@ -43,21 +50,159 @@ impl RestoreOptions {
     pub(crate) fn is_full(&self) -> bool {
         self.keys.is_none() && !self.only_missing
     }
+
+    /// Distinguishes restores of an archive from the same URL.
+    pub(crate) fn archive_version(&self) -> String {
+        self.until_ms.map(|until_ms| until_ms.to_string()).unwrap_or_default()
+    }
 }
 
 /// The source of a restore.
 pub(crate) enum Source {
-    Backup(Location, Box<Manifest>),
-    /// A Redis RDB file, with its size.
-    Rdb(Location, u64),
+    Archive(Archive, Box<Segment>),
+    Files(RdbFiles),
 }
 
-impl Source {
+/// A source in RDB format.
+pub(crate) enum RdbFiles {
+    Backup(Location, Box<Manifest>),
+    /// A Redis RDB file, with its size.
+    Dump(Location, u64),
+}
+
+/// The result of [`find`].
+#[derive(Default)]
+pub(crate) struct Found {
+    /// `None` if a standby keeps the data that it has.
+    pub(crate) source: Option<Source>,
+    /// The lineage of a cluster that is filled from the source.
+    pub(crate) lineage: Lineage,
+    /// Describes newer data that is left out.
+    pub(crate) warning: Option<String>,
+    /// Whether the directory has nothing of the cluster that a standby follows.
+    pub(crate) lacks_primary: bool,
+}
+
+/// Finds the source at `location`, which is an RDB file, a backup, or a backup directory or part of one.
+///
+/// # Errors
+/// Fails with [`Error::Invalid`] if there is no safe choice. For a standby that can wait for one, the error is transient.
+pub(crate) async fn find(
+    location: &Location,
+    purpose: Purpose<'_>,
+    options: &RestoreOptions,
+    now_ms: u64,
+) -> Result<Found, Error> {
+    let ((directory, mut scope), until_ms) = (Scope::of(location), options.until_ms);
+    let named = RdbFiles::at(location).await?;
+    if until_ms.is_some() && (named.is_some() || scope == Scope::Backups) {
+        let why = "only an archive can be restored to a time; specify the backup directory";
+        return Err(Error::Invalid(why.to_owned()));
+    }
+    if let Some(files) = named {
+        let lineage = files.lineage(purpose, options, now_ms).await?;
+        return Ok(Found { source: Some(Source::Files(files)), lineage, ..Found::default() });
+    }
+    if matches!(purpose, Purpose::Keys(_)) && until_ms.is_none() && scope == Scope::Directory {
+        scope = Scope::Backups;
+    }
+    let (mut catalog, request) =
+        (Catalog::read(&directory, now_ms).await?, Request { scope, purpose, until_ms, now_ms });
+    // A standby continues despite something unreadable, because nobody is there to choose.
+    if matches!(purpose, Purpose::NewCluster | Purpose::Keys(_)) || catalog.histories.is_empty() {
+        take_unreadable(&mut catalog, request)?;
+    }
+    let refusal = |why| {
+        let why = format!("{}: {why}", location.path());
+        if options.follow { Error::Cluster(why) } else { Error::Invalid(why) }
+    };
+    let Choice { point, mut warning } = choose(&catalog.histories, request).map_err(refusal)?;
+    if warning.is_none() && until_ms.is_none() {
+        warning = catalog.newer_unreadable(&directory).await?;
+    }
+    let lacks_primary = matches!(purpose, Purpose::Standby { state, .. }
+        if !catalog.histories.iter().any(|history| history.is_of(state.data, state.cluster)));
+    let Some((history, point)) = point else { return Ok(Found { warning, lacks_primary, ..Found::default() }) };
+    let (name, source) = match point {
+        Point::Archive(window) => {
+            let archive = Archive::new(&directory, history.id);
+            let segment = archive.recovery_point(window, until_ms).await?;
+            (options.archive_version(), Source::Archive(archive, Box::new(segment)))
+        }
+        Point::Backup(backup) => {
+            let files = RdbFiles::Backup(directory.child(&backup.name), Box::new(backup.clone()));
+            (backup.name.clone(), Source::Files(files))
+        }
+    };
+    let restored = (Parent { history: history.id, point: name }, until_ms.unwrap_or(point.time_ms()));
+    let lineage = descend(&catalog.histories, restored, purpose, options, now_ms).await?;
+    Ok(Found { source: Some(source), lineage, warning, lacks_primary: false })
+}
+
+/// Fails if the request could mean something that is unreadable.
+fn take_unreadable(catalog: &mut Catalog, request: Request<'_>) -> Result<(), Error> {
+    let may_be_backup = request.until_ms.is_none() && matches!(request.scope, Scope::Directory | Scope::Backups);
+    let backup = catalog.unreadable_backups.pop_if(|_| may_be_backup).map(|(_, error)| error);
+    let mut archives = catalog.unreadable_archives.drain(..).filter(|(archive, _)| match request.scope {
+        Scope::Archive(id) => archive.history() == id,
+        scope => scope != Scope::Backups,
+    });
+    backup.or(archives.next().map(|(_, error)| error)).map_or(Ok(()), Err)
+}
+
+/// Returns the lineage of a cluster that is restored from a parent at a time. `histories` are those of the parent's directory.
+///
+/// # Errors
+/// Fails if that would repeat a restore whose cluster has stored newer data.
+async fn descend(
+    histories: &[History],
+    (parent, time_ms): (Parent, u64),
+    purpose: Purpose<'_>,
+    options: &RestoreOptions,
+    now_ms: u64,
+) -> Result<Lineage, Error> {
+    let is_new_cluster = matches!(purpose, Purpose::NewCluster);
+    let own = read_if_permitted(options.own_directory.as_ref().filter(|_| is_new_cluster), now_ms).await?;
+    let mut seen: Vec<&History> = histories.iter().chain(&own).collect();
+    if is_new_cluster {
+        check_repetition(&seen, (&parent, time_ms), options.until_ms.is_some(), options.discard)
+            .map_err(Error::Invalid)?;
+    }
+    // Nobody has compared the source with the histories of the other directory.
+    let is_passed_over = |history: &History| {
+        histories.iter().any(|listed| listed.id == history.id) || Some(history.id) == options.discard
+    };
+    seen.retain(|history| is_passed_over(history));
+    Ok(Lineage::new(parent, &seen))
+}
+
+/// Reads a directory that is not the source, and that the credentials therefore need not cover.
+async fn read_if_permitted(directory: Option<&Location>, now_ms: u64) -> Result<Vec<History>, Error> {
+    let Some(directory) = directory else { return Ok(Vec::new()) };
+    match Catalog::read(directory, now_ms).await {
+        Err(error) if error.is_permanent() => {
+            tracing::warn!(%error, path = directory.path(), "cannot check this directory for newer data");
+            Ok(Vec::new())
+        }
+        catalog => Ok(catalog?.histories),
+    }
+}
+
+impl RdbFiles {
+    /// Returns the RDB file or the backup at a location, if it is one.
+    pub(crate) async fn at(location: &Location) -> Result<Option<Self>, Error> {
+        if location.name().ends_with(".rdb") {
+            let missing = || Error::Invalid(format!("there is no file at {}", location.path()));
+            return Ok(Some(Self::Dump(location.clone(), location.size().await?.ok_or_else(missing)?)));
+        }
+        Ok(Manifest::read(location).await?.map(|manifest| Self::Backup(location.clone(), Box::new(manifest))))
+    }
+
     /// Returns the name of a backup, or an empty string for an RDB file.
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Backup(_, manifest) => &manifest.name,
-            Self::Rdb(..) => "",
+            Self::Dump(..) => "",
         }
     }
 
@@ -65,69 +210,31 @@ impl Source {
     pub(crate) fn version(&self) -> String {
         match self {
             Self::Backup(_, manifest) => manifest.finished_at.clone(),
-            Self::Rdb(_, bytes) => format!("{bytes} bytes"),
+            Self::Dump(_, bytes) => format!("{bytes} bytes"),
         }
+    }
+
+    /// Returns the lineage of a cluster that is restored from these files, which the user has named.
+    async fn lineage(
+        &self,
+        purpose: Purpose<'_>,
+        options: &RestoreOptions,
+        now_ms: u64,
+    ) -> Result<Lineage, Error> {
+        let Self::Backup(location, backup) = self else { return Ok(Lineage::default()) };
+        let directory = location.parent().filter(|_| matches!(purpose, Purpose::NewCluster));
+        let histories = read_if_permitted(directory.as_ref(), now_ms).await?;
+        let parent = Parent { history: backup.history(), point: location.name().to_owned() };
+        descend(&histories, (parent, backup.started_ms()), purpose, options, now_ms).await
     }
 }
 
 impl RestoreMarker {
-    /// Returns whether this marker, which records the progress of a restore, refers to `source`. Only then can the restore be resumed
-    /// from `source`. Markers of earlier releases have an empty `version`, so only their name is compared.
-    pub(crate) fn refers_to(&self, source: &Source) -> bool {
-        self.name == source.name() && (self.version.is_empty() || self.version == source.version())
+    /// Returns whether this marker, which records the progress of a restore, refers to `files`. Only then can the restore be resumed
+    /// from them. Markers of earlier releases have an empty `version`, so only their name is compared.
+    pub(crate) fn refers_to(&self, files: &RdbFiles) -> bool {
+        self.name == files.name() && (self.version.is_empty() || self.version == files.version())
     }
-}
-
-/// Returns the directory that contains the backups: the parent of `directory` if `directory` ends in `latest`, and otherwise
-/// `directory` itself.
-pub(crate) fn backup_directory(directory: &Location) -> Location {
-    let parent = if directory.name() == "latest" { directory.parent() } else { None };
-    parent.unwrap_or_else(|| directory.clone())
-}
-
-/// Finds the source at `location`, which is an RDB file, a backup, or a directory of backups.
-///
-/// In a directory of backups, chooses the backup named `resumed_name`, from which an interrupted restore was reading. If
-/// `resumed_name` is empty, chooses the latest backup. Backups that are dated in the future or were taken after a data loss are
-/// chosen only as a last resort.
-pub(crate) async fn find(location: &Location, resumed_name: &str, now_ms: u64) -> Result<Source, Error> {
-    let missing = |kind| Error::Invalid(format!("there is no {kind} at {}", location.path()));
-    if location.name().ends_with(".rdb") {
-        let bytes = location.size().await?.ok_or_else(|| missing("file"))?;
-        return Ok(Source::Rdb(location.clone(), bytes));
-    }
-    if let Some(manifest) = Manifest::read(location).await? {
-        return Ok(Source::Backup(location.clone(), Box::new(manifest)));
-    }
-    let parent = backup_directory(location);
-    let newest_first = backups(&parent).await?;
-    if !resumed_name.is_empty() {
-        let chosen = newest_first.into_iter().find(|backup| backup.name == resumed_name);
-        return chosen
-            .map(|chosen| Source::Backup(parent.child(resumed_name), Box::new(chosen)))
-            .ok_or_else(|| missing("complete backup"));
-    }
-    let not_in_future = newest_first.iter().filter(|backup| !backup.is_dated_in_future(now_ms));
-    let chosen = latest(not_in_future.clone())
-        .or_else(|| latest(newest_first.iter()))
-        .ok_or_else(|| missing("complete backup"))?;
-    if chosen.keys == 0
-        && let Some(other) = latest(not_in_future.filter(|other| other.keys > 0))
-    {
-        return Err(Error::Invalid(format!(
-            "the latest backup, {} from {}, holds no keys, but {} from {} has {}; specify a backup by name instead of the latest",
-            chosen.name, chosen.started_at, other.name, other.started_at, other.keys
-        )));
-    }
-    for newer in newest_first.iter().take_while(|newer| *newer != chosen) {
-        let why = if newer.is_dated_in_future(now_ms) {
-            "its timestamp is in the future"
-        } else {
-            "it was taken after a data loss"
-        };
-        tracing::warn!(newer.name, newer.began_at = newer.started_at, newer.keys, why, "skipping a newer backup");
-    }
-    Ok(Source::Backup(parent.child(&chosen.name), Box::new(chosen.clone())))
 }
 
 #[cfg(test)]
@@ -137,12 +244,11 @@ mod tests {
     #[tokio::test]
     async fn backup_dated_in_the_future_is_latest_only_if_there_is_no_other() {
         const NOW_MS: u64 = 1_800_000_000_000;
-        let location = tempfile::tempdir().unwrap();
-        let url = format!("file://{}", location.path().display());
-        let directory = Location::open(&url, &std::collections::BTreeMap::new()).unwrap();
-        let resumed_name = "";
-        let latest =
-            async || find(&directory, resumed_name, NOW_MS).await.map(|found| found.name().to_owned()).unwrap();
+        let (directory, options) = (Location::in_memory(), RestoreOptions::default());
+        let latest = async || match find(&directory, Purpose::NewCluster, &options, NOW_MS).await.unwrap().source {
+            Some(Source::Files(files)) => files.name().to_owned(),
+            _ => panic!("no backup was chosen"),
+        };
         // Each step adds a backup. A date that is slightly in the future is tolerated as clock skew.
         for (name, minutes_from_now, expected) in [
             ("ahead", 100_000, "ahead"),
@@ -151,7 +257,7 @@ mod tests {
             ("by-another-clock", 2, "by-another-clock"),
         ] {
             let started_ms = NOW_MS.saturating_add_signed(minutes_from_now * 60_000);
-            let manifest = Manifest { keys: 1, ..Manifest::new(name, uuid::Uuid::nil(), started_ms) };
+            let manifest = Manifest { keys: 1, ..Manifest::new(name, Uuid::nil(), started_ms) };
             manifest.write(&directory.child(name)).await.unwrap();
             assert_eq!(latest().await, expected);
         }

@@ -3,8 +3,8 @@
 
 use crate::subcommands::serve::stop_signal;
 use annulus_backup::{
-    Error, Identity, Location, Options, Phase, Progress, Recipient, RestoreOptions, Retention, archive, backups,
-    create, export, restore, verify,
+    Error, Identity, Lineage, Location, Options, Phase, Progress, Recipient, RestoreOptions, Retention, archive,
+    backups, create, export, read_marker, restore, verify,
 };
 use annulus_node::config::Limits;
 use annulus_node::guest::Guest;
@@ -22,6 +22,8 @@ use uuid::Uuid;
 /// Maximum length of the message in a command's final JSON report, in bytes. The report must fit in a Kubernetes termination
 /// message.
 const MESSAGE_BYTES_MAX: usize = 3000;
+/// How long a backup or an archiver waits for the cluster's restore marker.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Flags of `backup`.
 #[derive(clap::Args)]
@@ -73,6 +75,9 @@ pub struct Archive {
     /// Maximum read rate of each worker in bytes per second. Default: the cluster's rate limit for rebalancing.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
+    /// Time of a data loss that has not been repaired yet. Earlier recovery points are retained, and a restore must name a time.
+    #[arg(long, env = "ANNULUS_LOST_AT", value_name = "TIME", value_parser = archive::parse_time_ms)]
+    lost_at: Option<u64>,
     #[command(flatten)]
     guest: GuestArguments,
 }
@@ -80,13 +85,19 @@ pub struct Archive {
 /// Flags of `restore`.
 #[derive(clap::Args)]
 pub struct Restore {
-    /// URL of a backup, of a Redis RDB file whose name ends in .rdb, or of a backup directory. For a directory, its continuous
-    /// archive is restored if it has a current one, and otherwise its latest backup. Append /_archive or /latest to choose.
+    /// URL of a backup, of a Redis RDB file whose name ends in .rdb, or of a backup directory. For a directory, its newest
+    /// data is restored, from an archive or a backup. Append /_archive, /_archive/ID or /latest to choose.
     #[arg(long, value_name = "URL")]
     from: String,
     /// Restore the archive's last recovery point before this time, such as 2026-03-01T12:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = archive::parse_time_ms, conflicts_with_all = ["keys", "only_missing", "follow"])]
     until: Option<u64>,
+    /// Repeat an earlier restore, although the cluster that it created has stored newer data. ID is in the error that says so.
+    #[arg(long, env = "ANNULUS_RESTORE_DISCARD", value_name = "ID")]
+    discard: Option<Uuid>,
+    /// The restored cluster's own backup directory, if it differs from the source. It is checked for such newer data.
+    #[arg(long, env = "ANNULUS_BACKUP_TO", value_name = "URL")]
+    backup_to: Option<String>,
     /// Number of parallel workers that restore an archive.
     #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
     workers: u8,
@@ -127,12 +138,15 @@ pub struct Backups {
     /// URL of the backup directory.
     #[arg(long = "at", value_name = "URL")]
     url: String,
-    /// Read all files, verify their checksums, and report the corrupt ones.
+    /// Read all files of the backups and archives, and fail if any is missing or corrupt.
     #[arg(long)]
     check: bool,
-    /// List the continuous archives instead, with the times to which they can be restored.
-    #[arg(long, conflicts_with = "check")]
+    /// List the continuous archives instead, with the times to which they can be restored, and their flushes.
+    #[arg(long)]
     archives: bool,
+    /// List both the archives and the backups.
+    #[arg(long, env = "ANNULUS_LIST_ALL")]
+    all: bool,
 }
 
 /// Flags of `export-rdb`.
@@ -202,6 +216,7 @@ impl Backup {
                 // The public key to encrypt with, if any. "Recipient" and "identity" are the terms of the `age` encryption format.
                 options.recipient = Recipient::from_environment(&environment())?;
                 let cluster = guest.join(Limits::default()).await?;
+                options.lineage = lineage(&cluster).await;
                 let manifest = create(cluster, &location, &options, progress).await?;
                 progress.update(|report| {
                     (report.name, report.keys, report.bytes) = (manifest.name, manifest.keys, manifest.bytes);
@@ -216,19 +231,23 @@ impl Backup {
 impl Archive {
     /// Archives until the process is stopped.
     pub async fn run(self) -> Result<(), Error> {
-        let Self { to, interval, keep_days, workers, limit, guest } = self;
+        let Self { to, interval, keep_days, workers, limit, lost_at, guest } = self;
         guest
             .run_with_progress(async |progress| {
                 let location = Location::open(&to, &environment())?;
+                let recipient = Recipient::from_environment(&environment())?;
+                let cluster = guest.join(Limits::default()).await?;
                 let options = archive::Options {
                     interval,
                     keep: Duration::from_secs(24 * 3600) * keep_days,
                     workers: workers.into(),
                     bytes_per_second: limit,
-                    recipient: Recipient::from_environment(&environment())?,
+                    recipient,
+                    lineage: lineage(&cluster).await,
+                    lost_ms: lost_at,
                     ..archive::Options::default()
                 };
-                archive::run(guest.join(Limits::default()).await?, &location, &options, progress).await
+                archive::run(cluster, &location, &options, progress).await
             })
             .await
     }
@@ -240,6 +259,8 @@ impl Restore {
         let Self {
             from,
             until,
+            discard,
+            backup_to,
             workers,
             limit,
             keys,
@@ -268,6 +289,8 @@ impl Restore {
                     until_ms: until,
                     workers: workers.into(),
                     bytes_per_second: limit,
+                    own_directory: backup_to.map(|url| Location::open(&url, &environment())).transpose()?,
+                    discard,
                 };
                 let cluster = guest.join(Limits { value_bytes_max, ..Limits::default() }).await?;
                 let store = cluster.store();
@@ -282,13 +305,19 @@ impl Backups {
     pub async fn run(self) -> Result<(), Error> {
         let list = async {
             let location = Location::open(&self.url, &environment())?;
-            if self.archives {
-                archive::describe_all(&location).await?.iter().for_each(|line| anstream::println!("{line}"));
-                return Ok(());
+            let (lists_archives, mut corrupt_count) = (self.archives || self.all, 0);
+            if lists_archives || self.check {
+                for archive in archive::describe_all(&location, self.check).await? {
+                    corrupt_count += if self.check { archive.damaged.len() } else { 0 };
+                    match lists_archives {
+                        true => anstream::println!("{}", serde_json::json!(archive)),
+                        false => archive.damaged.iter().for_each(|damage| eprintln!("{damage}")),
+                    }
+                }
             }
             let identity = Identity::from_environment(&environment())?;
-            let mut corrupt_count = 0;
-            for backup in backups(&location).await? {
+            let listed = if self.archives && !self.all { Vec::new() } else { backups(&location).await? };
+            for backup in listed {
                 let mut line = serde_json::json!({
                     "name": backup.name, "cluster": backup.cluster, "beganAt": backup.started_at,
                     "finishedAt": backup.finished_at, "keys": backup.keys, "bytes": backup.bytes,
@@ -304,7 +333,7 @@ impl Backups {
             }
             match corrupt_count {
                 0 => Ok(()),
-                _ => Err(Error::Invalid(format!("{corrupt_count} files are corrupt"))),
+                _ => Err(Error::Invalid(format!("{corrupt_count} files are missing or corrupt"))),
             }
         };
         list.await.inspect_err(|error| eprintln!("{error}"))
@@ -328,6 +357,12 @@ impl ExportRdb {
         };
         write.await.inspect_err(|error| eprintln!("{error}"))
     }
+}
+
+/// Returns where the cluster's data came from, or `None` if that is unknown or cannot be read now.
+async fn lineage(cluster: &Guest) -> Option<Lineage> {
+    let marker = tokio::time::timeout(MARKER_TIMEOUT, read_marker(&*cluster.store())).await.ok()?.ok()?;
+    Lineage::of(marker.as_ref())
 }
 
 /// Returns the environment variables whose name and value are valid Unicode.

@@ -1,25 +1,26 @@
-//! The archiver. It runs rounds, copies bases, deletes old files, and watches for the promotion of a standby. None of these waits for
-//! another.
+//! The archiver. It runs rounds, copies bases, deletes old files, checks the others, and watches for the promotion of a standby. Rounds
+//! wait for none of the other tasks.
 //!
 //! A promotion does not stop the archiver. The operator fences the cluster, and the archive receives the writes that the standby lacks.
 
 use super::base::{self, Copied};
 use super::bucket::Archive;
+use super::inventory::Inventory;
 use super::logs::KeyLogs;
 use super::round;
 use super::segment::{Base, Segment, Window};
 use super::settings::{Options, is_planted, millis};
+use super::verify::Corruption;
 use crate::create::data_id;
 use crate::loader::cluster_error;
 use crate::manifest::rfc3339;
 use crate::progress::{BaseReport, Phase, Progress};
+use crate::promotion::Promotion;
 use crate::reader::no_ring_error;
-use crate::standby::Promotion;
 use crate::{Error, Location};
 use dynamo::token::SLOTS;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
@@ -28,6 +29,14 @@ use uuid::Uuid;
 /// Delay after the first failed round. It doubles up to the interval, because a cut that fails may pause transactions for a second.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const RETENTION_INTERVAL: Duration = Duration::from_secs(600);
+/// Minimum number of intervals between two inventories.
+const INVENTORY_ROUNDS_MIN: u32 = 12;
+/// Number of files that one request lists. A large archive is listed less often, so that this costs one request for each round.
+const LISTED_FILES: u64 = 1000;
+/// Interval at which the files of the newest recovery point are read and verified.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// A round is reported as slow after this time, or after two intervals if that is longer.
+const SLOW_ROUND_MIN: Duration = Duration::from_secs(5);
 const PROMOTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a segment after which the archiver exits. A new process finds the nodes even if all of them have been replaced.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -44,19 +53,13 @@ pub async fn run(
 ) -> Result<(), Error> {
     let view = cluster.ring().ok_or_else(no_ring_error)?;
     let (archive, uid) = (Archive::new(directory, data_id(view.ring())), view.ring().cluster);
-    let archiver = Archiver {
-        cluster,
-        uid,
-        archive,
-        options,
-        progress,
-        retained_from_ms: AtomicU64::new(0),
-        oldest_segment: AtomicU64::new(0),
-    };
+    let (inventory, corruption) = Default::default();
+    let archiver = Archiver { cluster, uid, archive, options, progress, inventory, corruption };
     let outcome = tokio::select! {
         biased;
         outcome = archiver.run_rounds() => outcome,
-        never = archiver.run_retention() => never,
+        never = archiver.run_maintenance() => never,
+        never = archiver.run_scrubs() => never,
         never = archiver.watch_for_promotion(directory) => never,
     };
     // A process that stops now must still report a promotion, for example if the bucket is full.
@@ -74,10 +77,10 @@ struct Archiver<'a> {
     archive: Archive,
     options: &'a Options,
     progress: &'a Progress,
-    /// Retention has deleted the recovery points before this time.
-    retained_from_ms: AtomicU64,
-    /// The oldest segment that was in the bucket when retention last ran.
-    oldest_segment: AtomicU64,
+    /// The latest inventory.
+    inventory: Mutex<Option<Inventory>>,
+    /// What the scrubs have found.
+    corruption: Mutex<Corruption>,
 }
 
 /// The task that copies a base.
@@ -90,31 +93,81 @@ struct BaseTask {
 
 impl Archiver<'_> {
     async fn run_rounds(&self) -> Result<(), Error> {
-        self.archive.check_conditional_create().await?;
-        let mut newest = self.archive.newest().await?.unwrap_or_default();
-        let (mut task, mut backoff, mut committed_at) = (None, BACKOFF_MIN, Instant::now());
+        let (mut newest, mut task) = (self.resume().await?, None);
+        let (mut backoff, mut committed_at, mut is_probed) = (BACKOFF_MIN, Instant::now(), false);
         self.report(&newest, None, None);
         loop {
             let started = Instant::now();
             let copied = self.copied_base(&mut task).await?;
-            newest.forget_deleted(self.oldest_segment.load(Relaxed), self.retained_from_ms.load(Relaxed));
-            match round::run(&*self.cluster, &self.archive, &newest, copied, self.options).await {
+            self.inventory.lock().iter().for_each(|inventory| newest.forget_unusable(inventory));
+            let round = async {
+                if !is_probed {
+                    self.archive.check_conditional_create().await?;
+                    is_probed = true;
+                }
+                round::run(&*self.cluster, &self.archive, &newest, copied, self.options).await
+            };
+            let outcome = tokio::select! {
+                biased;
+                outcome = round => outcome,
+                never = self.report_slow_round(started) => never,
+            };
+            match outcome {
                 Ok(segment) => {
                     self.check(&segment)?;
                     (newest, backoff, committed_at) = (segment, BACKOFF_MIN, Instant::now());
                     self.start_base(&newest, &mut task);
-                    self.report(&newest, task.as_ref(), None);
+                    self.report(&newest, task.as_ref(), self.slowness(started));
                     sleep_until(started + self.options.interval).await;
                 }
-                Err(error) if error.is_permanent() || committed_at.elapsed() > STALL_TIMEOUT => return Err(error),
+                Err(error) if !is_recoverable(&error) || committed_at.elapsed() > STALL_TIMEOUT => {
+                    return Err(error);
+                }
                 Err(error) => {
                     self.report(&newest, task.as_ref(), Some(error.to_string()));
                     backoff = backoff.min(self.options.interval);
                     sleep(backoff).await;
                     backoff *= 2;
+                    // A failed write may have left a partial file with the next number.
+                    if matches!(error, Error::Corrupt { .. }) {
+                        newest = self.resume().await?;
+                    }
                 }
             }
         }
+    }
+
+    /// Reads the state from which the next round continues.
+    async fn resume(&self) -> Result<Segment, Error> {
+        let inventory = self.take_inventory().await?;
+        let mut state = Segment::resumed(&inventory);
+        state.forget_unusable(&inventory);
+        Ok(state)
+    }
+
+    /// Returns a warning if the round that began at `started` takes too long.
+    fn slowness(&self, started: Instant) -> Option<String> {
+        (started.elapsed() >= self.slow_round()).then(|| {
+            format!(
+                "the archiver is falling behind: a round takes over {} s. If that lasts, the archive gets a gap; add workers, or give them more CPU or a faster bucket",
+                self.slow_round().as_secs()
+            )
+        })
+    }
+
+    fn slow_round(&self) -> Duration {
+        SLOW_ROUND_MIN.max(self.options.interval * 2)
+    }
+
+    async fn report_slow_round(&self, started: Instant) -> ! {
+        sleep_until(started + self.slow_round()).await;
+        self.progress.update(|report| {
+            // The error of the previous round is the more likely cause.
+            if report.message.is_empty() {
+                (report.phase, report.message) = (Phase::Waiting, self.slowness(started).unwrap_or_default());
+            }
+        });
+        std::future::pending().await
     }
 
     /// Checks a segment that this process or a concurrent one has just committed.
@@ -126,9 +179,7 @@ impl Archiver<'_> {
             )));
         }
         if segment.gap == segment.number && segment.number > 1 {
-            tracing::warn!(
-                "key logs were lost or rolled back, so the archive has a gap until the next base is complete"
-            );
+            tracing::warn!("changes were missed, so the archive has a gap until the next base is complete");
         }
         Ok(())
     }
@@ -161,36 +212,80 @@ impl Archiver<'_> {
     fn report(&self, newest: &Segment, task: Option<&BaseTask>, error: Option<String>) {
         let Copied { slots, bytes, error: base_error } =
             task.map(|task| task.copied.lock().clone()).unwrap_or_default();
+        let is_healing = newest.window.map_or(0, |window| window.up_to_ms) <= newest.damaged_ms;
+        let damage = self.inventory.lock().as_ref().and_then(|inventory| inventory.damage.last().cloned());
+        let damage = damage.filter(|_| is_healing && !newest.is_recovery_point());
+        let damage = damage.map(|damage| format!("{damage}; new recovery points need the next base"));
         self.progress.update(|report| {
             if let Some(error) = error.as_ref().filter(|error| **error != report.message) {
-                tracing::warn!(error, "a round failed; trying again");
+                tracing::warn!(error, "the archive is delayed");
             }
             report.phase = if error.is_some() { Phase::Waiting } else { Phase::Running };
-            report.message = error.or(base_error).unwrap_or_default();
+            report.message = error.or(base_error).or(damage).unwrap_or_default();
             let archive = report.archive.get_or_insert_default();
             (archive.from, archive.up_to) = newest.window.map(Window::times).unzip();
             (archive.segment, archive.archived_at) =
                 (newest.number > 0).then(|| (newest.number, rfc3339(newest.time_ms))).unzip();
-            archive.gap_at = (newest.gap > 1).then(|| rfc3339(newest.gap_ms));
+            let gap_ms = newest.damaged_ms.max(if newest.gap > 1 { newest.gap_ms } else { 0 });
+            archive.gap_at = (gap_ms > 0).then(|| rfc3339(gap_ms));
             let percent = slots * 100 / u64::from(SLOTS);
             archive.base =
                 newest.next_base.map(|base| BaseReport { started_at: rfc3339(base.started_ms), percent, bytes });
         });
     }
 
-    async fn run_retention(&self) -> ! {
+    /// Deletes old files, and takes inventories. They alternate, because files that are being deleted would look like damage.
+    async fn run_maintenance(&self) -> ! {
+        let (mut retention_due, mut inventory_due) = (Instant::now(), Instant::now());
         loop {
-            let now_ms = self.cluster.now_ms();
-            match self.archive.retain_from(now_ms.saturating_sub(millis(self.options.keep)), now_ms).await {
-                Ok(oldest) => {
-                    _ = self.retained_from_ms.fetch_max(oldest.map_or(0, |base| base.usable_ms), Relaxed)
+            if Instant::now() >= retention_due {
+                // The recovery points before a loss are retained until it is confirmed.
+                let now_ms = self.cluster.now_ms();
+                let from_ms =
+                    now_ms.min(self.options.lost_ms.unwrap_or(now_ms)).saturating_sub(millis(self.options.keep));
+                match self.archive.retain_from(from_ms, now_ms).await {
+                    Ok(true) => inventory_due = Instant::now(),
+                    Ok(false) => {}
+                    Err(error) => tracing::warn!(%error, "cannot delete the old files of the archive"),
                 }
-                Err(error) => tracing::warn!(%error, "cannot delete the old files of the archive"),
+                retention_due = Instant::now() + RETENTION_INTERVAL.min(self.options.keep);
             }
-            if let Ok(Some(numbers)) = self.archive.segments().await {
-                self.oldest_segment.store(*numbers.start(), Relaxed);
+            if Instant::now() >= inventory_due {
+                let taken = self.take_inventory().await;
+                let taken = taken.inspect_err(|error| tracing::warn!(%error, "cannot check the archive"));
+                let requests = taken.map_or(0, |inventory| inventory.segments / LISTED_FILES);
+                let rounds = u32::try_from(requests).unwrap_or(u32::MAX).max(INVENTORY_ROUNDS_MIN);
+                inventory_due = Instant::now() + self.options.interval * rounds;
             }
-            sleep(RETENTION_INTERVAL.min(self.options.keep)).await;
+            sleep_until(retention_due.min(inventory_due)).await;
+        }
+    }
+
+    async fn take_inventory(&self) -> Result<Inventory, Error> {
+        let corruption = self.corruption.lock().clone();
+        let inventory = self.archive.inventory(&corruption).await?;
+        let previous = self.inventory.lock().replace(inventory.clone()).unwrap_or_default();
+        for damage in inventory.damage.iter().filter(|damage| !previous.damage.contains(damage)) {
+            tracing::warn!(damage, "the archive is damaged");
+        }
+        Ok(inventory)
+    }
+
+    async fn run_scrubs(&self) -> ! {
+        loop {
+            match self.archive.scrub().await {
+                Ok(Corruption { segments, bases }) => {
+                    let mut known = self.corruption.lock();
+                    known.segments.extend(segments);
+                    known.bases.extend(bases);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot verify the archive");
+                    sleep(RETENTION_INTERVAL).await;
+                    continue;
+                }
+            }
+            sleep(SCRUB_INTERVAL).await;
         }
     }
 
@@ -211,4 +306,9 @@ impl Archiver<'_> {
             Err(error) => tracing::warn!(%error, "cannot check whether a standby has been promoted"),
         }
     }
+}
+
+/// Whether a later round may succeed. Retention frees space meanwhile, and the archive continues after a corrupt segment.
+fn is_recoverable(error: &Error) -> bool {
+    !error.is_permanent() || error.is_out_of_space() || matches!(error, Error::Corrupt { .. })
 }

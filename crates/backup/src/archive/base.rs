@@ -73,7 +73,8 @@ async fn retry<F: Future<Output = Result<u64, Error>>>(
 ) -> Result<u64, Error> {
     loop {
         match attempt().await {
-            Err(error) if !error.is_permanent() => {
+            // Retention may free space.
+            Err(error) if !error.is_permanent() || error.is_out_of_space() => {
                 tracing::warn!(%error, "cannot copy part of the base; trying again");
                 copied.lock().error = Some(format!("the base is delayed: {error}"));
             }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// The subdirectory for archives. It is not a valid name for a backup.
-pub(super) const ARCHIVES: &str = "_archive";
+pub(crate) const ARCHIVES: &str = "_archive";
 const SEGMENTS_PER_DIRECTORY: u64 = 1000;
 /// How long a lease lasts. It allows for the retries of a restore that has failed.
 const LEASE_DURATION: Duration = Duration::from_secs(6 * 3600);
@@ -32,8 +32,13 @@ pub struct Archive {
 }
 
 impl Archive {
-    pub(super) fn new(directory: &Location, data: Uuid) -> Self {
+    pub(crate) fn new(directory: &Location, data: Uuid) -> Self {
         Self { data, root: directory.child(ARCHIVES).child(&data.to_string()) }
+    }
+
+    /// Returns the ID of the archive's [history](crate::history).
+    pub(crate) fn history(&self) -> Uuid {
+        self.data
     }
 
     /// Lists the archives in a backup directory.
@@ -64,9 +69,10 @@ impl Archive {
         Ok(oldest.zip(newest).map(|(oldest, newest)| oldest..=newest))
     }
 
+    /// Returns the newest header that is not corrupt.
     pub(super) async fn newest(&self) -> Result<Option<Segment>, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(None) };
-        self.segment(*numbers.end()).await.map(Some)
+        self.first_readable(numbers.rev()).await
     }
 
     /// Returns the last of these segments that satisfies a condition, which must hold for all segments up to some number. A corrupt
@@ -87,7 +93,7 @@ impl Archive {
         Ok(found)
     }
 
-    async fn first_readable(&self, numbers: RangeInclusive<u64>) -> Result<Option<Segment>, Error> {
+    async fn first_readable(&self, numbers: impl Iterator<Item = u64>) -> Result<Option<Segment>, Error> {
         for number in numbers {
             match self.segment(number).await {
                 Err(error @ Error::Corrupt { .. }) => tracing::warn!(%error, "skipping a segment"),
@@ -105,7 +111,11 @@ impl Archive {
     }
 
     pub(super) fn part_file(&self, base: Base, first_slot: u16) -> Location {
-        self.root.child("bases").child(&format!("{:010}", base.segment)).child(&format!("{first_slot:05}"))
+        self.base_directory(base.segment).child(&format!("{first_slot:05}"))
+    }
+
+    pub(super) fn base_directory(&self, segment: u64) -> Location {
+        self.root.child("bases").child(&format!("{segment:010}"))
     }
 
     /// Checks that the store refuses to create a file twice. Otherwise two archivers could overwrite each other's segments.
@@ -142,16 +152,16 @@ impl Archive {
         Ok(first)
     }
 
-    /// Deletes everything that is neither leased, nor needed to restore `from_ms` or a later time. Returns the oldest base that remains,
-    /// unless that time has no recovery point. In that case nothing is deleted, because there may be no later one either.
-    pub(super) async fn retain_from(&self, from_ms: u64, now_ms: u64) -> Result<Option<Base>, Error> {
-        let Some(numbers) = self.segments().await? else { return Ok(None) };
+    /// Deletes everything that is neither leased, nor needed to restore `from_ms` or a later time. If that time has no
+    /// recovery point, nothing is deleted, because there may be no later one either. Returns whether it has deleted a segment.
+    pub(super) async fn retain_from(&self, from_ms: u64, now_ms: u64) -> Result<bool, Error> {
+        let Some(numbers) = self.segments().await? else { return Ok(false) };
         let (oldest, leased) = (*numbers.start(), self.first_leased(now_ms).await?);
         let numbers = oldest..=leased.min(*numbers.end());
         let Some(point) = self.last_where(numbers, |segment| segment.cut_ms <= from_ms).await? else {
-            return Ok(None);
+            return Ok(false);
         };
-        let Some(base) = point.base.filter(|base| base.segment >= oldest) else { return Ok(None) };
+        let Some(base) = point.base.filter(|base| base.segment >= oldest) else { return Ok(false) };
         // Segments go first, because a restore takes the presence of a base's segment as proof that the base is complete.
         for (thousand, directory) in numbered_directories(&self.root.child("segments")).await? {
             if thousand <= base.segment / SEGMENTS_PER_DIRECTORY {
@@ -164,7 +174,7 @@ impl Archive {
             }
         }
         remove_below(&self.root.child("leases"), base.segment).await?;
-        Ok(Some(base))
+        Ok(base.segment > oldest)
     }
 }
 

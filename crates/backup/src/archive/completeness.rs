@@ -78,6 +78,13 @@ impl Poll<'_> {
         if not_current.len() < quorum { Verdict::Complete } else { Verdict::Incomplete(not_current) }
     }
 
+    /// Whether all replicas of some key may be lost: at least as many members as a key has replicas have vanished or are absent.
+    pub(super) fn may_have_lost_keys(self) -> bool {
+        let absent = self.members().filter(|member| !self.statuses.contains_key(&member.index));
+        let vanished = self.vanished().len();
+        vanished > 0 && vanished + absent.count() >= usize::from(self.ring.quorums.n)
+    }
+
     /// Returns the position from which a participant's log is read.
     pub(super) fn start_of(self, member: MemberIndex) -> u64 {
         let first = self.statuses.get(&member).map_or(0, |status| status.first);

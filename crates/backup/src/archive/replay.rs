@@ -4,11 +4,13 @@
 
 use super::bucket::Archive;
 use super::bundle::Bundle;
+use super::inventory::second_after;
 use super::segment::{Base, Segment};
 use super::settings::is_planted;
 use crate::Error;
 use crate::encryption::Identity;
 use crate::loader::cluster_error;
+use crate::manifest::rfc3339;
 use crate::marker::ReplayState;
 use crate::progress::Progress;
 use annulus_redis::database::Database;
@@ -75,6 +77,7 @@ impl Replay {
             next_slot: 0,
             applied,
             goal: point.number,
+            goal_ms: point.time_ms,
             flushed_until: point.flushed_until.clone(),
         }
     }
@@ -84,10 +87,10 @@ impl Replay {
     /// # Errors
     /// Fails with [`Error`]. The replay can be resumed from its last checkpoint.
     pub async fn advance(&self, state: &mut ReplayState, goal: &Segment) -> Result<(), Error> {
-        state.goal = goal.number;
+        (state.goal, state.goal_ms) = (goal.number, goal.time_ms);
         self.target.save(state).await?;
         if let Some(base) = goal.base.filter(|_| state.next_slot < SLOTS) {
-            self.load_base(base, state, goal).await?;
+            self.load_intact_base(base, state, goal).await?;
         }
         if state.flushed_until != goal.flushed_until {
             self.flush(state, goal).await?;
@@ -95,9 +98,25 @@ impl Replay {
         self.apply_segments(state, goal).await
     }
 
+    /// Loads the slots that the target lacks. If a part is corrupt, it continues with an older base, and with the segments from there on.
+    /// Those overwrite every key in which the two bases differ.
+    async fn load_intact_base(
+        &self,
+        mut base: Base,
+        state: &mut ReplayState,
+        goal: &Segment,
+    ) -> Result<(), Error> {
+        while let Err(error) = self.load_base(base, state, goal).await {
+            base = self.archive.base_instead_of(base, error).await?;
+            state.applied = state.applied.min(base.segment);
+            self.target.save(state).await?;
+        }
+        Ok(())
+    }
+
     async fn load_base(&self, base: Base, state: &mut ReplayState, goal: &Segment) -> Result<(), Error> {
         let mut parts = base.parts();
-        parts.retain(|slots| *slots.start() >= state.next_slot);
+        parts.retain(|slots| *slots.end() >= state.next_slot);
         let idle = Arc::new((Semaphore::new(self.workers), Mutex::new(Vec::from_iter(0..self.workers))));
         let loads = parts.into_iter().map(|slots| {
             let (replay, idle, flushed_until) = (self.clone(), idle.clone(), goal.flushed_until.clone());
@@ -160,8 +179,12 @@ impl Replay {
             .map(|number| spawn(Bundle::<Segment>::open(self.archive.segment_file(number))));
         let mut downloads = stream::iter(downloads).buffered(SEGMENTS_AHEAD);
         let (mut merged, mut merged_bytes) = (HashMap::new(), 0);
-        while let Some(mut segment) = downloads.try_next().await? {
-            while let Some(entries) = segment.next_chunk(self.identity.as_ref()).await? {
+        let mut intact_ms = None;
+        while let Some(mut segment) = downloads.try_next().await.map_err(|error| with_advice(error, intact_ms))? {
+            let identity = self.identity.as_ref();
+            while let Some(entries) =
+                segment.next_chunk(identity).await.map_err(|error| with_advice(error, intact_ms))?
+            {
                 for (key, object) in entries {
                     // A replaced entry still counts, because the other entries of its chunk retain its bytes.
                     merged_bytes += key.len() + object.encoded_len();
@@ -174,6 +197,7 @@ impl Replay {
                 }
             }
             self.report(SLOTS, segment.header.number - 1, goal, segment.bytes);
+            intact_ms = segment.header.is_recovery_point().then_some(segment.header.cut_ms);
         }
         self.write(merged, goal).await?;
         state.applied = goal.number;
@@ -211,6 +235,17 @@ async fn spawn<T: Send + 'static>(
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {
     AbortOnDropHandle::new(tokio::spawn(work)).await.map_err(cluster_error)?
+}
+
+/// Adds the time of the last recovery point before a corrupt segment to its error.
+fn with_advice(error: Error, intact_ms: Option<u64>) -> Error {
+    match (error, intact_ms.map(second_after).map(rfc3339)) {
+        (Error::Corrupt { file, why }, Some(time)) => Error::Corrupt {
+            file,
+            why: format!("{why}; to restore the last recovery point before it, specify {time}"),
+        },
+        (error, _) => error,
+    }
 }
 
 fn flush_time(flushed_until: &[u64], database: Database) -> u64 {

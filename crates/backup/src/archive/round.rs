@@ -4,7 +4,7 @@ use super::bucket::Archive;
 use super::bundle::BundleWriter;
 use super::completeness::{Coverage, Poll, Statuses, Verdict};
 use super::logs::KeyLogs;
-use super::segment::{Base, Segment};
+use super::segment::{Base, Loss, Segment};
 use super::settings::{Options, is_planted};
 use crate::Error;
 use crate::cluster::SnapshotStep;
@@ -14,7 +14,7 @@ use crate::snapshots::{Cut, Members, Snapshots, gather};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::RingView;
+use dynamo::ring::{Ring, RingView};
 use dynamo::token::Token;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, HashSet};
@@ -42,8 +42,7 @@ pub(super) async fn run(
     let statuses = poll_members(cluster, &view, coverage).await?;
     let poll = Poll { previous: coverage, ring, statuses: &statuses };
     let number = previous.number + 1;
-    let mut segment =
-        Segment { number, time_ms, cluster: ring.cluster, level: ring.level, newest_write: 0, ..previous.clone() };
+    let mut segment = Segment { cluster: ring.cluster, level: ring.level, ..previous.successor(time_ms, options) };
     let mut writer = BundleWriter::new(archive.segment_file(number), options.recipient);
     let responsive: Members = statuses.keys().copied().collect();
     match poll.verdict(&responsive) {
@@ -56,6 +55,9 @@ pub(super) async fn run(
         Verdict::Gap => {
             (segment.gap, segment.gap_ms, segment.cut_ms) = (number, time_ms, cluster.now_ms());
             segment.coverage = poll.after_gap();
+            if poll.may_have_lost_keys() && segment.loss.is_none_or(|loss| !loss.is_reported) {
+                segment.loss = Some(Loss { at_ms: time_ms, is_reported: false });
+            }
             // A rollback may have undone a flush. The next round reads the times again.
             segment.flushed_until.clear();
         }
@@ -77,6 +79,7 @@ pub(super) async fn run(
             }
         }
     }
+    segment.keys = count_keys(cluster, ring, &responsive).await.or(segment.keys);
     let header = |bytes| {
         segment.bytes_since_base += bytes;
         segment.update_bases(
@@ -118,6 +121,15 @@ async fn poll_members(
         return Err(Error::Cluster(String::from("the ring has changed during a round")));
     }
     Ok(statuses)
+}
+
+/// Estimates the number of keys. Each member counts those of the partitions that it owns.
+async fn count_keys(cluster: &dyn KeyLogs, ring: &Ring, members: &Members) -> Option<u64> {
+    let request = |member| async move { Some(cluster.member_status(member).await.ok()?.keys_owned) };
+    let counts = gather(members, request, |counts| !counts.is_empty()).await;
+    let owners = ring.partitions.iter().filter_map(|placement| placement.preference.first());
+    let counted = owners.filter(|owner| counts.contains_key(owner)).count();
+    (counts.values().sum::<u64>() * ring.partitions.len() as u64).checked_div(counted as u64)
 }
 
 fn plan_cut(view: &Arc<RingView>, statuses: &Statuses) -> Snapshots {

@@ -4,13 +4,20 @@
 //! key names. Times are in milliseconds since the Unix epoch, by the archiver's clock.
 
 use super::completeness::Coverage;
+use super::inventory::{Inventory, second_after};
 use super::settings::{Options, is_planted, millis};
+use crate::Error;
+use crate::encryption::Identity;
+use crate::history::Lineage;
 use crate::manifest::rfc3339;
+use dynamo::hlc::Hlc;
 use dynamo::token::SLOTS;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use uuid::Uuid;
 
+/// A recovery point stands for the times up to this much later: twice the longest interval between rounds.
+pub(super) const POINT_AGE_MS_MAX: u64 = 60_000;
 /// A smaller base counts as this size, so that a small cluster does not copy its data constantly.
 const BASE_BYTES_MIN: u64 = 64 << 20;
 /// Each segment counts as this much larger, for the request that a restore needs to fetch it.
@@ -31,7 +38,7 @@ pub struct Segment {
     /// The time of that segment.
     pub(super) gap_ms: u64,
     /// UID of the cluster.
-    pub(super) cluster: Uuid,
+    pub(crate) cluster: Uuid,
     /// The cluster's data level.
     pub(super) level: u32,
     /// The public key for which the entries are encrypted.
@@ -49,6 +56,29 @@ pub struct Segment {
     pub(super) bytes_since_base: u64,
     /// The newest series of recovery points.
     pub(super) window: Option<Window>,
+    /// The `time_ms` of the predecessor. Version 0.7.0 records neither this field nor the following ones.
+    #[serde(default)]
+    pub(super) previous_ms: u64,
+    /// The approximate number of keys in the cluster.
+    #[serde(default)]
+    pub(crate) keys: Option<u64>,
+    #[serde(default)]
+    pub(crate) lineage: Option<Lineage>,
+    /// A data loss that no administrator has confirmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) loss: Option<Loss>,
+    /// The latest time whose recovery point the archiver has found damaged, or zero.
+    #[serde(default)]
+    pub(super) damaged_ms: u64,
+}
+
+/// The loss of all replicas of some keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Loss {
+    pub(super) at_ms: u64,
+    /// Whether the archiver was told of it. Otherwise it has only seen as many members disappear as a key has replicas.
+    pub(super) is_reported: bool,
 }
 
 /// A copy of all keys, divided by hash slot into *parts*.
@@ -76,6 +106,9 @@ pub(super) struct Window {
     pub(super) up_to_ms: u64,
     /// The number of the last.
     pub(super) segment: u64,
+    /// The number of the first, or zero in archives of version 0.7.0.
+    #[serde(default)]
+    pub(super) first: u64,
 }
 
 impl Segment {
@@ -90,20 +123,69 @@ impl Segment {
         if self.cluster == cluster { self.coverage.clone() } else { Coverage::default() }
     }
 
-    /// Shortens the window to what is still stored. If a base's segments are gone, for example because of a bucket's lifecycle rule,
-    /// the next round starts another base.
-    pub(super) fn forget_deleted(&mut self, oldest_segment: u64, retained_from_ms: u64) {
-        self.next_base.take_if(|base| base.segment < oldest_segment);
-        if self.base.take_if(|base| base.segment < oldest_segment).is_some() {
+    /// Whether this segment omits everything from a time on. The nodes' clocks decide that for a flush, even if the archiver's was behind.
+    pub(super) fn is_before(&self, time_ms: u64) -> bool {
+        self.cut_ms < time_ms && self.flushed_until.iter().all(|&flush| Hlc(flush).millis() < time_ms)
+    }
+
+    /// Checks that the entries can be decrypted.
+    pub(crate) fn check_key(&self, identity: Option<&Identity>) -> Result<(), Error> {
+        let own = identity.map(|identity| identity.recipient().to_string());
+        match &self.encrypted_for {
+            Some(key) if own.as_ref() != Some(key) => Err(Error::Credentials(format!(
+                "the archive is encrypted for {key}: ANNULUS_BACKUP_IDENTITY must be the matching secret key"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the header that follows this one, before its round has run.
+    pub(super) fn successor(&self, time_ms: u64, options: &Options) -> Self {
+        let has_parent = |lineage: &Lineage| lineage.parent.is_some();
+        let lineage = options.lineage.clone().filter(|new| has_parent(new) || self.lineage.is_none());
+        // An archiver that is no longer told of a loss knows that it has been confirmed.
+        let reported = options.lost_ms.map(|at_ms| Loss { at_ms, is_reported: true });
+        Self {
+            number: self.number + 1,
+            time_ms,
+            previous_ms: self.time_ms,
+            newest_write: 0,
+            lineage: lineage.or_else(|| self.lineage.clone()),
+            loss: reported.or(self.loss.filter(|loss| !loss.is_reported)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the state from which an archiver continues. After a damaged segment, whose cursors are unknown, it starts with a gap.
+    pub(super) fn resumed(inventory: &Inventory) -> Self {
+        let mut state = inventory.newest.clone().unwrap_or_default();
+        if state.number < inventory.last_number {
+            (state.number, state.coverage) = (inventory.last_number, Coverage::default());
+            state.damaged_ms = inventory.damaged_ms;
+        }
+        state
+    }
+
+    /// Shortens the window to what can be restored. If files of a base are deleted or damaged, the next round starts another base.
+    pub(super) fn forget_unusable(&mut self, inventory: &Inventory) {
+        self.next_base.take_if(|base| base.segment < inventory.usable_from);
+        if self.base.take_if(|base| base.segment < inventory.usable_from).is_some() {
+            self.damaged_ms = self.damaged_ms.max(self.time_ms);
             self.window = None;
         }
-        self.window.iter_mut().for_each(|window| window.from_ms = window.from_ms.max(retained_from_ms));
+        let restorable = inventory.windows.first().map(|window| window.window());
+        match &mut self.window {
+            Some(window) if self.base.is_some() || window.segment > inventory.last_number => {
+                window.from_ms = window.from_ms.max(restorable.map_or(0, |restorable| restorable.from_ms));
+            }
+            window => *window = restorable,
+        }
     }
 
     /// Updates the bases and the window that a new segment has inherited. `copied` is a base that was complete before the round
     /// started. `part_slots` applies if another base is due.
     pub(super) fn update_bases(&mut self, copied: Option<Base>, part_slots: u16, options: &Options) {
-        let continues_window = self.is_recovery_point();
+        let continues_window = self.is_recovery_point() && self.time_ms <= self.previous_ms + POINT_AGE_MS_MAX;
         // A restore has only one private key.
         if self.gap == self.number && !is_planted("archive-keeps-base-after-gap")
             || self.encrypted_for != options.encrypted_for()
@@ -116,8 +198,10 @@ impl Segment {
             self.base = Some(Base { usable_ms: self.cut_ms, ..copied });
         }
         if self.is_recovery_point() {
-            let from_ms = self.window.filter(|_| continues_window).map_or(self.cut_ms, |window| window.from_ms);
-            self.window = Some(Window { from_ms, up_to_ms: self.time_ms, segment: self.number });
+            let continued = self.window.filter(|_| continues_window);
+            let (from_ms, first) =
+                continued.map_or((self.cut_ms, self.number), |window| (window.from_ms, window.first));
+            self.window = Some(Window { from_ms, up_to_ms: self.time_ms, segment: self.number, first });
         }
         self.bytes_since_base += SEGMENT_OVERHEAD_BYTES;
         let is_outdated = |base: Base| {
@@ -143,7 +227,7 @@ impl Base {
 impl Window {
     /// Returns the start and the end in whole seconds. The start is rounded up, so that it can be restored.
     pub(super) fn times(self) -> (String, String) {
-        (rfc3339(self.from_ms.next_multiple_of(1000)), rfc3339(self.up_to_ms))
+        (rfc3339(second_after(self.from_ms)), rfc3339(self.up_to_ms))
     }
 }
 
@@ -155,6 +239,10 @@ mod tests {
     use dynamo::preference::MemberIndex;
     use dynamo::ring::{Member, Ring};
 
+    fn usable_from(usable_from: u64) -> Inventory {
+        Inventory { usable_from, ..Inventory::default() }
+    }
+
     #[test]
     fn base_starts_when_the_last_one_is_outdated_or_unusable() {
         let check = |change: fn(&mut Segment)| {
@@ -164,12 +252,12 @@ mod tests {
             segment.update_bases(None, 1, &Options::default());
             (segment.next_base.is_some(), segment.is_recovery_point())
         };
-        assert_eq!(check(|segment| segment.forget_deleted(1, 0)), (false, true));
+        assert_eq!(check(|segment| segment.forget_unusable(&usable_from(1))), (false, true));
         assert_eq!(check(|segment| segment.bytes_since_base = BASE_BYTES_MIN), (true, true));
         assert_eq!(check(|segment| segment.time_ms = 8 * 24 * 3_600_000), (true, true));
         assert_eq!(check(|segment| segment.gap = 9), (true, false));
         assert_eq!(check(|segment| segment.encrypted_for = Some(String::from("another key"))), (true, false));
-        assert_eq!(check(|segment| segment.forget_deleted(2, 0)), (true, false));
+        assert_eq!(check(|segment| segment.forget_unusable(&usable_from(2))), (true, false));
     }
 
     #[test]

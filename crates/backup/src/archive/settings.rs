@@ -1,13 +1,14 @@
 //! The settings of an archiver.
 
 use crate::encryption::Recipient;
+use crate::history::Lineage;
 use std::ops::RangeInclusive;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 pub(super) use annulus_redis::config::WRITE_LIFETIME;
 
 /// A departing node waits a minute for its log to be archived, which takes two rounds.
-const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(30);
+pub(super) const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(30);
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Options for an archiver.
@@ -25,6 +26,10 @@ pub struct Options {
     pub bytes_per_second: Option<u64>,
     /// The public key to encrypt for, or `None` for no encryption.
     pub recipient: Option<Recipient>,
+    /// Where the cluster's data came from, if that is known.
+    pub lineage: Option<Lineage>,
+    /// When the cluster lost data, if no administrator has confirmed that yet. In milliseconds since the Unix epoch.
+    pub lost_ms: Option<u64>,
 }
 
 impl Default for Options {
@@ -36,6 +41,8 @@ impl Default for Options {
             workers: 4,
             bytes_per_second: None,
             recipient: None,
+            lineage: None,
+            lost_ms: None,
         }
     }
 }
@@ -58,10 +65,11 @@ pub fn parse_interval(text: &str) -> Result<Duration, String> {
 /// Parses a time in RFC 3339 format, and returns it in milliseconds since the Unix epoch.
 ///
 /// # Errors
-/// Fails if the text is not a time in UTC.
+/// Fails if the text is not such a time, for example because it has no time zone.
 pub fn parse_time_ms(text: &str) -> Result<u64, String> {
-    let time = humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    time.map(millis).ok_or_else(|| String::from("expected a time in UTC, such as 2026-03-01T12:00:00Z"))
+    let time = chrono::DateTime::parse_from_rfc3339(text).ok();
+    time.and_then(|time| u64::try_from(time.timestamp_millis()).ok())
+        .ok_or_else(|| String::from("expected a time such as 2026-03-01T12:00:00Z or 2026-03-01T13:00:00+01:00"))
 }
 
 pub(super) fn millis(time: Duration) -> u64 {

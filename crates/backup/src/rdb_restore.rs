@@ -1,0 +1,246 @@
+//! Restores an RDB backup or a Redis RDB file. `restore.rs` explains the terms and the parameters.
+
+use crate::cluster::Cluster;
+use crate::encryption::Identity;
+use crate::existing_keys::ExistingKeys;
+use crate::file::DataFile;
+use crate::history::Lineage;
+use crate::loader::{Loader, SyncState, cluster_error};
+use crate::marker::{RestoreMarker, StandbyState, write_marker};
+use crate::progress::{Phase, Progress};
+use crate::skipped::Skipped;
+use crate::source::{RdbFiles, RestoreOptions};
+use crate::{Error, Location, Manifest};
+use annulus_redis::dataset;
+use annulus_redis::store::KeyValue;
+use std::sync::Arc;
+
+/// A restore that is ready to run.
+pub(crate) struct PreparedRestore {
+    source: RdbFiles,
+    marker: RestoreMarker,
+    /// Whether the cluster may contain keys that the source lacks.
+    has_extra_keys: bool,
+}
+
+/// Writes the keys of a backup or RDB file that are unexpired at `now_ms`. Returns the marker, unless the restore is selective.
+pub(crate) async fn load(
+    (cluster, store): (&Arc<dyn Cluster>, &Arc<dyn KeyValue>),
+    PreparedRestore { source, mut marker, has_extra_keys }: PreparedRestore,
+    now_ms: u64,
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<Option<RestoreMarker>, Error> {
+    let is_full = options.is_full();
+    report_start(&source, &marker, is_full, progress);
+    let loader = Loader {
+        store: store.clone(),
+        keys: options.keys.clone(),
+        only_missing: options.only_missing,
+        now_ms,
+        identity: options.identity.clone(),
+        progress: progress.clone(),
+    };
+    match &source {
+        RdbFiles::Backup(directory, manifest) if has_extra_keys => {
+            let existing = ExistingKeys::open(cluster.clone(), options.wait_max, progress).await?;
+            synchronize(&loader, (directory, manifest), &mut marker, existing).await?;
+        }
+        source => load_files(&loader, source, &mut marker, is_full).await?,
+    }
+    let report = progress.report();
+    report.skipped.check(options.allow_skipped_keys)?;
+    if !is_full {
+        // A matching key was written (`keys`), existed already (`kept`), or could not be written (`skipped`).
+        return match report.keys + report.kept + report.skipped.count {
+            0 => Err(Error::Invalid(no_match_message(&source, options))),
+            _ => Ok(None),
+        };
+    }
+    marker.skipped = report.skipped;
+    if let RdbFiles::Backup(_, manifest) = &source
+        && marker.standby.is_some()
+    {
+        marker.standby = Some(StandbyState::of(manifest));
+        progress.update(|report| report.up_to = Some(manifest.started_at.clone()));
+        write_marker(&**store, &marker).await?;
+    }
+    Ok(Some(marker))
+}
+
+/// Checks that the source may be restored, and prepares the cluster. `previous` is the marker of the previous restore.
+/// `resumable` is the same marker if this run may resume that restore.
+pub(crate) async fn prepare(
+    store: &dyn KeyValue,
+    url: &str,
+    (source, lineage): (RdbFiles, Lineage),
+    (previous, resumable): (Option<&RestoreMarker>, Option<&RestoreMarker>),
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<PreparedRestore, Error> {
+    if let RdbFiles::Backup(_, manifest) = &source {
+        check_decryption_key(manifest, options.identity.as_ref())?;
+    }
+    let is_same_restore = |resumable: &&RestoreMarker| {
+        resumable.from == url
+            && resumable.refers_to(&source)
+            && resumable.standby.is_none()
+            && resumable.archive.is_none()
+            && !resumable.is_synchronizing
+    };
+    if let Some(resumable) = resumable.filter(is_same_restore).filter(|_| !options.follow) {
+        return Ok(PreparedRestore { source, marker: resumable.clone(), has_extra_keys: false });
+    }
+    let (name, version, run) = (source.name().to_owned(), source.version(), options.run.clone());
+    let new = RestoreMarker::new(url.to_owned(), run, store.now_ms());
+    let mut marker = RestoreMarker { name, version, lineage: Some(lineage), ..new };
+    let standby = resumable.and_then(|resumable| resumable.standby.as_ref());
+    if let RdbFiles::Backup(_, manifest) = &source
+        && (options.follow || standby.is_some())
+    {
+        let previous_state = standby.filter(|standby| standby.is_same_cluster(manifest)).cloned();
+        marker.standby = Some(previous_state.unwrap_or_else(|| StandbyState::unsynchronized(manifest)));
+    }
+    let may_have_keys = standby.is_some() || resumable.is_some_and(|resumable| resumable.is_synchronizing);
+    if !options.is_full() || !may_have_keys && !dataset::has_keys(store).await.map_err(cluster_error)? {
+        return Ok(PreparedRestore { source, marker, has_extra_keys: false });
+    }
+    // The cluster has keys. They may be deleted only with `may_replace`, which guarantees that no client has written them.
+    if let Some(resumable) = resumable.filter(|_| options.may_replace) {
+        // The collections of a partly restored archive cannot be read, and so cannot be compared with a backup.
+        let is_backup = matches!(source, RdbFiles::Backup(..)) && resumable.archive.is_none();
+        if !is_backup {
+            // Update the marker before deleting, so that a retry does not assume that the files restored so far are still there.
+            let standby = marker.standby.clone();
+            write_marker(store, &RestoreMarker { is_synchronizing: true, standby, ..resumable.clone() }).await?;
+            clear_cluster(store, &resumable.from, progress).await?;
+        }
+        return Ok(PreparedRestore { source, marker, has_extra_keys: is_backup });
+    }
+    Err(Error::Invalid(match previous.filter(|previous| !previous.is_done) {
+        Some(RestoreMarker { from, .. }) => format!(
+            "the cluster holds an incomplete restore of {from}; to delete it and restore another backup, add --anew"
+        ),
+        None => String::from(
+            "the cluster holds keys, which a restore never replaces; restore into a new cluster, or select keys to restore",
+        ),
+    }))
+}
+
+/// Deletes all keys before a Redis RDB file is restored. The cluster cannot be synchronized with an RDB file, because that requires
+/// keys that are sorted by hash slot, as in a backup. `from` is the URL of the incomplete restore whose keys are deleted.
+async fn clear_cluster(store: &dyn KeyValue, from: &str, progress: &Progress) -> Result<(), Error> {
+    tracing::warn!(from, "removing an earlier incomplete restore");
+    progress.update(|report| report.message = format!("removing the incomplete restore of {from}"));
+    dataset::remove_all(store).await.map_err(Error::Cluster)?;
+    match dataset::has_keys(store).await.map_err(cluster_error)? {
+        true => Err(Error::Cluster(format!("the cluster still holds keys of {from}"))),
+        false => Ok(()),
+    }
+}
+
+fn report_start(source: &RdbFiles, marker: &RestoreMarker, is_full: bool, progress: &Progress) {
+    progress.update(|report| {
+        report.phase = Phase::Running;
+        report.message.clear();
+        (report.keys, report.bytes, report.skipped) = (0, 0, Skipped::default());
+        if let RdbFiles::Backup(_, manifest) = source {
+            report.name.clone_from(&manifest.name);
+            report.keys_total = is_full.then_some(manifest.keys);
+            report.keys = manifest.files.iter().take(marker.files).map(|file| file.keys).sum();
+        }
+    });
+}
+
+/// Restores the files that have not been restored yet.
+async fn load_files(
+    loader: &Loader,
+    source: &RdbFiles,
+    marker: &mut RestoreMarker,
+    is_full: bool,
+) -> Result<(), Error> {
+    if is_full {
+        write_marker(&*loader.store, marker).await?;
+    }
+    let files = match source {
+        RdbFiles::Backup(_, manifest) => manifest.files.clone(),
+        RdbFiles::Dump(file, bytes) => {
+            vec![DataFile { name: file.name().to_owned(), bytes: *bytes, ..DataFile::default() }]
+        }
+    };
+    for file in files.into_iter().skip(marker.files) {
+        let bytes = file.bytes;
+        // Keys are written without comparing them with the cluster's keys.
+        let sync_state = None;
+        match source {
+            RdbFiles::Backup(directory, _) => {
+                loader.restore_file(&directory.child(&file.name), bytes, Some(file), sync_state).await?;
+            }
+            RdbFiles::Dump(location, _) => {
+                let manifest_entry = None;
+                loader.restore_file(location, bytes, manifest_entry, sync_state).await?;
+            }
+        }
+        // A later attempt must read a file with skipped keys again, to restore or report them.
+        if is_full && loader.progress.report().skipped.is_empty() {
+            marker.files += 1;
+            write_marker(&*loader.store, marker).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a non-empty cluster equal to a backup: writes the keys that differ, and deletes the keys that the backup lacks. An
+/// interrupted synchronization cannot be resumed; the next one starts from the first file.
+async fn synchronize(
+    loader: &Loader,
+    (directory, manifest): (&Location, &Manifest),
+    marker: &mut RestoreMarker,
+    existing: ExistingKeys,
+) -> Result<(), Error> {
+    if let Some(standby) = &mut marker.standby {
+        standby.is_in_sync = false;
+    }
+    marker.is_synchronizing = true;
+    write_marker(&*loader.store, marker).await?;
+    // The files are only roughly sorted by hash slot: a key can be out of order by up to `span_slots` slots.
+    let mut sync = SyncState::new(existing, manifest.span_slots);
+    for file in &manifest.files {
+        let location = directory.child(&file.name);
+        let written = loader.restore_file(&location, file.bytes, Some(file.clone()), Some(&mut sync)).await;
+        if matches!(written, Err(Error::Corrupt { .. })) && Manifest::read(directory).await?.is_none() {
+            let why = "was removed while it was being applied; continuing with the next backup";
+            return Err(Error::Cluster(format!("{} {why}", directory.path())));
+        }
+        written?;
+    }
+    loader.finish_sync(sync).await?;
+    (marker.files, marker.is_synchronizing) = (manifest.files.len(), false);
+    Ok(())
+}
+
+/// Returns the error message for a selective restore that found no keys.
+fn no_match_message(source: &RdbFiles, options: &RestoreOptions) -> String {
+    let contents = match source {
+        RdbFiles::Backup(_, manifest) => {
+            format!("backup {} from {} holds {} keys", manifest.name, manifest.started_at, manifest.keys)
+        }
+        RdbFiles::Dump(file, _) => format!("{} was read", file.path()),
+    };
+    let pattern = options.keys.as_ref().map(|keys| format!("matches {} and ", String::from_utf8_lossy(keys)));
+    format!("nothing was restored: {contents}, but no key {}is unexpired", pattern.unwrap_or_default())
+}
+
+/// Checks that the backup can be decrypted.
+pub(crate) fn check_decryption_key(manifest: &Manifest, identity: Option<&Identity>) -> Result<(), Error> {
+    let Some(key) = &manifest.encrypted_for else { return Ok(()) };
+    let found = identity.map(|identity| identity.recipient().to_string());
+    if found.as_ref() == Some(key) {
+        return Ok(());
+    }
+    let found = found.map(|found| format!(", not the one for {found}")).unwrap_or_default();
+    Err(Error::Credentials(format!(
+        "backup {} is encrypted for {key}: ANNULUS_BACKUP_IDENTITY must be the matching secret key{found}",
+        manifest.name
+    )))
+}
