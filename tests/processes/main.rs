@@ -11,6 +11,7 @@ mod follow; // A standby cluster, which continuously restores another cluster's 
 mod from_redis; // Migration from a Redis server.
 mod full_disk;
 mod functions;
+mod histories; // Backup directories with the data of several clusters, or with damage.
 mod import_cycles;
 mod large_elements; // Collections whose elements are near the size limit.
 mod large_values; // Bitmaps, Bloom filters, HyperLogLogs and JSON documents at the size limits.

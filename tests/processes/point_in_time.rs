@@ -23,14 +23,14 @@ const FIELDS: u64 = 5000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backup directory, and the environment of the tools that use it.
-struct Bucket {
-    directory: tempfile::TempDir,
-    url: String,
+pub(crate) struct Bucket {
+    pub(crate) directory: tempfile::TempDir,
+    pub(crate) url: String,
     variables: Vec<(&'static str, &'static str)>,
 }
 
 impl Bucket {
-    fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let directory = tempfile::tempdir()?;
         Ok(Self { url: format!("file://{}/bucket", directory.path().display()), directory, variables: Vec::new() })
     }
@@ -39,7 +39,7 @@ impl Bucket {
         Self { variables: vec![("ANNULUS_BACKUP_RECIPIENT", public), ("ANNULUS_BACKUP_IDENTITY", secret)], ..self }
     }
 
-    fn archive(&self, ring: &Ring) -> Result<BackgroundTool> {
+    pub(crate) fn archive(&self, ring: &Ring) -> Result<BackgroundTool> {
         BackgroundTool::start_with_env(
             ring,
             &["archive", "--to", &self.url, "--interval", "300ms"],
@@ -47,7 +47,7 @@ impl Bucket {
         )
     }
 
-    fn follow(&self, ring: &Ring) -> Result<BackgroundTool> {
+    pub(crate) fn follow(&self, ring: &Ring) -> Result<BackgroundTool> {
         BackgroundTool::start_with_env(
             ring,
             &["restore", "--from", &self.url, "--follow", "--anew"],
@@ -56,21 +56,21 @@ impl Bucket {
     }
 
     /// Restores or promotes, and returns the report. The error has the exit status and the message.
-    fn restore(&self, ring: &Ring, flags: &[&str]) -> Result<Value> {
+    pub(crate) fn restore(&self, ring: &Ring, flags: &[&str]) -> Result<Value> {
         let output =
             run_tool_with_env(ring, &[&["restore", "--from", &self.url], flags].concat(), &self.variables)?;
         ensure!(output.status.success(), "{}: {}", output.status, report(&output)?["message"]);
         report(&output)
     }
 
-    fn refuses(&self, ring: &Ring, flags: &[&str], expected: &str) -> Result<()> {
+    pub(crate) fn refuses(&self, ring: &Ring, flags: &[&str], expected: &str) -> Result<()> {
         let error = self.restore(ring, flags).err().context("the restore has succeeded")?.to_string();
         ensure!(error.starts_with("exit status: 2") && error.contains(expected), "{error}");
         Ok(())
     }
 }
 
-fn one_logging_node() -> Vec<&'static str> {
+pub(crate) fn one_logging_node() -> Vec<&'static str> {
     [&ONE_NODE[..], &["--key-log"]].concat()
 }
 
@@ -150,7 +150,7 @@ fn write_special_types(connection: &mut Connection, prefix: &str, version: u64) 
     Ok(commands.exec(connection)?)
 }
 
-fn check_equal(primary: &Ring, restored: &Ring) -> Result<()> {
+pub(crate) fn check_equal(primary: &Ring, restored: &Ring) -> Result<()> {
     let (expected, found) = (dump_all(&mut connect(primary, 0)?)?, dump_all(&mut connect(restored, 0)?)?);
     let different = expected.keys().chain(found.keys()).find(|key| expected.get(*key) != found.get(*key));
     ensure!(different.is_none(), "{different:?} differs");
@@ -247,9 +247,10 @@ fn standby_is_promoted_after_its_last_segment_has_expired() -> Result<()> {
         bucket.follow(&standby)?.wait_until("it has the last segment", |report| up_to(report).is_some())?;
     let archive =
         std::fs::read_dir(bucket.directory.path().join("bucket/_archive"))?.next().context("no archive")??;
-    let applied: Vec<_> = std::fs::read_dir(archive.path().join("segments/0000000"))?.collect();
     catch_up(&bucket.archive(&primary)?)?;
-    applied.into_iter().try_for_each(|segment| std::fs::remove_file(segment?.path()))?;
+    let expired: Vec<_> = std::fs::read_dir(archive.path().join("segments/0000000"))?.collect();
+    catch_up(&bucket.archive(&primary)?)?;
+    expired.into_iter().try_for_each(|segment| std::fs::remove_file(segment?.path()))?;
     let report = bucket.restore(&standby, &["--anew"])?;
     ensure!(up_to(&report) == up_to(&followed) && report["message"].to_string().contains("expired"), "{report}");
     check_equal(&primary, &standby)
@@ -293,12 +294,30 @@ fn unavailable_bucket_and_full_log_fail_no_write() -> Result<()> {
     let restored = Ring::start(&ONE_NODE)?;
     bucket.restore(&restored, &[])?;
     check_equal(&primary, &restored)?;
-    bucket.follow(&standby)?.wait_until("it stops", |report| {
+    // The standby continues from the base after the gap.
+    catch_up(&bucket.follow(&standby)?)?;
+    bucket.restore(&standby, &["--anew"])?;
+    check_equal(&primary, &standby)
+}
+
+#[test]
+fn standby_at_a_gap_is_promoted_with_a_warning_until_there_is_a_new_base() -> Result<()> {
+    let primary = Ring::start_with_env(&[("ANNULUS_KEY_LOG_BYTES_MAX", "20000")], &one_logging_node())?;
+    let (standby, bucket, mut connection) = (Ring::start(&ONE_NODE)?, Bucket::new()?, connect(&primary, 0)?);
+    let _: () = connection.set("before", 1)?;
+    let (archiver, follower) = (bucket.archive(&primary)?, bucket.follow(&standby)?);
+    catch_up(&follower)?;
+    drop(archiver);
+    set_all(&mut connection, (0..500).map(|number| (format!("{number:0200}"), vec![1])))?;
+    // At this rate, the base takes hours.
+    let slow = ["archive", "--to", &bucket.url, "--interval", "300ms", "--limit", "1"];
+    let _archiver = BackgroundTool::start_with_env(&primary, &slow, &[])?;
+    follower.wait_until("it stops", |report| {
         report["phase"] == "Waiting" && report["message"].to_string().contains("gap")
     })?;
+    drop(follower);
     ensure!(bucket.restore(&standby, &["--anew"])?["message"].to_string().contains("gap"));
-    // A round that waited for the bucket may have added some of the numbered keys before the gap.
-    let keys: Vec<String> = connect(&standby, 0)?.keys("[a-z]*")?;
+    let keys: Vec<String> = connect(&standby, 0)?.keys("*")?;
     ensure!(keys == ["before"], "{keys:?}");
     Ok(())
 }
@@ -394,7 +413,7 @@ fn restore_deletes_the_pages_of_an_abandoned_one() -> Result<()> {
     [corrupt.archive(&first)?, empty.archive(&second)?].iter().try_for_each(|tool| catch_up(tool).map(drop))?;
     let archive =
         std::fs::read_dir(corrupt.directory.path().join("bucket/_archive"))?.next().context("no archive")??;
-    std::fs::remove_file(archive.path().join("bases/0000000001/15360"))?;
+    std::fs::write(archive.path().join("bases/0000000001/15360"), "corrupt")?;
     corrupt.refuses(&restored, &[], "is corrupt")?;
     ensure!(connect(&restored, 0)?.del::<_, bool>("large")?);
     let wait_for_pages = |expected| {

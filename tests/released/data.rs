@@ -16,7 +16,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The text of the test rings' ACL file, whose name is [`USERS`].
-const USERS_TEXT: &str = "user default on >swordfish allkeys allchannels +@all\n\
+pub(super) const USERS_TEXT: &str = "user default on >swordfish allkeys allchannels +@all\n\
                           user reader on >letmein ~text:* +@read\n";
 const ARCHIVE: &str = "data.tar.gz";
 /// File with a text dump of the archived keys, followed by the transactions that were in flight when `record` killed the nodes.
@@ -35,10 +35,10 @@ const V0_3_0: &str = "f66ac0f";
 const V0_4_0: &str = "192beb9";
 const V0_5_0: &str = "4ae61ed2";
 const V0_6_0: &str = "796adca0";
-const V0_7_0: &str = "0ce90443";
+pub(super) const V0_7_0: &str = "0ce90443";
 
 /// Returns the directory of a release.
-fn release_directory(release: &str) -> PathBuf {
+pub(super) fn release_directory(release: &str) -> PathBuf {
     Path::new("released").join(release)
 }
 
@@ -227,7 +227,7 @@ fn is_expected_failure(line: &str) -> bool {
         || line.contains("needs spec.dataLevel")
 }
 
-fn unpack(archive: &Path, to: &Path) -> anyhow::Result<()> {
+pub(super) fn unpack(archive: &Path, to: &Path) -> anyhow::Result<()> {
     let mut tar = Command::new("tar");
     tar.args(["--extract", "--gzip", "--file"]).arg(archive).arg("--directory").arg(to);
     ensure!(tar.status()?.success(), "{} cannot be unpacked", archive.display());

@@ -226,7 +226,7 @@ impl Archiver<'_> {
             (archive.from, archive.up_to) = newest.window.map(Window::times).unzip();
             (archive.segment, archive.archived_at) =
                 (newest.number > 0).then(|| (newest.number, rfc3339(newest.time_ms))).unzip();
-            let gap_ms = newest.damaged_ms.max(if newest.gap > 1 { newest.gap_ms } else { 0 });
+            let gap_ms = newest.damaged_ms.min(newest.time_ms).max(if newest.gap > 1 { newest.gap_ms } else { 0 });
             archive.gap_at = (gap_ms > 0).then(|| rfc3339(gap_ms));
             let percent = slots * 100 / u64::from(SLOTS);
             archive.base =

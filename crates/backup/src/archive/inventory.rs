@@ -24,7 +24,8 @@ pub(crate) struct Inventory {
     pub(crate) windows: Vec<Span>,
     /// Describes the files that are missing or corrupt.
     pub(crate) damage: Vec<String>,
-    /// The latest time whose recovery point is lost through damage, or zero.
+    /// The latest time whose recovery point is lost through damage, or zero. It is `u64::MAX` if the newest segment is
+    /// damaged, because its time is then unknown.
     pub(crate) damaged_ms: u64,
     /// New recovery points cannot use a base that starts before this segment.
     pub(super) usable_from: u64,
@@ -184,12 +185,10 @@ impl Archive {
 
 /// Returns the latest time whose recovery point is lost. `window` is the newest one that can be restored.
 fn damaged_ms(newest: Option<&Segment>, window: Option<&Span>, last_number: u64) -> u64 {
-    let Some(newest) = newest else { return 1 };
+    let Some(newest) = newest.filter(|newest| newest.number == last_number) else { return u64::MAX };
     let is_lost = |promised: &Window| window.is_none_or(|window| *window.numbers.end() < promised.segment);
     let promised_ms = newest.window.filter(is_lost).map_or(0, |promised| promised.up_to_ms);
-    // A damaged segment is later than its predecessor.
-    let unreadable_ms = if newest.number < last_number { newest.time_ms + 1 } else { 0 };
-    newest.damaged_ms.max(promised_ms).max(unreadable_ms)
+    newest.damaged_ms.max(promised_ms)
 }
 
 impl Inventory {

@@ -150,6 +150,7 @@ impl Segment {
             time_ms,
             previous_ms: self.time_ms,
             newest_write: 0,
+            damaged_ms: self.damaged_ms.min(time_ms),
             lineage: lineage.or_else(|| self.lineage.clone()),
             loss: reported.or(self.loss.filter(|loss| !loss.is_reported)),
             ..self.clone()

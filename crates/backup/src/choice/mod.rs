@@ -191,17 +191,23 @@ fn newest_point<'a>(
             describe(history)
         ));
     }
-    match point {
-        Point::Archive(window) => Ok((Some(point), gap_warning(history, window))),
-        Point::Backup(backup) if is_standby || backup.keys > 0 => Ok((Some(point), skip_reason)),
-        Point::Backup(empty) => match latest(history.backups.iter().filter(|other| other.keys > 0)) {
-            None => Ok((Some(point), skip_reason)),
-            Some(other) => Err(format!(
-                "the latest backup, {} from {}, holds no keys, but {} from {} has {}; specify a backup by name instead of the latest",
-                empty.name, empty.started_at, other.name, other.started_at, other.keys
-            )),
-        },
+    if let Point::Backup(empty @ Manifest { keys: 0, .. }) = point
+        && let Some(other) = latest(history.backups.iter().filter(|other| other.keys > 0 && !is_standby))
+    {
+        return Err(format!(
+            "the latest backup, {} from {}, holds no keys, but {} from {} has {}; specify a backup by name instead of the latest",
+            empty.name, empty.started_at, other.name, other.started_at, other.keys
+        ));
     }
+    let (is_lossy, gap) = match point {
+        Point::Archive(window) => {
+            (archive.lost_ms().is_some_and(|lost_ms| lost_ms <= window.up_to_ms), gap_warning(history, window))
+        }
+        Point::Backup(backup) => (backup.after_loss, None),
+    };
+    let loss = is_lossy.then(|| String::from("the source lacks data that its cluster has lost"));
+    let skip_reason = skip_reason.filter(|_| history.end_ms() > point.time_ms());
+    Ok((Some(point), loss.or(gap).or(skip_reason)))
 }
 
 /// Chooses the data that replaces a standby's own. A standby changes to another history only if the URL names it.

@@ -1,0 +1,106 @@
+//! Checks that the current version can restore the continuous archives of earlier releases, to each of their times.
+
+use super::contents::{self, Phase};
+use super::data::{USERS_TEXT, V0_7_0, release_directory, unpack};
+use super::ring::{Ring, USERS, WAIT_TIMEOUT};
+use annulus_tests::capacity::eventually;
+use annulus_tests::ring::node_binary;
+use anyhow::{Context, Result, ensure};
+use k8s_openapi::jiff::Timestamp;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// A backup directory with an archive, and with `TIME.txt` for each time whose contents are known.
+const BUCKET: &str = "bucket.tar.gz";
+/// Distance from a node's RESP port to its peer port.
+const PEER_PORT_OFFSET: u16 = 2000;
+
+fn start(program: &Path, dir: &Path, flags: &[&str]) -> Result<Ring> {
+    std::fs::write(dir.join(USERS), USERS_TEXT)?;
+    Ring::start_with(program, dir, flags)
+}
+
+/// Returns a subcommand that connects to the ring in `dir`.
+fn tool(program: &Path, (ring, dir): (&Ring, &Path), arguments: &[&str]) -> Result<Command> {
+    let settings: serde_json::Value = serde_json::from_slice(&std::fs::read(dir.join("settings.json"))?)?;
+    let mut command = Command::new(program);
+    command.args(arguments).args(["--cluster", settings["cluster"].as_str().context("no cluster")?]);
+    command
+        .args(["--node", &format!("127.0.0.1:{}", ring.port(0) + PEER_PORT_OFFSET), "--peer-tls"])
+        .arg(dir.join("tls"));
+    Ok(command)
+}
+
+/// Archives a ring of a release: a base, then segments with changes, and then a flush.
+#[test]
+#[ignore = "writes a fixture: see README.md"]
+fn record_bucket() -> Result<()> {
+    let variable = |name| std::env::var(name).with_context(|| format!("{name} is not set; see README.md"));
+    let (release, program) = (variable("RELEASE")?, PathBuf::from(variable("PROGRAM")?));
+    let (dir, bucket) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let (ring, url) =
+        (start(&program, dir.path(), &["--key-log"])?, format!("file://{}", bucket.path().display()));
+    let wait_for_point = || {
+        let now = Timestamp::now();
+        eventually(WAIT_TIMEOUT, || {
+            let listed = Command::new(&program).args(["backups", "--archives", "--at", &url]).output()?.stdout;
+            let up_to = serde_json::from_slice::<serde_json::Value>(&listed)?["upTo"].take();
+            ensure!(up_to.as_str().context("no recovery point")?.parse::<Timestamp>()? > now, "{up_to}");
+            Ok(())
+        })
+    };
+    let record_contents = || -> Result<()> {
+        wait_for_point()?;
+        let contents = contents::read(&mut ring.client(0)?)?;
+        Ok(std::fs::write(bucket.path().join(format!("{}.txt", Timestamp::now())), contents)?)
+    };
+    contents::write(&ring, Phase::AllUp)?;
+    let mut archiver =
+        tool(&program, (&ring, dir.path()), &["archive", "--to", &url, "--interval", "1s"])?.spawn()?;
+    let recorded = wait_for_point().and_then(|()| {
+        contents::write(&ring, Phase::OneDown)?;
+        record_contents()?;
+        ring.client(0)?.execute_inline_all(&["FLUSHDB", "SET after flush"].map(String::from))?;
+        record_contents()
+    });
+    archiver.kill()?;
+    archiver.wait()?;
+    recorded?;
+    let mut tar = Command::new("tar");
+    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--file"]);
+    tar.arg(release_directory(&release).join(BUCKET)).arg("--directory").arg(bucket.path()).arg(".");
+    ensure!(tar.status()?.success(), "tar failed");
+    ring.stop()
+}
+
+fn check_bucket(release: &str) -> Result<()> {
+    let (bucket, program) = (tempfile::tempdir()?, node_binary()?);
+    unpack(&release_directory(release).join(BUCKET), bucket.path())?;
+    let url = format!("file://{}", bucket.path().display());
+    let checked = Command::new(&program).args(["backups", "--archives", "--check", "--at", &url]).output()?;
+    let listed: serde_json::Value = serde_json::from_slice(&checked.stdout)?;
+    ensure!(checked.status.success() && listed["windows"][0]["flushes"][0]["databases"][0] == 0, "{checked:?}");
+    let names = std::fs::read_dir(bucket.path())?.flatten().map(|file| file.file_name().display().to_string());
+    let mut times: Vec<String> = names.filter_map(|name| Some(name.strip_suffix(".txt")?.to_owned())).collect();
+    times.sort();
+    let [before_flush, last] = &times[..] else { anyhow::bail!("the fixture has the times {times:?}") };
+    for (time, flags) in [(before_flush, &["--until", before_flush][..]), (last, &[])] {
+        let dir = tempfile::tempdir()?;
+        let ring = start(&program, dir.path(), &["--nodes", "1", "--replication-factor", "1"])?;
+        let restored = tool(&program, (&ring, dir.path()), &["restore", "--from", &url])?.args(flags).output()?;
+        ensure!(restored.status.success(), "{restored:?}");
+        let expected = std::fs::read_to_string(bucket.path().join(format!("{time}.txt")))?;
+        contents::compare(
+            &expected,
+            &contents::read(&mut ring.client(0)?)?,
+            &format!("the data of {time} differs"),
+        )?;
+        ring.stop()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn archive_of_version_0_7_0_is_restored() -> Result<()> {
+    check_bucket(V0_7_0)
+}
