@@ -18,6 +18,7 @@ use annulus_proto::v1::{
     SnapshotRequest, StatusRequest,
 };
 use annulus_redis::BackupRegistry;
+use annulus_redis::database::Database;
 use annulus_redis::store::{CommandStore, KeyValue};
 use annulus_replication::net::{self, ChannelError, Connector};
 use annulus_replication::peers::{CallError, call};
@@ -28,7 +29,7 @@ use annulus_replication::tls::Tls;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DocumentError, RingView, from_json};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -246,6 +247,11 @@ impl KeyLogs for Guest {
             is_rolled_back: reply.is_rolled_back,
             writers: ids(&reply.writers),
         })
+    }
+
+    async fn count_keys(&self) -> Option<u64> {
+        let counts = join_all(Database::of_clients().map(|database| self.dispatcher.key_count(database))).await;
+        counts.into_iter().map(|count| count.ok().flatten()).sum()
     }
 
     async fn read_log(&self, member: MemberIndex, snapshot: u64, position: u64) -> Result<LogPage, String> {

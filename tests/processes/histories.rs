@@ -53,7 +53,8 @@ fn newest_segment(report: &Value) -> Result<u64> {
 fn recreated_cluster_hides_nothing_and_a_restored_one_continues_its_parent() -> Result<()> {
     let (lost, recreated, bucket) =
         (Ring::start(&one_logging_node())?, Ring::start(&one_logging_node())?, Bucket::new()?);
-    fill(&lost, "key", 1000)?;
+    fill(&lost, "key", 999)?;
+    redis::pipe().cmd("SELECT").arg(3).set("elsewhere", 1).exec(&mut connect(&lost, 0)?)?;
     archive(&lost, &bucket, 1000)?;
     let id = list(&bucket, &[])?.1.remove(0)["archive"].take();
     let id = id.as_str().context("no ID")?;

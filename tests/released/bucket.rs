@@ -31,6 +31,12 @@ fn tool(program: &Path, (ring, dir): (&Ring, &Path), arguments: &[&str]) -> Resu
     Ok(command)
 }
 
+/// Dumps a ring, except for the scripts from `SCRIPT LOAD`, which are not archived.
+fn read(ring: &Ring) -> Result<String> {
+    let dump = contents::read(&mut ring.client(0)?)?;
+    Ok(dump.split_inclusive('\n').filter(|line| !line.starts_with("SCRIPT EXISTS")).collect())
+}
+
 /// Archives a ring of a release: a base, then segments with changes, and then a flush.
 #[test]
 #[ignore = "writes a fixture: see README.md"]
@@ -51,7 +57,7 @@ fn record_bucket() -> Result<()> {
     };
     let record_contents = || -> Result<()> {
         wait_for_point()?;
-        let contents = contents::read(&mut ring.client(0)?)?;
+        let contents = read(&ring)?;
         Ok(std::fs::write(bucket.path().join(format!("{}.txt", Timestamp::now())), contents)?)
     };
     contents::write(&ring, Phase::AllUp)?;
@@ -90,11 +96,7 @@ fn check_bucket(release: &str) -> Result<()> {
         let restored = tool(&program, (&ring, dir.path()), &["restore", "--from", &url])?.args(flags).output()?;
         ensure!(restored.status.success(), "{restored:?}");
         let expected = std::fs::read_to_string(bucket.path().join(format!("{time}.txt")))?;
-        contents::compare(
-            &expected,
-            &contents::read(&mut ring.client(0)?)?,
-            &format!("the data of {time} differs"),
-        )?;
+        contents::compare(&expected, &read(&ring)?, &format!("the data of {time} differs"))?;
         ring.stop()?;
     }
     Ok(())

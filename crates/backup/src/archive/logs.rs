@@ -21,6 +21,9 @@ pub trait KeyLogs: Cluster {
         archived_epoch: u64,
     ) -> Result<LogStatus, String>;
 
+    /// Counts the keys of all databases, or returns `None` if too few members respond.
+    async fn count_keys(&self) -> Option<u64>;
+
     /// Returns a page of the keys that changed between a position and a snapshot. It may also list later changes.
     async fn read_log(&self, member: MemberIndex, snapshot: u64, position: u64) -> Result<LogPage, String>;
 

@@ -14,11 +14,13 @@ use crate::snapshots::{Cut, Members, Snapshots, gather};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
-use dynamo::ring::{Ring, RingView};
+use dynamo::ring::RingView;
 use dynamo::token::Token;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
 use uuid::Uuid;
 
 /// Memory for the names of changed keys. If a round has more, a key may be stored repeatedly, with the same object.
@@ -27,6 +29,9 @@ const KEYS_BYTES_MAX: usize = 32 << 20;
 const KEY_OVERHEAD_BYTES: usize = 96;
 /// Maximum number of keys that are requested at a time. Even the longest keys then fit in a message.
 const FETCH_KEYS_MAX: usize = 512;
+/// The keys are counted when a base is complete, and after this many rounds.
+const COUNT_ROUNDS: u64 = 6;
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the round after `previous`, and returns the new segment. Another archiver may have committed it. `copied` is a complete base.
 pub(super) async fn run(
@@ -54,7 +59,7 @@ pub(super) async fn run(
         }
         Verdict::Gap => {
             (segment.gap, segment.gap_ms, segment.cut_ms) = (number, time_ms, cluster.now_ms());
-            segment.coverage = poll.after_gap();
+            (segment.coverage, segment.keys) = (poll.after_gap(), None);
             if poll.may_have_lost_keys() && segment.loss.is_none_or(|loss| !loss.is_reported) {
                 segment.loss = Some(Loss { at_ms: time_ms, is_reported: false });
             }
@@ -79,7 +84,9 @@ pub(super) async fn run(
             }
         }
     }
-    segment.keys = count_keys(cluster, ring, &responsive).await.or(segment.keys);
+    if copied.is_some() || number.is_multiple_of(COUNT_ROUNDS) {
+        segment.keys = timeout(COUNT_TIMEOUT, cluster.count_keys()).await.ok().flatten().or(segment.keys);
+    }
     let header = |bytes| {
         segment.bytes_since_base += bytes;
         segment.update_bases(
@@ -121,15 +128,6 @@ async fn poll_members(
         return Err(Error::Cluster(String::from("the ring has changed during a round")));
     }
     Ok(statuses)
-}
-
-/// Estimates the number of keys. Each member counts those of the partitions that it owns.
-async fn count_keys(cluster: &dyn KeyLogs, ring: &Ring, members: &Members) -> Option<u64> {
-    let request = |member| async move { Some(cluster.member_status(member).await.ok()?.keys_owned) };
-    let counts = gather(members, request, |counts| !counts.is_empty()).await;
-    let owners = ring.partitions.iter().filter_map(|placement| placement.preference.first());
-    let counted = owners.filter(|owner| counts.contains_key(owner)).count();
-    (counts.values().sum::<u64>() * ring.partitions.len() as u64).checked_div(counted as u64)
 }
 
 fn plan_cut(view: &Arc<RingView>, statuses: &Statuses) -> Snapshots {
