@@ -1,6 +1,7 @@
 //! Tests which data a restore or a standby chooses when a backup directory holds several histories, or is damaged.
 
 use crate::backup::{ONE_NODE, connect, run_tool, set_all};
+use crate::follow::BackgroundTool;
 use crate::point_in_time::{Bucket, catch_up, check_equal, one_logging_node};
 use annulus_tests::capacity::eventually;
 use annulus_tests::kvc::sibling_binary;
@@ -137,7 +138,18 @@ fn standby_changes_from_backups_to_the_archive_and_back() -> Result<()> {
     let _: () = connect(&primary, 0)?.del("archived:0")?;
     // Backups record their start in whole seconds.
     std::thread::sleep(Duration::from_secs(1));
-    ensure!(back_up("last")? && bucket.restore(&standby, &["--anew"])?["name"] == "last");
+    ensure!(back_up("last")?);
+    // The standby keeps its data while the backup that would replace it is damaged.
+    let (file, hidden) =
+        (bucket.directory.path().join("bucket/last/00001.rdb.gz"), bucket.directory.path().join("hidden"));
+    std::fs::copy(&file, &hidden)?;
+    std::fs::write(&file, vec![0; usize::try_from(file.metadata()?.len())?])?;
+    let backups = BackgroundTool::follow(&standby, &format!("{}/latest", bucket.url))?;
+    backups.wait_until("it rejects the backup", |report| report["message"].to_string().contains("is corrupt"))?;
+    drop(backups);
+    ensure!(connect(&standby, 0)?.exists::<_, bool>("archived:0")?);
+    std::fs::rename(hidden, file)?;
+    ensure!(bucket.restore(&standby, &["--anew"])?["name"] == "last");
     check_equal(&primary, &standby)
 }
 

@@ -18,10 +18,12 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    pub(crate) async fn read(directory: &Location, now_ms: u64) -> Result<Self, Error> {
+    /// Reads a directory. Unless it `lists_files`, it has only the summary of each archive.
+    pub(crate) async fn read(directory: &Location, lists_files: bool, now_ms: u64) -> Result<Self, Error> {
         let (mut archives, mut unreadable_archives) = (Vec::new(), Vec::new());
         for archive in Archive::all(directory).await? {
-            match archive.inventory(&Corruption::default()).await {
+            let none = Corruption::default();
+            match if lists_files { archive.inventory(&none).await } else { archive.summary().await } {
                 Ok(inventory) if inventory.last_number == 0 => {}
                 Ok(inventory) => archives.push((archive.history(), inventory)),
                 Err(error) if error.is_permanent() => unreadable_archives.push((archive, error)),

@@ -158,7 +158,9 @@ impl History {
         let has_data = self.lineage().is_some_and(|lineage| lineage.replaces.contains(&other.id))
             || self.is_promoted_from(other)
             || (trusts_key_counts || self.lineage().is_none()) && has_keys;
-        let was_replaced = promotion.is_some_and(|promotion| promotion.at_ms() <= self.start_ms());
-        self.id != other.id && has_data && (other.end_ms() < self.start_ms() || was_replaced)
+        let restored_ms = self.lineage().map(|lineage| lineage.restored_ms).filter(|&restored_ms| restored_ms > 0);
+        let began_ms = restored_ms.unwrap_or_else(|| self.start_ms());
+        let was_replaced = promotion.is_some_and(|promotion| promotion.at_ms() <= began_ms);
+        self.id != other.id && has_data && (other.end_ms() < began_ms || was_replaced)
     }
 }

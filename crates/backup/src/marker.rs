@@ -91,6 +91,9 @@ pub(crate) struct StandbyState {
     pub(crate) started_at: String,
     /// Number of keys in the backup.
     pub(crate) keys: u64,
+    /// Whether `keys` is known. An archive of version 0.7.0 does not record it.
+    #[serde(default)]
+    pub(crate) is_counted: bool,
     /// Whether the primary's backups need a consistent cut, judging by this one.
     #[serde(default)]
     pub(crate) needs_cut: bool,
@@ -109,6 +112,7 @@ impl StandbyState {
             data: *data,
             started_at: started_at.clone(),
             keys: *keys,
+            is_counted: true,
             needs_cut,
             is_in_sync: true,
         }
@@ -142,7 +146,14 @@ impl RestoreMarker {
     pub(crate) fn standby_state(&self) -> Option<StandbyState> {
         let standby = self.standby.clone()?;
         let is_whole = self.archive.as_ref().map_or(standby.is_in_sync, |state| state.applied == state.goal);
-        Some(StandbyState { is_in_sync: is_whole && !self.is_synchronizing, ..standby })
+        let is_counted = standby.is_counted || self.archive.is_none();
+        Some(StandbyState { is_in_sync: is_whole && !self.is_synchronizing, is_counted, ..standby })
+    }
+
+    /// Returns the marker for the time in which the cluster's keys are being deleted. No release resumes from it.
+    pub(crate) fn while_clearing(self) -> Self {
+        let archive = self.archive.map(|state| ReplayState { goal: u64::MAX, ..state });
+        Self { is_synchronizing: true, archive, ..self }
     }
 
     /// Creates the marker for a restore or migration that starts now. The fields that describe a backup are left empty.
@@ -182,6 +193,17 @@ pub async fn write_marker(store: &dyn KeyValue, marker: &RestoreMarker) -> Resul
     let text = Bytes::from(serde_json::to_vec(&marker).unwrap_or_default());
     let put = || async { Ok(dataset::set_metadata(store, dataset::RESTORE_MARKER, text.clone()).await?) };
     with_retries(put).await?.map_err(Error::Cluster)
+}
+
+/// Replaces the marker of an incomplete restore.
+///
+/// # Errors
+/// Fails with [`Error::Invalid`] if that restore is done by now, so that clients may have written.
+pub(crate) async fn replace_marker(store: &dyn KeyValue, marker: &RestoreMarker) -> Result<(), Error> {
+    if read_marker(store).await?.is_some_and(|stored| stored.is_done) {
+        return Err(Error::Invalid(String::from("another process has completed the restore")));
+    }
+    write_marker(store, marker).await
 }
 
 #[cfg(test)]

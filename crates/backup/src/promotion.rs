@@ -1,7 +1,6 @@
 //! Records the promotion of a standby in the backup directory of the primary that it replaces.
 
 use crate::archive::parse_time_ms;
-use crate::choice::Scope;
 use crate::manifest::rfc3339;
 use crate::marker::{StandbyState, cluster_uid};
 use crate::progress::Progress;
@@ -38,7 +37,7 @@ impl Promotion {
         let text = serde_json::to_vec_pretty(&promotion).unwrap_or_default();
         let written = async {
             let is_backup = Manifest::read(directory).await?.is_some();
-            let parent = directory.parent().filter(|_| is_backup).unwrap_or_else(|| Scope::of(directory).0);
+            let parent = directory.parent().filter(|_| is_backup).unwrap_or_else(|| directory.clone());
             let id = if standby.data.is_nil() { standby.cluster } else { standby.data };
             Self::path(&parent, id).write(text.into()).await
         };

@@ -6,7 +6,7 @@ use crate::existing_keys::ExistingKeys;
 use crate::file::DataFile;
 use crate::history::Lineage;
 use crate::loader::{Loader, SyncState, cluster_error};
-use crate::marker::{RestoreMarker, StandbyState, write_marker};
+use crate::marker::{RestoreMarker, StandbyState, replace_marker, write_marker};
 use crate::progress::{Phase, Progress};
 use crate::skipped::Skipped;
 use crate::source::{RdbFiles, RestoreOptions};
@@ -112,7 +112,7 @@ pub(crate) async fn prepare(
         if !is_backup {
             // Update the marker before deleting, so that a retry does not assume that the files restored so far are still there.
             let standby = marker.standby.clone();
-            write_marker(store, &RestoreMarker { is_synchronizing: true, standby, ..resumable.clone() }).await?;
+            replace_marker(store, &RestoreMarker { standby, ..resumable.clone() }.while_clearing()).await?;
             clear_cluster(store, &resumable.from, progress).await?;
         }
         return Ok(PreparedRestore { source, marker, has_extra_keys: is_backup });
@@ -202,7 +202,7 @@ async fn synchronize(
         standby.is_in_sync = false;
     }
     marker.is_synchronizing = true;
-    write_marker(&*loader.store, marker).await?;
+    replace_marker(&*loader.store, marker).await?;
     // The files are only roughly sorted by hash slot: a key can be out of order by up to `span_slots` slots.
     let mut sync = SyncState::new(existing, manifest.span_slots);
     for file in &manifest.files {

@@ -17,12 +17,13 @@ use crate::loader::cluster_error;
 use crate::marker::{RestoreMarker, StandbyState, read_marker, write_marker};
 use crate::progress::{Phase, Progress};
 use crate::promotion::Promotion;
-use crate::rdb_restore::{load, prepare};
+use crate::rdb_restore::{check_decryption_key, load, prepare};
 use crate::source::{Found, RdbFiles, RestoreOptions, Source, find};
-use crate::{Error, Location};
+use crate::{Error, Location, verify};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -49,7 +50,8 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<(), Error> {
-    let restore = Restore { cluster, store, url, location, options, progress, flagged: Arc::default() };
+    let (flagged, rejected) = Default::default();
+    let restore = Restore { cluster, store, url, location, options, progress, flagged, rejected };
     if options.follow {
         return restore.follow().await;
     }
@@ -77,6 +79,8 @@ struct Restore<'a> {
     options: &'a RestoreOptions,
     progress: &'a Progress,
     flagged: FlaggedSlots,
+    /// The last source that has failed verification, and the reason.
+    rejected: Mutex<Option<(String, String)>>,
 }
 
 /// A cluster that holds a whole recovery point.
@@ -235,8 +239,8 @@ impl Restore<'_> {
             let why = "this standby does not follow that archive; create a new cluster to restore it to a time";
             return Err(Error::Invalid(why.to_owned()));
         }
-        let is_promotion = !self.options.follow;
-        let mut found = self.find(Purpose::Standby { state: &state, is_following, is_promotion }).await?;
+        let purpose = Purpose::Standby { state: &state, is_following, is_promotion: !self.options.follow };
+        let mut found = self.find(purpose).await?;
         if found.lacks_primary && marker.archive.is_some() && state.recovery_point().is_some() {
             let (path, cluster) = (self.location.path(), state.cluster);
             let advice =
@@ -247,28 +251,63 @@ impl Restore<'_> {
             // Start over as a new standby, so that an administrator can correct a mistyped URL.
             return self.find(Purpose::NewStandby).await;
         }
-        match &found.source {
-            Some(Source::Files(files)) if state.is_in_sync && marker.refers_to(files) => found.source = None,
-            // The standby deletes its data first, so it must be sure that it can replace it.
-            Some(Source::Archive(archive, point)) if state.is_in_sync => match archive.verify_point(point).await {
-                Err(error @ Error::Corrupt { .. }) => {
-                    (found.source, found.warning) = (None, Some(error.to_string()))
-                }
-                verified => verified?,
-            },
-            _ => {}
+        if matches!(&found.source, Some(Source::Files(files)) if state.is_in_sync && marker.refers_to(files)) {
+            found.source = None;
         }
-        Ok(found)
+        let Some(why) = self.reject(found.source.as_ref(), marker).await? else { return Ok(found) };
+        found.source = None;
+        if marker.archive.is_none() && Scope::of(self.location).1 == Scope::Directory {
+            // The standby continues with backups.
+            found = find(&self.location.child("latest"), purpose, self.options, self.cluster.now_ms()).await?;
+        }
+        Ok(Found { warning: Some(why), ..found })
+    }
+
+    /// Returns why a standby must not delete its data for a source. It verifies each source only once.
+    async fn reject(&self, source: Option<&Source>, marker: &RestoreMarker) -> Result<Option<String>, Error> {
+        let name = match source {
+            Some(Source::Archive(archive, point)) => format!("{} {}", archive.history(), point.base_segment()),
+            Some(Source::Files(files)) if marker.archive.is_some() => {
+                format!("{} {}", files.name(), files.version())
+            }
+            _ => return Ok(None),
+        };
+        if let Some((_, why)) = self.rejected.lock().as_ref().filter(|(rejected, _)| *rejected == name) {
+            return Ok(Some(why.clone()));
+        }
+        let identity = self.options.identity.as_ref();
+        let verified = async {
+            match source {
+                Some(Source::Archive(archive, point)) => {
+                    point.check_readable(&*self.store, self.options)?;
+                    archive.verify_point(point).await
+                }
+                Some(Source::Files(RdbFiles::Backup(directory, manifest))) => {
+                    check_decryption_key(manifest, identity)?;
+                    verify(directory, manifest, identity).await?.pop().map_or(Ok(()), Err)
+                }
+                _ => Ok(()),
+            }
+        };
+        let why = match verified.await {
+            Ok(()) => return Ok(None),
+            // A follower exits, because its replacement may have the key.
+            Err(error @ Error::Credentials(_)) if self.options.follow => return Err(error),
+            Err(error @ (Error::Invalid(_) | Error::Credentials(_))) => error.to_string(),
+            Err(error @ Error::Corrupt { .. }) => self.rejected.lock().insert((name, error.to_string())).1.clone(),
+            Err(error) => return Err(error),
+        };
+        Ok(Some(why))
     }
 
     /// Finds the source of a new cluster. An incomplete restore from the same URL continues with its backup, if that still exists.
     async fn find_first(&self, resumable: Option<&RestoreMarker>) -> Result<Found, Error> {
-        let is_resumed = |marker: &&RestoreMarker| {
-            marker.from == self.url && !marker.name.is_empty() && self.options.until_ms.is_none()
-        };
         if self.options.follow {
             return self.find(Purpose::NewStandby).await;
         }
+        let is_resumed = |marker: &&RestoreMarker| {
+            marker.from == self.url && !marker.name.is_empty() && self.options.until_ms.is_none()
+        };
         if let Some(marker) = resumable.filter(is_resumed)
             && let Some(files) = RdbFiles::at(&Scope::of(self.location).0.child(&marker.name)).await?
             && marker.refers_to(&files)

@@ -106,12 +106,8 @@ pub(crate) async fn find(
     if matches!(purpose, Purpose::Keys(_)) && until_ms.is_none() && scope == Scope::Directory {
         scope = Scope::Backups;
     }
-    let (mut catalog, request) =
-        (Catalog::read(&directory, now_ms).await?, Request { scope, purpose, until_ms, now_ms });
-    // A standby continues despite something unreadable, because nobody is there to choose.
-    if matches!(purpose, Purpose::NewCluster | Purpose::Keys(_)) || catalog.histories.is_empty() {
-        take_unreadable(&mut catalog, request)?;
-    }
+    let request = Request { scope, purpose, until_ms, now_ms };
+    let catalog = read_catalog(&directory, request).await?;
     let refusal = |why| {
         let why = format!("{}: {why}", location.path());
         if options.follow { Error::Cluster(why) } else { Error::Invalid(why) }
@@ -137,6 +133,22 @@ pub(crate) async fn find(
     let restored = (Parent { history: history.id, point: name }, until_ms.unwrap_or(point.time_ms()));
     let lineage = descend(&catalog.histories, restored, purpose, options, now_ms).await?;
     Ok(Found { source: Some(source), lineage, warning, lacks_primary: false })
+}
+
+/// Reads as much of a directory as the choice needs. A standby polls it, but rarely needs a window.
+async fn read_catalog(directory: &Location, request: Request<'_>) -> Result<Catalog, Error> {
+    let is_standby = matches!(request.purpose, Purpose::NewStandby | Purpose::Standby { .. });
+    let mut catalog =
+        Catalog::read(directory, !is_standby && request.scope != Scope::Backups, request.now_ms).await?;
+    let keeps_to_backups = |choice: Choice<'_>| !matches!(choice.point, Some((_, Point::Archive(_))));
+    if is_standby && !choose(&catalog.histories, request).is_ok_and(keeps_to_backups) {
+        catalog = Catalog::read(directory, true, request.now_ms).await?;
+    }
+    // A standby continues despite something unreadable, because nobody is there to choose.
+    if !is_standby || catalog.histories.is_empty() {
+        take_unreadable(&mut catalog, request)?;
+    }
+    Ok(catalog)
 }
 
 /// Fails if the request could mean something that is unreadable.
@@ -179,7 +191,7 @@ async fn descend(
 /// Reads a directory that is not the source, and that the credentials therefore need not cover.
 async fn read_if_permitted(directory: Option<&Location>, now_ms: u64) -> Result<Vec<History>, Error> {
     let Some(directory) = directory else { return Ok(Vec::new()) };
-    match Catalog::read(directory, now_ms).await {
+    match Catalog::read(directory, false, now_ms).await {
         Err(error) if error.is_permanent() => {
             tracing::warn!(%error, path = directory.path(), "cannot check this directory for newer data");
             Ok(Vec::new())
@@ -233,7 +245,9 @@ impl RestoreMarker {
     /// Returns whether this marker, which records the progress of a restore, refers to `files`. Only then can the restore be resumed
     /// from them. Markers of earlier releases have an empty `version`, so only their name is compared.
     pub(crate) fn refers_to(&self, files: &RdbFiles) -> bool {
-        self.name == files.name() && (self.version.is_empty() || self.version == files.version())
+        self.archive.is_none()
+            && self.name == files.name()
+            && (self.version.is_empty() || self.version == files.version())
     }
 }
 

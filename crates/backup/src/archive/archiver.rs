@@ -139,10 +139,7 @@ impl Archiver<'_> {
 
     /// Reads the state from which the next round continues.
     async fn resume(&self) -> Result<Segment, Error> {
-        let inventory = self.take_inventory().await?;
-        let mut state = Segment::resumed(&inventory);
-        state.forget_unusable(&inventory);
-        Ok(state)
+        Ok(Segment::resumed(&self.archive.summary().await?))
     }
 
     /// Returns a warning if the round that began at `started` takes too long.
@@ -253,7 +250,7 @@ impl Archiver<'_> {
             if Instant::now() >= inventory_due {
                 let taken = self.take_inventory().await;
                 let taken = taken.inspect_err(|error| tracing::warn!(%error, "cannot check the archive"));
-                let requests = taken.map_or(0, |inventory| inventory.segments / LISTED_FILES);
+                let requests = taken.map_or(0, |inventory| inventory.listed / LISTED_FILES);
                 let rounds = u32::try_from(requests).unwrap_or(u32::MAX).max(INVENTORY_ROUNDS_MIN);
                 inventory_due = Instant::now() + self.options.interval * rounds;
             }

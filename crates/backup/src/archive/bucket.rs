@@ -93,7 +93,10 @@ impl Archive {
         Ok(found)
     }
 
-    async fn first_readable(&self, numbers: impl Iterator<Item = u64>) -> Result<Option<Segment>, Error> {
+    pub(super) async fn first_readable(
+        &self,
+        numbers: impl Iterator<Item = u64>,
+    ) -> Result<Option<Segment>, Error> {
         for number in numbers {
             match self.segment(number).await {
                 Err(error @ Error::Corrupt { .. }) => tracing::warn!(%error, "skipping a segment"),

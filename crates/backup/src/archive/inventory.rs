@@ -29,8 +29,8 @@ pub(crate) struct Inventory {
     pub(crate) damaged_ms: u64,
     /// New recovery points cannot use a base that starts before this segment.
     pub(super) usable_from: u64,
-    /// Number of segments that were listed.
-    pub(super) segments: u64,
+    /// Number of files that were listed.
+    pub(super) listed: u64,
 }
 
 /// A window that can be restored: consecutive recovery points.
@@ -54,6 +54,7 @@ pub(super) struct Files {
     runs: BTreeMap<u64, u64>,
     /// The bases that have all their parts.
     bases: BTreeSet<u64>,
+    listed: u64,
 }
 
 /// The parts of a base that have been listed. All parts have the same length, so these figures show whether any is missing.
@@ -72,6 +73,19 @@ enum Stop {
 }
 
 impl Archive {
+    /// Returns the inventory that the newest header claims, with only the newest window. That takes a few requests at any size.
+    pub(crate) async fn summary(&self) -> Result<Inventory, Error> {
+        let Some(numbers) = self.segments().await? else { return Ok(Inventory::default()) };
+        let (last_number, newest) = (*numbers.end(), self.first_readable(numbers.rev()).await?);
+        let window = newest.as_ref().and_then(|newest| {
+            let Window { from_ms, up_to_ms, segment, first } = newest.window?;
+            let keys = newest.keys.filter(|_| segment == newest.number);
+            Some(Span { numbers: first..=segment, from_ms, up_to_ms, end_ms: up_to_ms, keys })
+        });
+        let damaged_ms = damaged_ms(newest.as_ref(), window.as_ref(), last_number);
+        Ok(Inventory { last_number, newest, windows: Vec::from_iter(window), damaged_ms, ..Inventory::default() })
+    }
+
     /// Takes the inventory. `known` is damage that the listing cannot show.
     pub(crate) async fn inventory(&self, known: &Corruption) -> Result<Inventory, Error> {
         let Some(numbers) = self.segments().await? else { return Ok(Inventory::default()) };
@@ -85,7 +99,11 @@ impl Archive {
         let (newest, windows) = loop {
             match self.find_windows(&files).await {
                 Ok(found) => break found,
-                Err(Stop::Corrupt(number, why)) => damage.extend(files.remove(number).then_some(why)),
+                Err(Stop::Corrupt(number, why)) => match self.segments().await?.map(|numbers| *numbers.start()) {
+                    Some(oldest) if oldest <= number => damage.extend(files.remove(number).then_some(why)),
+                    // Retention has run since the listing.
+                    oldest => files.remove_below(oldest.unwrap_or(u64::MAX)),
+                },
                 Err(Stop::Failed(error)) => return Err(error),
             }
         };
@@ -101,25 +119,26 @@ impl Archive {
             }
         }
         let damaged_ms = damaged_ms(newest.as_ref(), windows.first(), last_number);
-        let segments = last_number + 1 - numbers.start();
-        Ok(Inventory { last_number, newest, windows, damage, damaged_ms, usable_from, segments })
+        Ok(Inventory { last_number, newest, windows, damage, damaged_ms, usable_from, listed: files.listed })
     }
 
     pub(super) async fn list_files(&self, last_number: u64) -> Result<Files, Error> {
         let add_segment = |files: &mut Files, _: &str, name: &str| {
+            files.listed += 1;
             if let Some(number) = name.parse().ok().filter(|&number| number <= last_number) {
                 files.insert(number);
             }
         };
-        let add_part = |bases: &mut BTreeMap<u64, Parts>, directory: &str, name: &str| {
+        let add_part = |(bases, listed): &mut (BTreeMap<u64, Parts>, u64), directory: &str, name: &str| {
+            *listed += 1;
             if let (Ok(base), Ok(first_slot)) = (directory.parse(), name.parse()) {
                 bases.entry(base).or_default().add(first_slot);
             }
         };
         let files = self.root.child("segments").fold_files(add_segment).await?;
-        let bases = self.root.child("bases").fold_files(add_part).await?;
+        let (bases, listed) = self.root.child("bases").fold_files(add_part).await?;
         let bases = bases.into_iter().filter(|(_, parts)| parts.are_complete()).map(|(base, _)| base).collect();
-        Ok(Files { bases, ..files })
+        Ok(Files { bases, listed: files.listed + listed, ..files })
     }
 
     /// Returns the newest header and all windows. It reads a few headers for each window.
@@ -250,6 +269,11 @@ impl Files {
         let last = self.runs.remove(&(number + 1)).unwrap_or(number);
         let before = self.runs.range(..number).next_back().filter(|(_, last)| **last + 1 == number);
         self.runs.insert(before.map_or(number, |(&first, _)| first), last);
+    }
+
+    fn remove_below(&mut self, oldest: u64) {
+        self.remove(oldest - 1);
+        self.runs.retain(|&first, _| first >= oldest);
     }
 
     /// Removes a segment, and returns whether it was present.

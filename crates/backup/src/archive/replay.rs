@@ -6,7 +6,7 @@ use super::bucket::Archive;
 use super::bundle::Bundle;
 use super::inventory::second_after;
 use super::segment::{Base, Segment};
-use super::settings::is_planted;
+use super::settings::{WRITE_LIFETIME, is_planted};
 use crate::Error;
 use crate::encryption::Identity;
 use crate::loader::cluster_error;
@@ -71,7 +71,7 @@ impl Replay {
     /// Returns the state from which an empty target is restored to a recovery point.
     #[must_use]
     pub fn initial_state(archive: &Archive, point: &Segment) -> ReplayState {
-        let applied = point.base.map_or(0, |base| base.segment);
+        let applied = point.base_segment();
         ReplayState {
             data: archive.data,
             next_slot: 0,
@@ -110,6 +110,8 @@ impl Replay {
             base = self.archive.base_instead_of(base, error).await?;
             state.applied = state.applied.min(base.segment);
             self.target.save(state).await?;
+            // Writes of the other workers may still be in flight.
+            tokio::time::sleep(WRITE_LIFETIME).await;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::loader::cluster_error;
 use crate::manifest::rfc3339;
-use crate::marker::{ReplayState, RestoreMarker, StandbyState, write_marker};
+use crate::marker::{ReplayState, RestoreMarker, StandbyState, replace_marker, write_marker};
 use crate::progress::{Phase, Progress};
 use crate::rate_limiter::RateLimiter;
 use crate::reader::Reader;
@@ -69,20 +69,21 @@ impl<'a> Session<'a> {
         has_predecessor: bool,
     ) -> Result<(), Error> {
         let store = &*self.target.store;
-        check_readable(point, store, self.options)?;
+        point.check_readable(store, self.options)?;
         if !(self.options.may_replace && has_predecessor)
             && dataset::has_keys(store).await.map_err(cluster_error)?
         {
             let why = "the cluster holds keys, which a restore never replaces; restore into a new cluster, or add --anew to replace an incomplete restore";
             return Err(Error::Invalid(why.to_owned()));
         }
-        self.replay.progress.update(|report| {
-            (report.phase, report.name, report.percent) = (Phase::Running, String::from("archive"), Some(0));
-            report.message.clear();
-        });
+        self.replay.progress.update(|report| (report.name, report.percent) = (String::from("archive"), Some(0)));
         self.target.marker.lock().archive = Some(Replay::initial_state(&self.replay.archive, point));
-        // The flag keeps a retry from resuming before the cluster is empty.
-        write_marker(store, &RestoreMarker { is_synchronizing: true, ..self.marker() }).await?;
+        self.report_phase();
+        let clearing = self.marker().while_clearing();
+        match has_predecessor {
+            true => replace_marker(store, &clearing).await?,
+            false => write_marker(store, &clearing).await?,
+        }
         sleep(if has_predecessor { WRITE_LIFETIME } else { SWEEP_CHECK_INTERVAL }).await;
         self.target.clear(&Reader::new(cluster.clone(), None, self.options.wait_max)).await?;
         self.advance(point).await
@@ -139,7 +140,6 @@ impl<'a> Session<'a> {
             pace.record(position, goal.as_ref());
             if let Some(goal) = goal {
                 self.advance(&goal).await?;
-                self.replay.progress.update(|report| report.message.clear());
             }
             if obstacle.is_some() {
                 break;
@@ -161,8 +161,8 @@ impl<'a> Session<'a> {
             target.marker.lock().standby.get_or_insert(new);
         }
         if state.applied < goal.number {
-            check_readable(goal, &*target.store, self.options)?;
-            target.progress.update(|report| report.phase = Phase::Running);
+            goal.check_readable(&*target.store, self.options)?;
+            self.report_phase();
             let is_long = state.next_slot < SLOTS || goal.number - state.applied > UNLEASED_SEGMENTS_MAX;
             tokio::select! {
                 never = self.replay.archive.hold_lease(state.applied, || target.store.now_ms()), if is_long => never,
@@ -170,11 +170,27 @@ impl<'a> Session<'a> {
             }
         }
         if let Some(standby) = &mut target.marker.lock().standby {
-            (standby.started_at, standby.keys) = (up_to.clone(), goal.keys.unwrap_or(standby.keys));
+            standby.started_at.clone_from(&up_to);
+            (standby.keys, standby.is_counted) = (goal.keys.unwrap_or(0), goal.keys.is_some());
         }
         self.replay.target.save(&ReplayState { goal_ms: goal.time_ms, ..state }).await?;
         target.progress.update(|report| (report.up_to, report.percent) = (Some(up_to), Some(100)));
         Ok(())
+    }
+
+    /// Reports that the replay runs. A standby that starts over no longer has the recovery point that it reports.
+    fn report_phase(&self) {
+        let is_starting_over =
+            self.position().reached_ms > 0 && self.state().next_slot < SLOTS && self.options.follow;
+        self.replay.progress.update(|report| {
+            (report.phase, report.message) = match is_starting_over {
+                true => (
+                    Phase::Waiting,
+                    String::from("it is starting over from a new base; a promotion waits for that"),
+                ),
+                false => (Phase::Running, String::new()),
+            }
+        });
     }
 
     fn state(&self) -> ReplayState {
@@ -188,13 +204,15 @@ impl<'a> Session<'a> {
     }
 }
 
-fn check_readable(segment: &Segment, store: &dyn KeyValue, options: &RestoreOptions) -> Result<(), Error> {
-    if store.level() < segment.level {
-        return Err(Error::Invalid(format!(
-            "the archive needs data level {}, but this cluster has level {}; raise it",
-            segment.level,
-            store.level()
-        )));
+impl Segment {
+    /// Checks that a cluster can decrypt and store the entries.
+    pub(crate) fn check_readable(&self, store: &dyn KeyValue, options: &RestoreOptions) -> Result<(), Error> {
+        let (needed, level) = (self.level, store.level());
+        if level < needed {
+            let why =
+                format!("the archive needs data level {needed}, but this cluster has level {level}; raise it");
+            return Err(Error::Invalid(why));
+        }
+        self.check_key(options.identity.as_ref())
     }
-    segment.check_key(options.identity.as_ref())
 }

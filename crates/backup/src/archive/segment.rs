@@ -118,6 +118,11 @@ impl Segment {
         self.base.is_some()
     }
 
+    /// Returns the number of the segment that started this recovery point's base.
+    pub(crate) fn base_segment(&self) -> u64 {
+        self.base.map_or(0, |base| base.segment)
+    }
+
     /// Returns the state from which a cluster continues. A cluster that has adopted the volumes has other rings, so it starts with a gap.
     pub(super) fn coverage_for(&self, cluster: Uuid) -> Coverage {
         if self.cluster == cluster { self.coverage.clone() } else { Coverage::default() }
@@ -144,6 +149,8 @@ impl Segment {
         let has_parent = |lineage: &Lineage| lineage.parent.is_some();
         let lineage = options.lineage.clone().filter(|new| has_parent(new) || self.lineage.is_none());
         // An archiver that is no longer told of a loss knows that it has been confirmed.
+        // Nobody can confirm a loss that it has only suspected, so that expires with the earlier recovery points.
+        let is_suspected = |loss: &Loss| !loss.is_reported && time_ms < loss.at_ms + millis(options.keep);
         let reported = options.lost_ms.map(|at_ms| Loss { at_ms, is_reported: true });
         Self {
             number: self.number + 1,
@@ -152,7 +159,7 @@ impl Segment {
             newest_write: 0,
             damaged_ms: self.damaged_ms.min(time_ms),
             lineage: lineage.or_else(|| self.lineage.clone()),
-            loss: reported.or(self.loss.filter(|loss| !loss.is_reported)),
+            loss: reported.or(self.loss.filter(is_suspected)),
             ..self.clone()
         }
     }

@@ -5,7 +5,7 @@ use super::replay::Target;
 use super::settings::WRITE_LIFETIME;
 use crate::Error;
 use crate::loader::with_retries;
-use crate::marker::{ReplayState, RestoreMarker, read_marker, write_marker};
+use crate::marker::{ReplayState, RestoreMarker, replace_marker};
 use crate::progress::Progress;
 use crate::rate_limiter::RateLimiter;
 use crate::reader::Reader;
@@ -123,11 +123,8 @@ impl Target for ClusterTarget {
     }
 
     async fn save(&self, state: &ReplayState) -> Result<(), Error> {
-        if read_marker(&*self.store).await?.is_some_and(|stored| stored.is_done) {
-            return Err(Error::Invalid(String::from("another process has completed the restore")));
-        }
         self.marker.lock().archive = Some(state.clone());
         let marker = self.marker.lock().clone();
-        write_marker(&*self.store, &marker).await
+        replace_marker(&*self.store, &marker).await
     }
 }

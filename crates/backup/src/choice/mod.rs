@@ -170,12 +170,12 @@ fn newest_point<'a>(
     request: Request<'_>,
 ) -> Result<(Option<Point<'a>>, Option<String>), String> {
     let (archive, is_standby) = (&history.archive, matches!(request.purpose, Purpose::NewStandby));
+    let window = archive.windows.first().filter(|_| request.scope != Scope::Backups);
     let NextBackup { backup, skip_reason } = match request.scope {
         Scope::Archives | Scope::Archive(_) => NextBackup::default(),
         _ if is_standby => next_backup::choose(&history.backups, None, request.now_ms),
-        _ => latest_backup(history),
+        _ => latest_backup(history, window.is_some()),
     };
-    let window = archive.windows.first().filter(|_| request.scope != Scope::Backups);
     let Some(point) = newer_of(window, backup, is_standby) else {
         let is_damaged = archive.damaged_ms > 0 && request.scope != Scope::Backups;
         return if is_damaged { Err(damage_error(history)) } else { Ok((None, skip_reason)) };
@@ -250,7 +250,7 @@ fn choose_for_standby<'a>(
         Scope::Archives | Scope::Archive(_) => NextBackup::default(),
         _ => next_backup::choose(&own.backups, Some(state), request.now_ms),
     };
-    let backup = backup.filter(|backup| !is_after_loss(own, backup.started_ms()));
+    let backup = backup.filter(|backup| !lacks_data_of(state, own, backup.started_ms()));
     let (window, skipped_window) = next_window(own, request.scope, state);
     let point = match is_following {
         true => {
@@ -277,23 +277,27 @@ fn next_window<'a>(
         true => rfc3339(window.up_to_ms) > state.started_at,
         false => rfc3339(window.up_to_ms) >= state.started_at,
     };
+    let has_no_gap = history.archive.newest.as_ref().is_some_and(|newest| newest.gap == 1);
     let is_trusted = |window: &&Span| {
-        scope == Scope::Archive(history.id)
-            || !is_after_loss(history, window.up_to_ms)
-                && window.keys.is_none_or(|keys| keys.saturating_mul(2) >= state.keys)
+        let has_keys = match window.keys.filter(|_| state.is_counted) {
+            Some(keys) => keys.saturating_mul(2) >= state.keys,
+            // Version 0.7.0 records neither keys nor losses, and every loss causes a gap.
+            None => has_no_gap || !state.is_in_sync,
+        };
+        has_keys && !lacks_data_of(state, history, window.up_to_ms)
     };
     let mut windows = history.archive.windows.iter().filter(|_| scope != Scope::Backups).take_while(is_newer);
     let skipped = windows.clone().next().filter(|newest| !is_trusted(newest)).map(|newest| {
         format!(
-            "the archive {newest} is skipped because its cluster may have lost data: this standby has {} keys. To apply it anyway, append /{ARCHIVES}/{} to the URL",
-            state.keys, history.id
+            "the archive {newest} is skipped because its cluster may have lost data that this standby has; to follow it anyway, create a new standby"
         )
     });
     (windows.find(is_trusted), skipped)
 }
 
-fn latest_backup(history: &History) -> NextBackup<'_> {
-    let backup = latest(history.backups.iter());
+/// A backup from after a data loss is the last resort.
+fn latest_backup(history: &History, has_window: bool) -> NextBackup<'_> {
+    let backup = latest(history.backups.iter()).filter(|backup| !backup.after_loss || !has_window);
     let skip_reason = history.backups.first().filter(|&newest| Some(newest) != backup).map(|newest| {
         format!(
             "backup {} from {} is skipped because it was taken after a data loss",
@@ -317,6 +321,12 @@ fn newer_of<'a>(window: Option<&'a Span>, backup: Option<&'a Manifest>, will_fol
 fn is_after_loss(history: &History, time_ms: u64) -> bool {
     let Some(lost_ms) = history.archive.lost_ms() else { return false };
     history.start_ms() < lost_ms && (lost_ms..=history.archive.archived_ms()).contains(&time_ms)
+}
+
+/// Whether the archive reports an unconfirmed data loss between a standby's recovery point and this time.
+fn lacks_data_of(state: &StandbyState, history: &History, time_ms: u64) -> bool {
+    let lost_ms = history.archive.lost_ms().filter(|_| time_ms <= history.archive.archived_ms());
+    state.time_ms() > 0 && lost_ms.is_some_and(|lost_ms| (state.time_ms()..=time_ms).contains(&lost_ms))
 }
 
 fn gap_warning(history: &History, window: &Span) -> Option<String> {

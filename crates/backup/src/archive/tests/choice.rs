@@ -140,6 +140,7 @@ async fn restored_cluster_continues_its_parent_unless_both_have_run() {
         ("new=4 ... restored ..", "", "1 at 70"),
         ("new=4 ... restored .. restored backup", "", "2 at 90"),
         ("new=4 ... restored .. @0 .", "", "several clusters"),
+        ("new=4 backup restored @0 backup @1 backup", "", "several clusters"),
         ("new=4 ... restored ..", "35", "0 at 30"),
         ("new=4 ... restored ...", "75", "1 at 70"),
         ("new=4 ... restored ...", "65", "no recovery point for"),
@@ -224,7 +225,7 @@ async fn time_in_a_gap_or_pause_is_refused() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damage_is_bypassed_or_reported() {
     let refusal = "newest recovery points are damaged";
     check(&[
@@ -266,7 +267,10 @@ async fn standby_takes_newer_data_of_its_own_history() {
         ("new=8 .. backup", "", true, true, "0 at 40"),
         ("new=8 .. wait=300 backup", "", true, false, "0 at 340"),
         ("new=8 .. loss ..", "", false, true, "stays; the archive from 1970-01-01T00:00:51Z"),
-        ("new=8 .. loss ..", "_archive/0", false, false, "0 at 50"),
+        ("new=8 .. loss ..", "_archive/0", false, false, "may have lost data"),
+        ("new=8 .. loss .. confirm .", "", false, false, "0 at 60"),
+        ("old=8 .. gap ..", "", false, false, "may have lost data"),
+        ("old=8 wait=10 backup ..", "", false, false, "0 at 50"),
         ("new=3 .. gap ..", "", false, false, "may have lost data"),
         ("new=8 wait=10 backup new=8 backup", "", false, true, "stays; newer data is skipped"),
         ("new=8 wait=10 backup backup new=8 backup", "", false, false, "0 at 40"),
@@ -275,7 +279,14 @@ async fn standby_takes_newer_data_of_its_own_history() {
         ("new=8 .. restored ..", "_archive/1", false, true, "1 at 60"),
     ] {
         let (started_at, (path, options)) = (rfc3339(30_000), parse(request));
-        let state = StandbyState { data: id(0), started_at, keys: 8, is_in_sync: true, ..StandbyState::default() };
+        let state = StandbyState {
+            data: id(0),
+            started_at,
+            keys: 8,
+            is_counted: true,
+            is_in_sync: true,
+            ..StandbyState::default()
+        };
         let purpose = Purpose::Standby { state: &state, is_following, is_promotion };
         let outcome = match play(story).await.restore(&path, purpose, &options).await {
             Ok(Ok(restored)) => describe(restored),

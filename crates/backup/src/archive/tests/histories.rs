@@ -220,7 +220,7 @@ proptest! {
 
     #[test]
     fn each_restore_gives_the_expected_keys_or_refuses(events in prop::collection::vec(event(), 1..50)) {
-        tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
             let mut world = World::new();
             let serving = world.create(Keys::new(), Some(Lineage::default()));
             let mut story =

@@ -78,7 +78,8 @@ impl World {
     /// Adds a cluster, and returns its index. Without a lineage, it runs version 0.7.0.
     pub(super) fn create(&mut self, keys: Keys, lineage: Option<Lineage>) -> usize {
         self.now_ms += STEP_MS;
-        let lineage = lineage.map(|lineage| Lineage { restored_ms: self.now_ms, ..lineage });
+        let lineage = lineage
+            .map(|lineage| Lineage { restored_ms: lineage.parent.as_ref().map_or(0, |_| self.now_ms), ..lineage });
         let options = Options { lineage, base_age_max: Duration::from_millis(4 * STEP_MS), ..Options::default() };
         self.clusters.push(Cluster { keys, options, has_missed_changes: true, ..Cluster::default() });
         self.clusters.len() - 1
