@@ -30,5 +30,6 @@ mod skipped_keys; // Restores of keys that cannot be stored.
 mod standby; // Backups that a standby must not or cannot apply.
 mod tenants;
 mod to_redis; // Migration to a Redis server.
+mod undo; // Restores of selected keys into a running ring.
 mod version;
 mod waiting; // Clients in blocking commands.

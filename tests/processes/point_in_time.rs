@@ -130,12 +130,12 @@ fn check_transfers(ring: &Ring, acknowledged: &BTreeMap<u64, Timestamp>, report:
     Ok(())
 }
 
-fn fill_hash(connection: &mut Connection, key: &str) -> Result<()> {
+pub(crate) fn fill_hash(connection: &mut Connection, key: &str) -> Result<()> {
     Ok(connection.hset_multiple(key, &(0..FIELDS).map(|field| (field, "not sent yet")).collect::<Vec<_>>())?)
 }
 
 /// Creates or changes a JSON document, a Bloom filter, a chunked string and a hash with an expiring field.
-fn write_special_types(connection: &mut Connection, prefix: &str, version: u64) -> Result<()> {
+pub(crate) fn write_special_types(connection: &mut Connection, prefix: &str, version: u64) -> Result<()> {
     let key = |name| format!("{prefix}:{name}");
     let mut commands = pipe();
     commands.cmd("JSON.SET").arg(key("json")).arg("$").arg(format!("{{\"version\":[{version}]}}"));

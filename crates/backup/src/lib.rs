@@ -43,8 +43,10 @@ mod registration;
 mod replicas;
 mod restore;
 mod retention;
+mod selection;
 mod skipped;
 mod snapshots;
+mod sorter;
 // Finds the source that a restore reads.
 mod source;
 // Opens the object store for a URL.
@@ -60,7 +62,7 @@ pub use history::Lineage;
 pub use location::Location;
 pub use manifest::{Manifest, backups, default_name, verify};
 pub use marker::{ReplayState, RestoreMarker, read_marker, write_marker};
-pub use progress::{ArchiveReport, BaseReport, Phase, Progress, Report};
+pub use progress::{ArchiveReport, BaseReport, DatabasePlan, Phase, Progress, Report};
 pub use restore::{restore, wait_for_all_members};
 pub use retention::Retention;
 pub use skipped::{LOGGED_KEYS_MAX, Skipped};

@@ -7,10 +7,11 @@ use crate::encryption::Identity;
 use crate::existing_keys::{Comparison, ExistingKeys};
 use crate::file::{DataFile, Download, read_verified};
 use crate::progress::Progress;
+use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, current_object, effect};
 use crate::skipped::Skipped;
 use crate::{Error, Location};
 use annulus_redis::dataset::{self, Key, PutError};
-use annulus_redis::rdb::{self, File, Item, Value};
+use annulus_redis::rdb::{File, Item, Value};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use dynamo::token::SLOTS;
@@ -37,8 +38,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Writes keys into a cluster.
 pub(crate) struct Loader {
     pub(crate) store: Arc<dyn KeyValue>,
-    /// If set, only the keys that match this pattern are written.
-    pub(crate) keys: Option<Bytes>,
+    pub(crate) selection: Selection,
     /// Whether keys and function libraries that already exist in the cluster are left unchanged.
     pub(crate) only_missing: bool,
     /// Keys that have expired by this time are not written.
@@ -50,7 +50,7 @@ pub(crate) struct Loader {
 
 /// How a write treats an existing value of its key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WriteMode {
+pub(crate) enum WriteMode {
     Replace,
     IfAbsent,
     /// The value is replaced if it differs. For a large collection, only the differences are written.
@@ -84,25 +84,12 @@ impl Loader {
         manifest_entry: Option<DataFile>,
         mut sync: Option<&mut SyncState>,
     ) -> Result<(), Error> {
-        // Count each part, so that the restore does not seem stalled while no key of a large file is wanted.
-        let progress = self.progress.clone();
-        let count = move |part: &Bytes| progress.update(|report| report.bytes += part.len() as u64);
-        let download = Download::start(location.download_parts(file_bytes).inspect_ok(count));
-        let error_handle = download.error_handle();
-        let (sender, mut items) = ItemSender::new();
-        let (keys, now_ms, identity) = (self.keys.clone(), self.now_ms, self.identity.clone());
-        let wanted = move |item: &Item| {
-            item.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms)
-                && keys.as_ref().is_none_or(|pattern| rdb::matches(pattern, &item.key))
-        };
-        let reading = tokio::task::spawn_blocking(move || match manifest_entry {
-            None => read_items(download, now_ms, &wanted, &sender),
-            Some(entry) => read_verified(download, identity.as_ref(), &entry, |input| {
-                read_items(input, now_ms, &wanted, &sender)
-            }),
-        });
+        let (mut items, libraries) = self.read_file(location, file_bytes, manifest_entry);
         let mut writes = JoinSet::new();
         while let Some((item, permit)) = items.recv().await {
+            if self.has_expired(&item) {
+                continue;
+            }
             let mode = match &mut sync {
                 _ if self.only_missing => WriteMode::IfAbsent,
                 None => WriteMode::Replace,
@@ -129,19 +116,73 @@ impl Loader {
             while writes.len() >= WRITES_IN_FLIGHT_MAX {
                 write_result(writes.join_next().await)?;
             }
-            writes.spawn(put(self.store.clone(), item, mode, self.progress.clone(), permit));
+            let (store, progress) = (self.store.clone(), self.progress.clone());
+            writes.spawn(async move { put(&*store, &item, mode, &progress).await.map(|()| drop(permit)) });
         }
         join_writes(&mut writes).await?;
-        let read = reading.await.map_err(cluster_error)?;
-        let libraries = read.map_err(|why| error_handle.or_corrupt(location, why))?;
+        let libraries = libraries.await?;
         match sync {
             // Libraries are synchronized together, after all files have been read.
             Some(sync) => sync.libraries.extend(libraries),
-            // Libraries are not restored if only the keys that match a pattern are wanted.
-            None if self.keys.is_some() || libraries.is_empty() => {}
+            None if !self.selection.has_libraries() || libraries.is_empty() => {}
             None => self.put_libraries(&libraries).await?,
         }
         Ok(())
+    }
+
+    /// Verifies a file, and adds the effect of restoring it to `plan`. Writes nothing.
+    pub(crate) async fn plan_file(
+        &self,
+        location: &Location,
+        file_bytes: u64,
+        manifest_entry: Option<DataFile>,
+        plan: &mut Plan,
+    ) -> Result<(), Error> {
+        let (mut items, libraries) = self.read_file(location, file_bytes, manifest_entry);
+        let effects = stream::poll_fn(|context| items.poll_recv(context)).map(|(item, permit)| async move {
+            let _permit = permit;
+            if self.has_expired(&item) {
+                return Ok::<_, Error>((item.database, Effect::Expired));
+            }
+            let current = current_object(&*self.store, &item).await?;
+            Ok((item.database, effect((&item, None), &current, self.only_missing, self.now_ms)))
+        });
+        let mut effects = effects.buffer_unordered(REQUESTS_MAX);
+        while let Some((database, effect)) = effects.try_next().await? {
+            plan.add(database, effect);
+        }
+        libraries.await.map(drop)
+    }
+
+    /// Starts to read a file. Returns its selected items, and a future that verifies it at the end and returns its function libraries.
+    fn read_file(
+        &self,
+        location: &Location,
+        file_bytes: u64,
+        manifest_entry: Option<DataFile>,
+    ) -> (ItemReceiver, impl Future<Output = Result<Vec<Bytes>, Error>>) {
+        // Count each part, so that the restore does not seem stalled while no key of a large file is wanted.
+        let progress = self.progress.clone();
+        let count = move |part: &Bytes| progress.update(|report| report.bytes += part.len() as u64);
+        let download = Download::start(location.download_parts(file_bytes).inspect_ok(count));
+        let error_handle = download.error_handle();
+        let (sender, items) = ItemSender::new();
+        let (selection, now_ms, identity) = (self.selection.clone(), self.now_ms, self.identity.clone());
+        let wanted = move |item: &Item| selection.contains(item.database, &item.key);
+        let reading = tokio::task::spawn_blocking(move || match manifest_entry {
+            None => read_items(download, now_ms, &wanted, &sender),
+            Some(entry) => read_verified(download, identity.as_ref(), &entry, |input| {
+                read_items(input, now_ms, &wanted, &sender)
+            }),
+        });
+        let libraries = async move {
+            reading.await.map_err(cluster_error)?.map_err(|why| error_handle.or_corrupt(location, why))
+        };
+        (items, libraries)
+    }
+
+    fn has_expired(&self, item: &Item) -> bool {
+        item.expires_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms)
     }
 
     /// Deletes the cluster's remaining keys that are not in the backup, and synchronizes the function libraries. Call it after
@@ -206,9 +247,11 @@ struct ItemSender {
     runtime: Handle,
 }
 
+type ItemReceiver = mpsc::Receiver<(Item, OwnedSemaphorePermit)>;
+
 impl ItemSender {
     /// Creates a sender and its receiver. Must be called within a Tokio runtime.
-    fn new() -> (Self, mpsc::Receiver<(Item, OwnedSemaphorePermit)>) {
+    fn new() -> (Self, ItemReceiver) {
         let (items, receiver) = mpsc::channel(WRITES_IN_FLIGHT_MAX);
         let budget = Arc::new(Semaphore::new(IN_FLIGHT_KIB_MAX as usize));
         (Self { items, budget, runtime: Handle::current() }, receiver)
@@ -262,28 +305,28 @@ where
 }
 
 /// Writes a key, with retries.
-async fn put(
-    store: Arc<dyn KeyValue>,
-    item: Item,
+pub(crate) async fn put(
+    store: &dyn KeyValue,
+    item: &Item,
     mode: WriteMode,
-    progress: Progress,
-    _permit: OwnedSemaphorePermit,
+    progress: &Progress,
 ) -> Result<(), Error> {
     let was_tried = AtomicBool::new(false);
     // Returns `false` if `IfAbsent` has kept an existing value.
     let put = || async {
         match mode {
-            WriteMode::Replace => dataset::put(&*store, &item).await?,
+            WriteMode::Replace => dataset::put(store, item).await?,
             WriteMode::IfAbsent => {
                 let is_retry = was_tried.swap(true, Relaxed);
                 // On a retry, an equal value counts as written: an earlier attempt whose reply was lost may have stored it.
-                return Ok(dataset::put_if_absent(&*store, &item).await?
-                    || is_retry && has_same_value(&*store, &item).await);
+                return Ok(
+                    dataset::put_if_absent(store, item).await? || is_retry && has_same_value(store, item).await
+                );
             }
-            WriteMode::IfDifferent => match read_current(&*store, &item).await {
-                Some(current) if is_same(&item, &current) => {}
-                Some(current) => dataset::put_difference(&*store, &item, &current).await?,
-                None => dataset::put(&*store, &item).await?,
+            WriteMode::IfDifferent => match read_current(store, item).await {
+                Some(current) if is_same(item, &current) => {}
+                Some(current) => dataset::put_difference(store, item, &current).await?,
+                None => dataset::put(store, item).await?,
             },
         }
         Ok(true)
@@ -296,16 +339,16 @@ async fn put(
         Err(why) => {
             if mode == WriteMode::IfDifferent {
                 // The backup's value cannot be stored. Delete the cluster's old value, because it differs from the backup.
-                let remove = || async { Ok(dataset::remove(&*store, &key_of(&item)).await?) };
+                let remove = || async { Ok(dataset::remove(store, &key_of(item)).await?) };
                 with_retries(remove).await?.map_err(Error::Cluster)?;
             }
-            progress.update(|report| report.skipped.add(&Skipped::describe(&key_of(&item), &why)));
+            progress.update(|report| report.skipped.add(&Skipped::describe(&key_of(item), &why)));
         }
     }
     Ok(())
 }
 
-fn key_of(item: &Item) -> Key {
+pub(crate) fn key_of(item: &Item) -> Key {
     Key { database: item.database, name: item.key.clone() }
 }
 
@@ -325,7 +368,7 @@ async fn has_same_value(store: &dyn KeyValue, item: &Item) -> bool {
 }
 
 /// Estimates the memory that an item uses. The added numbers approximate the overhead of each element.
-fn memory_bytes(item: &Item) -> usize {
+pub(crate) fn memory_bytes(item: &Item) -> usize {
     let strings_bytes = |strings: &[Bytes]| strings.iter().map(|string| string.len() + 32).sum::<usize>();
     let value = match &item.value {
         Err(_) => 0,

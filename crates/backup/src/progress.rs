@@ -29,6 +29,9 @@ pub struct Report {
     /// The keys and function libraries that the cluster cannot store.
     #[serde(serialize_with = "Skipped::serialize_count")]
     pub skipped: Skipped,
+    /// What a restore of selected keys is going to do. It is set before anything is written.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub plan: Vec<DatabasePlan>,
     /// Whether the backup was taken after its cluster had lost data, and before an administrator confirmed the loss.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
@@ -46,6 +49,23 @@ pub struct Report {
     pub up_to: Option<String>,
     /// The reason for waiting or failing, or a description of work that was left undone.
     pub message: String,
+}
+
+/// The selected keys of one database, by what a restore does to them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DatabasePlan {
+    /// Number of the database.
+    pub database: u64,
+    /// Keys that have another value or expiry in the cluster.
+    pub replaced: u64,
+    /// Keys that the cluster does not have.
+    pub created: u64,
+    /// Keys that are the same in the cluster.
+    pub equal: u64,
+    /// Keys that are left unchanged because only missing ones are wanted, or because an interrupted attempt has restored them.
+    pub kept: u64,
+    /// Keys that have expired since they were saved.
+    pub expired: u64,
 }
 
 /// The state of a continuous archive. Times are in RFC 3339 format.
@@ -99,6 +119,12 @@ pub enum Phase {
     Succeeded,
     /// Stopped before completion.
     Failed,
+}
+
+impl DatabasePlan {
+    pub(crate) fn keys(&self) -> u64 {
+        self.replaced + self.created + self.equal + self.kept + self.expired
+    }
 }
 
 impl Progress {

@@ -8,6 +8,7 @@ use crate::history::Lineage;
 use crate::loader::{Loader, SyncState, cluster_error};
 use crate::marker::{RestoreMarker, StandbyState, replace_marker, write_marker};
 use crate::progress::{Phase, Progress};
+use crate::selection::{Plan, Selection};
 use crate::skipped::Skipped;
 use crate::source::{RdbFiles, RestoreOptions};
 use crate::{Error, Location, Manifest};
@@ -35,12 +36,24 @@ pub(crate) async fn load(
     report_start(&source, &marker, is_full, progress);
     let loader = Loader {
         store: store.clone(),
-        keys: options.keys.clone(),
+        selection: Selection::of(options),
         only_missing: options.only_missing,
         now_ms,
         identity: options.identity.clone(),
         progress: progress.clone(),
     };
+    // A restore that replaces nothing needs no plan, so it reads its source only once.
+    if options.dry_run || !is_full && !options.only_missing {
+        let plan = plan(&loader, &source).await?;
+        plan.announce(options, progress)?;
+        if options.dry_run {
+            return if plan.is_empty() {
+                Err(Error::Invalid(no_match_message(&source, options)))
+            } else {
+                Ok(None)
+            };
+        }
+    }
     match &source {
         RdbFiles::Backup(directory, manifest) if has_extra_keys => {
             let existing = ExistingKeys::open(cluster.clone(), options.wait_max, progress).await?;
@@ -152,6 +165,29 @@ fn report_start(source: &RdbFiles, marker: &RestoreMarker, is_full: bool, progre
     });
 }
 
+/// Verifies all files, and compares their selected keys with the cluster.
+async fn plan(loader: &Loader, source: &RdbFiles) -> Result<Plan, Error> {
+    let mut plan = Plan::default();
+    loader.progress.update(|report| report.message = String::from("comparing the backup with the cluster"));
+    for (location, bytes, manifest_entry) in files(source) {
+        loader.plan_file(&location, bytes, manifest_entry, &mut plan).await?;
+    }
+    loader.progress.update(|report| (report.bytes, report.message) = (0, String::new()));
+    Ok(plan)
+}
+
+/// Returns the location and size of each file, and its entry in the manifest of a backup.
+fn files(source: &RdbFiles) -> Vec<(Location, u64, Option<DataFile>)> {
+    match source {
+        RdbFiles::Backup(directory, manifest) => manifest
+            .files
+            .iter()
+            .map(|file| (directory.child(&file.name), file.bytes, Some(file.clone())))
+            .collect(),
+        RdbFiles::Dump(location, bytes) => vec![(location.clone(), *bytes, None)],
+    }
+}
+
 /// Restores the files that have not been restored yet.
 async fn load_files(
     loader: &Loader,
@@ -162,25 +198,10 @@ async fn load_files(
     if is_full {
         write_marker(&*loader.store, marker).await?;
     }
-    let files = match source {
-        RdbFiles::Backup(_, manifest) => manifest.files.clone(),
-        RdbFiles::Dump(file, bytes) => {
-            vec![DataFile { name: file.name().to_owned(), bytes: *bytes, ..DataFile::default() }]
-        }
-    };
-    for file in files.into_iter().skip(marker.files) {
-        let bytes = file.bytes;
+    for (location, bytes, manifest_entry) in files(source).into_iter().skip(marker.files) {
         // Keys are written without comparing them with the cluster's keys.
         let sync_state = None;
-        match source {
-            RdbFiles::Backup(directory, _) => {
-                loader.restore_file(&directory.child(&file.name), bytes, Some(file), sync_state).await?;
-            }
-            RdbFiles::Dump(location, _) => {
-                let manifest_entry = None;
-                loader.restore_file(location, bytes, manifest_entry, sync_state).await?;
-            }
-        }
+        loader.restore_file(&location, bytes, manifest_entry, sync_state).await?;
         // A later attempt must read a file with skipped keys again, to restore or report them.
         if is_full && loader.progress.report().skipped.is_empty() {
             marker.files += 1;
@@ -227,8 +248,7 @@ fn no_match_message(source: &RdbFiles, options: &RestoreOptions) -> String {
         }
         RdbFiles::Dump(file, _) => format!("{} was read", file.path()),
     };
-    let pattern = options.keys.as_ref().map(|keys| format!("matches {} and ", String::from_utf8_lossy(keys)));
-    format!("nothing was restored: {contents}, but no key {}is unexpired", pattern.unwrap_or_default())
+    format!("nothing was restored: {contents}, but no key {}is unexpired", Selection::of(options))
 }
 
 /// Checks that the backup can be decrypted.

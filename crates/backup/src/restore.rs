@@ -9,9 +9,10 @@
 //! The functions share some parameters. `store` reads and writes the keys of the cluster, and `cluster` queries its members. `from`
 //! is the source's URL and parsed location.
 
-use crate::archive::{Archive, FlaggedSlots, Segment, Session};
+use crate::archive::{Archive, FlaggedSlots, Segment, Session, restore_in_place};
 use crate::choice::{Purpose, Scope};
 use crate::cluster::Cluster;
+use crate::create::data_id;
 use crate::history::Lineage;
 use crate::loader::cluster_error;
 use crate::marker::{RestoreMarker, StandbyState, read_marker, write_marker};
@@ -142,15 +143,19 @@ impl Restore<'_> {
 
     async fn selected_keys(&self) -> Result<(), Error> {
         wait_for_all_members(&*self.cluster, self.options.wait_max, self.progress).await?;
-        let Found { source: Some(Source::Files(files)), lineage, warning, .. } =
-            self.find(Purpose::Keys(None)).await?
-        else {
-            return Err(Error::Invalid(String::from(
-                "selected keys cannot be restored from an archive; specify a backup",
-            )));
+        let own = self.cluster.ring().map(|view| data_id(view.ring()));
+        let Found { source, lineage, warning, .. } = self.find(Purpose::Keys(own)).await?;
+        let mut remarks = match source {
+            Some(Source::Archive(archive, point)) => {
+                restore_in_place(&*self.store, (&archive, &point), self.options, self.progress).await?
+            }
+            Some(Source::Files(files)) => {
+                self.load_files((files, lineage), None, None).await.map(|_| Vec::new())?
+            }
+            None => return Err(Error::Invalid(format!("{} has nothing to restore", self.location.path()))),
         };
-        self.load_files((files, lineage), None, None).await?;
-        self.warn(warning);
+        remarks.extend(warning);
+        self.progress.update(|report| report.message = remarks.join("; "));
         Ok(())
     }
 

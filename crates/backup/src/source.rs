@@ -16,6 +16,10 @@ use uuid::Uuid;
 pub struct RestoreOptions {
     /// Restore only the keys that match this pattern, replacing existing ones. The cluster then does not have to be empty.
     pub keys: Option<Bytes>,
+    /// Restore only the keys of these databases, unless it is empty. The cluster then does not have to be empty.
+    pub databases: Vec<u8>,
+    /// Only report what a restore of selected keys would do.
+    pub dry_run: bool,
     /// Restore only the keys that the cluster does not have. The cluster then does not have to be empty.
     pub only_missing: bool,
     /// Succeed even if the cluster cannot store some keys or function libraries. It has no effect on the restore of an archive.
@@ -48,7 +52,7 @@ pub struct RestoreOptions {
 impl RestoreOptions {
     /// Returns whether this is a full restore, after which the cluster contains only the backup.
     pub(crate) fn is_full(&self) -> bool {
-        self.keys.is_none() && !self.only_missing
+        self.keys.is_none() && self.databases.is_empty() && !self.only_missing
     }
 
     /// Distinguishes restores of an archive from the same URL.

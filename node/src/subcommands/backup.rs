@@ -84,13 +84,15 @@ pub struct Archive {
 
 /// Flags of `restore`.
 #[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").multiple(true).args(["keys", "databases", "only_missing"]))]
 pub struct Restore {
     /// URL of a backup, of a Redis RDB file whose name ends in .rdb, or of a backup directory. For a directory, its newest
     /// data is restored, from an archive or a backup. Append /_archive, /_archive/ID or /latest to choose.
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Restore the archive's last recovery point before this time, such as 2026-03-01T12:00:00Z.
-    #[arg(long, value_name = "TIME", value_parser = archive::parse_time_ms, conflicts_with_all = ["keys", "only_missing", "follow"])]
+    /// Restore the archive's last recovery point before this time, such as 2026-03-01T12:00:00Z. To restore into a running
+    /// cluster, add --database, --keys or --only-missing. The selected keys are then stored temporarily in $TMPDIR.
+    #[arg(long, value_name = "TIME", value_parser = archive::parse_time_ms, conflicts_with = "follow")]
     until: Option<u64>,
     /// Repeat an earlier restore, although the cluster that it created has stored newer data. ID is in the error that says so.
     #[arg(long, env = "ANNULUS_RESTORE_DISCARD", value_name = "ID")]
@@ -105,21 +107,27 @@ pub struct Restore {
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Restore only the keys that match this pattern, such as 'cart:*'. They replace existing keys, and the cluster does not have
-    /// to be empty.
+    /// to be empty. Unless it is '*', a pattern that would replace keys in several databases needs --database.
     #[arg(long, value_name = "PATTERN")]
     keys: Option<String>,
+    /// Restore only the keys of these databases, such as 8 or 8,9. They replace existing keys, and the cluster does not have to be empty.
+    #[arg(long = "database", value_name = "NUMBERS", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..16))]
+    databases: Vec<u8>,
+    /// Verify the source, and report what a restore of the selected keys would do, without writing to the cluster.
+    #[arg(long, requires = "selection")]
+    dry_run: bool,
     /// Restore only the keys that the cluster does not have, including keys that were deleted since the backup. No key is
     /// replaced, and the cluster does not have to be empty.
     #[arg(long)]
     only_missing: bool,
     /// Confirm that no client has written to the cluster. The restore may then delete or replace all existing keys, such as those of
     /// an incomplete restore of another backup.
-    #[arg(long = "anew", env = "ANNULUS_RESTORE_ANEW", conflicts_with_all = ["keys", "only_missing"])]
+    #[arg(long = "anew", env = "ANNULUS_RESTORE_ANEW", conflicts_with = "selection")]
     may_replace: bool,
     /// Run as a standby: continuously apply the archive or each newer backup of the same cluster, and delete all other
     /// keys. Requires --anew, and clients must stay disconnected. To promote the standby, stop this command and run it again
     /// without --follow.
-    #[arg(long, conflicts_with_all = ["keys", "only_missing"])]
+    #[arg(long, conflicts_with = "selection")]
     follow: bool,
     /// Succeed even if the cluster cannot store some keys or function libraries, and list them. An archive is always restored
     /// completely or fails.
@@ -264,6 +272,8 @@ impl Restore {
             workers,
             limit,
             keys,
+            databases,
+            dry_run,
             only_missing,
             may_replace,
             follow,
@@ -279,6 +289,8 @@ impl Restore {
                 let identity = Identity::from_environment(&environment())?;
                 let options = RestoreOptions {
                     keys,
+                    databases,
+                    dry_run,
                     only_missing,
                     allow_skipped_keys,
                     wait_max,

@@ -73,7 +73,7 @@ impl<'a> Session<'a> {
         if !(self.options.may_replace && has_predecessor)
             && dataset::has_keys(store).await.map_err(cluster_error)?
         {
-            let why = "the cluster holds keys, which a restore never replaces; restore into a new cluster, or add --anew to replace an incomplete restore";
+            let why = "the cluster holds keys, which a restore never replaces; restore into a new cluster, select keys with --database or --keys, or add --anew to replace an incomplete restore";
             return Err(Error::Invalid(why.to_owned()));
         }
         self.replay.progress.update(|report| (report.name, report.percent) = (String::from("archive"), Some(0)));

@@ -1,0 +1,221 @@
+//! Restores selected keys of a recovery point into a running cluster.
+//!
+//! It [extracts](super::extract) the keys, compares them with the cluster to announce its plan, and then writes them in batches. Before
+//! each batch, it stores a *checkpoint* in the cluster. A restore of the same time and selection continues from there, unless the
+//! checkpoint is complete.
+
+use super::bucket::Archive;
+use super::extract::{Extract, ExtractedKey};
+use super::segment::Segment;
+use crate::Error;
+use crate::file::hex;
+use crate::loader::{WriteMode, cluster_error, key_of, memory_bytes, put, with_retries};
+use crate::manifest::rfc3339;
+use crate::progress::{DatabasePlan, Phase, Progress};
+use crate::rate_limiter::RateLimiter;
+use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, current_object, effect};
+use crate::skipped::Skipped;
+use crate::source::RestoreOptions;
+use annulus_redis::dataset;
+use annulus_redis::store::KeyValue;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The progress of a restore.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Checkpoint {
+    /// ID of the run that wrote it.
+    run: String,
+    started_at: String,
+    is_done: bool,
+    /// The position of the last key of the last complete batch.
+    position: Vec<u8>,
+    /// The later keys that may have been restored, by a hash of their position. The value is the key's latest timestamp before that.
+    /// If it has a later one now, it was written by the restore or by a client, and must not be written again.
+    pending: BTreeMap<String, u64>,
+    skipped: Skipped,
+}
+
+/// The result of comparing a key with the cluster.
+struct Comparison {
+    effect: Effect,
+    /// The key's latest timestamp in the cluster, or zero.
+    timestamp: u64,
+    /// Whether the key is kept although the interrupted attempt may not have restored it.
+    is_in_doubt: bool,
+}
+
+struct InPlaceRestore<'a> {
+    store: &'a dyn KeyValue,
+    options: &'a RestoreOptions,
+    progress: &'a Progress,
+    /// Name of the checkpoint in the cluster's metadata.
+    name: String,
+    checkpoint: Checkpoint,
+}
+
+/// Restores the keys that `options` selects. Nothing is written unless the whole recovery point is intact. Returns remarks for the user.
+pub(crate) async fn restore_in_place(
+    store: &dyn KeyValue,
+    (archive, point): (&Archive, &Segment),
+    options: &RestoreOptions,
+    progress: &Progress,
+) -> Result<Vec<String>, Error> {
+    point.check_key(options.identity.as_ref())?;
+    let up_to = rfc3339(point.time_ms);
+    progress.update(|report| (report.phase, report.name) = (Phase::Running, String::from("archive")));
+    let mut restore = InPlaceRestore::open(store, archive, options, progress).await?;
+    let Checkpoint { is_done, started_at, position, pending, .. } = &restore.checkpoint;
+    if *is_done {
+        let remark = format!("already restored at {started_at}; nothing was written");
+        return progress.report().skipped.check(options.allow_skipped_keys).map(|()| vec![remark]);
+    }
+    let mut remarks = vec![format!("the recovery point is {up_to}")];
+    remarks.extend(
+        (!position.is_empty() || !pending.is_empty())
+            .then(|| format!("the keys that the interrupted restore of {started_at} had reached are kept")),
+    );
+    let first_segment = point.base.map_or(0, |base| base.segment);
+    let extract = tokio::select! {
+        never = archive.hold_lease(first_segment, || store.now_ms()) => never,
+        extract = Extract::read((archive, point), options, progress) => extract?,
+    };
+    let plan = restore.plan(&extract).await?;
+    if plan.is_empty() {
+        let selection = Selection::of(options);
+        return Err(Error::Invalid(format!("nothing was restored: at {up_to}, no key {selection}was unexpired")));
+    }
+    plan.announce(options, progress)?;
+    if options.dry_run {
+        return Ok(remarks);
+    }
+    progress.update(|report| report.keys_total = Some(plan.writes()));
+    let in_doubt = restore.write(&extract).await?;
+    remarks.extend((in_doubt > 0).then(|| {
+        format!("{in_doubt} of them were in progress, and have changed since; the log lists them. To overwrite all keys, run the restore again")
+    }));
+    progress.update(|report| (report.up_to, report.percent) = (Some(up_to), Some(100)));
+    progress.report().skipped.check(options.allow_skipped_keys).map(|()| remarks)
+}
+
+impl<'a> InPlaceRestore<'a> {
+    /// Reads the checkpoint. A complete one applies only to a retry of its own run, such as a pod that replaces one that has finished.
+    async fn open(
+        store: &'a dyn KeyValue,
+        archive: &Archive,
+        options: &'a RestoreOptions,
+        progress: &'a Progress,
+    ) -> Result<Self, Error> {
+        let RestoreOptions { until_ms, only_missing, run, .. } = options;
+        let request = format!("{} {until_ms:?} {only_missing} {}", archive.history(), Selection::of(options));
+        let name = format!("restored-keys:{}", hash(request.as_bytes()));
+        let read = || async { Ok(dataset::metadata(store, &name).await?) };
+        let text = with_retries(read).await?.map_err(Error::Cluster)?;
+        let stored: Option<Checkpoint> = text.and_then(|text| serde_json::from_slice(&text).ok());
+        let stored = stored.filter(|stored| !stored.is_done || !run.is_empty() && stored.run == *run);
+        let new = || Checkpoint { started_at: rfc3339(store.now_ms()), ..Checkpoint::default() };
+        let checkpoint = Checkpoint { run: run.clone(), ..stored.unwrap_or_else(new) };
+        progress.update(|report| report.skipped = checkpoint.skipped.clone());
+        Ok(Self { store, options, progress, name, checkpoint })
+    }
+
+    /// Converts every key, and compares it with the cluster.
+    async fn plan(&self, extract: &Extract) -> Result<Plan, Error> {
+        let message = String::from("comparing the archive with the cluster");
+        self.progress.update(|report| (report.percent, report.message) = (None, message));
+        let (batches, mut plan) = (extract.batches().await?, Plan::default());
+        while let Some(batch) = batches.next(self.store.now_ms()).await? {
+            for (key, comparison) in batch.iter().zip(self.compare_all(&batch).await?) {
+                plan.add(key.database, comparison.effect);
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Writes the keys that differ. Returns the number of those that are in doubt.
+    async fn write(&mut self, extract: &Extract) -> Result<u64, Error> {
+        let RestoreOptions { bytes_per_second, workers, .. } = *self.options;
+        let limit = bytes_per_second.map_or(u64::MAX, |limit| limit.saturating_mul(workers.max(1) as u64));
+        let limiter = RateLimiter::new(move || limit);
+        let total: u64 = self.progress.report().plan.iter().map(DatabasePlan::keys).sum();
+        let (batches, mut in_doubt, mut done) = (extract.batches().await?, 0, 0);
+        while let Some(batch) = batches.next(self.store.now_ms()).await? {
+            let percent = Some(done * 100 / total.max(1));
+            self.progress.update(|report| (report.percent, report.message) = (percent, String::from("writing")));
+            in_doubt += self.write_batch(&batch, &limiter).await?;
+            done += batch.len() as u64;
+        }
+        self.checkpoint.is_done = true;
+        (self.checkpoint.position, self.checkpoint.pending) = Default::default();
+        self.save().await.map(|()| in_doubt)
+    }
+
+    async fn write_batch(&mut self, batch: &[ExtractedKey], limiter: &RateLimiter) -> Result<u64, Error> {
+        let (comparisons, mut writes, mut in_doubt) = (self.compare_all(batch).await?, Vec::new(), 0);
+        let remaining = batch.iter().zip(comparisons).filter(|(key, _)| key.position > self.checkpoint.position);
+        let remaining: Vec<_> = remaining.collect();
+        let Some(last) = remaining.last().map(|(key, _)| key.position.clone()) else { return Ok(0) };
+        for (key, Comparison { effect, timestamp, is_in_doubt }) in &remaining {
+            let Some(item) = &key.item else { continue };
+            self.checkpoint.pending.entry(hash(&key.position)).or_insert(*timestamp);
+            match effect {
+                Effect::Replace | Effect::Create => writes.push(item),
+                _ => self.progress.update(|report| report.kept += 1),
+            }
+            if *is_in_doubt {
+                in_doubt += 1;
+                let why = "it has changed since the interrupted restore read it";
+                tracing::warn!("kept {}", Skipped::describe(&key_of(item), why));
+            }
+        }
+        self.save().await?;
+        let mode = if self.options.only_missing { WriteMode::IfAbsent } else { WriteMode::Replace };
+        let paced = stream::iter(writes).then(|item| async move {
+            limiter.take(memory_bytes(item) as u64).await;
+            Ok(item)
+        });
+        paced.try_for_each_concurrent(REQUESTS_MAX, |item| put(self.store, item, mode, self.progress)).await?;
+        for (key, _) in &remaining {
+            self.checkpoint.pending.remove(&hash(&key.position));
+        }
+        self.checkpoint.position = last;
+        Ok(in_doubt)
+    }
+
+    async fn compare_all(&self, batch: &[ExtractedKey]) -> Result<Vec<Comparison>, Error> {
+        // Count the bytes, so that the restore does not seem stalled while it writes nothing.
+        let bytes: usize = batch.iter().map(|key| key.object.encoded_len()).sum();
+        self.progress.update(|report| report.bytes += bytes as u64);
+        let comparisons: Vec<_> = batch.iter().map(|key| self.compare(key)).collect();
+        stream::iter(comparisons).buffered(REQUESTS_MAX).try_collect().await
+    }
+
+    async fn compare(&self, key: &ExtractedKey) -> Result<Comparison, Error> {
+        let without_reading = |effect| Ok(Comparison { effect, timestamp: 0, is_in_doubt: false });
+        let Some(item) = &key.item else { return without_reading(Effect::Expired) };
+        if key.position <= self.checkpoint.position {
+            return without_reading(Effect::Keep);
+        }
+        let current = current_object(self.store, item).await?;
+        let effect = effect((item, Some(&key.object)), &current, self.options.only_missing, self.store.now_ms());
+        let timestamp = current.max_timestamp().map_or(0, |timestamp| timestamp.0);
+        let is_in_doubt = matches!(effect, Effect::Replace | Effect::Create)
+            && self.checkpoint.pending.get(&hash(&key.position)).is_some_and(|before| timestamp > *before);
+        Ok(Comparison { effect: if is_in_doubt { Effect::Keep } else { effect }, timestamp, is_in_doubt })
+    }
+
+    async fn save(&mut self) -> Result<(), Error> {
+        self.checkpoint.skipped = self.progress.report().skipped;
+        let text = Bytes::from(serde_json::to_vec(&self.checkpoint).map_err(cluster_error)?);
+        let write = || async { Ok(dataset::set_metadata(self.store, &self.name, text.clone()).await?) };
+        with_retries(write).await?.map_err(Error::Cluster)
+    }
+}
+
+fn hash(bytes: &[u8]) -> String {
+    hex(&digest(&SHA256, bytes).as_ref()[..size_of::<u64>()])
+}

@@ -1,0 +1,170 @@
+//! The keys that a restore into a running cluster selects, and its *plan*: the effect that it will have on them.
+
+use crate::Error;
+use crate::loader::with_retries;
+use crate::progress::{DatabasePlan, Progress};
+use crate::source::RestoreOptions;
+use annulus_redis::collections::referenced_collections;
+use annulus_redis::database::Database;
+use annulus_redis::dataset::{ItemConverter, is_large_bit_array};
+use annulus_redis::rdb::{self, Item};
+use annulus_redis::store::{Consistency, KeyValue};
+use bytes::Bytes;
+use dynamo::object::Object;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// Maximum number of keys that are compared or written at the same time.
+pub(crate) const REQUESTS_MAX: usize = 128;
+
+/// A set of keys.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Selection {
+    pattern: Option<Bytes>,
+    /// Empty for all databases.
+    databases: BTreeSet<u64>,
+}
+
+/// What a restore does to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Replace,
+    Create,
+    /// The key already has the source's value and expiry.
+    Equal,
+    /// The key is left unchanged, whatever its value.
+    Keep,
+    /// The source's key has expired since it was saved.
+    Expired,
+}
+
+/// The number of keys with each effect, by database.
+#[derive(Debug, Default)]
+pub(crate) struct Plan(BTreeMap<u64, DatabasePlan>);
+
+impl Selection {
+    pub(crate) fn of(options: &RestoreOptions) -> Self {
+        Self {
+            pattern: options.keys.clone(),
+            databases: options.databases.iter().copied().map(u64::from).collect(),
+        }
+    }
+
+    pub(crate) fn contains(&self, database: u64, key: &[u8]) -> bool {
+        (self.databases.is_empty() || self.databases.contains(&database))
+            && self.pattern.as_ref().is_none_or(|pattern| rdb::matches(pattern, key))
+    }
+
+    pub(crate) fn has_all_keys(&self) -> bool {
+        self.databases.is_empty() && self.pattern.as_ref().is_none_or(|pattern| pattern == "*")
+    }
+
+    pub(crate) fn has_libraries(&self) -> bool {
+        self.databases.is_empty() && self.pattern.is_none()
+    }
+}
+
+/// Completes the phrase "no key …".
+impl fmt::Display for Selection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.databases.is_empty() {
+            write!(f, "of database {} ", Vec::from_iter(self.databases.iter().map(u64::to_string)).join(" or "))?;
+        }
+        self.pattern.iter().try_for_each(|pattern| write!(f, "matches {} and ", String::from_utf8_lossy(pattern)))
+    }
+}
+
+impl Plan {
+    pub(crate) fn add(&mut self, database: u64, effect: Effect) {
+        // The keys of other databases in a Redis RDB file are skipped.
+        if Database::from_number(database).is_none() {
+            return;
+        }
+        let counts = self.0.entry(database).or_insert(DatabasePlan { database, ..DatabasePlan::default() });
+        *match effect {
+            Effect::Replace => &mut counts.replaced,
+            Effect::Create => &mut counts.created,
+            Effect::Equal => &mut counts.equal,
+            Effect::Keep => &mut counts.kept,
+            Effect::Expired => &mut counts.expired,
+        } += 1;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the number of keys to write.
+    pub(crate) fn writes(&self) -> u64 {
+        self.0.values().map(|counts| counts.replaced + counts.created).sum()
+    }
+
+    /// Logs and reports the plan.
+    ///
+    /// # Errors
+    /// Fails if a pattern would replace keys in several databases, which the user has not named. They may belong to different tenants.
+    pub(crate) fn announce(&self, options: &RestoreOptions, progress: &Progress) -> Result<(), Error> {
+        let mut matches = Vec::new();
+        for &DatabasePlan { database, replaced, created, equal, kept, expired } in self.0.values() {
+            tracing::info!(database, replaced, created, equal, kept, expired, "plan of the restore");
+            let keys = replaced + created + equal + kept;
+            matches.extend((keys > 0).then(|| format!("{keys} in database {database}")));
+        }
+        progress.update(|report| report.plan = self.0.values().copied().collect());
+        let selection = Selection::of(options);
+        if matches.len() > 1
+            && selection.databases.is_empty()
+            && !selection.has_all_keys()
+            && !options.only_missing
+        {
+            return Err(Error::Invalid(format!(
+                "nothing was restored, because the pattern matches keys in several databases: {}; choose one or more with --database",
+                matches.join(", ")
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Reads the object that the cluster has under an item's key.
+pub(crate) async fn current_object(store: &dyn KeyValue, item: &Item) -> Result<Object, Error> {
+    let Some(database) = Database::from_number(item.database) else { return Ok(Object::default()) };
+    let get = || async { Ok(store.get(database.stored_key(&item.key), Consistency::default()).await?) };
+    // A key that the cluster refuses to read cannot exist.
+    Ok(with_retries(get).await?.unwrap_or_default())
+}
+
+/// Returns the effect of restoring `item` over the object `current`. `original` is the object from which the item was made, if known.
+///
+/// A large value is not read, because it may have outgrown this process's memory. It is equal only if it is still the original.
+pub(crate) fn effect(
+    (item, original): (&Item, Option<&Object>),
+    current: &Object,
+    only_missing: bool,
+    now_ms: u64,
+) -> Effect {
+    if current.visible(now_ms).is_none() {
+        return Effect::Create;
+    }
+    if only_missing {
+        return Effect::Keep;
+    }
+    let is_equal = if referenced_collections(current).next().is_some() || is_large_bit_array(current) {
+        // A head contains the checksums of its pages.
+        let version = |object: &Object| {
+            let visible = object.visible(now_ms)?;
+            Some((visible.encoded_head()?, visible.expires_at_ms, object.max_timestamp()))
+        };
+        original.and_then(version).is_some_and(|original| Some(original) == version(current))
+    } else {
+        let stored_key = Database::default().stored_key(&item.key);
+        let found = ItemConverter::new(now_ms).add(stored_key, current.clone()).ok().flatten();
+        found.is_some_and(|found| match (&found.value, &item.value) {
+            (Ok(found_value), Ok(value)) => {
+                found.expires_at_ms == item.expires_at_ms && found_value.is_same(value)
+            }
+            _ => false,
+        })
+    };
+    if is_equal { Effect::Equal } else { Effect::Replace }
+}
