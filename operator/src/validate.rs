@@ -8,7 +8,7 @@
 
 mod backups;
 
-pub use backups::check_backups;
+pub use backups::{check_backups, has_only_manual_backups};
 
 use self::backups::{INTERVAL_SECONDS_MAX, ineffective_archive};
 use crate::build;

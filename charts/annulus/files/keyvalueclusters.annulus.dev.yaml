@@ -192,8 +192,8 @@ spec:
                 properties:
                   continuous:
                     description: |-
-                      Archives changes every few seconds, for `spec.restore.until` and for standbys. `{}` selects the defaults. Needs data level 6.
-                      The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
+                      Archives changes every few seconds, for `spec.restore.until` and for standbys. `{}` or no value selects the defaults.
+                      Needs data level 6. The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
                     nullable: true
                     properties:
                       interval:
@@ -3459,6 +3459,18 @@ spec:
                       Lets the restore succeed even if the cluster cannot store some keys or function libraries, such as oversized values. The
                       status lists them. If unset, the restore fails after it has written the other keys. Has no effect on a continuous archive.
                     type: boolean
+                  discard:
+                    description: >-
+                      ID of the newer history that this restore knowingly abandons. The error of a
+                      refused restore names it.
+                    maxLength: 36
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.restore.discard must be a UUID; copy it from the error of the refused
+                        restore
+                      rule: self.matches('^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$')
                   follow:
                     description: |-
                       Makes this cluster a standby, which keeps restoring the archive or the backups in `from` and blocks clients. Remove this
@@ -3496,8 +3508,8 @@ spec:
                     type: string
                   until:
                     description: |-
-                      Restores the continuous archive in `from` up to this time, such as `2026-03-01T12:00:00Z`. The cluster gets the last recovery
-                      point that contains no later write. Default: the newest recovery point.
+                      Restores the continuous archive in `from` up to this time, such as `2026-03-01T12:00:00Z` or `2026-03-01T13:00:00+01:00`. The
+                      cluster gets the last recovery point that contains no later write. Default: the newest recovery point.
                     format: date-time
                     maxLength: 64
                     nullable: true
@@ -3931,6 +3943,48 @@ spec:
                         - Succeeded
                         - Failed
                         type: string
+                      plan:
+                        description: >-
+                          What a restore of selected keys is going to do to each database. It is set
+                          before anything is written.
+                        items:
+                          description: The selected keys of one database, by what a restore does to them.
+                          properties:
+                            created:
+                              description: Keys that the cluster does not have.
+                              format: int64
+                              type: integer
+                            database:
+                              description: Number of the database.
+                              format: int32
+                              type: integer
+                            equal:
+                              description: Keys that are the same in the cluster.
+                              format: int64
+                              type: integer
+                            expired:
+                              description: Keys that have expired since they were saved.
+                              format: int64
+                              type: integer
+                            kept:
+                              description: >-
+                                Keys that are left unchanged because only missing ones are wanted, or because
+                                an interrupted attempt has restored them.
+                              format: int64
+                              type: integer
+                            replaced:
+                              description: Keys that have another value or expiry in the cluster.
+                              format: int64
+                              type: integer
+                          required:
+                          - created
+                          - database
+                          - equal
+                          - expired
+                          - kept
+                          - replaced
+                          type: object
+                        type: array
                       skipped:
                         description: >-
                           Number of keys and function libraries that could not be restored. `message`
@@ -4007,6 +4061,48 @@ spec:
                         - Succeeded
                         - Failed
                         type: string
+                      plan:
+                        description: >-
+                          What a restore of selected keys is going to do to each database. It is set
+                          before anything is written.
+                        items:
+                          description: The selected keys of one database, by what a restore does to them.
+                          properties:
+                            created:
+                              description: Keys that the cluster does not have.
+                              format: int64
+                              type: integer
+                            database:
+                              description: Number of the database.
+                              format: int32
+                              type: integer
+                            equal:
+                              description: Keys that are the same in the cluster.
+                              format: int64
+                              type: integer
+                            expired:
+                              description: Keys that have expired since they were saved.
+                              format: int64
+                              type: integer
+                            kept:
+                              description: >-
+                                Keys that are left unchanged because only missing ones are wanted, or because
+                                an interrupted attempt has restored them.
+                              format: int64
+                              type: integer
+                            replaced:
+                              description: Keys that have another value or expiry in the cluster.
+                              format: int64
+                              type: integer
+                          required:
+                          - created
+                          - database
+                          - equal
+                          - expired
+                          - kept
+                          - replaced
+                          type: object
+                        type: array
                       skipped:
                         description: >-
                           Number of keys and function libraries that could not be restored. `message`
@@ -4087,6 +4183,48 @@ spec:
                         - Succeeded
                         - Failed
                         type: string
+                      plan:
+                        description: >-
+                          What a restore of selected keys is going to do to each database. It is set
+                          before anything is written.
+                        items:
+                          description: The selected keys of one database, by what a restore does to them.
+                          properties:
+                            created:
+                              description: Keys that the cluster does not have.
+                              format: int64
+                              type: integer
+                            database:
+                              description: Number of the database.
+                              format: int32
+                              type: integer
+                            equal:
+                              description: Keys that are the same in the cluster.
+                              format: int64
+                              type: integer
+                            expired:
+                              description: Keys that have expired since they were saved.
+                              format: int64
+                              type: integer
+                            kept:
+                              description: >-
+                                Keys that are left unchanged because only missing ones are wanted, or because
+                                an interrupted attempt has restored them.
+                              format: int64
+                              type: integer
+                            replaced:
+                              description: Keys that have another value or expiry in the cluster.
+                              format: int64
+                              type: integer
+                          required:
+                          - created
+                          - database
+                          - equal
+                          - expired
+                          - kept
+                          - replaced
+                          type: object
+                        type: array
                       skipped:
                         description: >-
                           Number of keys and function libraries that could not be restored. `message`
@@ -4351,6 +4489,48 @@ spec:
                         - Succeeded
                         - Failed
                         type: string
+                      plan:
+                        description: >-
+                          What a restore of selected keys is going to do to each database. It is set
+                          before anything is written.
+                        items:
+                          description: The selected keys of one database, by what a restore does to them.
+                          properties:
+                            created:
+                              description: Keys that the cluster does not have.
+                              format: int64
+                              type: integer
+                            database:
+                              description: Number of the database.
+                              format: int32
+                              type: integer
+                            equal:
+                              description: Keys that are the same in the cluster.
+                              format: int64
+                              type: integer
+                            expired:
+                              description: Keys that have expired since they were saved.
+                              format: int64
+                              type: integer
+                            kept:
+                              description: >-
+                                Keys that are left unchanged because only missing ones are wanted, or because
+                                an interrupted attempt has restored them.
+                              format: int64
+                              type: integer
+                            replaced:
+                              description: Keys that have another value or expiry in the cluster.
+                              format: int64
+                              type: integer
+                          required:
+                          - created
+                          - database
+                          - equal
+                          - expired
+                          - kept
+                          - replaced
+                          type: object
+                        type: array
                       skipped:
                         description: >-
                           Number of keys and function libraries that could not be restored. `message`
@@ -4561,6 +4741,48 @@ spec:
                         - Succeeded
                         - Failed
                         type: string
+                      plan:
+                        description: >-
+                          What a restore of selected keys is going to do to each database. It is set
+                          before anything is written.
+                        items:
+                          description: The selected keys of one database, by what a restore does to them.
+                          properties:
+                            created:
+                              description: Keys that the cluster does not have.
+                              format: int64
+                              type: integer
+                            database:
+                              description: Number of the database.
+                              format: int32
+                              type: integer
+                            equal:
+                              description: Keys that are the same in the cluster.
+                              format: int64
+                              type: integer
+                            expired:
+                              description: Keys that have expired since they were saved.
+                              format: int64
+                              type: integer
+                            kept:
+                              description: >-
+                                Keys that are left unchanged because only missing ones are wanted, or because
+                                an interrupted attempt has restored them.
+                              format: int64
+                              type: integer
+                            replaced:
+                              description: Keys that have another value or expiry in the cluster.
+                              format: int64
+                              type: integer
+                          required:
+                          - created
+                          - database
+                          - equal
+                          - expired
+                          - kept
+                          - replaced
+                          type: object
+                        type: array
                       skipped:
                         description: >-
                           Number of keys and function libraries that could not be restored. `message`
@@ -4654,6 +4876,48 @@ spec:
                         - Succeeded
                         - Failed
                         type: string
+                      plan:
+                        description: >-
+                          What a restore of selected keys is going to do to each database. It is set
+                          before anything is written.
+                        items:
+                          description: The selected keys of one database, by what a restore does to them.
+                          properties:
+                            created:
+                              description: Keys that the cluster does not have.
+                              format: int64
+                              type: integer
+                            database:
+                              description: Number of the database.
+                              format: int32
+                              type: integer
+                            equal:
+                              description: Keys that are the same in the cluster.
+                              format: int64
+                              type: integer
+                            expired:
+                              description: Keys that have expired since they were saved.
+                              format: int64
+                              type: integer
+                            kept:
+                              description: >-
+                                Keys that are left unchanged because only missing ones are wanted, or because
+                                an interrupted attempt has restored them.
+                              format: int64
+                              type: integer
+                            replaced:
+                              description: Keys that have another value or expiry in the cluster.
+                              format: int64
+                              type: integer
+                          required:
+                          - created
+                          - database
+                          - equal
+                          - expired
+                          - kept
+                          - replaced
+                          type: object
+                        type: array
                       skipped:
                         description: >-
                           Number of keys and function libraries that could not be restored. `message`

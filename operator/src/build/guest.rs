@@ -13,8 +13,9 @@ use crate::location::{CLAIM_DIRECTORY, Location};
 use crate::quantity;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
-    Affinity, Container, EnvFromSource, EnvVar, HTTPGetAction, PersistentVolumeClaimVolumeSource, PodSpec,
-    PodTemplateSpec, Probe, ResourceRequirements, SecretEnvSource, Toleration, Volume, VolumeMount,
+    Affinity, Container, EmptyDirVolumeSource, EnvFromSource, EnvVar, HTTPGetAction,
+    PersistentVolumeClaimVolumeSource, PodSpec, PodTemplateSpec, Probe, ResourceRequirements, SecretEnvSource,
+    Toleration, Volume, VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -43,6 +44,8 @@ const ARCHIVER_EVICTION_SECONDS: i64 = 10;
 const SEED_NODES_MAX: i32 = 5;
 /// Name of the volume for a `pvc://` backup location.
 const CLAIM_VOLUME: &str = "annulus-backup";
+/// Name and mount path of the volume for temporary files.
+const TEMPORARY_VOLUME: (&str, &str) = ("annulus-temporary", "/annulus-temporary");
 
 /// Environment variable with the name of the pod's Job.
 const JOB_NAME_ENV: &str = "ANNULUS_JOB_NAME";
@@ -63,6 +66,14 @@ const LOST_AT_ENV: &str = "ANNULUS_LOST_AT";
 const BEFORE_LOSS_ENV: &str = "ANNULUS_BEFORE_LOSS";
 /// Environment variable that makes a backup wait until the cluster is fenced, if it finds that a standby has been promoted.
 const AWAIT_FENCE_ENV: &str = "ANNULUS_AWAIT_FENCE";
+/// Environment variable with `spec.restore.discard`. Older images ignore it, and never refuse a restore because of newer data.
+const DISCARD_ENV: &str = "ANNULUS_RESTORE_DISCARD";
+/// Environment variable with the URL of the restored cluster's own backup directory.
+const BACKUP_TO_ENV: &str = "ANNULUS_BACKUP_TO";
+/// Environment variable that adds the archives to a list of backups. Older images ignore it.
+const LIST_ALL_ENV: &str = "ANNULUS_LIST_ALL";
+/// Environment variable with the directory for temporary files. The pod template may set it, to use a volume of its own.
+const TEMPORARY_DIRECTORY_ENV: &str = "TMPDIR";
 
 /// The task of a guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,25 +90,41 @@ pub enum Task {
         keep_days: Option<i32>,
     },
     /// Restores data from a location.
-    Restore {
-        /// Restores only keys that match this pattern.
-        keys: Option<String>,
-        /// Restores only keys that the cluster does not have.
-        only_missing: bool,
-        /// Succeeds even if the cluster cannot store some keys.
-        allow_skipped_keys: bool,
-        /// Keeps restoring each newer backup, for a standby cluster.
-        follow: bool,
-        /// The time up to which an archive is restored.
-        until: Option<Timestamp>,
-        /// Number of workers that restore an archive.
-        workers: Option<i32>,
-    },
-    /// Lists the backups at a location.
+    Restore(RestoreTask),
+    /// Lists the archives and backups at a location.
     List {
-        /// Lists the continuous archives instead.
+        /// Lists only the continuous archives.
         archives: bool,
+        /// Verifies all files.
+        check: bool,
     },
+}
+
+/// The settings of a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreTask {
+    /// Restores only keys that match this pattern. It is set for every request, and never for the initial restore.
+    pub keys: Option<String>,
+    /// Restores only the keys of these databases, unless it is empty.
+    pub databases: Vec<u8>,
+    /// Restores only keys that the cluster does not have.
+    pub only_missing: bool,
+    /// Only reports what the restore would do.
+    pub dry_run: bool,
+    /// Succeeds even if the cluster cannot store some keys.
+    pub allow_skipped_keys: bool,
+    /// Keeps restoring each newer backup, for a standby cluster.
+    pub follow: bool,
+    /// The time up to which an archive is restored.
+    pub until: Option<Timestamp>,
+    /// Whether the selected keys come from an archive. They are first extracted into temporary files.
+    pub extracts_keys: bool,
+    /// Number of workers that restore an archive.
+    pub workers: Option<i32>,
+    /// ID of the newer history that the restore may abandon.
+    pub discard: Option<String>,
+    /// URL of the cluster's own backup directory, which is checked for such a history.
+    pub own_directory: Option<String>,
 }
 
 impl Task {
@@ -106,10 +133,16 @@ impl Task {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Backup { .. } => "backup",
-            Self::Restore { .. } => "restore",
+            Self::Restore(_) => "restore",
             Self::Archive(_) => "archive",
             Self::List { .. } => "backups",
         }
+    }
+
+    /// Returns whether the task needs a volume for temporary files.
+    #[must_use]
+    pub fn has_temporary_files(&self) -> bool {
+        matches!(self, Self::Restore(RestoreTask { extracts_keys: true, .. }))
     }
 }
 
@@ -160,31 +193,17 @@ pub(super) fn guest_pod(
             ..Volume::default()
         });
     }
+    let mut variables = variables(cluster, task);
+    if task.has_temporary_files() && template.env.iter().all(|variable| variable.name != TEMPORARY_DIRECTORY_ENV) {
+        let ((name, path), empty_dir) = (TEMPORARY_VOLUME, Some(EmptyDirVolumeSource::default()));
+        mounts.push(mount(name, path, writable));
+        volumes.push(Volume { name: name.to_owned(), empty_dir, ..Volume::default() });
+        variables.push(variable(TEMPORARY_DIRECTORY_ENV, path));
+    }
     let arguments = arguments(cluster, task, location);
     let mut container = container(cluster, defaults, &template, arguments, secret_name, mounts);
     container.liveness_probe = liveness_probe(task);
-    let variable =
-        |name: &str, value: String| EnvVar { name: name.to_owned(), value: Some(value), value_from: None };
-    let set_to_true = |name| variable(name, "true".to_owned());
-    let env = container.env.get_or_insert_default();
-    if let Task::Restore { allow_skipped_keys: true, .. } = task {
-        env.push(set_to_true(ALLOW_SKIPPED_KEYS_ENV));
-    }
-    match task {
-        Task::Restore { keys: None, only_missing: false, .. } => {
-            // Let a full restore delete the data of an unfinished earlier restore. That is safe only during the cluster's initial
-            // restore, while clients are still blocked.
-            env.extend(is_awaiting_restore(cluster).then(|| set_to_true(RESTART_RESTORE_ENV)))
-        }
-        Task::Backup { .. } => {
-            env.push(set_to_true(AWAIT_FENCE_ENV));
-            env.extend(cluster.lost_data().map(|_| set_to_true(AFTER_LOSS_ENV)));
-            env.extend(cluster.lost_at().map(|at| variable(LOST_AT_ENV, at.0.to_string())));
-            let before_loss = cluster.status.as_ref().and_then(|status| status.backup_before_loss.clone());
-            env.extend(before_loss.map(|name| variable(BEFORE_LOSS_ENV, name)));
-        }
-        _ => {}
-    }
+    container.env.get_or_insert_default().extend(variables);
     let node_affinity = template.affinity.as_ref().and_then(|affinity| affinity.node_affinity.clone());
     PodTemplateSpec {
         metadata: Some(ObjectMeta {
@@ -204,14 +223,50 @@ pub(super) fn guest_pod(
     }
 }
 
+/// Returns the settings that older images may ignore. They would reject an unknown flag.
+fn variables(cluster: &KeyValueCluster, task: &Task) -> Vec<EnvVar> {
+    let set_to_true = |name| variable(name, "true");
+    let lost_at = cluster.lost_at().map(|at| variable(LOST_AT_ENV, &at.0.to_string()));
+    let variables = match task {
+        Task::Restore(restore) => {
+            // Let a full restore delete the data of an unfinished earlier restore. That is safe only during the cluster's initial
+            // restore, while clients are still blocked.
+            let may_restart = restore.keys.is_none() && !restore.only_missing && is_awaiting_restore(cluster);
+            vec![
+                restore.allow_skipped_keys.then(|| set_to_true(ALLOW_SKIPPED_KEYS_ENV)),
+                may_restart.then(|| set_to_true(RESTART_RESTORE_ENV)),
+                restore.discard.as_ref().map(|id| variable(DISCARD_ENV, id)),
+                restore.own_directory.as_ref().map(|url| variable(BACKUP_TO_ENV, url)),
+            ]
+        }
+        Task::Backup { .. } => {
+            let before_loss = cluster.status.as_ref().and_then(|status| status.backup_before_loss.as_ref());
+            vec![
+                Some(set_to_true(AWAIT_FENCE_ENV)),
+                cluster.lost_data().map(|_| set_to_true(AFTER_LOSS_ENV)),
+                lost_at,
+                before_loss.map(|name| variable(BEFORE_LOSS_ENV, name)),
+            ]
+        }
+        Task::Archive(_) => vec![lost_at],
+        Task::List { archives, .. } => vec![(!archives).then(|| set_to_true(LIST_ALL_ENV))],
+    };
+    variables.into_iter().flatten().collect()
+}
+
+/// Escapes `$`, because Kubernetes expands `$(NAME)` in the values of variables.
+fn variable(name: &str, value: &str) -> EnvVar {
+    EnvVar { name: name.to_owned(), value: Some(value.replace('$', "$$")), value_from: None }
+}
+
 /// Returns the probe with which the kubelet ends a hung pod, even if the operator cannot reach it.
 fn liveness_probe(task: &Task) -> Option<Probe> {
     let (path, period_seconds) = match task {
-        Task::Backup { .. } | Task::Restore { keys: Some(_), .. } => {
+        Task::Backup { .. } | Task::Restore(RestoreTask { keys: Some(_), .. }) => {
             (format!("/progress?stallSeconds={POD_STALL_SECONDS}"), 60)
         }
         Task::Archive(_) => ("/progress".to_owned(), 10),
-        Task::Restore { .. } | Task::List { .. } => return None,
+        Task::Restore(_) | Task::List { .. } => return None,
     };
     let port = IntOrString::Int(PROGRESS_PORT.into());
     Some(Probe {
@@ -319,24 +374,27 @@ fn arguments(cluster: &KeyValueCluster, task: &Task, location: &Location) -> Vec
             arguments.extend(keep_days.iter().map(|days| format!("--keep-days={days}")));
             arguments.extend(workers.iter().map(|workers| format!("--workers={workers}")));
         }
-        Task::Restore { keys, only_missing, follow, until, workers, allow_skipped_keys: _ } => {
+        Task::Restore(RestoreTask { keys, databases, only_missing, dry_run, follow, until, workers, .. }) => {
             arguments.push(format!("--from={url}"));
             arguments.extend(keys.iter().map(|keys| format!("--keys={keys}")));
             arguments.extend(only_missing.then(|| "--only-missing".to_owned()));
+            arguments.extend(databases.iter().map(|database| format!("--database={database}")));
+            arguments.extend(dry_run.then(|| "--dry-run".to_owned()));
             arguments.extend(follow.then(|| "--follow".to_owned()));
             arguments.extend(until.iter().map(|until| format!("--until={until}")));
             arguments.extend(workers.iter().map(|workers| format!("--workers={workers}")));
         }
-        Task::List { archives } => {
+        Task::List { archives, check } => {
             arguments.push(format!("--at={url}"));
             arguments.extend(archives.then(|| "--archives".to_owned()));
+            arguments.extend(check.then(|| "--check".to_owned()));
         }
     }
     // Escape `$` in these user-supplied values, because Kubernetes expands `$(NAME)` in arguments.
     arguments.iter_mut().for_each(|argument| *argument = argument.replace('$', "$$"));
     match task {
         Task::List { .. } => return arguments,
-        Task::Archive(_) | Task::Restore { .. } => {}
+        Task::Archive(_) | Task::Restore(_) => {}
         Task::Backup { name, .. } => {
             arguments.extend(name.is_none().then(|| format!("--name=$({JOB_NAME_ENV})")));
             arguments.push(format!("--run=$({JOB_UID_ENV})"));

@@ -4,12 +4,12 @@
 //! `spec.restore.follow`, the cluster is a *standby*: it keeps restoring the newest backup of another cluster. The Jobs' pods are
 //! guests.
 
-use super::guest::{TASK_LABEL, Task, guest_pod};
+use super::guest::{RestoreTask, TASK_LABEL, Task, guest_pod};
 use super::{
     CLUSTER_UID_LABEL, Defaults, hex, is_awaiting_restore, labels, metadata, restore_would_delete_writes,
     set_fingerprint,
 };
-use crate::crd::{Backup, Continuous, KeyValueCluster};
+use crate::crd::{Backup, Continuous, KeyValueCluster, Restore};
 use crate::location::{Location, LocationError, is_backup_name};
 use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use k8s_openapi::api::batch::v1::{
@@ -25,6 +25,8 @@ use std::collections::BTreeMap;
 /// The cluster annotation with which `kubectl annulus` requests a Job.
 pub const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 
+/// The part of a backup directory that holds its archives.
+const ARCHIVES_DIRECTORY: &str = "_archive";
 /// Exit code for a permanent error, which is not retried.
 const PERMANENT_ERROR_EXIT_CODE: i32 = 2;
 const HOUR_SECONDS: i64 = 3600;
@@ -68,18 +70,29 @@ pub enum Command {
         at: Option<String>,
         /// Secret with the credentials for `at`.
         secret_name: Option<String>,
-        /// Whether to list the continuous archives instead.
+        /// Whether to list only the continuous archives.
         #[serde(default)]
         archives: bool,
+        /// Whether to verify all files.
+        #[serde(default)]
+        check: bool,
     },
-    /// Restores keys from a backup into the cluster.
+    /// Restores keys from a backup or an archive into the cluster.
     Restore {
-        /// Name or URL of the backup.
+        /// URL of the source, or its path below the cluster's backup directory.
         from: String,
         /// Secret with the credentials for `from`. If `from` is a name, the default is the Secret of `spec.backup`.
         secret_name: Option<String>,
         /// Pattern of the keys to restore.
         keys: String,
+        /// The databases to restore, or none for all.
+        #[serde(default)]
+        databases: Vec<u8>,
+        /// The time up to which an archive is restored.
+        until: Option<String>,
+        /// Whether to only report what the restore would do.
+        #[serde(default)]
+        dry_run: bool,
         /// Whether to keep existing keys instead of overwriting them.
         #[serde(default)]
         only_missing: bool,
@@ -106,6 +119,9 @@ pub enum RequestError {
         "{0:?} is not a valid backup name: it must start with a letter or digit, contain at most 63 letters, digits, '.', '_' and '-', and not be 'latest' or end in '.rdb'"
     )]
     Name(String),
+    /// The time to restore is malformed.
+    #[error("{0:?} is not a time with a time zone, such as 2026-03-01T12:00:00Z")]
+    Time(String),
 }
 
 /// The reason for a Job that does not belong to the `CronJob`.
@@ -194,14 +210,16 @@ pub fn jobs(
     {
         let workers = restore.workers.filter(|_| !location.is_redis_server());
         let parameters = JobParameters {
-            task: Task::Restore {
-                keys: None,
+            task: Task::Restore(RestoreTask {
                 only_missing: restore.only_missing,
                 allow_skipped_keys: restore.allow_skipped_keys,
                 follow: restore.follow,
                 until,
                 workers,
-            },
+                discard: restore.discard.clone(),
+                own_directory: readable_backup_url(cluster, restore, &location),
+                ..RestoreTask::default()
+            }),
             location: &location,
             secret_name: restore.secret_name.as_ref(),
             retries: if restore.follow { FOLLOW_RETRIES } else { RESTORE_RETRIES },
@@ -212,10 +230,11 @@ pub fn jobs(
         let skipped = if restore.allow_skipped_keys { " allowSkippedKeys" } else { "" };
         let until = until.map(|until| format!(" until {until}")).unwrap_or_default();
         let workers = workers.map(|workers| format!(" workers {workers}")).unwrap_or_default();
+        let discard = restore.discard.as_ref().map(|id| format!(" discard {id}")).unwrap_or_default();
         let name_seed = match restore.follow {
             // This Job runs for years, so its name depends on its whole spec. An upgrade or a spec change then replaces it.
             true => serde_json::to_string(&job_spec(cluster, defaults, &parameters)).unwrap_or_default(),
-            false => format!("{} {secret_name}{only_missing}{skipped}{until}{workers}", restore.from),
+            false => format!("{} {secret_name}{only_missing}{skipped}{until}{workers}{discard}", restore.from),
         };
         jobs.insert(JobPurpose::Restore, job(cluster, defaults, &parameters, &name_seed));
     }
@@ -234,10 +253,19 @@ pub fn jobs(
     (jobs, request_error)
 }
 
+/// Returns the URL of `spec.backup.to`, if the pod that restores from `source` can read it. A standby does not need it.
+fn readable_backup_url(cluster: &KeyValueCluster, restore: &Restore, source: &Location) -> Option<String> {
+    let backup = cluster.spec.backup.as_ref().filter(|_| !restore.follow && !source.is_redis_server())?;
+    let Location { url, claim } = Location::parse(&backup.to).ok()?;
+    let is_readable =
+        if claim.is_some() { claim == source.claim } else { backup.secret_name == restore.secret_name };
+    is_readable.then_some(url)
+}
+
 /// Returns whether the cluster should be archived. Partly restored data must not become a recovery point.
 #[must_use]
 pub fn wants_archive(cluster: &KeyValueCluster) -> bool {
-    cluster.spec.backup.as_ref().is_some_and(|backup| backup.continuous.is_some()) && !is_awaiting_restore(cluster)
+    cluster.continuous().is_some() && !is_awaiting_restore(cluster)
 }
 
 /// Builds the Job that writes the continuous archive. Its name depends on its whole spec, so that any change replaces it.
@@ -245,7 +273,7 @@ fn archiver(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<Job> {
     let level = cluster.status.as_ref()?.data_level?.unsigned_abs();
     let backup = cluster.spec.backup.as_ref().filter(|_| wants_archive(cluster) && level >= DATA_LEVEL_ARCHIVE)?;
     let parameters = JobParameters {
-        task: Task::Archive(backup.continuous.clone()?),
+        task: Task::Archive(cluster.continuous()?),
         location: &Location::parse(&backup.to).ok()?,
         secret_name: backup.secret_name.as_ref(),
         // The operator replaces a failed archiver.
@@ -287,11 +315,23 @@ fn job_for_request(
             let (keep, keep_days) = backup.map_or((None, None), |backup| (backup.keep, backup.keep_days));
             (Task::Backup { name, keep, keep_days }, default_location(None)?)
         }
-        Command::Backups { at: Some(at), secret_name, archives } => (Task::List { archives }, (at, secret_name)),
-        Command::Backups { at: None, secret_name, archives } => {
-            (Task::List { archives }, default_location(secret_name)?)
+        Command::Backups { at, secret_name, archives, check } => {
+            let location = match at {
+                Some(at) => (at, secret_name),
+                None => default_location(secret_name)?,
+            };
+            (Task::List { archives, check }, location)
         }
-        Command::Restore { from, secret_name, keys, only_missing, allow_skipped_keys } => {
+        Command::Restore {
+            from,
+            secret_name,
+            keys,
+            databases,
+            until,
+            dry_run,
+            only_missing,
+            allow_skipped_keys,
+        } => {
             let location = match from.contains("://") {
                 true => (from, secret_name),
                 // `from` names one of the cluster's own backups.
@@ -300,18 +340,17 @@ fn job_for_request(
                     (format!("{}/{from}", directory.trim_end_matches('/')), secret_name)
                 }
             };
-            let keys = Some(keys);
-            (
-                Task::Restore {
-                    keys,
-                    only_missing,
-                    allow_skipped_keys,
-                    follow: false,
-                    until: None,
-                    workers: None,
-                },
-                location,
-            )
+            let task = RestoreTask {
+                keys: Some(keys),
+                databases,
+                only_missing,
+                dry_run,
+                allow_skipped_keys,
+                extracts_keys: until.is_some() || location.0.split('/').any(|part| part == ARCHIVES_DIRECTORY),
+                until: until.map(|text| text.parse().map_err(|_| RequestError::Time(text))).transpose()?,
+                ..RestoreTask::default()
+            };
+            (Task::Restore(task), location)
         }
     };
     let parameters = JobParameters {
@@ -382,11 +421,14 @@ fn job_spec(cluster: &KeyValueCluster, defaults: &Defaults, parameters: &JobPara
             status: "True".to_owned(),
         }]),
     };
+    // A pod whose temporary files fill its host is evicted too, and its replacements would fill one host after another.
+    let rules =
+        std::iter::once(permanent_error).chain((!task.has_temporary_files()).then_some(disrupted)).collect();
     // There is no deadline, because the duration grows with the data. The operator aborts a Job that stalls.
     JobSpec {
         backoff_limit: Some(*retries),
         ttl_seconds_after_finished: *ttl_seconds,
-        pod_failure_policy: (*retries > 0).then(|| PodFailurePolicy { rules: vec![permanent_error, disrupted] }),
+        pod_failure_policy: (*retries > 0).then_some(PodFailurePolicy { rules }),
         template: guest_pod(cluster, defaults, task, location, *secret_name),
         ..JobSpec::default()
     }

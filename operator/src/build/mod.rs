@@ -24,7 +24,8 @@ pub use credentials::{
     peers_secret, peers_secret_name, token_keys,
 };
 pub use guest::{
-    GUEST_OF_LABEL, PROGRESS_PORT, STALL_SECONDS, TASK_LABEL, Task, allows_skipped_keys, marks_data_loss,
+    GUEST_OF_LABEL, PROGRESS_PORT, RestoreTask, STALL_SECONDS, TASK_LABEL, Task, allows_skipped_keys,
+    marks_data_loss,
 };
 pub use jobs::{
     Command, JobPurpose, REQUEST_ANNOTATION, Request, RequestError, archiver_copy, cron_job, cron_job_name, jobs,

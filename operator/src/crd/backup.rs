@@ -3,12 +3,17 @@
 //! A *standby* is a cluster that *follows* another cluster, the *primary*, by restoring its archive or backups. When the standby
 //! is promoted, it writes a record of the promotion next to the backups. The primary reads that record, and stops serving.
 
+use super::KeyValueCluster;
 use super::archive::{ArchiveProgress, ArchiveStatus, Continuous};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::KubeSchema;
+use kube::{KubeSchema, ResourceExt};
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+
+/// The annotation in which a client-side `kubectl apply` records the manifest.
+const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Backup settings. Each backup copies all data to external storage. It runs as a Job, while reads and writes continue.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -28,9 +33,9 @@ pub struct Backup {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: Option<String>,
-    /// Archives changes every few seconds, for `spec.restore.until` and for standbys. `{}` selects the defaults. Needs data level 6.
-    /// The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Archives changes every few seconds, for `spec.restore.until` and for standbys. `{}` or no value selects the defaults.
+    /// Needs data level 6. The fields `schedule`, `keep`, `keepDays` and `now` apply only to RDB backups.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Option::is_none")]
     pub continuous: Option<Continuous>,
     /// Backup schedule in five-field cron format, in UTC. For example, `0 3 * * *` is daily at 03:00. If unset, backups are taken
     /// only on demand.
@@ -97,8 +102,8 @@ pub struct Restore {
     /// field to promote the standby: it restores the newest recovery point, and then accepts clients.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
-    /// Restores the continuous archive in `from` up to this time, such as `2026-03-01T12:00:00Z`. The cluster gets the last recovery
-    /// point that contains no later write. Default: the newest recovery point.
+    /// Restores the continuous archive in `from` up to this time, such as `2026-03-01T12:00:00Z` or `2026-03-01T13:00:00+01:00`. The
+    /// cluster gets the last recovery point that contains no later write. Default: the newest recovery point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64), extend("format" = "date-time"))]
     pub until: Option<String>,
@@ -106,6 +111,32 @@ pub struct Restore {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 64))]
     pub workers: Option<i32>,
+    /// ID of the newer history that this restore knowingly abandons. The error of a refused restore names it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 36))]
+    #[x_kube(
+        validation = Rule::new("self.matches('^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$')")
+            .message("spec.restore.discard must be a UUID; copy it from the error of the refused restore")
+    )]
+    pub discard: Option<String>,
+}
+
+impl KeyValueCluster {
+    /// Returns the settings of the continuous archive, if it is enabled.
+    ///
+    /// `continuous:` without a value enables it. A client-side `kubectl apply` removes such a field from the spec, and leaves it only in
+    /// its record of the manifest.
+    #[must_use]
+    pub fn continuous(&self) -> Option<Continuous> {
+        self.spec.backup.as_ref()?.continuous.clone().or_else(|| {
+            let applied: Value = serde_json::from_str(self.annotations().get(LAST_APPLIED_ANNOTATION)?).ok()?;
+            applied.pointer("/spec/backup/continuous")?.is_null().then(Continuous::default)
+        })
+    }
+}
+
+fn null_as_default<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Continuous>, D::Error> {
+    Option::deserialize(deserializer).map(|settings| Some(settings.unwrap_or_default()))
 }
 
 impl Restore {
@@ -231,6 +262,9 @@ pub struct JobStatus {
     /// Number of keys and function libraries that could not be restored. `message` lists the first ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped: Option<i64>,
+    /// What a restore of selected keys is going to do to each database. It is set before anything is written.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub plan: Vec<DatabasePlan>,
     /// Whether the backup was taken while the cluster reported data loss.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_loss: bool,
@@ -254,6 +288,23 @@ pub struct JobStatus {
     /// Time when the Job finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
+}
+
+/// The selected keys of one database, by what a restore does to them.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
+pub struct DatabasePlan {
+    /// Number of the database.
+    pub database: i32,
+    /// Keys that have another value or expiry in the cluster.
+    pub replaced: i64,
+    /// Keys that the cluster does not have.
+    pub created: i64,
+    /// Keys that are the same in the cluster.
+    pub equal: i64,
+    /// Keys that are left unchanged because only missing ones are wanted, or because an interrupted attempt has restored them.
+    pub kept: i64,
+    /// Keys that have expired since they were saved.
+    pub expired: i64,
 }
 
 /// Phase of the Job.

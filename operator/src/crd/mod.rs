@@ -16,7 +16,9 @@ mod user;
 
 pub use archive::{ArchiveProgress, ArchiveStatus, BaseProgress, Continuous};
 pub use auth::{Auth, AuthMode, UserNamespace};
-pub use backup::{Backup, BackupStatus, Fence, JobPhase, JobStatus, RequestStatus, Restore, RestoreStatus};
+pub use backup::{
+    Backup, BackupStatus, DatabasePlan, Fence, JobPhase, JobStatus, RequestStatus, Restore, RestoreStatus,
+};
 pub use placement::{FailureDomain, NodeLocation, RollingRestart, WorstFailure, Zones};
 pub use pod_template::PodTemplate;
 pub use service::{ClientService, ExternalTrafficPolicy, ServiceType};

@@ -9,7 +9,7 @@ use super::{Health, StatusInput, responding};
 use crate::build;
 use crate::crd::{AuthMode, DATA_LOST, RebalanceStatus};
 use crate::users::tenants::{self, TenantProblem};
-use crate::validate::{ineffective_fields, quorums};
+use crate::validate::{has_only_manual_backups, ineffective_fields, quorums};
 use annulus_planner::{Reason, rebind_command};
 use annulus_proto::v1::NodeStatus;
 use dynamo::ring::DATA_LEVEL_ATOMIC;
@@ -335,6 +335,12 @@ fn valid(input: &StatusInput<'_>) -> ConditionValue {
             "FieldDeprecated",
             "spec.rebalance.parallelMoves has no effect; remove it, and limit how fast data moves with \
              spec.rebalance.maxBytesPerSecond"
+                .to_owned(),
+        ),
+        None if has_only_manual_backups(input.cluster) => (
+            true,
+            "BackupsOnDemand",
+            "spec.backup takes backups only on request; for automatic ones, add `continuous: {}` or a schedule"
                 .to_owned(),
         ),
         None => (true, "SpecWorks", "the spec is valid".to_owned()),

@@ -60,6 +60,12 @@ pub(super) fn ineffective_archive(cluster: &KeyValueCluster) -> Option<String> {
     })
 }
 
+/// Returns whether `spec.backup` is set, but enables neither the archive nor a schedule.
+#[must_use]
+pub fn has_only_manual_backups(cluster: &KeyValueCluster) -> bool {
+    cluster.spec.backup.as_ref().is_some_and(|backup| backup.schedule.is_none()) && cluster.continuous().is_none()
+}
+
 fn check_continuous(Continuous { interval, keep_days, workers }: &Continuous) -> Result<(), SpecError> {
     if let Some(text) = interval
         && !matches!(quantity::seconds(text), Some(1..=INTERVAL_SECONDS_MAX))

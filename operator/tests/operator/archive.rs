@@ -1,12 +1,13 @@
 //! Tests the continuous archive across reconciliations: its Job, its status, the fence, and restores from it.
 
-use crate::backups::{JobsWorld, arguments, at, cluster, job};
+use crate::backups::{JobsWorld, UID, arguments, at, cluster, job, report_data_loss};
 use annulus_operator::build::{JobPurpose, is_closed_to_clients};
-use annulus_operator::crd::{ArchiveStatus, JobPhase, RingStatus};
+use annulus_operator::crd::{ArchiveStatus, JobPhase, LostData, RingStatus};
 use annulus_operator::jobs::may_have_jobs;
 use annulus_operator::metrics::{ClusterLabels, Metrics};
-use annulus_operator::validate::{check_backups, ineffective_fields, validate};
+use annulus_operator::validate::{check_backups, has_only_manual_backups, ineffective_fields, validate};
 use dynamo::ring::Policy;
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use serde_json::{Value, json};
@@ -39,6 +40,89 @@ fn archive(world: &mut JobsWorld) -> ArchiveStatus {
 
 fn policy(world: &JobsWorld) -> Policy {
     validate(&world.cluster, Some("node:1")).unwrap().policy
+}
+
+fn variable(job: &Job, name: &str) -> Option<String> {
+    let pod = job.spec.clone()?.template.spec?;
+    pod.containers[0].env.iter().flatten().find(|variable| variable.name == name)?.value.clone()
+}
+
+#[test]
+fn continuous_without_a_value_enables_the_archive() {
+    let (absent, null) = (json!({"backup": {"to": URL}}), json!({"backup": {"to": URL, "continuous": null}}));
+    // A client-side `kubectl apply` leaves the null only in its annotation.
+    for (spec, applied, is_archived) in [(&null, &absent, true), (&absent, &null, true), (&absent, &absent, false)]
+    {
+        let (mut world, applied) = (JobsWorld::with_ring(spec), json!({"spec": applied}).to_string());
+        world.cluster.annotations_mut().insert("kubectl.kubernetes.io/last-applied-configuration".into(), applied);
+        world.status().data_level = Some(6);
+        assert_eq!((world.reconcile().create.len(), policy(&world).key_log), (is_archived.into(), is_archived));
+        assert_eq!(has_only_manual_backups(&world.cluster), !is_archived);
+    }
+}
+
+#[test]
+fn archiver_is_told_of_a_data_loss_until_it_is_confirmed() {
+    let mut world = archiving();
+    report_data_loss(&mut world, LostData::default());
+    let plan = world.reconcile();
+    assert_eq!((variable(&plan.create[0], "ANNULUS_LOST_AT"), plan.delete.len()), (Some(at(100).to_string()), 1));
+    world.cluster.annotations_mut().insert("annulus.dev/give-up".to_owned(), UID.to_owned());
+    assert_eq!(variable(&world.reconcile().create[0], "ANNULUS_LOST_AT"), None);
+}
+
+#[test]
+fn discard_starts_a_new_restore() {
+    let restore =
+        |discard| job(&cluster(&json!({"restore": {"from": URL, "discard": discard}})), JobPurpose::Restore);
+    let (plain, discarding) = (restore(None), restore(Some(UID)));
+    assert_eq!(plain.name_any(), "demo-restore-e4c4fc06", "an upgrade must not replace a running restore");
+    assert_ne!(plain.name_any(), discarding.name_any());
+    assert_eq!([plain, discarding].map(|job| variable(&job, "ANNULUS_RESTORE_DISCARD")), [None, Some(UID.into())]);
+}
+
+#[test]
+fn restore_checks_the_own_backup_directory_if_its_pod_can_read_it() {
+    for (from, to, backup_secret, expected) in [
+        (URL, URL, "keys", Some(URL)),
+        (URL, "s3://backups/new", "other", None),
+        ("pvc://archive/old", "pvc://archive/new", "other", Some("file:///backup/new")),
+        ("pvc://archive/old", "pvc://another/new", "keys", None),
+        (URL, "pvc://archive/new", "keys", None),
+    ] {
+        let (restore, backup) =
+            (json!({"from": from, "secretName": "keys"}), json!({"to": to, "secretName": backup_secret}));
+        let cluster = cluster(&json!({"restore": restore, "backup": backup}));
+        assert_eq!((check_backups(&cluster), ineffective_fields(&cluster, None)), (Ok(()), None));
+        assert_eq!(
+            variable(&job(&cluster, JobPurpose::Restore), "ANNULUS_BACKUP_TO").as_deref(),
+            expected,
+            "{to}"
+        );
+    }
+}
+
+/// Older images reject these flags, whereas they would ignore variables, and restore the wrong keys.
+#[test]
+fn request_passes_its_selection_as_flags_and_gets_a_temporary_volume() {
+    let mut world = JobsWorld::with_ring(&json!({"backup": {"to": URL}}));
+    let restore = json!({"from": "_archive", "keys": "*", "databases": [8, 9], "dryRun": true, "until": "2026-03-01T13:00:00.123+01:00"});
+    world.set_request(&json!({"id": "a", "command": {"restore": restore}}));
+    let restore = job(&world.cluster, JobPurpose::Request);
+    let (directory, template) = (variable(&restore, "TMPDIR").unwrap(), restore.spec.unwrap().template);
+    assert_eq!(
+        arguments(&template)[1..7].join(" "),
+        format!(
+            "--from={URL}/_archive --keys=* --database=8 --database=9 --dry-run --until=2026-03-01T12:00:00.123Z"
+        )
+    );
+    let mounts = template.spec.unwrap().containers.remove(0).volume_mounts.unwrap();
+    assert!(mounts.iter().any(|mount| mount.mount_path == directory));
+
+    world.set_request(&json!({"id": "b", "command": {"backups": {"check": true}}}));
+    let list = job(&world.cluster, JobPurpose::Request);
+    assert!(variable(&list, "ANNULUS_LIST_ALL").is_some());
+    assert_eq!(arguments(&list.spec.unwrap().template)[2..], ["--check"]);
 }
 
 #[test]

@@ -441,7 +441,7 @@ fn unmarked_backup_after_data_loss_is_not_mistaken_for_the_last_good_backup() {
 }
 
 /// Makes the status report that a node's data was lost at second 100. `UID` doubles as that node's ID, its incarnation.
-fn report_data_loss(world: &mut JobsWorld, lost: LostData) {
+pub fn report_data_loss(world: &mut JobsWorld, lost: LostData) {
     let condition = json!({
         "type": "DataLost", "status": "True", "reason": "", "message": "", "lastTransitionTime": at(100).to_string(),
     });
