@@ -163,6 +163,7 @@ fn invalid_clusters() -> Vec<(String, Value, &'static str)> {
         (json!({"backup": {"to": "pvc://a", "continuous": {"interval": "1m"}}}), "from 1s to 30s"),
         (json!({"restore": {"from": "pvc://a", "until": "yesterday"}}), "date-time"),
         (json!({"restore": {"from": "pvc://a/latest", "until": "2026-03-01T12:00:00Z"}}), "backup directory"),
+        (json!({"restore": {"from": "pvc://a", "discard": "yes"}}), "must be a UUID"),
         (json!({"replaceAfter": "5s"}), "at least 10s"),
         (json!({"replaceAfter": "soon"}), "at least 10s"),
         (json!({"zones": {"topologyKey": "zone", "weights": {"a": 0}}}), "from 1 to 100"),

@@ -4,6 +4,7 @@
 
 mod bank;
 mod s3;
+mod undo;
 
 use self::bank::Bank;
 use self::s3::S3Server;

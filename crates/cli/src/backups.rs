@@ -3,9 +3,9 @@
 //! own field `job` is the Job's name.
 
 use crate::cluster::Kubernetes;
-use anyhow::{Context, bail, ensure};
-use k8s_openapi::api::core::v1::Pod;
-use kube::api::{Api, DynamicObject, ListParams, LogParams};
+use anyhow::{bail, ensure};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::DynamicObject;
 use serde_json::{Value, json};
 use std::fmt::Write;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,63 +16,80 @@ const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Arguments of `restore`.
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true).multiple(true).args(["until", "databases", "keys", "only_missing"]))]
+pub struct RestoreArguments {
+    /// Name of the KeyValueCluster.
+    name: String,
+    /// What to restore: the name of one of the cluster's backups, _archive/ID, or a URL such as s3://BUCKET/PREFIX/NAME (default: the
+    /// latest RDB backup, or the archive with --until).
+    #[arg(long, value_name = "BACKUP")]
+    from: Option<String>,
+    /// Secret with the credentials and endpoint (default: spec.backup.secretName, unless --from is a URL).
+    #[arg(long, value_name = "SECRET")]
+    secret_name: Option<String>,
+    /// Restore the keys as they were just before this time, such as 2026-03-01T12:00:00Z or 2026-03-01T13:00:00+01:00. Without
+    /// --database or --keys, this rolls back the keys of all databases.
+    #[arg(long, value_name = "TIME")]
+    until: Option<Timestamp>,
+    /// Restore only the keys of these databases, such as 8 or 8,9.
+    #[arg(long = "database", value_name = "NUMBERS", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..16))]
+    databases: Vec<u8>,
+    /// Restore the keys that match this Redis glob pattern, such as 'cart:*'. Existing keys are overwritten, unless --only-missing is
+    /// set. Unless it is '*', a pattern that would replace keys in several databases needs --database.
+    #[arg(long, value_name = "PATTERN")]
+    keys: Option<String>,
+    /// Restore only keys that the cluster does not have, so that nothing is overwritten. This includes keys deleted since the
+    /// backup.
+    #[arg(long)]
+    only_missing: bool,
+    /// Verify the source, and show what would be restored, without writing to the cluster.
+    #[arg(long)]
+    dry_run: bool,
+    /// Succeed even if the cluster cannot store some keys, and list them.
+    #[arg(long)]
+    allow_skipped_keys: bool,
+}
+
+impl RestoreArguments {
+    fn source(&self) -> &str {
+        self.from.as_deref().unwrap_or(if self.until.is_some() { "_archive" } else { "latest" })
+    }
+
+    fn request(&self) -> Value {
+        let keys = self.keys.as_deref().unwrap_or("*");
+        let mut restore = json!({"from": self.source(), "secretName": self.secret_name, "keys": keys});
+        // These are sent only if set, because older operators reject unknown fields.
+        for (field, value) in [
+            ("until", self.until.map(|until| json!(until.to_string()))),
+            ("databases", (!self.databases.is_empty()).then(|| json!(self.databases))),
+            ("onlyMissing", self.only_missing.then_some(json!(true))),
+            ("dryRun", self.dry_run.then_some(json!(true))),
+            ("allowSkippedKeys", self.allow_skipped_keys.then_some(json!(true))),
+        ] {
+            value.into_iter().for_each(|value| restore[field] = value);
+        }
+        json!({"restore": restore})
+    }
+}
+
 /// Requests a backup, and waits for it to finish.
 pub async fn backup(kubernetes: &Kubernetes, cluster: &str, name: Option<&str>) -> anyhow::Result<String> {
     let job = run_request(kubernetes, cluster, &json!({"backup": {"name": name}})).await?;
-    let message = Some(string_field(&job, "message")).filter(|message| !message.is_empty());
-    let message = message.map(|message| format!("\n{message}")).unwrap_or_default();
+    check_success(&job)?;
+    let message = format_remarks(&job);
     Ok(format!("backup {} is complete: {}{message}", string_field(&job, "name"), format_totals(&job)))
 }
 
-/// Lists the backups at `directory_url`, which defaults to the cluster's backup destination. `secret_name` is the Secret with the
-/// credentials for that storage. With `archives`, lists the continuous archives instead.
-pub async fn list(
-    kubernetes: &Kubernetes,
-    cluster: &str,
-    directory_url: Option<&str>,
-    secret_name: Option<&str>,
-    archives: bool,
-) -> anyhow::Result<String> {
-    let mut command = json!({"backups": {"at": directory_url, "secretName": secret_name}});
-    if archives {
-        // Sent only if set, because older operators reject unknown fields.
-        command["backups"]["archives"] = json!(true);
+/// Restores keys into the cluster, and waits for the restore to finish.
+pub async fn restore(kubernetes: &Kubernetes, arguments: &RestoreArguments) -> anyhow::Result<String> {
+    let job = run_request(kubernetes, &arguments.name, &arguments.request()).await?;
+    check_success(&job)?;
+    if arguments.dry_run {
+        return Ok(format!("dry run: nothing was written{}", format_remarks(&job)));
     }
-    let job = run_request(kubernetes, cluster, &command).await?;
-    let pods: Api<Pod> = Api::namespaced(kubernetes.client().clone(), kubernetes.namespace());
-    let selector = format!("batch.kubernetes.io/job-name={}", string_field(&job, "job"));
-    let found = pods
-        .list(&ListParams::default().labels(&selector))
-        .await
-        .context("reading the pod that lists the backups")?;
-    let succeeded =
-        |pod: &&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Succeeded");
-    let pod = found.items.iter().find(succeeded).and_then(|pod| pod.metadata.name.as_deref());
-    let pod = pod.context("the pod that listed the backups no longer exists; try again")?;
-    let log = pods.logs(pod, &LogParams::default()).await.context("reading the list from the pod's log")?;
-    Ok(if archives { format_archives(&log) } else { format_table(&log) })
-}
-
-/// Restores keys from a backup into the cluster, and waits for the restore to finish. `keys` is a glob pattern that selects the keys.
-/// If `only_missing` is set, keys that already exist in the cluster are left unchanged.
-pub async fn restore(
-    kubernetes: &Kubernetes,
-    cluster: &str,
-    from: &str,
-    secret_name: Option<&str>,
-    keys: Option<&str>,
-    only_missing: bool,
-    allow_skipped_keys: bool,
-) -> anyhow::Result<String> {
-    let mut restore = json!({"from": from, "secretName": secret_name, "keys": keys.unwrap_or("*")});
-    for (field, is_set) in [("onlyMissing", only_missing), ("allowSkippedKeys", allow_skipped_keys)] {
-        // Sent only if set, because older operators reject unknown fields.
-        if is_set {
-            restore[field] = json!(true);
-        }
-    }
-    let job = run_request(kubernetes, cluster, &json!({"restore": restore})).await?;
-    format_restore(&job, from, allow_skipped_keys)
+    format_restore(&job, arguments.source(), arguments.allow_skipped_keys)
 }
 
 /// Formats the result of a successful restore Job. Older operators report success even if it has skipped keys without permission.
@@ -87,17 +104,47 @@ fn format_restore(job: &Value, from: &str, allow_skipped_keys: bool) -> anyhow::
     );
     // Prefer the name that the Job reports, because `from` may be just a directory or end in `latest`.
     let name = Some(string_field(job, "name")).filter(|name| !name.is_empty()).unwrap_or_else(|| from.to_owned());
-    let summary = format!("restored from {name}: {}{kept}{skipped}", format_totals(job));
+    let expired: i64 = plan_of(job).filter_map(|counts| counts["expired"].as_i64()).sum();
+    let expired = if expired > 0 { format!("; {expired} had expired since") } else { String::new() };
+    let summary = format!("restored from {name}: {}{kept}{expired}{skipped}", format_totals(job));
     if skipped.is_empty() {
-        return Ok(summary);
+        return Ok(format!("{summary}{}", format_remarks(job)));
     }
     let details = job["message"].as_str().unwrap_or("the log of the Job's pod lists them");
     ensure!(allow_skipped_keys, "{summary}\n{details}");
     Ok(format!("{summary}\n{details}"))
 }
 
-/// Sends a request to the operator, and prints the Job's progress until the Job finishes. Returns the Job's final status.
-async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) -> anyhow::Result<Value> {
+/// Formats the plan of a restore as a table, if the Job has reported one.
+fn format_plan(job: &Value) -> Option<String> {
+    const COLUMNS: [&str; 6] = ["database", "replaced", "created", "equal", "kept", "expired"];
+    plan_of(job).next()?;
+    let format_row = |cells: [String; 6]| cells.map(|cell| format!("{cell:>10}")).join(" ");
+    let mut table = format!("plan, in keys:\n{}", format_row(COLUMNS.map(str::to_uppercase)));
+    for counts in plan_of(job) {
+        let _ = write!(table, "\n{}", format_row(COLUMNS.map(|column| counts[column].to_string())));
+    }
+    Some(table)
+}
+
+fn plan_of(job: &Value) -> impl Iterator<Item = &Value> {
+    job["plan"].as_array().into_iter().flatten()
+}
+
+/// Formats the message of a successful Job as an additional line.
+fn format_remarks(job: &Value) -> String {
+    let message = job["message"].as_str().filter(|message| !message.is_empty());
+    message.map(|message| format!("\n{message}")).unwrap_or_default()
+}
+
+/// Returns the message of a failed Job as an error.
+pub fn check_success(job: &Value) -> anyhow::Result<()> {
+    ensure!(job["phase"] == "Succeeded", "{}", string_field(job, "message"));
+    Ok(())
+}
+
+/// Sends a request to the operator, and prints the Job's plan and progress until the Job finishes. Returns the Job's final status.
+pub async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) -> anyhow::Result<Value> {
     let resource = kubernetes.resource(cluster).await?;
     ensure!(
         resource.data["spec"]["paused"] != true,
@@ -113,7 +160,7 @@ async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) ->
     }
     let id = format!("{:x}", SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos());
     kubernetes.annotate(cluster, REQUEST_ANNOTATION, &json!({"id": id, "command": command}).to_string()).await?;
-    let (started, mut last_progress) = (Instant::now(), String::new());
+    let (started, mut last_progress, mut last_plan) = (Instant::now(), String::new(), None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let resource = kubernetes.resource(cluster).await?;
@@ -124,16 +171,18 @@ async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) ->
             ensure!(!replaced, "another request has replaced this one; see kubectl get jobs");
             ensure!(
                 started.elapsed() < PICKUP_TIMEOUT,
-                "the operator did not start the request within {} s; check that it is running, and that its version supports backups",
+                "the operator did not start the request within {} s; check that it is running, and that its version supports this command and its flags",
                 PICKUP_TIMEOUT.as_secs()
             );
             continue;
         }
         let job = &request["job"];
-        match job["phase"].as_str() {
-            Some("Succeeded") => return Ok(job.clone()),
-            Some("Failed") => bail!("{}", string_field(job, "message")),
-            _ => {}
+        if let Some(plan) = format_plan(job).filter(|plan| last_plan.as_ref() != Some(plan)) {
+            crate::print(&plan)?;
+            last_plan = Some(plan);
+        }
+        if matches!(job["phase"].as_str(), Some("Succeeded" | "Failed")) {
+            return Ok(job.clone());
         }
         let current = format_progress(job);
         if current != last_progress {
@@ -180,22 +229,12 @@ pub fn format_archive(status: &Value) -> Option<String> {
     Some(parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
 }
 
-fn format_window(archive: &Value) -> String {
+/// Formats the newest window of an archive.
+pub fn format_window(archive: &Value) -> String {
     match (archive["from"].as_str(), archive["upTo"].as_str()) {
         (Some(from), Some(up_to)) => format!("restorable from {from} to {up_to}"),
         _ => "no recovery point yet".to_owned(),
     }
-}
-
-/// Formats the archives in a pod's log, each with its path below the backup directory.
-fn format_archives(log: &str) -> String {
-    let format_line = |line: &str| {
-        let archive: Value = serde_json::from_str(line).ok()?;
-        let (id, cluster) = (archive["archive"].as_str()?, string_field(&archive, "cluster"));
-        Some(format!("_archive/{id} of cluster {cluster}: {}", format_window(&archive)))
-    };
-    let lines: Vec<String> = log.lines().filter_map(format_line).collect();
-    if lines.is_empty() { "there are no archives".to_owned() } else { lines.join("\n") }
 }
 
 fn format_totals(job: &Value) -> String {
@@ -203,29 +242,9 @@ fn format_totals(job: &Value) -> String {
     format!("{} keys, {} bytes", number("keys"), number("bytes"))
 }
 
-fn string_field(value: &Value, name: &str) -> String {
+/// Returns a field of a JSON object, or an empty string.
+pub fn string_field(value: &Value, name: &str) -> String {
     value[name].as_str().unwrap_or_default().to_owned()
-}
-
-/// Formats the backups in a pod's log as a table. Each backup is a JSON line, and other lines are ignored.
-fn format_table(log: &str) -> String {
-    let backups = log.lines().filter(|line| line.starts_with('{'));
-    let backups: Vec<Value> = backups.filter_map(|line| serde_json::from_str(line).ok()).collect();
-    if backups.is_empty() {
-        return "there are no backups".to_owned();
-    }
-    let mut table = format!("{:<32} {:<24} {:>12} {:>16}", "NAME", "FINISHED", "KEYS", "BYTES");
-    for backup in &backups {
-        let number =
-            |name: &str| backup[name].as_u64().map_or_else(|| "-".to_owned(), |number| number.to_string());
-        let (name, finished) = (string_field(backup, "name"), string_field(backup, "finishedAt"));
-        let notes =
-            [("afterLoss", "  after data loss"), ("ofFuture", "  timestamp in the future; not used as latest")];
-        let notes: String =
-            notes.into_iter().filter(|(flag, _)| backup[flag] == true).map(|(_, note)| note).collect();
-        let _ = write!(table, "\n{name:<32} {finished:<24} {:>12} {:>16}{notes}", number("keys"), number("bytes"));
-    }
-    table
 }
 
 #[cfg(test)]
@@ -233,29 +252,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_table_ignores_other_log_lines() {
-        let log = "2026-01-02 INFO reads s3://backups/demo\n\
-                   {\"name\":\"before-2.0\",\"finishedAt\":\"2026-01-02T03:00:00Z\",\"keys\":7,\"bytes\":70}\n\
-                   {\"name\":\"2026-01-01\",\"afterLoss\":true}\n";
-        let table = format_table(log);
-        let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[0], ["NAME", "FINISHED", "KEYS", "BYTES"]);
-        assert_eq!(
-            lines[1..],
-            [
-                vec!["before-2.0", "2026-01-02T03:00:00Z", "7", "70"],
-                vec!["2026-01-01", "-", "-", "after", "data", "loss"]
-            ]
-        );
-        assert_eq!(format_table("nothing\n"), "there are no backups");
-    }
-
-    #[test]
     fn restore_that_skipped_keys_fails_unless_that_is_allowed() {
         let job = json!({"keys": 7, "skipped": 1, "message": "skipped 1: key \"large\""});
         assert!(format_restore(&job, "latest", false).unwrap_err().to_string().contains("\"large\""));
         assert!(format_restore(&job, "latest", true).unwrap().contains("\"large\""));
         assert!(format_restore(&json!({"keys": 7, "skipped": 0}), "latest", false).is_ok());
+    }
+
+    #[test]
+    fn restore_request_has_new_fields_only_if_their_flags_are_set() {
+        let request = |flags: &str| {
+            let words = ["annulus", "restore", "demo"].into_iter().chain(flags.split_whitespace());
+            match <crate::Arguments as clap::Parser>::try_parse_from(words).ok()?.command {
+                crate::Command::Restore(arguments) => Some(arguments.request()["restore"].clone()),
+                _ => None,
+            }
+        };
+        assert_eq!(request("--keys a*"), Some(json!({"from": "latest", "secretName": null, "keys": "a*"})));
+        assert_eq!(
+            request("--until 2026-03-01T13:00:00.123+01:00 --database 8,9 --dry-run"),
+            Some(json!({
+                "from": "_archive", "secretName": null, "keys": "*",
+                "until": "2026-03-01T12:00:00.123Z", "databases": [8, 9], "dryRun": true,
+            }))
+        );
+        for flags in ["", "--dry-run", "--database 16", "--until 2026-03-01T12:00:00"] {
+            assert_eq!(request(flags), None, "{flags}");
+        }
     }
 
     #[test]

@@ -43,8 +43,10 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterE
         let is_omitted = match kind {
             // `Ready` is never shown, because it only repeats the phase and `Progressing`.
             "Ready" => true,
-            // Show the warning about a deprecated field, even though `Valid` is true in that case.
-            "Valid" => is_true && condition["reason"] != "FieldDeprecated",
+            // Show these warnings, even though `Valid` is true.
+            "Valid" => {
+                is_true && !matches!(condition["reason"].as_str(), Some("FieldDeprecated" | "BackupsOnDemand"))
+            }
             "Available" | "AuthRequired" | "CertificatesValid" | "UsersValid" | "TenantsIsolated"
             | "FaultTolerant" | "Balanced" => is_true,
             // `Progressing` is false both when there is nothing to do and when manual action is needed, so check the reason.

@@ -6,6 +6,7 @@
 mod backups;
 mod cluster;
 mod explain;
+mod listing;
 mod loss;
 mod report;
 mod show;
@@ -79,42 +80,10 @@ enum Command {
         #[arg(long = "name", value_name = "BACKUP")]
         backup: Option<String>,
     },
-    /// List the backups.
-    Backups {
-        /// Name of the KeyValueCluster.
-        name: String,
-        /// List the continuous archives, with the times that they can restore, instead of the RDB backups.
-        #[arg(long)]
-        archives: bool,
-        /// Backup directory, such as s3://BUCKET/PREFIX (default: spec.backup.to).
-        #[arg(long, value_name = "URL")]
-        at: Option<String>,
-        /// Secret with the credentials and endpoint for --at.
-        #[arg(long, value_name = "SECRET", requires = "at")]
-        secret_name: Option<String>,
-    },
-    /// Restore keys from a backup into a running cluster.
-    Restore {
-        /// Name of the KeyValueCluster.
-        name: String,
-        /// Backup to restore: the name of one of the cluster's backups, or a URL such as s3://BUCKET/PREFIX/NAME.
-        #[arg(long, value_name = "BACKUP", default_value = "latest")]
-        from: String,
-        /// Secret with the credentials and endpoint (default: spec.backup.secretName, unless --from is a URL).
-        #[arg(long, value_name = "SECRET")]
-        secret_name: Option<String>,
-        /// Restore the keys that match this Redis glob pattern, such as 'cart:*'. Existing keys are overwritten, unless
-        /// --only-missing is set.
-        #[arg(long, value_name = "PATTERN", required_unless_present = "only_missing")]
-        keys: Option<String>,
-        /// Restore only keys that the cluster does not have, so that nothing is overwritten. This includes keys deleted since the
-        /// backup.
-        #[arg(long)]
-        only_missing: bool,
-        /// Succeed even if the cluster cannot store some keys, and list them.
-        #[arg(long)]
-        allow_skipped_keys: bool,
-    },
+    /// List the RDB backups, and the times to which the archives can be restored, with their flushes.
+    Backups(listing::Arguments),
+    /// Restore keys from a backup, or from the archive, into a running cluster. No key is deleted.
+    Restore(backups::RestoreArguments),
     /// Acknowledge data loss and clear the DataLost condition, after you have restored the data or accepted its loss.
     ConfirmLoss {
         /// Name of the KeyValueCluster.
@@ -135,26 +104,8 @@ async fn main() -> anyhow::Result<()> {
                 print(&backups::backup(&kubernetes, name, backup.as_deref()).await?)?;
                 return Ok(());
             }
-            Command::Restore { name, from, secret_name, keys, only_missing, allow_skipped_keys } => {
-                let (secret_name, keys) = (secret_name.as_deref(), keys.as_deref());
-                print(
-                    &backups::restore(
-                        &kubernetes,
-                        name,
-                        from,
-                        secret_name,
-                        keys,
-                        *only_missing,
-                        *allow_skipped_keys,
-                    )
-                    .await?,
-                )?;
-                return Ok(());
-            }
-            Command::Backups { name, at, secret_name, archives } => {
-                print(&backups::list(&kubernetes, name, at.as_deref(), secret_name.as_deref(), *archives).await?)?;
-                return Ok(());
-            }
+            Command::Restore(restore) => return Ok(print(&backups::restore(&kubernetes, restore).await?)?),
+            Command::Backups(list) => return listing::list(&kubernetes, list).await,
             Command::ConfirmLoss { name } => {
                 print(&loss::confirm(&kubernetes, name).await?)?;
                 return Ok(());
