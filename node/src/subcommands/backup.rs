@@ -301,7 +301,7 @@ impl Restore {
                     until_ms: until,
                     workers: workers.into(),
                     bytes_per_second: limit,
-                    own_directory: backup_to.map(|url| Location::open(&url, &environment())).transpose()?,
+                    own_directory: backup_to.and_then(|url| open_if_permitted(&url)),
                     discard,
                 };
                 let cluster = guest.join(Limits { value_bytes_max, ..Limits::default() }).await?;
@@ -369,6 +369,12 @@ impl ExportRdb {
         };
         write.await.inspect_err(|error| eprintln!("{error}"))
     }
+}
+
+/// Opens a directory that is not the source of the restore, and that its credentials therefore need not cover.
+fn open_if_permitted(url: &str) -> Option<Location> {
+    let opened = Location::open(url, &environment());
+    opened.inspect_err(|error| tracing::warn!(%error, "cannot check this directory for newer data")).ok()
 }
 
 /// Returns where the cluster's data came from, or `None` if that is unknown or cannot be read now.
