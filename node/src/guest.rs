@@ -1,6 +1,8 @@
 //! Connects backups, restores and live migrations to a ring as a *guest*: a process that has a node's certificate but is not a
 //! member. A guest coordinates requests as a node does, by querying the replicas, but stores no data.
 //!
+//! A guest votes on its clock as a node does, and so uses the cluster's time if its own system clock is wrong.
+//!
 //! A guest sends no read repairs or hints to members. If it did, one that arrived late could resurrect a deleted key: before
 //! tombstones are collected, members wait for their own in-flight operations, but not for those of guests.
 
@@ -9,7 +11,7 @@ use crate::dispatcher::Dispatcher;
 use crate::node::{self, Identity, NodeError, Resources};
 use crate::parts::NodeParts;
 use annulus_backup::archive::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
-use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
+use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep, StepReply};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::snapshot_request::Step;
@@ -20,6 +22,7 @@ use annulus_proto::v1::{
 use annulus_redis::BackupRegistry;
 use annulus_redis::database::Database;
 use annulus_redis::store::{CommandStore, KeyValue};
+use annulus_replication::fault_injection;
 use annulus_replication::net::{self, ChannelError, Connector};
 use annulus_replication::peers::{CallError, call};
 use annulus_replication::ring_state::InstallError;
@@ -30,6 +33,7 @@ use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DocumentError, RingView, from_json};
 use futures::future::{BoxFuture, join_all};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,6 +133,16 @@ impl Guest {
         if let Some(tls) = parts.tls.clone() {
             tokio::spawn(background.clone().run_until_cancelled_owned(tls.reload_periodically()));
         }
+        if !fault_injection::is_enabled("archive-ignores-cluster-time") {
+            let mut votes = parts.peers.clone().guard_clock();
+            // The first poll starts the first vote, for which `is_time_confirmed` then waits.
+            if futures::poll!(tokio::task::unconstrained(&mut votes)).is_pending() {
+                tokio::spawn(background.clone().run_until_cancelled_owned(votes));
+            }
+        }
+        if !parts.peers.is_time_confirmed().await {
+            tracing::warn!("too few nodes have reported their time; using this host's clock until they do");
+        }
         Ok(Self { dispatcher, _background: background.drop_guard() })
     }
 
@@ -152,7 +166,7 @@ impl Cluster for Guest {
         if status.epoch == 0 {
             return Err(String::from("it has no ring"));
         }
-        let hint_targets = status.hint_targets.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
+        let hint_targets = decode_ids(&status.hint_targets);
         Ok(MemberStatus { epoch: status.epoch, hint_targets, keys_owned: status.keys_owned, bytes: status.bytes })
     }
 
@@ -173,7 +187,8 @@ impl Cluster for Guest {
         member: MemberIndex,
         id: u64,
         step: SnapshotStep,
-    ) -> Result<(), String> {
+        holds_writes: bool,
+    ) -> Result<StepReply, String> {
         let (mut client, incarnation) =
             self.dispatcher.parts.peers.client(member).await.map_err(|error| error.to_string())?;
         let step = match step {
@@ -186,8 +201,15 @@ impl Cluster for Guest {
             SnapshotStep::Release => Step::Release,
         };
         let (cluster, incarnation) = (uuid_bytes(view.ring().cluster), uuid_bytes(incarnation));
-        let request = SnapshotRequest { cluster, incarnation, epoch: view.epoch(), id, step: step.into() };
-        call(CALL_TIMEOUT, client.snapshot(request)).await.map(drop).map_err(|error| error.to_string())
+        let request =
+            SnapshotRequest { cluster, incarnation, epoch: view.epoch(), id, step: step.into(), holds_writes };
+        let reply = call(CALL_TIMEOUT, client.snapshot(request)).await.map_err(|error| error.to_string())?;
+        Ok(StepReply {
+            supports_hold: reply.supports_hold,
+            held: Duration::from_micros(reply.held_us),
+            hint_targets: decode_ids(&reply.hint_targets),
+            now_ms: Some(reply.now_ms).filter(|&now_ms| now_ms > 0),
+        })
     }
 
     async fn begin_backup(&self) -> Result<u64, String> {
@@ -233,10 +255,9 @@ impl KeyLogs for Guest {
             seen: Some(KeyLogMark { run: cursor.seen.run, position: cursor.seen.position }),
         };
         let reply = call(CALL_TIMEOUT, client.poll_key_log(request)).await.map_err(|error| error.to_string())?;
-        let ids = |ids: &[Bytes]| ids.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect();
         let member = MemberStatus {
             epoch: reply.epoch,
-            hint_targets: ids(&reply.hint_targets),
+            hint_targets: decode_ids(&reply.hint_targets),
             keys_owned: 0,
             bytes: reply.bytes,
         };
@@ -245,7 +266,7 @@ impl KeyLogs for Guest {
             first: reply.first,
             end: decode_mark(reply.end),
             is_rolled_back: reply.is_rolled_back,
-            writers: ids(&reply.writers),
+            writers: decode_ids(&reply.writers),
         })
     }
 
@@ -279,6 +300,10 @@ impl KeyLogs for Guest {
         unpack_objects(page.map_err(|error| error.to_string())?)
             .ok_or_else(|| String::from("its reply is corrupt"))
     }
+}
+
+fn decode_ids(ids: &[Bytes]) -> BTreeSet<Uuid> {
+    ids.iter().filter_map(|id| Uuid::from_slice(id).ok()).collect()
 }
 
 fn decode_mark(mark: Option<KeyLogMark>) -> Mark {

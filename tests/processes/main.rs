@@ -5,6 +5,7 @@ mod architecture;
 mod atomic; // Transactions and scripts across hash slots.
 mod backup;
 mod backup_memory;
+mod causality; // The order of writes in the recovery points of an archive.
 mod dev; // The `annulus-node dev` command, which runs a local ring.
 mod expiry;
 mod follow; // A standby cluster, which continuously restores another cluster's backups.

@@ -7,6 +7,7 @@ use dynamo::ring::RingView;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 use uuid::Uuid;
 
 /// A cluster to read from. Errors are human-readable descriptions of why a request failed.
@@ -30,13 +31,15 @@ pub trait Cluster: Send + Sync + 'static {
     ) -> Result<Box<dyn Pages>, String>;
 
     /// Asks a member to execute one step for the snapshot `id`. `view` is the ring that was current when the snapshot was started.
+    /// `holds_writes` applies to the steps that take the snapshot: the member then briefly acknowledges no later write.
     async fn snapshot(
         &self,
         view: &RingView,
         member: MemberIndex,
         id: u64,
         step: SnapshotStep,
-    ) -> Result<(), String>;
+        holds_writes: bool,
+    ) -> Result<StepReply, String>;
 
     /// Registers a new backup in the cluster's [`BackupRegistry`](annulus_redis::BackupRegistry), and returns its number. While the
     /// backup is registered, commands such as `RENAME` retain a copy of each value that they move to another hash slot. The backup
@@ -49,7 +52,7 @@ pub trait Cluster: Send + Sync + 'static {
     /// Unregisters a backup.
     async fn end_backup(&self, number: u64) -> Result<(), String>;
 
-    /// Returns the current time, in milliseconds since the Unix epoch.
+    /// Returns the cluster's time, in milliseconds since the Unix epoch.
     fn now_ms(&self) -> u64;
 }
 
@@ -66,12 +69,25 @@ pub enum SnapshotStep {
     PauseForArchive,
     /// Like `Take`. The snapshot replaces the archiver's previous one, and never a backup's.
     TakeForArchive,
-    /// End the pause. Fails if the pause has already timed out.
+    /// End the hold and the pause. Fails if the pause has already timed out.
     Confirm,
     /// Retain the snapshot for longer. Fails if the snapshot was dropped, or if `Confirm` never succeeded.
     Renew,
     /// End the pause, and drop the snapshot.
     Release,
+}
+
+/// A member's reply to a [`SnapshotStep`]. The default is the reply of version 0.7.0.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StepReply {
+    /// Whether it can hold back its acknowledgements after a snapshot.
+    pub supports_hold: bool,
+    /// Its hold lasts until this long after the request arrived, unless a later step ends it.
+    pub held: Duration,
+    /// The members for which it stores hints.
+    pub hint_targets: BTreeSet<Uuid>,
+    /// Its time after the step, in milliseconds since the Unix epoch.
+    pub now_ms: Option<u64>,
 }
 
 /// The status that a member reports.

@@ -12,15 +12,26 @@
 //! every majority. So each intent of a committed transaction was accepted by a node that paused. If the node accepted the intent
 //! before its pause, the transaction was decided before the first snapshot. If it accepted the intent after its pause, the
 //! transaction committed after the last snapshot.
+//!
+//! A cut should also be *causally consistent*: if it contains a write, it contains every write that was acknowledged before that one
+//! was sent. Clients pass no token from one write to the next, so some acknowledgements have to wait. After its snapshot, each node
+//! acknowledges no write until `Confirm` arrives, or until a short time limit expires. This is its *hold*.
+//!
+//! Suppose that all snapshots were taken before any hold ended. A write in the cut was sent before the last snapshot. A write that was
+//! acknowledged before then has a quorum, which includes a node in the cut. That node cannot have acknowledged it during the hold, so its
+//! snapshot has the write. Nodes whose snapshots may have been later are left out. If too few remain, even after a retry, the cut is used
+//! anyway, and is not marked as causal.
 
 use crate::Error;
-use crate::cluster::{Cluster, SnapshotStep};
+use crate::archive::is_planted;
+use crate::cluster::{Cluster, SnapshotStep, StepReply};
 use crate::reader::{POLL_INTERVAL, Reader, no_ring_error};
-use crate::snapshots::{Cut, Members, Snapshots};
+use crate::snapshots::{Cut, Members, STRAGGLER_TIMEOUT, Snapshots, gather_within};
+use dynamo::preference::MemberIndex;
 use dynamo::ring::DATA_LEVEL_ATOMIC;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use uuid::Uuid;
 
 /// Maximum number of attempts to take a cut.
 const ATTEMPTS_MAX: u32 = 10;
@@ -28,9 +39,30 @@ const ATTEMPTS_MAX: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between renewals of the snapshots. Nodes drop snapshots that are neither read nor renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of holds for one cut.
+pub(crate) const HOLDS_MAX: u32 = 3;
+/// Interval between those holds, in which the delayed writes complete.
+const HOLD_INTERVAL: Duration = Duration::from_millis(100);
+/// How far a node may lag behind the others in a cut with holds. Writes wait for it meanwhile.
+const HOLD_STRAGGLER_TIMEOUT: Duration = Duration::from_millis(60);
 
 /// The message for a backup that completed without a cut.
 pub(crate) const NO_CUT_WARNING: &str = "the backup is not a point-in-time snapshot, because the nodes could not take or retain snapshots: concurrent cross-slot transactions may be partial, and moved data may be missing";
+
+/// How to take a cut.
+pub(crate) struct Plan<'a, F> {
+    pub(crate) cluster: &'a dyn Cluster,
+    pub(crate) participants: &'a Members,
+    /// The steps that pause a node, and that take its snapshot.
+    pub(crate) steps: [SnapshotStep; 2],
+    /// How often the nodes may be asked to hold writes.
+    pub(crate) holds_max: u32,
+    /// Whether the snapshots of these members suffice.
+    pub(crate) is_enough: F,
+}
+
+/// The members that have confirmed their snapshots, each with its reply to `Take` and the time at which that arrived.
+pub(crate) type Taken = BTreeMap<MemberIndex, (StepReply, Instant)>;
 
 /// Returns whether the cluster has atomic transactions across slots, in which case its backups need a cut.
 pub(crate) fn is_needed(cluster: &dyn Cluster) -> bool {
@@ -46,8 +78,20 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
         if attempt > 0 {
             sleep(RETRY_INTERVAL).await;
         }
-        let (snapshots, members) = wait_for_members(reader).await?;
-        if try_take(&snapshots, &*reader.cluster, members).await {
+        let (planned, members) = wait_for_members(reader).await?;
+        let plan = Plan {
+            cluster: &*reader.cluster,
+            participants: &members,
+            steps: [SnapshotStep::Pause, SnapshotStep::Take],
+            holds_max: HOLDS_MAX,
+            is_enough: |members: &Members| planned.has_read_quorums(members),
+        };
+        if let Some((snapshots, _)) = plan.execute(&planned).await {
+            if !snapshots.cut.is_causal {
+                tracing::warn!(
+                    "the backup may contain a write without one that was acknowledged just before it, because nodes are slow or older than 0.8.0"
+                );
+            }
             return Ok(Some(snapshots));
         }
     }
@@ -97,10 +141,8 @@ async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error
         let members: Members = reader.poll_members(&view).await.into_keys().collect();
         // Polling the members may have installed a newer ring.
         let view = reader.cluster.ring().unwrap_or(view);
-        // Keep the ID below 2^53, so that every JSON parser represents it exactly.
-        let id = Uuid::new_v4().as_u64_pair().1 & ((1 << 53) - 1);
         // `hints` records for which members hints are pending. The snapshots of those members may lack the hinted writes.
-        let snapshots = Snapshots { cut: Cut { id, epoch: view.epoch(), hints: reader.hints() }, view };
+        let snapshots = Snapshots::new(view, reader.hints());
         if snapshots.has_read_quorums(&members) {
             return Ok((snapshots, members));
         }
@@ -121,18 +163,88 @@ async fn wait_for_members(reader: &Reader) -> Result<(Snapshots, Members), Error
     }
 }
 
-/// Executes the three steps on `participants`. Returns whether the cut is valid.
-async fn try_take(snapshots: &Snapshots, cluster: &dyn Cluster, participants: Members) -> bool {
-    let mut members = participants.clone();
-    for step in [SnapshotStep::Pause, SnapshotStep::Take, SnapshotStep::Confirm] {
-        members = snapshots.request(cluster, &members, step).await;
-        if !snapshots.has_read_quorums(&members) {
-            tracing::warn!(?step, "too few nodes took part in the snapshot");
-            snapshots.release(cluster).await;
-            return false;
+impl<F: Fn(&Members) -> bool> Plan<'_, F> {
+    /// Executes the three steps, with the ring and the hints of `planned`. Returns `None` if too few members take part.
+    pub(crate) async fn execute(&self, planned: &Snapshots) -> Option<(Snapshots, Taken)> {
+        let ([pause, take], mut holds) = (self.steps, 0);
+        loop {
+            let mut snapshots = Snapshots::new(planned.view.clone(), planned.cut.hints.clone());
+            let paused = self.request(&snapshots, self.participants, pause, self.holds_max > 0).await;
+            let may_hold = self.holds_max > 0 && paused.values().all(|(reply, _)| reply.supports_hold);
+            let (sent, paused) = (Instant::now(), members_of(&paused));
+            let mut taken = Taken::new();
+            if (self.is_enough)(&paused) {
+                taken = self.request(&snapshots, &paused, take, may_hold).await;
+            }
+            holds += 1;
+            if let Some(members) = self.causal_members(&snapshots, &taken, sent).filter(|_| may_hold) {
+                taken.retain(|member, _| members.contains(member));
+                snapshots.cut.is_causal = true;
+            } else if may_hold && holds < self.holds_max && (self.is_enough)(&members_of(&taken)) {
+                tokio::join!(self.release(&snapshots, self.participants), sleep(HOLD_INTERVAL));
+                continue;
+            }
+            return self.confirm(&snapshots, taken).await.map(|taken| (snapshots, taken));
         }
     }
-    // Release the members that were too slow, so that they need not wait for their pause to expire.
-    snapshots.request(cluster, &(&participants - &members), SnapshotStep::Release).await;
-    true
+
+    async fn request(
+        &self,
+        snapshots: &Snapshots,
+        members: &Members,
+        step: SnapshotStep,
+        may_hold: bool,
+    ) -> Taken {
+        let request = |member| async move {
+            Some((snapshots.request(self.cluster, member, step, may_hold).await?, Instant::now()))
+        };
+        // The shorter limit also applies to the pause, so that a node that is always slow never prolongs a hold.
+        let timeout = if may_hold { HOLD_STRAGGLER_TIMEOUT } else { STRAGGLER_TIMEOUT };
+        gather_within(timeout, members, request, |replies| (self.is_enough)(&members_of(replies))).await
+    }
+
+    /// Returns enough members whose snapshots were all taken before any of their holds expired. `sent` is when they were requested.
+    fn causal_members(&self, snapshots: &Snapshots, taken: &Taken, sent: Instant) -> Option<Members> {
+        // A hint that was stored after the cut was planned stands for an acknowledged write that its target may lack.
+        let targets = taken.values().flat_map(|(reply, _)| &reply.hint_targets);
+        let new_targets = targets.filter(|&&target| !snapshots.cut.hints.has_target(target));
+        let new_targets = new_targets.filter_map(|&target| snapshots.view.ring().member_by_incarnation(target));
+        let mut members = &members_of(taken) - &new_targets.map(|member| member.index).collect();
+        while (self.is_enough)(&members) {
+            let last = *members.iter().max_by_key(|member| taken[*member].1)?;
+            let held = members.iter().map(|member| taken[member].0.held).min()?;
+            // The rates of two clocks may differ by 5%.
+            if taken[&last].1 < sent + held - held / 20 || is_planted("archive-trusts-expired-hold") {
+                return Some(members);
+            }
+            members.remove(&last);
+        }
+        None
+    }
+
+    /// Has the members with a snapshot confirm it, and releases all others, so that they need not wait for their pause to expire.
+    async fn confirm(&self, snapshots: &Snapshots, mut taken: Taken) -> Option<Taken> {
+        let members = Some(members_of(&taken)).filter(&self.is_enough).unwrap_or_default();
+        let others = self.participants - &members;
+        let (confirmed, ()) = tokio::join!(
+            snapshots.request_until(self.cluster, &members, SnapshotStep::Confirm, &self.is_enough),
+            self.release(snapshots, &others)
+        );
+        if !(self.is_enough)(&confirmed) {
+            tracing::warn!("too few nodes took part in the snapshot");
+            self.release(snapshots, &members).await;
+            return None;
+        }
+        self.release(snapshots, &(&members - &confirmed)).await;
+        taken.retain(|member, _| confirmed.contains(member));
+        Some(taken)
+    }
+
+    async fn release(&self, snapshots: &Snapshots, members: &Members) {
+        snapshots.request_until(self.cluster, members, SnapshotStep::Release, |_| true).await;
+    }
+}
+
+fn members_of(replies: &Taken) -> Members {
+    replies.keys().copied().collect()
 }

@@ -52,7 +52,7 @@ mod source;
 // Opens the object store for a URL.
 mod stores;
 
-pub use cluster::{Cluster, MemberStatus, Pages, SnapshotStep};
+pub use cluster::{Cluster, MemberStatus, Pages, SnapshotStep, StepReply};
 pub use create::{Options, create};
 pub use encryption::{Identity, Recipient};
 pub use error::Error;

@@ -76,7 +76,13 @@ impl Location {
     /// Returns the root of a new, empty store in memory.
     #[must_use]
     pub fn in_memory() -> Self {
-        Self { store: Arc::new(object_store::memory::InMemory::new()), path: Path::default(), file_system: None }
+        Self::root_of(Arc::new(object_store::memory::InMemory::new()))
+    }
+
+    /// Returns the root of an object store.
+    #[must_use]
+    pub fn root_of(store: Arc<dyn ObjectStore>) -> Self {
+        Self { store, path: Path::default(), file_system: None }
     }
 
     /// Returns a subdirectory or file of this directory.

@@ -14,6 +14,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+/// Nodes suspend their sweeps for this long after the last checkpoint of a restore.
+const SUSPENSION_MS_MAX: u64 = 24 * 3_600_000;
+/// A checkpoint can be resumed for this long. The difference covers clock offsets and requests that are in flight.
+const RESUMABLE_MS_MAX: u64 = SUSPENSION_MS_MAX - 3_600_000;
+
 /// The restore marker, which records the source and progress of a restore or live migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -50,6 +55,9 @@ pub struct RestoreMarker {
     /// Set if the source is a continuous archive. Nodes then suspend their sweeps until the restore is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ReplayState>,
+    /// When the marker was stored, in milliseconds since the Unix epoch. Absent in markers of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) saved_ms: Option<u64>,
     /// What the cluster's own archive and backups record about this restore. Absent in markers of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lineage: Option<Lineage>,
@@ -156,6 +164,24 @@ impl RestoreMarker {
         Self { is_synchronizing: true, archive, ..self }
     }
 
+    /// Returns whether the restore of an archive can no longer be resumed, so that nodes may sweep pages again.
+    #[must_use]
+    pub fn is_abandoned(&self, now_ms: u64) -> bool {
+        self.idle_ms(now_ms) > SUSPENSION_MS_MAX
+    }
+
+    /// Returns whether the checkpoint in an archive is too old to be resumed: sweeps may have deleted pages that it relies on.
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        self.idle_ms(now_ms) > RESUMABLE_MS_MAX
+    }
+
+    /// Returns the age of an incomplete restore's checkpoint. It is zero for a standby with a recovery point, which never expires.
+    fn idle_ms(&self, now_ms: u64) -> u64 {
+        let is_promotable = self.standby.as_ref().and_then(StandbyState::recovery_point).is_some();
+        let may_expire = self.archive.is_some() && !self.is_done && !is_promotable;
+        self.saved_ms.filter(|_| may_expire).map_or(0, |saved_ms| now_ms.saturating_sub(saved_ms))
+    }
+
     /// Creates the marker for a restore or migration that starts now. The fields that describe a backup are left empty.
     #[must_use]
     pub fn new(from: String, run: String, now_ms: u64) -> Self {
@@ -176,7 +202,12 @@ pub async fn read_marker(store: &dyn KeyValue) -> Result<Option<RestoreMarker>, 
     let applies_here = |marker: &RestoreMarker| {
         marker.is_done || marker.cluster.is_empty() || marker.cluster == cluster_uid(store)
     };
-    Ok(marker.filter(applies_here))
+    // A restore whose checkpoint has expired starts over, like one that was interrupted while it emptied the cluster.
+    let expire = |marker: RestoreMarker| RestoreMarker {
+        is_synchronizing: marker.is_synchronizing || marker.has_expired(store.now_ms()),
+        ..marker
+    };
+    Ok(marker.filter(applies_here).map(expire))
 }
 
 /// Returns the cluster's UID, or an empty string if it has no ring.
@@ -189,20 +220,26 @@ pub(crate) fn cluster_uid(store: &dyn KeyValue) -> String {
 /// # Errors
 /// Fails with [`Error::Cluster`] if the write keeps failing for minutes.
 pub async fn write_marker(store: &dyn KeyValue, marker: &RestoreMarker) -> Result<(), Error> {
-    let marker = RestoreMarker { cluster: cluster_uid(store), ..marker.clone() };
+    let marker = RestoreMarker { cluster: cluster_uid(store), saved_ms: Some(store.now_ms()), ..marker.clone() };
     let text = Bytes::from(serde_json::to_vec(&marker).unwrap_or_default());
     let put = || async { Ok(dataset::set_metadata(store, dataset::RESTORE_MARKER, text.clone()).await?) };
     with_retries(put).await?.map_err(Error::Cluster)
 }
 
-/// Replaces the marker of an incomplete restore.
+/// Reads the marker of a restore that this process has begun or taken over.
 ///
 /// # Errors
 /// Fails with [`Error::Invalid`] if that restore is done by now, so that clients may have written.
-pub(crate) async fn replace_marker(store: &dyn KeyValue, marker: &RestoreMarker) -> Result<(), Error> {
-    if read_marker(store).await?.is_some_and(|stored| stored.is_done) {
-        return Err(Error::Invalid(String::from("another process has completed the restore")));
+pub(crate) async fn read_incomplete(store: &dyn KeyValue) -> Result<RestoreMarker, Error> {
+    match read_marker(store).await?.unwrap_or_default() {
+        RestoreMarker { is_done: true, .. } => Err(Error::Invalid(String::from("another process has completed the restore"))),
+        stored => Ok(stored),
     }
+}
+
+/// Replaces the marker of an incomplete restore. Fails like [`read_incomplete`].
+pub(crate) async fn replace_marker(store: &dyn KeyValue, marker: &RestoreMarker) -> Result<(), Error> {
+    read_incomplete(store).await?;
     write_marker(store, marker).await
 }
 

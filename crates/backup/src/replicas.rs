@@ -42,12 +42,16 @@ impl PendingHints {
         self.0.get(&member).is_some_and(BTreeSet::is_empty)
     }
 
+    /// Returns whether any member stores hints for this one.
+    pub(crate) fn has_target(&self, member: Uuid) -> bool {
+        self.0.values().any(|targets| targets.contains(&member))
+    }
+
     /// Chooses the replicas to read a partition from.
     pub(crate) fn choose(&self, ring: &Ring, placement: &Placement) -> ReplicaChoice {
         let list = &placement.preference;
-        let awaits_hints = |member: &Member| self.0.values().any(|targets| targets.contains(&member.incarnation));
         let may_be_read = |index: &&MemberIndex| {
-            ring.member(**index).is_some_and(|member| !member.gone && !awaits_hints(member))
+            ring.member(**index).is_some_and(|member| !member.gone && !self.has_target(member.incarnation))
         };
         // Hints exist only with a sloppy quorum, and only on members that are not replicas of the partition.
         let may_hold_unknown_hints = |member: &&Member| {

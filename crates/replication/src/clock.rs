@@ -16,7 +16,7 @@ pub type SystemClock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// How long requests wait for the vote after a step.
 pub(crate) const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The value of `system_offset` while the clock simply is the system clock. That is the case in guests, which do not vote.
+/// The value of `system_offset` while the clock simply is the system clock. That is the case before the first vote.
 const UNGUARDED: i64 = i64::MIN;
 
 /// The wall clock. Offsets are in microseconds.

@@ -1,10 +1,15 @@
 //! Suspends sweeps while an archive is being restored. A sweep would delete pages whose collection has not arrived yet, or rewrite
 //! pages that later segments refer to.
+//!
+//! Sweeps resume once the restore is [abandoned](RestoreMarker::is_abandoned). Its checkpoint has expired by then, so a later attempt starts
+//! over.
 
+use annulus_backup::RestoreMarker;
 use annulus_redis::dataset::{
     RESTORE_MARKER, SWEEP_CHECK_INTERVAL, is_restoring_archive, is_slot_flagged, metadata,
 };
 use annulus_redis::store::KeyValue;
+use annulus_replication::peers::Peers;
 use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -19,11 +24,14 @@ pub(super) struct RestoreGate(Mutex<Option<(bool, Instant)>>);
 
 impl RestoreGate {
     /// Waits while an archive is being restored. Returns `false` if a restore into this hash slot cannot be ruled out.
-    pub(super) async fn admit(&self, store: &dyn KeyValue, slot: u16) -> bool {
+    pub(super) async fn admit(&self, store: &dyn KeyValue, peers: &Peers, slot: u16) -> bool {
         let Some(view) = store.ring().filter(|view| view.ring().level >= DATA_LEVEL_ARCHIVE) else { return true };
         let is_restoring = || async {
             let marker = metadata(store, RESTORE_MARKER).await.ok()?;
-            Some(marker.is_some_and(|marker| is_restoring_archive(&marker, &view.ring().cluster.to_string())))
+            let marker = marker.filter(|marker| is_restoring_archive(marker, &view.ring().cluster.to_string()));
+            let Some(marker) = marker else { return Some(false) };
+            let marker: RestoreMarker = serde_json::from_slice(&marker).unwrap_or_default();
+            Some(!(peers.is_time_confirmed().await && marker.is_abandoned(store.now_ms())))
         };
         self.decide(is_restoring, async { is_slot_flagged(store, slot).await.ok() }).await
     }

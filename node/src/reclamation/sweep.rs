@@ -148,7 +148,8 @@ impl Sweeper {
     async fn transact(&self, keys: Vec<Bytes>, program: Bytes, read_bytes: usize) -> Result<Bytes, SweepError> {
         let _permit = self.read_budget.acquire_many(read_bytes.min(STEP_BYTES_MAX) as u32).await?;
         let slot = keys.first().map_or(0, |key| dynamo::token::slot(key));
-        if self.shutdown.run_until_cancelled(self.restore_gate.admit(&*self.store, slot)).await == Some(false) {
+        let is_admitted = self.restore_gate.admit(&*self.store, &self.collector.leader.peers, slot);
+        if self.shutdown.run_until_cancelled(is_admitted).await == Some(false) {
             return Err("the restore marker is unreadable".into());
         }
         if self.shutdown.is_cancelled() {

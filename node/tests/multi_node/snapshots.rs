@@ -28,7 +28,14 @@ const PARTITIONS: u32 = 16;
 
 async fn run_step(ring: &VirtualRing, node: usize, id: u64, step: Step) -> Result<(), Status> {
     let (cluster, incarnation) = (uuid_bytes(ring.view.ring().cluster), uuid_bytes(incarnation(node)));
-    let request = SnapshotRequest { cluster, incarnation, epoch: ring.view.epoch(), id, step: step.into() };
+    let request = SnapshotRequest {
+        cluster,
+        incarnation,
+        epoch: ring.view.epoch(),
+        id,
+        step: step.into(),
+        holds_writes: false,
+    };
     PeerClient::new(ring.channel(node).await).snapshot(request).await.map(drop)
 }
 

@@ -86,6 +86,12 @@ pub enum ScriptedScenario {
     ArchiveScaling,
     /// A replica that misses transactions takes its snapshots late.
     ArchiveLateSnapshots,
+    /// Clients write one key after another, while the nodes take their snapshots at different times.
+    ArchiveCausality,
+    /// The archiver's clock is behind or ahead.
+    ArchiveWrongClock,
+    /// Restores and a standby are interrupted for a short or a long time.
+    ArchiveAbandonedRestore,
     /// Tombstones are collected before they are archived, and a write overlaps a flush.
     ArchiveDeletions,
     /// Transactions with different home slots lock the same slots in opposite orders.
@@ -186,6 +192,9 @@ impl ScriptedScenario {
             Self::ArchiveHints => ArchiveRun::check(&harness, ArchiveRun::hints).await,
             Self::ArchiveScaling => ArchiveRun::check(&harness, ArchiveRun::scaling).await,
             Self::ArchiveLateSnapshots => ArchiveRun::check(&harness, ArchiveRun::late_snapshots).await,
+            Self::ArchiveCausality => ArchiveRun::check(&harness, ArchiveRun::causality).await,
+            Self::ArchiveWrongClock => ArchiveRun::check(&harness, ArchiveRun::wrong_clock).await,
+            Self::ArchiveAbandonedRestore => ArchiveRun::check(&harness, ArchiveRun::abandoned_restore).await,
             Self::ArchiveDeletions => ArchiveRun::check(&harness, ArchiveRun::deletions).await,
             Self::OppositeLockOrder => harness.opposite_lock_order().await,
             Self::StaleUndeclaredKey => harness.stale_undeclared_key().await,

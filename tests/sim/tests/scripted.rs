@@ -144,6 +144,21 @@ fn a_late_snapshot_has_no_partial_transaction() {
 }
 
 #[test]
+fn a_recovery_point_has_the_predecessors_of_its_writes() {
+    run_scripted("archive-causality");
+}
+
+#[test]
+fn segments_have_the_time_of_the_cluster() {
+    run_scripted("archive-wrong-clock");
+}
+
+#[test]
+fn an_abandoned_restore_stops_suspending_sweeps_and_is_not_resumed() {
+    run_scripted("archive-abandoned-restore");
+}
+
+#[test]
 fn deletions_and_flushes_are_archived() {
     run_scripted("archive-deletions");
 }

@@ -21,6 +21,7 @@ use ring::digest::{SHA256, digest};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use std::io::Read;
+use tokio::task::JoinSet;
 use uuid::Uuid;
 
 const FORMAT: u32 = 1;
@@ -46,8 +47,12 @@ pub(super) struct BundleWriter {
     location: Location,
     recipient: Option<Recipient>,
     entries: Vec<u8>,
+    /// The name of each chunk that is in a file of its own, and its SHA-256 once it is uploaded.
     files: Vec<(String, String)>,
     bytes: u64,
+    /// Each task compresses and uploads a chunk, and returns its index in `files`, its SHA-256 and its size.
+    uploads: JoinSet<Result<(usize, String, u64), Error>>,
+    uploads_max: usize,
 }
 
 /// A bundle that has been opened.
@@ -62,7 +67,13 @@ pub(super) struct Bundle<H> {
 
 impl BundleWriter {
     pub(super) fn new(location: Location, recipient: Option<Recipient>) -> Self {
-        Self { location, recipient, entries: Vec::new(), files: Vec::new(), bytes: 0 }
+        let (entries, files, uploads) = Default::default();
+        Self { location, recipient, entries, files, bytes: 0, uploads, uploads_max: 1 }
+    }
+
+    /// Lets this many chunks be compressed and uploaded concurrently, while the next one is filled.
+    pub(super) fn with_uploads(self, uploads_max: usize) -> Self {
+        Self { uploads_max: uploads_max.max(1), ..self }
     }
 
     /// Adds a key and its encoded object.
@@ -70,9 +81,16 @@ impl BundleWriter {
         [key, object].iter().for_each(|part| self.entries.put_u32(part.len() as u32));
         [key, object].iter().for_each(|part| self.entries.put_slice(part));
         if self.entries.len() >= CHUNK_BYTES {
-            let (name, chunk) = (format!("{}.{}", self.location.name(), Uuid::new_v4()), self.end_chunk().await?);
-            self.files.push((name.clone(), checksum(&chunk)));
-            sibling(&self.location, &name).write(chunk).await?;
+            self.wait_for_uploads(self.uploads_max - 1).await?;
+            let (index, name) = (self.files.len(), format!("{}.{}", self.location.name(), Uuid::new_v4()));
+            let file = sibling(&self.location, &name);
+            let chunk = encode(std::mem::take(&mut self.entries), self.recipient);
+            self.files.push((name, String::new()));
+            self.uploads.spawn(async move {
+                let chunk = chunk.await?;
+                let uploaded = (index, checksum(&chunk), chunk.len() as u64);
+                file.write(chunk).await.map(|()| uploaded)
+            });
         }
         Ok(())
     }
@@ -83,7 +101,12 @@ impl BundleWriter {
         mut self,
         header: impl FnOnce(u64) -> H,
     ) -> Result<(H, u64), Error> {
-        let chunk = self.end_chunk().await?;
+        let chunk = encode(std::mem::take(&mut self.entries), self.recipient).await?;
+        if let Err(error) = self.wait_for_uploads(0).await {
+            self.discard().await;
+            return Err(error);
+        }
+        self.bytes += chunk.len() as u64;
         let envelope =
             Envelope { format: FORMAT, header: header(self.bytes), files: self.files, bytes: self.bytes };
         let rest = [&serde_json::to_vec(&envelope).map_err(cluster_error)?[..], &chunk].join(&b'\n');
@@ -95,7 +118,9 @@ impl BundleWriter {
     }
 
     /// Deletes the chunks that were uploaded. Retention eventually deletes any that remain.
-    pub(super) async fn discard(self) {
+    pub(super) async fn discard(mut self) {
+        // An upload that is cancelled could still complete after its file has been deleted.
+        while self.uploads.join_next().await.is_some() {}
         for (name, _) in &self.files {
             if sibling(&self.location, name).remove().await.is_err() {
                 return;
@@ -103,16 +128,15 @@ impl BundleWriter {
         }
     }
 
-    async fn end_chunk(&mut self) -> Result<Bytes, Error> {
-        let (entries, recipient) = (std::mem::take(&mut self.entries), self.recipient);
-        let chunk = match entries.len() {
-            0..=INLINE_BYTES_MAX => encode_chunk(&entries, recipient),
-            _ => tokio::task::spawn_blocking(move || encode_chunk(&entries, recipient))
-                .await
-                .map_err(cluster_error)?,
-        }?;
-        self.bytes += chunk.len() as u64;
-        Ok(chunk)
+    async fn wait_for_uploads(&mut self, remaining_max: usize) -> Result<(), Error> {
+        while self.uploads.len() > remaining_max
+            && let Some(uploaded) = self.uploads.join_next().await
+        {
+            let (index, checksum, bytes) = uploaded.map_err(cluster_error)??;
+            self.files[index].1 = checksum;
+            self.bytes += bytes;
+        }
+        Ok(())
     }
 }
 
@@ -168,6 +192,13 @@ impl<H: DeserializeOwned> Bundle<H> {
 async fn read_chunk(file: &Location, expected: &str) -> Result<Bytes, Error> {
     let chunk = file.read().await?.filter(|chunk| checksum(chunk) == expected);
     chunk.ok_or_else(|| corrupt(file, "it is missing, or its checksum does not match"))
+}
+
+async fn encode(entries: Vec<u8>, recipient: Option<Recipient>) -> Result<Bytes, Error> {
+    if entries.len() <= INLINE_BYTES_MAX {
+        return encode_chunk(&entries, recipient);
+    }
+    tokio::task::spawn_blocking(move || encode_chunk(&entries, recipient)).await.map_err(cluster_error)?
 }
 
 fn encode_chunk(entries: &[u8], recipient: Option<Recipient>) -> Result<Bytes, Error> {

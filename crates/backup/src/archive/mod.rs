@@ -37,6 +37,7 @@ pub use logs::{Cursor, KeyLogs, LogPage, LogStatus, Mark};
 pub use replay::{Replay, Target};
 pub(crate) use restore::Session;
 pub use segment::Segment;
+pub(crate) use settings::is_planted;
 pub use settings::{Options, parse_interval, parse_time_ms};
 pub(crate) use target::FlaggedSlots;
 pub use timeline::{Description, describe_all};

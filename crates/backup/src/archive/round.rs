@@ -5,12 +5,13 @@ use super::bundle::BundleWriter;
 use super::completeness::{Coverage, Poll, Statuses, Verdict};
 use super::logs::KeyLogs;
 use super::segment::{Base, Loss, Segment};
-use super::settings::{Options, is_planted};
+use super::settings::{Options, is_planted, millis};
 use crate::Error;
 use crate::cluster::SnapshotStep;
+use crate::cut::{HOLDS_MAX, Plan, Taken};
 use crate::reader::{no_ring_error, span_slots};
 use crate::replicas::PendingHints;
-use crate::snapshots::{Cut, Members, Snapshots, gather};
+use crate::snapshots::{Members, Snapshots, gather};
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
@@ -20,8 +21,8 @@ use futures::future::try_join_all;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
-use uuid::Uuid;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
 
 /// Memory for the names of changed keys. If a round has more, a key may be stored repeatedly, with the same object.
 const KEYS_BYTES_MAX: usize = 32 << 20;
@@ -32,6 +33,8 @@ const FETCH_KEYS_MAX: usize = 512;
 /// The keys are counted when a base is complete, and after this many rounds.
 const COUNT_ROUNDS: u64 = 6;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node's clock is ignored if it is further than this from the median.
+const CLOCK_DEVIATION_MS_MAX: u64 = 1000;
 
 /// Runs the round after `previous`, and returns the new segment. Another archiver may have committed it. `copied` is a complete base.
 pub(super) async fn run(
@@ -41,14 +44,15 @@ pub(super) async fn run(
     copied: Option<Base>,
     options: &Options,
 ) -> Result<Segment, Error> {
-    let (time_ms, view) = (cluster.now_ms(), cluster.ring().ok_or_else(no_ring_error)?);
+    let (time_ms, started, view) = (cluster.now_ms(), Instant::now(), cluster.ring().ok_or_else(no_ring_error)?);
     let ring = view.ring();
     let coverage = &previous.coverage_for(ring.cluster);
     let statuses = poll_members(cluster, &view, coverage).await?;
     let poll = Poll { previous: coverage, ring, statuses: &statuses };
     let number = previous.number + 1;
     let mut segment = Segment { cluster: ring.cluster, level: ring.level, ..previous.successor(time_ms, options) };
-    let mut writer = BundleWriter::new(archive.segment_file(number), options.recipient);
+    let mut writer =
+        BundleWriter::new(archive.segment_file(number), options.recipient).with_uploads(options.workers);
     let responsive: Members = statuses.keys().copied().collect();
     match poll.verdict(&responsive) {
         Verdict::Incomplete(members) => {
@@ -59,7 +63,7 @@ pub(super) async fn run(
         }
         Verdict::Gap => {
             (segment.gap, segment.gap_ms, segment.cut_ms) = (number, time_ms, cluster.now_ms());
-            (segment.coverage, segment.keys) = (poll.after_gap(), None);
+            (segment.coverage, segment.keys, segment.is_causal) = (poll.after_gap(), None, false);
             if poll.may_have_lost_keys() && segment.loss.is_none_or(|loss| !loss.is_reported) {
                 segment.loss = Some(Loss { at_ms: time_ms, is_reported: false });
             }
@@ -67,17 +71,14 @@ pub(super) async fn run(
             segment.flushed_until.clear();
         }
         Verdict::Complete => {
-            let snapshots = plan_cut(&view, &statuses);
-            let mut round = Round {
-                cluster,
-                poll,
-                snapshots,
-                participants: responsive.clone(),
-                segment: &mut segment,
-                writer: &mut writer,
-            };
-            let read = round.read_changes().await;
-            round.release(&responsive).await;
+            let (snapshots, taken) =
+                take_cut(cluster, poll, &plan_cut(&view, &statuses), previous, options).await?;
+            (segment.cut_ms, segment.is_causal) = (cluster.now_ms(), snapshots.cut.is_causal);
+            apply_node_clocks(&mut segment, &taken, started);
+            let (participants, workers) = (taken.into_keys().collect(), options.workers.max(1));
+            let round = Round { cluster, poll, snapshots, participants, workers, writer: Mutex::new(&mut writer) };
+            let read = round.read_changes(&mut segment).await;
+            round.snapshots.request_until(cluster, &round.participants, SnapshotStep::Release, |_| true).await;
             if let Err(error) = read {
                 writer.discard().await;
                 return Err(error);
@@ -138,7 +139,52 @@ fn plan_cut(view: &Arc<RingView>, statuses: &Statuses) -> Snapshots {
             .into_iter()
             .for_each(|status| hints.record(member.incarnation, &status.member));
     }
-    Snapshots { cut: Cut { id: Uuid::new_v4().as_u64_pair().1, epoch: view.epoch(), hints }, view: view.clone() }
+    Snapshots::new(view.clone(), hints)
+}
+
+/// Takes a cut among the members that have responded to the poll. See `cut.rs`.
+async fn take_cut(
+    cluster: &dyn KeyLogs,
+    poll: Poll<'_>,
+    planned: &Snapshots,
+    previous: &Segment,
+    options: &Options,
+) -> Result<(Snapshots, Taken), Error> {
+    // If the nodes stay too slow for a causal cut, retries would only delay more writes.
+    let holds_max = if previous.is_causal || previous.gap == previous.number { HOLDS_MAX } else { 1 };
+    let plan = Plan {
+        cluster,
+        participants: &poll.statuses.keys().copied().collect(),
+        steps: [SnapshotStep::PauseForArchive, SnapshotStep::TakeForArchive],
+        holds_max: if options.holds_writes { holds_max } else { 0 },
+        is_enough: |members: &Members| suffice(poll, planned, members),
+    };
+    let why = "the archive is paused, because too few replicas could take a snapshot";
+    let (snapshots, taken) = plan.execute(planned).await.ok_or_else(|| Error::Cluster(why.to_owned()))?;
+    if plan.holds_max > 1 && !snapshots.cut.is_causal {
+        tracing::warn!(
+            "recovery points may contain a write without one that was acknowledged just before it, because nodes are slow or older than 0.8.0"
+        );
+    }
+    Ok((snapshots, taken))
+}
+
+/// Widens a segment's times, so that they also hold by the participants' clocks. The vote on the archiver's clock tolerates a difference
+/// that is longer than a cut. `started` is the start of the round.
+fn apply_node_clocks(segment: &mut Segment, taken: &Taken, started: Instant) {
+    // A node has read its clock after its snapshot, and before its reply arrived.
+    let readings =
+        taken.values().filter_map(|(reply, arrived)| Some((reply.now_ms?, millis(*arrived - started) + 1)));
+    let mut readings: Vec<_> = readings.filter(|_| !is_planted("archive-ignores-node-clocks")).collect();
+    readings.sort_unstable();
+    let Some(&(median_ms, _)) = readings.get(readings.len() / 2) else { return };
+    readings.retain(|(now_ms, _)| now_ms.abs_diff(median_ms) <= CLOCK_DEVIATION_MS_MAX);
+    // The segment includes its predecessor, so its time need not be earlier.
+    let time_ms_min = segment.previous_ms.min(segment.time_ms);
+    for (now_ms, elapsed_ms) in readings {
+        segment.time_ms = segment.time_ms.min(now_ms.saturating_sub(elapsed_ms)).max(time_ms_min);
+        segment.cut_ms = segment.cut_ms.max(now_ms);
+    }
 }
 
 /// Whether these members' logs list every changed key, and their snapshots have its newest object.
@@ -151,14 +197,13 @@ struct Round<'a> {
     poll: Poll<'a>,
     snapshots: Snapshots,
     participants: Members,
-    segment: &'a mut Segment,
-    writer: &'a mut BundleWriter,
+    /// Number of concurrent fetches.
+    workers: usize,
+    writer: Mutex<&'a mut BundleWriter>,
 }
 
 impl Round<'_> {
-    async fn read_changes(&mut self) -> Result<(), Error> {
-        self.take_cut().await?;
-        self.segment.cut_ms = self.cluster.now_ms();
+    async fn read_changes(&self, segment: &mut Segment) -> Result<(), Error> {
         let (mut keys, mut keys_bytes, mut seen) = (HashSet::new(), 0, BTreeMap::new());
         let mut positions: Vec<_> =
             self.participants.iter().map(|&member| (member, self.poll.start_of(member))).collect();
@@ -172,7 +217,7 @@ impl Round<'_> {
             for (member, page) in pages {
                 positions.extend(page.next.map(|next| (member, next)));
                 seen.insert(member, page.end);
-                let flushed = &mut self.segment.flushed_until;
+                let flushed = &mut segment.flushed_until;
                 flushed.resize(flushed.len().max(page.flushed_until.len()), 0);
                 flushed.iter_mut().zip(page.flushed_until).for_each(|(known, time)| *known = time.max(*known));
                 for key in page.keys {
@@ -183,64 +228,55 @@ impl Round<'_> {
                 }
             }
             if keys_bytes >= KEYS_BYTES_MAX || positions.is_empty() {
-                self.copy(keys.drain().collect()).await?;
+                segment.newest_write = segment.newest_write.max(self.copy(keys.drain().collect()).await?);
                 keys_bytes = 0;
             }
         }
-        self.segment.coverage = self.poll.after_round(&seen, self.segment.time_ms, self.segment.cut_ms);
+        segment.coverage = self.poll.after_round(&seen, segment.time_ms, segment.cut_ms);
         Ok(())
     }
 
-    /// Takes a cut in one attempt, and leaves the members that took part in `participants`. See `cut.rs`.
-    async fn take_cut(&mut self) -> Result<(), Error> {
-        let is_enough = |members: &Members| suffice(self.poll, &self.snapshots, members);
-        let mut members = self.participants.clone();
-        for step in [SnapshotStep::PauseForArchive, SnapshotStep::TakeForArchive, SnapshotStep::Confirm] {
-            if is_enough(&members) {
-                members = self.snapshots.request_until(self.cluster, &members, step, is_enough).await;
-            }
-        }
-        if !is_enough(&members) {
-            return Err(Error::Cluster(String::from(
-                "the archive is paused, because too few replicas could take a snapshot",
-            )));
-        }
-        self.release(&(&self.participants - &members)).await;
-        self.participants = members;
-        Ok(())
-    }
-
-    async fn release(&self, members: &Members) {
-        self.snapshots.request_until(self.cluster, members, SnapshotStep::Release, |_| true).await;
-    }
-
-    /// Adds an entry for each key to the segment.
-    async fn copy(&mut self, keys: Vec<Bytes>) -> Result<(), Error> {
+    /// Adds an entry for each key to the segment. Returns the highest timestamp among them.
+    async fn copy(&self, keys: Vec<Bytes>) -> Result<u64, Error> {
         let mut keys: Vec<_> = keys.into_iter().map(|key| (self.snapshots.view.token(&key), key)).collect();
         // Nodes store keys in this order.
         keys.sort_unstable();
-        let mut rest = &keys[..];
+        let groups =
+            &parking_lot::Mutex::new(keys.chunks(keys.len().div_ceil(self.workers).clamp(1, FETCH_KEYS_MAX)));
+        let workers = (0..self.workers).map(|_| async move {
+            let (mut newest_write, next_group) = (0, || groups.lock().next());
+            while let Some(group) = next_group() {
+                newest_write = newest_write.max(self.copy_group(group).await?);
+            }
+            Ok::<_, Error>(newest_write)
+        });
+        Ok(try_join_all(workers).await?.into_iter().max().unwrap_or(0))
+    }
+
+    /// Like `copy`, with at most one page from each participant in memory.
+    async fn copy_group(&self, mut rest: &[(Token, Bytes)]) -> Result<u64, Error> {
+        let mut newest_write = 0;
         while !rest.is_empty() {
-            let fetched = self.fetch(&rest[..rest.len().min(FETCH_KEYS_MAX)]).await?;
+            let fetched = self.fetch(rest).await?;
+            let mut writer = self.writer.lock().await;
             for ((_, key), copies) in rest.iter().zip(&fetched) {
                 let objects = copies.iter().cloned().map(Object::decode);
                 let merged = objects.reduce(|merged, object| Ok(merged?.merge(&object?))).transpose();
                 let merged = merged
                     .map_err(|error| Error::Cluster(format!("the object of a key is corrupt: {error}")))?
                     .unwrap_or_default();
-                self.segment.newest_write =
-                    self.segment.newest_write.max(merged.max_timestamp().unwrap_or_default().0);
+                newest_write = newest_write.max(merged.max_timestamp().unwrap_or_default().0);
                 let encoded = match &copies[..] {
                     [] if is_planted("archive-skips-absent-keys") => continue,
                     _ if merged.visible_ignoring_expiry().is_none() => Bytes::new(),
                     [only] => only.clone(),
                     _ => merged.encode(),
                 };
-                self.writer.add(key, &encoded).await?;
+                writer.add(key, &encoded).await?;
             }
             rest = &rest[fetched.len()..];
         }
-        Ok(())
+        Ok(newest_write)
     }
 
     /// Returns the distinct copies of the first keys. It reads every participant that serves a key, because a transaction that commits

@@ -1,7 +1,7 @@
 //! The header of a segment, and the decision when to start a base. This module does no I/O.
 //!
 //! The newest header holds the archiver's whole state. It is not encrypted, because the archiver has no private key, and it contains no
-//! key names. Times are in milliseconds since the Unix epoch, by the archiver's clock.
+//! key names. Times are in milliseconds since the Unix epoch, by the cluster's clocks.
 
 use super::completeness::Coverage;
 use super::inventory::{Inventory, second_after};
@@ -70,6 +70,9 @@ pub struct Segment {
     /// The latest time whose recovery point the archiver has found damaged, or zero.
     #[serde(default)]
     pub(super) damaged_ms: u64,
+    /// Whether the segment's cut is [causally consistent](crate::Cut::is_causal).
+    #[serde(default, rename = "causal")]
+    pub is_causal: bool,
 }
 
 /// The loss of all replicas of some keys.

@@ -20,10 +20,12 @@ pub struct Options {
     pub keep: Duration,
     /// Age of the newest base at which another one starts, even if little has changed.
     pub base_age_max: Duration,
-    /// Number of parallel workers that copy a base.
+    /// Number of parallel workers that copy a base, and of those that copy changes.
     pub workers: usize,
     /// Maximum read rate of each worker. `None` uses the ring's rate limit for copying data between nodes.
     pub bytes_per_second: Option<u64>,
+    /// Whether nodes briefly hold back writes in each round, which makes its recovery point causally consistent.
+    pub holds_writes: bool,
     /// The public key to encrypt for, or `None` for no encryption.
     pub recipient: Option<Recipient>,
     /// Where the cluster's data came from, if that is known.
@@ -40,6 +42,7 @@ impl Default for Options {
             base_age_max: WEEK,
             workers: 4,
             bytes_per_second: None,
+            holds_writes: true,
             recipient: None,
             lineage: None,
             lost_ms: None,
@@ -77,6 +80,6 @@ pub(super) fn millis(time: Duration) -> u64 {
 }
 
 /// Returns whether a deliberate bug is enabled, which the simulation must detect. Always `false` in shipped builds.
-pub(super) fn is_planted(bug: &str) -> bool {
+pub(crate) fn is_planted(bug: &str) -> bool {
     cfg!(feature = "planted") && std::env::var("ANNULUS_PLANTED").is_ok_and(|name| name == bug)
 }

@@ -5,7 +5,7 @@ use super::replay::Target;
 use super::settings::WRITE_LIFETIME;
 use crate::Error;
 use crate::loader::with_retries;
-use crate::marker::{ReplayState, RestoreMarker, replace_marker};
+use crate::marker::{ReplayState, RestoreMarker, read_incomplete, write_marker};
 use crate::progress::Progress;
 use crate::rate_limiter::RateLimiter;
 use crate::reader::Reader;
@@ -123,8 +123,12 @@ impl Target for ClusterTarget {
     }
 
     async fn save(&self, state: &ReplayState) -> Result<(), Error> {
+        if read_incomplete(&*self.store).await?.has_expired(self.store.now_ms()) {
+            let why = "the restore has made no progress for almost a day, so its checkpoint has expired; it must start over";
+            return Err(Error::Cluster(why.to_owned()));
+        }
         self.marker.lock().archive = Some(state.clone());
         let marker = self.marker.lock().clone();
-        replace_marker(&*self.store, &marker).await
+        write_marker(&*self.store, &marker).await
     }
 }

@@ -115,7 +115,7 @@ mod tests {
         ] {
             let mut all = backups("06=100 05=100 04=100");
             for (backup, kind) in all.iter_mut().zip(kinds.chars()) {
-                backup.cut = (kind == 'c').then(|| crate::Cut { id: 1, epoch: 1, hints: Default::default() });
+                backup.cut = (kind == 'c').then(|| crate::Cut { id: 1, epoch: 1, ..Default::default() });
                 backup.lacks_cut = kind == 'l';
             }
             for standby in [None, Some(&StandbyState::of(&all[2]))] {

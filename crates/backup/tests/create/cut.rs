@@ -7,6 +7,7 @@ use crate::memory::{KEYS, Shared, cluster};
 use crate::{assert_has_all_keys, directory, options};
 use annulus_backup::{Manifest, Progress, SnapshotStep, create};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// The first argument of `cluster` is the number of pages after which an export fails. With this value, none fails.
@@ -97,5 +98,23 @@ async fn a_cut_needs_the_same_majority_in_all_steps() {
         cluster.0.failing.lock().clone_from(&failing);
         let (manifest, message) = back_up(&cluster, || {}).await;
         assert_eq!((manifest.cut.is_some(), message.is_empty()), (is_valid, is_valid), "{failing:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cut_is_causal_only_if_its_snapshots_are_taken_within_the_holds() {
+    // Each node's time for a snapshot in milliseconds, whether the cut is causal, and the numbers of snapshots and of holds.
+    for (take_ms, expected) in [
+        ([Some(50), Some(50), Some(50)], (true, 3, 3)),
+        ([Some(1), Some(1), Some(500)], (true, 2, 3)),
+        ([Some(50), Some(50), Some(100)], (true, 2, 3)),
+        ([Some(1), Some(100), Some(100)], (false, 3, 9)),
+        ([Some(1), Some(1), None], (false, 3, 0)),
+    ] {
+        let (cluster, mut snapshots) = (slow_cluster(), 0);
+        *cluster.0.take_times.lock() = take_ms.map(|take_ms| take_ms.map(Duration::from_millis));
+        let (manifest, _) = back_up(&cluster, || snapshots = cluster.0.snapshots.lock().len()).await;
+        let found = (manifest.cut.unwrap().is_causal, snapshots, cluster.0.holds.load(Relaxed));
+        assert_eq!(found, expected, "{take_ms:?}");
     }
 }

@@ -5,6 +5,7 @@
 //! `cluster.0` is the state of the in-memory cluster.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod changes;
 mod cut;
 mod fence;
 mod memory;

@@ -2,7 +2,7 @@
 //!
 //! A backup reads the cluster through *exports*. An export returns one node's keys in some hash slots, a *page* of keys at a time.
 
-use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep};
+use annulus_backup::{Cluster, MemberStatus, Pages, SnapshotStep, StepReply};
 use async_trait::async_trait;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -42,6 +42,10 @@ pub(crate) struct Memory {
     pub(crate) snapshots: Mutex<BTreeSet<(u16, u64)>>,
     /// Snapshot steps that fail, each with its replica.
     pub(crate) failing: Mutex<Vec<(u16, SnapshotStep)>>,
+    /// For each node, the time that it needs for a snapshot. `None` stands for version 0.7.0, which has no holds.
+    pub(crate) take_times: Mutex<[Option<Duration>; 3]>,
+    /// Number of holds that the nodes have started.
+    pub(crate) holds: AtomicU64,
     /// For each export, the ID of the snapshot that it has read, or `None` if it has read the live data.
     pub(crate) exported_snapshots: Mutex<Vec<Option<u64>>>,
 }
@@ -109,7 +113,15 @@ impl Cluster for Shared {
         member: MemberIndex,
         id: u64,
         step: SnapshotStep,
-    ) -> Result<(), String> {
+        holds_writes: bool,
+    ) -> Result<StepReply, String> {
+        let take_time = self.0.take_times.lock()[usize::from(member.0)];
+        let mut reply = StepReply { supports_hold: take_time.is_some(), ..StepReply::default() };
+        if let Some(take_time) = take_time.filter(|_| holds_writes && step == SnapshotStep::Take) {
+            self.0.holds.fetch_add(1, Relaxed);
+            reply.held = Duration::from_millis(90);
+            tokio::time::sleep(take_time).await;
+        }
         let (mut snapshots, snapshot) = (self.0.snapshots.lock(), (member.0, id));
         match step {
             _ if self.0.failing.lock().contains(&(member.0, step)) => return Err(String::from("the step fails")),
@@ -118,7 +130,7 @@ impl Cluster for Shared {
             SnapshotStep::Release => drop(snapshots.remove(&snapshot)),
             _ => {}
         }
-        Ok(())
+        Ok(reply)
     }
 
     async fn begin_backup(&self) -> Result<u64, String> {
@@ -139,7 +151,7 @@ impl Cluster for Shared {
 }
 
 /// Returns a stored object with one string value. `writer` determines its timestamp and its version vector entry.
-fn object(writer: u64, value: &str) -> Object {
+pub(crate) fn object(writer: u64, value: &str) -> Object {
     let payload = Payload::Bytes(Bytes::from(value.to_owned()));
     let written =
         Value { timestamp: Hlc::from_wall(1 + writer), expires_at_ms: None, payload, is_overwrite: false };
@@ -187,7 +199,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
     let (exports, number) = (Mutex::default(), AtomicU64::new(1));
-    let (snapshots, failing, exported_snapshots) = Default::default();
+    let (snapshots, failing, take_times, holds, exported_snapshots) = Default::default();
     Arc::new(Shared(Arc::new(Memory {
         view: Mutex::new(view),
         epochs: Mutex::default(),
@@ -199,6 +211,8 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
         number,
         snapshots,
         failing,
+        take_times,
+        holds,
         exported_snapshots,
     })))
 }

@@ -18,6 +18,7 @@ mod future_timestamps;
 mod fuzz;
 mod grace_period;
 mod hints;
+mod hold;
 mod index;
 mod key_log;
 mod last_reads;

@@ -4,10 +4,13 @@
 //! Transactions on one slot continue, so a late snapshot may have some that the other snapshots lack. It must have them completely, and
 //! with their predecessors. While its snapshot is *due*, a node therefore defers repairs, and batches that would skip other batches.
 
+use super::hold::Capture;
+use dynamo::transaction::{Item, Record};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// How long a pause lasts if the backup does not end it.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -23,6 +26,10 @@ struct Pause {
     until: Instant,
     /// Whether other nodes may have taken their snapshots, while this node has not.
     is_snapshot_due: bool,
+    /// Dropping this ends the pause's [hold](super::hold).
+    hold: Option<DropGuard>,
+    /// Set from the start of the hold.
+    capture: Option<Capture>,
 }
 
 impl Pauses {
@@ -30,7 +37,8 @@ impl Pauses {
     pub fn start(&self, snapshot_id: u64) -> Instant {
         let (mut pauses, now) = (self.0.lock(), Instant::now());
         pauses.retain(|_, pause| pause.until > now);
-        pauses.entry(snapshot_id).or_insert(Pause { until: now + PAUSE_MAX, is_snapshot_due: false }).until
+        let new = Pause { until: now + PAUSE_MAX, is_snapshot_due: false, hold: None, capture: None };
+        pauses.entry(snapshot_id).or_insert(new).until
     }
 
     /// Returns the expiry time of a pause, or `None` if it is no longer active.
@@ -53,6 +61,31 @@ impl Pauses {
     /// Records whether the snapshot of a pause is due.
     pub(crate) fn set_snapshot_due(&self, snapshot_id: u64, is_due: bool) {
         self.0.lock().entry(snapshot_id).and_modify(|pause| pause.is_snapshot_due = is_due);
+    }
+
+    /// Starts to capture batches. Returns a token that is cancelled when the hold must end, or `None` if there is no such pause.
+    pub(super) fn start_capture(&self, snapshot_id: u64) -> Option<CancellationToken> {
+        let (mut pauses, hold) = (self.0.lock(), CancellationToken::new());
+        let pause = pauses.get_mut(&snapshot_id)?;
+        (pause.hold, pause.capture) = (Some(hold.clone().drop_guard()), Some(Capture::default()));
+        Some(hold)
+    }
+
+    pub(super) fn with_capture<R>(&self, snapshot_id: u64, f: impl FnOnce(&mut Capture) -> R) -> Option<R> {
+        self.0.lock().get_mut(&snapshot_id)?.capture.as_mut().map(f)
+    }
+
+    /// Passes a change of a slot's record to all captures. The caller must hold the record's lock.
+    pub(super) fn observe(&self, slot: u16, record: &Record, applied: &[Item]) {
+        for pause in self.0.lock().values_mut() {
+            // Nothing removes an expired pause until the next one starts.
+            pause.capture.take_if(|_| pause.until <= Instant::now());
+            pause.capture.iter_mut().for_each(|capture| capture.observe(slot, record, applied));
+        }
+    }
+
+    pub(super) fn end_hold(&self, snapshot_id: u64) {
+        self.0.lock().entry(snapshot_id).and_modify(|pause| pause.hold = None);
     }
 
     pub(super) fn is_snapshot_due(&self) -> bool {

@@ -93,7 +93,7 @@ impl Records {
     }
 
     /// Waits until `batch` is no longer the slot's undecided batch.
-    async fn wait_for(&self, slot: u16, batch: BatchId, deadline: Instant) -> Result<(), ReplicaError> {
+    pub(super) async fn wait_for(&self, slot: u16, batch: BatchId, deadline: Instant) -> Result<(), ReplicaError> {
         loop {
             let mut woken = std::pin::pin!(self.decided[usize::from(slot) % NOTIFIERS].notified());
             woken.as_mut().enable();
@@ -294,6 +294,9 @@ impl Replica {
             is_wait_over = before.undecided().is_some_and(|before| record.undecided() != Some(before));
             if !is_decided {
                 self.records.undecided[usize::from(slot)].store(true, Ordering::Release);
+            }
+            if is_wait_over || !items.is_empty() {
+                self.pauses.observe(slot, &record, &items);
             }
             let has_changed = record != before;
             if has_changed && record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX {

@@ -2,19 +2,25 @@
 //!
 //! A backup sends three steps to each node: `Pause`, `Take` and `Confirm` (see `annulus_backup`). During the brief *pause*, the
 //! node rejects new *intents*, the prepared writes of cross-slot transactions, so that no such transaction is captured halfway.
+//! `Take` may also start a *hold* (`replica/hold.rs`), which delays the acknowledgements of later writes until `Confirm`, at most briefly.
 //! Later, the backup sends `Renew` to keep its snapshot, or `Release` to drop it.
 
 use super::handlers::ring_for_request;
 use crate::fault_injection;
 use crate::peers::read_error_status;
-use crate::replica::Replica;
+use crate::replica::{Replica, storage_key};
 use crate::ring_state::{InstalledRing, RingState};
-use crate::storage::{Keyspace, RangeSnapshot, ScanRange};
+use crate::storage::{EngineError, Keyspace, RangeSnapshot, ScanRange};
+use annulus_proto::uuid_bytes;
 use annulus_proto::v1::snapshot_request::Step;
 use annulus_proto::v1::{SnapshotReply, SnapshotRequest};
+use bytes::Bytes;
+use dynamo::object::Object;
 use dynamo::token::{SLOTS, slot_tokens};
+use dynamo::transaction::Item;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -63,6 +69,13 @@ struct Retained {
     used_at: Instant,
 }
 
+/// A snapshot of the engine, with the writes that were captured during its hold.
+struct Completed {
+    stored: Box<dyn RangeSnapshot>,
+    /// By storage key.
+    captured: BTreeMap<Bytes, Object>,
+}
+
 impl Snapshot {
     /// Takes a snapshot of an inclusive range of hash slots. It includes every write that this node has acknowledged so far. It
     /// includes the writes of a transaction to one slot either completely or not at all.
@@ -73,6 +86,10 @@ impl Snapshot {
         deadline: Instant,
     ) -> Result<Self, Status> {
         replica.wait_until_stored(first..=last, deadline).await?;
+        Self::of_engine(ring, replica, (first, last))
+    }
+
+    fn of_engine(ring: &RingState, replica: &Replica, (first, last): (u16, u16)) -> Result<Self, Status> {
         let range = ScanRange::tokens(slot_tokens(first).0, slot_tokens(last).1);
         let data = replica.engine().snapshot(Keyspace::Data, &range).map_err(read_error_status)?;
         let installed = ring.load().ok_or_else(|| Status::unavailable("this node has no ring"))?;
@@ -83,6 +100,60 @@ impl Snapshot {
             log_end: replica.committer().key_log().positions().end,
         })
     }
+
+    /// Adds the writes that were captured during the hold. The key log lists them before `log_end`.
+    fn add(&mut self, items: Vec<Item>, log_end: u64) -> Result<(), Status> {
+        let mut captured = BTreeMap::new();
+        for Item { key, object } in items {
+            let object = Object::decode(object).map_err(|error| Status::data_loss(error.to_string()))?;
+            let entry = captured.entry(storage_key(self.installed.view.token(&key), &key));
+            entry.and_modify(|earlier: &mut Object| *earlier = earlier.merge(&object)).or_insert(object);
+        }
+        let stored = std::mem::replace(&mut self.data, Box::new(BTreeMap::new()));
+        (self.data, self.log_end) = (Box::new(Completed { stored, captured }), log_end);
+        Ok(())
+    }
+}
+
+impl RangeSnapshot for Completed {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        Ok(match (self.stored.get(key)?, self.captured.get(key)) {
+            (Some(stored), Some(captured)) => Some(merge(stored, captured)),
+            (stored, captured) => stored.or_else(|| captured.map(Object::encode)),
+        })
+    }
+
+    fn visit(
+        &self,
+        after: Option<&Bytes>,
+        visitor: &mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + '_),
+    ) -> Result<(), EngineError> {
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let (mut captured, mut flow) =
+            (self.captured.range::<Bytes, _>(range).peekable(), ControlFlow::Continue(()));
+        let mut visit_up_to = |key: &[u8], stored: &[u8]| {
+            while let Some((earlier, object)) = captured.next_if(|(next, _)| next[..] < *key) {
+                visitor(earlier, &object.encode())?;
+            }
+            match captured.next_if(|(next, _)| next[..] == *key) {
+                Some((_, object)) => visitor(key, &merge(Bytes::copy_from_slice(stored), object)),
+                None => visitor(key, stored),
+            }
+        };
+        self.stored.visit(after, &mut |key, stored| {
+            flow = visit_up_to(key, stored);
+            flow
+        })?;
+        if flow.is_continue() {
+            let _ = captured.try_for_each(|(key, object)| visitor(key, &object.encode()));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a corrupt object unchanged, so that its reader reports it.
+fn merge(stored: Bytes, captured: &Object) -> Bytes {
+    Object::decode(stored.clone()).map_or(stored, |stored| stored.merge(captured).encode())
 }
 
 impl Snapshots {
@@ -98,6 +169,7 @@ impl Snapshots {
     /// Fails with `ABORTED` if the pause has ended or the ring has changed, `UNAVAILABLE` if a transaction is not decided within
     /// the pause, `RESOURCE_EXHAUSTED` if the disk is nearly full, and `NOT_FOUND` if the snapshot is not retained.
     pub async fn handle(self: &Arc<Self>, request: &SnapshotRequest) -> Result<SnapshotReply, Status> {
+        let (arrived, mut held_until) = (Instant::now(), None);
         // Check that the request is addressed to this node, and wait for the ring with the request's epoch.
         let installed =
             ring_for_request(&self.ring, &request.cluster, &request.incarnation, request.epoch).await?;
@@ -113,15 +185,8 @@ impl Snapshots {
                 return Err(Status::resource_exhausted("the disk is too full to retain a snapshot"));
             }
             Step::Pause | Step::PauseForArchive => self.pause(id).await?,
-            step @ (Step::Take | Step::TakeForArchive) => self.take(id, step == Step::TakeForArchive).await?,
-            Step::Confirm => {
-                let mut retained = self.retained.lock();
-                // `end` returns whether the pause was still in effect.
-                let is_uninterrupted =
-                    pauses.end(id) || fault_injection::is_enabled("snapshot-ignores-interrupted-pause");
-                let confirmed = retained.get_mut(&id).filter(|_| is_uninterrupted);
-                confirmed.ok_or_else(pause_expired_error)?.is_confirmed = true;
-            }
+            Step::Take | Step::TakeForArchive => held_until = self.take(request).await?,
+            Step::Confirm => self.confirm(id).await?,
             // `get` marks the snapshot as used, which postpones its expiry.
             Step::Renew => drop(self.get(id)?),
             Step::Release => {
@@ -130,7 +195,13 @@ impl Snapshots {
             }
             Step::Unspecified => return Err(Status::invalid_argument("unknown snapshot step")),
         }
-        Ok(SnapshotReply {})
+        let held = held_until.map_or(Duration::ZERO, |until| until - arrived);
+        Ok(SnapshotReply {
+            supports_hold: true,
+            held_us: held.as_micros().try_into().unwrap_or(0),
+            hint_targets: self.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
+            now_ms: self.replica.now_ms(),
+        })
     }
 
     /// Returns a confirmed snapshot, and marks it as used.
@@ -156,9 +227,15 @@ impl Snapshots {
         Ok(())
     }
 
-    async fn take(self: &Arc<Self>, id: u64, is_for_archive: bool) -> Result<(), Status> {
+    /// Takes the snapshot. Returns when its hold expires, if it has one.
+    async fn take(self: &Arc<Self>, request: &SnapshotRequest) -> Result<Option<Instant>, Status> {
+        let (id, is_for_archive, slots) = (request.id, request.step() == Step::TakeForArchive, (0, SLOTS - 1));
         let deadline = self.replica.pauses.expiry(id).ok_or_else(pause_expired_error)?;
-        let mut snapshot = Snapshot::take(&self.ring, &self.replica, (0, SLOTS - 1), deadline).await?;
+        let (held_until, mut snapshot) = if request.holds_writes {
+            (Some(self.replica.hold_writes(id).await?), Snapshot::of_engine(&self.ring, &self.replica, slots)?)
+        } else {
+            (None, Snapshot::take(&self.ring, &self.replica, slots, deadline).await?)
+        };
         self.replica.pauses.set_snapshot_due(id, false);
         if is_for_archive {
             snapshot.data.mark_short_lived();
@@ -174,6 +251,23 @@ impl Snapshots {
         snapshots
             .insert(id, Retained { snapshot, is_confirmed: false, is_for_archive, taken_at: now, used_at: now });
         tokio::spawn(drop_when_expired(Arc::downgrade(self), id));
+        Ok(held_until)
+    }
+
+    async fn confirm(&self, id: u64) -> Result<(), Status> {
+        let captured = self.replica.end_hold(id).await;
+        let mut snapshots = self.retained.lock();
+        // `end` returns whether the pause was still in effect.
+        let is_uninterrupted =
+            self.replica.pauses.end(id) || fault_injection::is_enabled("snapshot-ignores-interrupted-pause");
+        let retained = snapshots.get_mut(&id).filter(|_| is_uninterrupted).ok_or_else(pause_expired_error)?;
+        let captured = captured?;
+        if !captured.is_empty() {
+            // Nothing can read a snapshot before it is confirmed.
+            let snapshot = Arc::get_mut(&mut retained.snapshot).ok_or_else(pause_expired_error)?;
+            snapshot.add(captured, self.replica.committer().key_log().positions().end)?;
+        }
+        retained.is_confirmed = true;
         Ok(())
     }
 

@@ -21,6 +21,8 @@ pub(super) struct Fact {
     /// The stored key.
     pub(super) key: Bytes,
     pub(super) exists: bool,
+    /// When the write was sent.
+    pub(super) sent_ms: u64,
     /// When the write was acknowledged.
     pub(super) from_ms: u64,
     /// When the next write started.
@@ -32,6 +34,8 @@ pub(super) struct Checker {
     pub(super) facts: Mutex<Vec<Fact>>,
     /// The last segment that has been checked.
     pub(super) newest: Mutex<Segment>,
+    /// For each recovery point that has been checked, whether it is marked as causal.
+    pub(super) causal_points: Mutex<Vec<bool>>,
 }
 
 #[derive(Default)]
@@ -82,6 +86,7 @@ impl Checker {
                 let mut restored = (Arc::default(), Replay::initial_state(&archive, &segment));
                 self.advance(&archive, &mut restored, &segment).await.context("after a restore")?;
                 standby.get_or_insert(restored);
+                self.causal_points.lock().push(segment.is_causal);
             }
             *self.newest.lock() = segment;
         }
@@ -96,15 +101,19 @@ impl Checker {
             progress: Progress::default(),
         };
         replay.advance(state, segment).await?;
-        let objects = memory.0.lock();
-        for Fact { key, exists, from_ms, until_ms } in &*self.facts.lock() {
-            let found = objects.get(key).is_some_and(|object| object.visible_ignoring_expiry().is_some());
-            let applies = *from_ms < segment.time_ms && segment.cut_ms < *until_ms;
+        let (objects, facts) = (memory.0.lock(), self.facts.lock());
+        let has = |key| objects.get(key).is_some_and(|object| object.visible_ignoring_expiry().is_some());
+        // Each key is created only once, so its presence identifies a write.
+        let included = facts.iter().filter(|fact| segment.is_causal && fact.exists && has(&fact.key));
+        let complete_ms = included.map(|fact| fact.sent_ms).fold(segment.time_ms, u64::max);
+        for Fact { key, exists, sent_ms, from_ms, until_ms } in &*facts {
+            let (found, applies) = (has(key), *from_ms < complete_ms && segment.cut_ms < *until_ms);
             ensure!(
                 !applies || found == *exists,
                 "{key:?} exists: {found}, despite a write {} ms earlier",
-                segment.time_ms - from_ms
+                complete_ms - from_ms
             );
+            ensure!(!(found && *exists && *sent_ms > segment.cut_ms), "{key:?} was created after the cut");
         }
         let (mut total, mut converter) = (0, ItemConverter::new(segment.time_ms));
         for (key, object) in &*objects {

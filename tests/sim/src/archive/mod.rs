@@ -1,6 +1,7 @@
 //! Runs the archiver of a continuous archive against the simulated cluster. It shares the clients' host, and its bucket is in memory.
 
 mod check;
+mod restores;
 mod scripts;
 
 pub(crate) use scripts::adapt;
@@ -8,7 +9,7 @@ pub(crate) use scripts::adapt;
 use crate::host::{self, PEER_PORT};
 use crate::links::CLIENTS;
 use crate::resp::{Connections, Reply};
-use crate::scripted::Harness;
+use crate::scripted::{Harness, ScriptedScenario};
 use crate::shared::Shared;
 use crate::sockets;
 use annulus_backup::archive::{self, Cursor, KeyLogs, Options};
@@ -22,6 +23,7 @@ use anyhow::{Context, Result, anyhow};
 use check::{ACCOUNT, Checker, Fact};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio_util::task::AbortOnDropHandle;
@@ -31,6 +33,8 @@ pub(crate) struct ArchiveRun<'a> {
     harness: &'a Harness,
     shared: &'a Arc<Shared>,
     guest: Arc<Guest>,
+    /// How far the guest's system clock is ahead.
+    skew_ms: Arc<AtomicI64>,
     bucket: Location,
     checker: Arc<Checker>,
     progress: Progress,
@@ -42,11 +46,14 @@ impl<'a> ArchiveRun<'a> {
     pub(crate) async fn check(harness: &'a Harness, script: impl AsyncFnOnce(&Self) -> Result<()>) -> Result<()> {
         let (shared, bucket, checker) = (&harness.shared, Location::in_memory(), Arc::<Checker>::default());
         let _checking = AbortOnDropHandle::new(spawn_local(checker.clone().run(shared.clone(), bucket.clone())));
-        let guest = Arc::new(join(shared).await?);
+        let is_behind = shared.scenario.scripted == Some(ScriptedScenario::ArchiveWrongClock);
+        let skew_ms = Arc::new(AtomicI64::new(if is_behind { -10_000 } else { 0 }));
+        let guest = Arc::new(join(shared, &skew_ms).await?);
         let run = Self {
             harness,
             shared,
             guest,
+            skew_ms,
             bucket,
             checker,
             progress: Progress::default(),
@@ -58,7 +65,7 @@ impl<'a> ArchiveRun<'a> {
 
     /// Starts or restarts the archiver, with short intervals.
     fn start(&self) {
-        self.start_with(Options { interval: Duration::from_millis(300), workers: 16, ..Options::default() });
+        self.start_with(short_intervals());
     }
 
     fn start_with(&self, options: Options) {
@@ -111,30 +118,33 @@ impl<'a> ArchiveRun<'a> {
 
     /// Creates a key that has never been written.
     async fn set(&self, node: usize, database: u8, key: &str) -> Result<()> {
+        let sent_ms = self.shared.true_wall_ms();
         self.send(node, &[&format!("SELECT {database}"), &format!("SET {key} 1")])
             .await
             .context("SET has failed")?;
-        self.expect(database, key, true);
+        self.expect(database, key, true, sent_ms);
         Ok(())
     }
 
     /// Sends a command that deletes these keys.
     async fn delete(&self, node: usize, database: u8, command: &str, keys: &[String]) -> Result<()> {
+        let sent_ms = self.shared.true_wall_ms();
         for fact in &mut *self.checker.facts.lock() {
             if keys.iter().any(|key| Database::decode_key(&fact.key).1 == *key) {
-                fact.until_ms = fact.until_ms.min(self.shared.true_wall_ms());
+                fact.until_ms = fact.until_ms.min(sent_ms);
             }
         }
         self.send(node, &[&format!("SELECT {database}"), command]).await.context("a deletion has failed")?;
-        keys.iter().for_each(|key| self.expect(database, key, false));
+        keys.iter().for_each(|key| self.expect(database, key, false, sent_ms));
         Ok(())
     }
 
-    fn expect(&self, database: u8, key: &str, exists: bool) {
+    fn expect(&self, database: u8, key: &str, exists: bool, sent_ms: u64) {
         let key = Database::from_number(database).unwrap_or_default().stored_key(&key.to_owned().into());
         self.checker.facts.lock().push(Fact {
             key,
             exists,
+            sent_ms,
             from_ms: self.shared.true_wall_ms(),
             until_ms: u64::MAX,
         });
@@ -145,8 +155,9 @@ impl<'a> ArchiveRun<'a> {
         let (amount, receipt) = (self.random(1 << 30), format!("receipt{tag}{}", self.random(1 << 40)));
         let [debit, credit] =
             ["DECRBY", "INCRBY"].map(|name| format!("{name} {ACCOUNT}{tag}{} {amount}", self.random(16)));
+        let sent_ms = self.shared.true_wall_ms();
         if self.send(node, &["MULTI", &debit, &credit, &format!("SET {receipt} 1"), "EXEC"]).await.is_some() {
-            self.expect(0, &receipt, true);
+            self.expect(0, &receipt, true, sent_ms);
         }
     }
 
@@ -155,16 +166,23 @@ impl<'a> ArchiveRun<'a> {
     }
 }
 
-async fn join(shared: &Arc<Shared>) -> Result<Guest> {
+fn short_intervals() -> Options {
+    Options { interval: Duration::from_millis(300), workers: 16, ..Options::default() }
+}
+
+async fn join(shared: &Arc<Shared>, skew_ms: &Arc<AtomicI64>) -> Result<Guest> {
     let nodes: Vec<String> =
         (0..shared.scenario.nodes).map(|node| format!("{}:{PEER_PORT}", host::name(node))).collect();
     loop {
         let (engine, limits, clock) = (Arc::new(MemoryEngine::new()), Limits::default(), shared.clone());
+        let skew_ms = skew_ms.clone();
         let resources = Resources {
             committer: Committer::inline(engine.clone(), &limits, Duration::ZERO, |_, _| {}),
             overlays: node::overlays(&limits),
             actor_ids: ActorIds::open(engine.clone(), 0)?,
-            wall: Arc::new(move || Duration::from_millis(clock.true_wall_ms())),
+            wall: Arc::new(move || {
+                Duration::from_millis(clock.true_wall_ms().saturating_add_signed(skew_ms.load(Relaxed)))
+            }),
             engine,
             tls: None,
         };

@@ -1,18 +1,20 @@
 //! The scenarios of the continuous archive. Each rule of the archiver is needed by one of them.
 
-use super::ArchiveRun;
 use super::check::ACCOUNT;
+use super::{ArchiveRun, short_intervals};
 use crate::links::{CLIENTS, Effect};
 use crate::resp::Reply;
 use crate::scenario::{Fault, Scenario};
 use crate::scripted::{NETWORK_PARTITION, SLOW_LINKS, ScriptedScenario};
 use crate::shared::Phase;
+use annulus_backup::Cluster;
 use annulus_backup::archive::Options;
 use annulus_node::config::Limits;
 use anyhow::{Context, Result, ensure};
 use dynamo::ring::Quorums;
 use dynamo::token::slot;
 use futures::future::{join_all, try_join_all};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -40,6 +42,7 @@ pub(crate) fn adapt(scripted: ScriptedScenario, scenario: Scenario) -> Scenario 
             }
         }
         ScriptedScenario::ArchiveHints => Scenario { nodes: 5, quorums: Quorums::default(), ..scenario },
+        ScriptedScenario::ArchiveCausality => Scenario { nodes: 6, quorums: Quorums::default(), ..scenario },
         // Without hints, nothing tells the archiver that a replica has missed a write.
         _ => Scenario { hint_bytes_max: 0, ..scenario },
     }
@@ -162,7 +165,8 @@ impl ArchiveRun<'_> {
 
     pub(crate) async fn late_snapshots(&self) -> Result<()> {
         let [leader, other, late] = self.replicas("{tag}")?;
-        self.start();
+        // A cut with holds would leave the late node out. Cuts have none while the ring has nodes of version 0.7.0.
+        self.start_with(Options { holds_writes: false, ..short_intervals() });
         self.wait_for_point().await?;
         // The delay is just short enough for the node to take part.
         self.shared.network.lock().links.add_one_way(SLOW_LINKS, Effect::Delay(SECOND / 8), &[CLIENTS], &[late]);
@@ -181,6 +185,58 @@ impl ArchiveRun<'_> {
             async |client| _ = self.send([late, other][client % 2], &[&format!("GET {ACCOUNT}{{tag}}0")]).await;
         tokio::join!(repeat(2, transfer), repeat(12, read));
         self.harness.remove_fault(SLOW_LINKS);
+        Ok(())
+    }
+
+    pub(crate) async fn causality(&self) -> Result<()> {
+        self.start();
+        self.wait_for_point().await?;
+        let (nodes, hosts) = (Vec::from_iter(0..6), Vec::from_iter((0..6).chain([CLIENTS])));
+        // The clients share the archiver's host, so they use the nodes whose links have no delay.
+        let write = async |client| match (client % 3, self.random(2)) {
+            (0, node) => _ = self.set(node, 0, &format!("key-{}", self.random(1 << 40))).await,
+            (1, node) => self.transfer(node, &format!("{{{}}}", self.random(8))).await,
+            (_, node) if client == 2 => self.transfer(node, "").await,
+            (_, node) => self.transfer(node, &format!("{{{client}}}")).await,
+        };
+        for (senders, receivers, delay_ms, is_causal) in [
+            (&[CLIENTS][..], &nodes[3..], 45, true),
+            (&hosts[..], &hosts[..], 25, true),
+            (&[CLIENTS][..], &nodes[5..], 400, true),
+            // No cut suffices without these nodes, and the other holds expire before they take their snapshots.
+            (&[CLIENTS][..], &nodes[3..], 200, false),
+        ] {
+            let (delay, known) = (Duration::from_millis(delay_ms), self.checker.causal_points.lock().len());
+            self.shared.network.lock().links.add_one_way(SLOW_LINKS, Effect::Delay(delay), senders, receivers);
+            repeat(6, write).await;
+            let points = self.checker.causal_points.lock()[known..].to_vec();
+            self.harness.remove_fault(SLOW_LINKS);
+            self.wait_for_point().await?;
+            ensure!(
+                points.len() >= 3 && points.contains(&false) != is_causal,
+                "with a delay of {delay:?}, the points are causal: {points:?}"
+            );
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn wrong_clock(&self) -> Result<()> {
+        self.start();
+        let write = async |node| {
+            _ = self.set(node, 0, &format!("key-{}", self.random(1 << 40))).await;
+            sleep(SECOND / 20).await;
+        };
+        // A vote does not correct the last two differences.
+        for skew_ms in [self.skew_ms.load(Relaxed), 10_000, 200, -200] {
+            self.skew_ms.store(skew_ms, Relaxed);
+            repeat(2, write).await;
+            let (now_ms, newest) = (self.shared.true_wall_ms(), self.checker.newest.lock().clone());
+            let times = [self.guest.now_ms(), newest.time_ms, newest.cut_ms];
+            if times.iter().any(|time_ms| time_ms.abs_diff(now_ms) > 1000) {
+                self.shared
+                    .report_violation("archive-times", format!("{times:?} at {now_ms}, skew: {skew_ms} ms"));
+            }
+        }
         Ok(())
     }
 

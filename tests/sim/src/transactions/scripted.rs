@@ -497,7 +497,14 @@ impl Fixture<'_> {
     fn cut_request(self, node: usize, step: CutStep) -> SnapshotRequest {
         let shared = &self.harness.shared;
         let (cluster, incarnation) = (uuid_bytes(shared.cluster), uuid_bytes(shared.volume(node).incarnation));
-        SnapshotRequest { cluster, incarnation, epoch: shared.epoch(), id: self.group, step: step.into() }
+        SnapshotRequest {
+            cluster,
+            incarnation,
+            epoch: shared.epoch(),
+            id: self.group,
+            step: step.into(),
+            holds_writes: false,
+        }
     }
 
     /// Checks that the cut contains both [`HOME`] and [`REMOTE`] or neither, because a single transaction creates the two lists.

@@ -27,6 +27,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
+use tokio_util::sync::CancellationToken;
 use worker::Worker;
 
 /// Maximum number of queued maintenance writes: see `Committer::reserve_maintenance`.
@@ -208,6 +209,20 @@ impl Committer {
     #[must_use]
     pub fn barrier(&self) -> Submitted {
         self.push(Vec::new(), &[], Permits { is_urgent: true, ..Permits::default() })
+    }
+
+    /// Like [`barrier`](Self::barrier), but then commits nothing until `hold` is cancelled, which the caller must ensure. Meanwhile,
+    /// the engine does not change, and no write becomes durable.
+    pub(crate) fn barrier_and_hold(&self, hold: CancellationToken) -> Submitted {
+        let shared = &self.0.shared;
+        let mut queue = shared.queue.lock();
+        if queue.is_closed {
+            return Submitted::completed(Err(shared.closed_error()));
+        }
+        let submitted = queue.push(Vec::new(), &[], Permits { is_urgent: true, ..Permits::default() });
+        queue.hold_after_last(hold);
+        shared.wake_if_due(queue);
+        submitted
     }
 
     /// Returns whether the engine rejects all writes until the process restarts. Reads may still succeed.

@@ -8,6 +8,7 @@ use annulus_engine::{Change, check_keys};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::CancellationToken;
 
 /// A batch is full once it has this many changes.
 pub(super) const BATCH_CHANGES_MAX: usize = 1024;
@@ -29,6 +30,8 @@ pub(super) struct Batch {
     pub(super) rejection: Option<StorageError>,
     /// Delivers the batch's result to the `Submitted` future of each submission.
     pub(super) completion: Arc<Completion>,
+    /// No later batch is committed until these tokens are cancelled.
+    pub(super) holds: Vec<CancellationToken>,
 }
 
 /// The queue capacity that one or more submissions have reserved. Dropping it releases the capacity.
@@ -107,6 +110,13 @@ impl Queue {
     pub(super) fn make_urgent(&mut self) {
         if let Some(batch) = self.batches.back_mut() {
             batch.permits.is_urgent = true;
+        }
+    }
+
+    /// Keeps the batches after the last one from being committed until the token is cancelled.
+    pub(super) fn hold_after_last(&mut self, hold: CancellationToken) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.holds.push(hold);
         }
     }
 

@@ -28,7 +28,8 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
     /// Commits batches until the queue is closed and empty. `commit_time` is the simulated duration of a commit, during which the
     /// next batch accumulates.
     pub(super) async fn run(self, commit_time: Option<Duration>) {
-        while let Some(batch) = self.shared.next_batch().await {
+        while let Some(mut batch) = self.shared.next_batch().await {
+            let holds = std::mem::take(&mut batch.holds);
             let timer = (!batch.changes.is_empty()).then(|| self.shared.latency.start());
             if let Some(commit_time) = commit_time {
                 tokio::time::sleep(commit_time).await;
@@ -38,6 +39,9 @@ impl<F: Fn(&[Change], &Result<(), StorageError>)> Worker<F> {
             }
             self.commit(batch);
             timer.map(Timer::stop);
+            for hold in holds {
+                hold.cancelled().await;
+            }
         }
     }
 
