@@ -7,8 +7,9 @@ use annulus_backup::archive::{Archive, Replay, Target};
 use annulus_backup::{Error, Location, Progress, ReplayState};
 use annulus_redis::database::Database;
 use annulus_redis::dataset::Entry;
-use annulus_tests::ring::{Ring, runs};
+use annulus_tests::ring::{Ring, runs, signal};
 use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::signal::Signal;
 use redis::{Connection, cmd};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +19,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 const NODES: u16 = 6;
+/// Each node but the last has a client.
+const CLIENTS: u16 = NODES - 1;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The keys of a restored cluster.
@@ -51,27 +54,38 @@ fn advance(connection: &mut Connection, client: u16, number: u64) -> Result<()> 
     Ok(cmd("DEL").arg(format!("{client}:{}", number - 1)).exec(connection)?)
 }
 
+/// Suspends a node briefly again and again, so that it takes some of its snapshots later than the others.
+fn stutter(pid: i32, is_done: &AtomicBool) -> Result<()> {
+    while !is_done.load(Relaxed) {
+        for (next, duration_ms) in [(Signal::SIGSTOP, 30), (Signal::SIGCONT, 15)] {
+            signal(pid, next)?;
+            std::thread::sleep(Duration::from_millis(duration_ms));
+        }
+    }
+    Ok(())
+}
+
 /// Follows the archive until it has checked this many points that are marked as causal.
 async fn check_points(url: &str, wanted: usize) -> Result<()> {
     let archive = Archive::all(&Location::open(url, &BTreeMap::new())?).await?.pop().context("no archive")?;
     let (keys, deadline) = (Arc::<Keys>::default(), Instant::now() + TIMEOUT);
     let replay =
         Replay { archive, target: keys.clone(), identity: None, workers: 1, progress: Progress::default() };
-    let (mut state, mut number, mut checked) = (None, 1, 0);
+    let (mut state, mut number, mut points, mut checked) = (None, 1, 0, 0);
     while checked < wanted {
-        ensure!(Instant::now() < deadline, "only {checked} of {number} segments are causal points");
+        ensure!(Instant::now() < deadline, "only {checked} of {points} recovery points are causal");
         let Ok(segment) = replay.archive.segment(number).await else {
             sleep(Duration::from_millis(50)).await;
             continue;
         };
-        number += 1;
+        (number, points) = (number + 1, points + usize::from(segment.is_recovery_point()));
         if !segment.is_recovery_point() || !segment.is_causal {
             continue;
         }
         let state = state.get_or_insert_with(|| Replay::initial_state(&replay.archive, &segment));
         replay.advance(state, &segment).await?;
         let keys = keys.0.lock().await;
-        for client in 0..NODES {
+        for client in 0..CLIENTS {
             let own = keys.iter().filter_map(|key| key.strip_prefix(&format!("{client}:"))?.parse().ok());
             let own: Vec<u64> = own.collect();
             ensure!(
@@ -82,21 +96,23 @@ async fn check_points(url: &str, wanted: usize) -> Result<()> {
         }
         checked += 1;
     }
-    println!("{checked} of {} segments are causal points", number - 1);
+    println!("{checked} of {points} recovery points are causal");
     Ok(())
 }
 
 #[test]
 fn recovery_point_has_the_old_key_or_the_new_one() -> Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string(), "--partitions", "16", "--key-log"])?;
-    let mut connections = (0..NODES).map(|node| connect(&ring, node)).collect::<Result<Vec<_>>>()?;
+    let mut connections = (0..CLIENTS).map(|node| connect(&ring, node)).collect::<Result<Vec<_>>>()?;
     (0..).zip(&mut connections).try_for_each(|(client, connection)| advance(connection, client, 1))?;
     let (directory, is_done) = (tempfile::tempdir()?, &AtomicBool::new(false));
     let url = format!("file://{}", directory.path().display());
     let archiver = BackgroundTool::start_with_env(&ring, &["archive", "--to", &url, "--interval", "100ms"], &[])?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     catch_up(&archiver)?;
+    let last_pid = ring.pid_of(CLIENTS.into())?;
     std::thread::scope(|scope| {
+        scope.spawn(move || stutter(last_pid, is_done));
         // A client stops at its first error, after which it cannot know which of its keys exist.
         let start = |(client, mut connection)| {
             let numbers = (2..).take_while(|_| !is_done.load(Relaxed));

@@ -191,20 +191,24 @@ impl ArchiveRun<'_> {
     pub(crate) async fn causality(&self) -> Result<()> {
         self.start();
         self.wait_for_point().await?;
-        let (nodes, hosts) = (Vec::from_iter(0..6), Vec::from_iter((0..6).chain([CLIENTS])));
-        // The clients share the archiver's host, so they use the nodes whose links have no delay.
-        let write = async |client| match (client % 3, self.random(2)) {
-            (0, node) => _ = self.set(node, 0, &format!("key-{}", self.random(1 << 40))).await,
-            (1, node) => self.transfer(node, &format!("{{{}}}", self.random(8))).await,
-            (_, node) if client == 2 => self.transfer(node, "").await,
-            (_, node) => self.transfer(node, &format!("{{{client}}}")).await,
+        let (early, hosts) = (self.replicas("{early}")?, Vec::from_iter((0..6).chain([CLIENTS])));
+        let late = Vec::from_iter((0..6).filter(|node| !early.contains(node)));
+        // The clients share the archiver's host, so they use the nodes whose links have no delay. Only those have the tagged keys.
+        let write = async |client: usize| {
+            let (node, number) = (early[client % 3], self.random(1 << 40));
+            match client {
+                0 => _ = self.set(node, 0, &format!("{{early}}{number}")).await,
+                1 => self.transfer(node, "").await,
+                _ => self.transfer(node, "{early}").await,
+            }
+            _ = self.set(node, 0, &format!("key-{number}")).await;
         };
         for (senders, receivers, delay_ms, is_causal) in [
-            (&[CLIENTS][..], &nodes[3..], 45, true),
+            (&[CLIENTS][..], &late[..], 60, true),
             (&hosts[..], &hosts[..], 25, true),
-            (&[CLIENTS][..], &nodes[5..], 400, true),
+            (&[CLIENTS][..], &late[..1], 400, true),
             // No cut suffices without these nodes, and the other holds expire before they take their snapshots.
-            (&[CLIENTS][..], &nodes[3..], 200, false),
+            (&[CLIENTS][..], &late[..], 200, false),
         ] {
             let (delay, known) = (Duration::from_millis(delay_ms), self.checker.causal_points.lock().len());
             self.shared.network.lock().links.add_one_way(SLOW_LINKS, Effect::Delay(delay), senders, receivers);
