@@ -49,6 +49,9 @@ const HOLD_STRAGGLER_TIMEOUT: Duration = Duration::from_millis(60);
 /// The message for a backup that completed without a cut.
 pub(crate) const NO_CUT_WARNING: &str = "the backup is not a point-in-time snapshot, because the nodes could not take or retain snapshots: concurrent cross-slot transactions may be partial, and moved data may be missing";
 
+/// The message for a backup or a recovery point whose cut is not causally consistent.
+pub(crate) const NOT_CAUSAL_WARNING: &str = "the data may include a write without one that was acknowledged just before it, because nodes were slow or older than 0.8.0";
+
 /// How to take a cut.
 pub(crate) struct Plan<'a, F> {
     pub(crate) cluster: &'a dyn Cluster,
@@ -88,9 +91,7 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
         };
         if let Some((snapshots, _)) = plan.execute(&planned).await {
             if !snapshots.cut.is_causal {
-                tracing::warn!(
-                    "the backup may contain a write without one that was acknowledged just before it, because nodes are slow or older than 0.8.0"
-                );
+                tracing::warn!("{NOT_CAUSAL_WARNING}");
             }
             return Ok(Some(snapshots));
         }

@@ -81,6 +81,9 @@ pub struct ReplayState {
     /// The time of that segment, which distinguishes it from others with its number. Zero in markers of earlier releases.
     #[serde(default)]
     pub(crate) goal_ms: u64,
+    /// Whether that segment's cut has failed to be causally consistent.
+    #[serde(default)]
+    pub(crate) lacks_causality: bool,
     /// The archive's flush times that have been applied, by database.
     pub(crate) flushed_until: Vec<u64>,
 }
@@ -232,7 +235,9 @@ pub async fn write_marker(store: &dyn KeyValue, marker: &RestoreMarker) -> Resul
 /// Fails with [`Error::Invalid`] if that restore is done by now, so that clients may have written.
 pub(crate) async fn read_incomplete(store: &dyn KeyValue) -> Result<RestoreMarker, Error> {
     match read_marker(store).await?.unwrap_or_default() {
-        RestoreMarker { is_done: true, .. } => Err(Error::Invalid(String::from("another process has completed the restore"))),
+        RestoreMarker { is_done: true, .. } => {
+            Err(Error::Invalid(String::from("another process has completed the restore")))
+        }
         stored => Ok(stored),
     }
 }

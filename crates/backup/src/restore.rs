@@ -13,6 +13,7 @@ use crate::archive::{Archive, FlaggedSlots, Segment, Session, restore_in_place};
 use crate::choice::{Purpose, Scope};
 use crate::cluster::Cluster;
 use crate::create::data_id;
+use crate::cut::NOT_CAUSAL_WARNING;
 use crate::history::Lineage;
 use crate::loader::cluster_error;
 use crate::marker::{RestoreMarker, StandbyState, read_marker, write_marker};
@@ -60,6 +61,12 @@ pub async fn restore(
         return restore.selected_keys().await;
     }
     let Some(Reached { mut marker, .. }) = restore.catch_up().await? else { return Ok(()) };
+    if marker.archive.as_ref().is_some_and(|state| state.lacks_causality) {
+        progress.update(|report| {
+            let separator = if report.message.is_empty() { "" } else { "; " };
+            report.message = format!("{}{separator}{NOT_CAUSAL_WARNING}", report.message);
+        });
+    }
     if let Some(standby) = &marker.standby {
         // Write a file next to the backups, from which the original cluster learns that this standby has replaced it.
         Promotion::record(&Scope::of(location).0, standby, &*restore.store, progress).await;

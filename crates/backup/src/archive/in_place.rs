@@ -8,6 +8,7 @@ use super::bucket::Archive;
 use super::extract::{Extract, ExtractedKey};
 use super::segment::Segment;
 use crate::Error;
+use crate::cut::NOT_CAUSAL_WARNING;
 use crate::file::hex;
 use crate::loader::{WriteMode, cluster_error, key_of, memory_bytes, put, with_retries};
 use crate::manifest::rfc3339;
@@ -75,6 +76,7 @@ pub(crate) async fn restore_in_place(
         return progress.report().skipped.check(options.allow_skipped_keys).map(|()| vec![remark]);
     }
     let mut remarks = vec![format!("the recovery point is {up_to}")];
+    remarks.extend(point.lacks_causality().then(|| NOT_CAUSAL_WARNING.to_owned()));
     remarks.extend(
         (!position.is_empty() || !pending.is_empty())
             .then(|| format!("the keys that the interrupted restore of {started_at} had reached are kept")),

@@ -78,6 +78,7 @@ impl Replay {
             applied,
             goal: point.number,
             goal_ms: point.time_ms,
+            lacks_causality: point.lacks_causality(),
             flushed_until: point.flushed_until.clone(),
         }
     }
@@ -87,7 +88,7 @@ impl Replay {
     /// # Errors
     /// Fails with [`Error`]. The replay can be resumed from its last checkpoint.
     pub async fn advance(&self, state: &mut ReplayState, goal: &Segment) -> Result<(), Error> {
-        (state.goal, state.goal_ms) = (goal.number, goal.time_ms);
+        (state.goal, state.goal_ms, state.lacks_causality) = (goal.number, goal.time_ms, goal.lacks_causality());
         self.target.save(state).await?;
         if let Some(base) = goal.base.filter(|_| state.next_slot < SLOTS) {
             self.load_intact_base(base, state, goal).await?;

@@ -121,6 +121,11 @@ impl Segment {
         self.base.is_some()
     }
 
+    /// Whether the archiver has failed to make the cut causally consistent. Version 0.7.0 does not try.
+    pub(crate) fn lacks_causality(&self) -> bool {
+        !self.is_causal && self.previous_ms != 0
+    }
+
     /// Returns the number of the segment that started this recovery point's base.
     pub(crate) fn base_segment(&self) -> u64 {
         self.base.map_or(0, |base| base.segment)

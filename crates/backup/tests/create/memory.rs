@@ -46,6 +46,8 @@ pub(crate) struct Memory {
     pub(crate) take_times: Mutex<[Option<Duration>; 3]>,
     /// Number of holds that the nodes have started.
     pub(crate) holds: AtomicU64,
+    /// Number of keys that the key logs list in every round.
+    pub(crate) changed_keys: AtomicU64,
     /// For each export, the ID of the snapshot that it has read, or `None` if it has read the live data.
     pub(crate) exported_snapshots: Mutex<Vec<Option<u64>>>,
 }
@@ -199,7 +201,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let (pages_left, now_ms) = (AtomicI64::new(pages_left), AtomicU64::new(u64::try_from(now).unwrap()));
     let (exports, number) = (Mutex::default(), AtomicU64::new(1));
-    let (snapshots, failing, take_times, holds, exported_snapshots) = Default::default();
+    let (snapshots, failing, take_times, holds, changed_keys, exported_snapshots) = Default::default();
     Arc::new(Shared(Arc::new(Memory {
         view: Mutex::new(view),
         epochs: Mutex::default(),
@@ -213,6 +215,7 @@ pub(crate) fn cluster_at(level: u32, pages_left: i64, page_time: Duration) -> Ar
         failing,
         take_times,
         holds,
+        changed_keys,
         exported_snapshots,
     })))
 }
