@@ -225,6 +225,14 @@ impl Cluster for Guest {
         BackupRegistry::end(&*self.dispatcher, number).await.map_err(|error| error.to_string())
     }
 
+    async fn flush_times(&self) -> Vec<u64> {
+        let parts = &self.dispatcher.parts;
+        if let Some(installed) = parts.ring.load() {
+            parts.coordinator.catch_up_on_flushes(&installed).await;
+        }
+        parts.replica.flush_times()
+    }
+
     fn now_ms(&self) -> u64 {
         self.dispatcher.now_ms()
     }

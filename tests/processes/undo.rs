@@ -159,8 +159,14 @@ fn interrupted_restore_does_not_overwrite_keys_again_but_a_repetition_does() -> 
     let flags = format!("--until {until} --database 0");
     let slow =
         ["restore", "--from", &fixture.url, "--until", &until, "--database=0", "--workers=1", "--limit=5000"];
-    BackgroundTool::start_with_env(&fixture.ring, &slow, &fixture.variables())?
-        .wait_until("the small keys are restored", |report| report["keys"].as_u64() >= Some(300))?;
+    let interrupt = || {
+        BackgroundTool::start_with_env(&fixture.ring, &slow, &fixture.variables())?
+            .wait_until("the small keys are restored", |report| report["keys"].as_u64() >= Some(300))
+    };
+    interrupt()?;
+    // After another flush, the restore must write the keys that it had reached again.
+    cmd("FLUSHDB").exec(&mut client)?;
+    interrupt()?;
 
     let changed = ["key:010", "key:020", "key:280"];
     pipe().set(changed[0], "newer").del(changed[1]).set(changed[2], "newer").exec(&mut client)?;

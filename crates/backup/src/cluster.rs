@@ -52,6 +52,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// Unregisters a backup.
     async fn end_backup(&self, number: u64) -> Result<(), String>;
 
+    /// Returns the timestamp of each database's last `FLUSHDB`.
+    async fn flush_times(&self) -> Vec<u64>;
+
     /// Returns the cluster's time, in milliseconds since the Unix epoch.
     fn now_ms(&self) -> u64;
 }

@@ -89,7 +89,8 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
             holds_max: HOLDS_MAX,
             is_enough: |members: &Members| planned.has_read_quorums(members),
         };
-        if let Some((snapshots, _)) = plan.execute(&planned).await {
+        if let Some((snapshots, taken)) = plan.execute(&planned).await {
+            let snapshots = allow_for_late_hints(snapshots, &members_of(&taken));
             if !snapshots.cut.is_causal {
                 tracing::warn!("{NOT_CAUSAL_WARNING}");
             }
@@ -97,6 +98,16 @@ pub(crate) async fn take(reader: &Reader) -> Result<Option<Snapshots>, Error> {
         }
     }
     Ok(None)
+}
+
+/// A member outside a causal cut may have stored a hint since it was polled. The backup reads more replicas for that, or is not causal.
+fn allow_for_late_hints(mut snapshots: Snapshots, members: &Members) -> Snapshots {
+    let mut cautious = snapshots.clone();
+    for member in snapshots.view.ring().members.iter().filter(|member| !members.contains(&member.index)) {
+        cautious.cut.hints.forget(member.incarnation);
+    }
+    snapshots.cut.is_causal &= cautious.has_read_quorums(members);
+    if snapshots.cut.is_causal { cautious } else { snapshots }
 }
 
 /// Renews the snapshots of an earlier cut. Returns `None` if too few nodes still have them, or if the ring of the cut's epoch is no

@@ -37,6 +37,11 @@ impl PendingHints {
         }
     }
 
+    /// Treats a member as if it had not responded, so that it may hold any hints.
+    pub(crate) fn forget(&mut self, member: Uuid) {
+        self.0.remove(&member);
+    }
+
     /// Returns whether a member has responded, and stores no hints from before the backup.
     pub(crate) fn is_settled(&self, member: Uuid) -> bool {
         self.0.get(&member).is_some_and(BTreeSet::is_empty)

@@ -154,7 +154,8 @@ impl Restore<'_> {
         let Found { source, lineage, warning, .. } = self.find(Purpose::Keys(own)).await?;
         let mut remarks = match source {
             Some(Source::Archive(archive, point)) => {
-                restore_in_place(&*self.store, (&archive, &point), self.options, self.progress).await?
+                restore_in_place((&*self.cluster, &*self.store), (&archive, &point), self.options, self.progress)
+                    .await?
             }
             Some(Source::Files(files)) => {
                 self.load_files((files, lineage), None, None).await.map(|_| Vec::new())?

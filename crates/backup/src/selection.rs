@@ -3,6 +3,7 @@
 use crate::Error;
 use crate::loader::with_retries;
 use crate::progress::{DatabasePlan, Progress};
+use crate::reader::no_ring_error;
 use crate::source::RestoreOptions;
 use annulus_redis::collections::referenced_collections;
 use annulus_redis::database::Database;
@@ -102,7 +103,7 @@ impl Plan {
     /// Logs and reports the plan.
     ///
     /// # Errors
-    /// Fails if a pattern would replace keys in several databases, which the user has not named. They may belong to different tenants.
+    /// Fails if a pattern matches keys in several databases, which the user has not named. They may belong to different tenants.
     pub(crate) fn announce(&self, options: &RestoreOptions, progress: &Progress) -> Result<(), Error> {
         let mut matches = Vec::new();
         for &DatabasePlan { database, replaced, created, equal, kept, expired } in self.0.values() {
@@ -129,7 +130,13 @@ impl Plan {
 /// Reads the object that the cluster has under an item's key.
 pub(crate) async fn current_object(store: &dyn KeyValue, item: &Item) -> Result<Object, Error> {
     let Some(database) = Database::from_number(item.database) else { return Ok(Object::default()) };
-    let get = || async { Ok(store.get(database.stored_key(&item.key), Consistency::default()).await?) };
+    // A stale copy could equal the item, and would then not be replaced.
+    let quorums = store.ring().ok_or_else(no_ring_error)?.ring().quorums;
+    let consistency = Consistency {
+        read: Some(quorums.n + 1 - quorums.w.min(quorums.n / 2 + 1)),
+        ..Consistency::majority(quorums)
+    };
+    let get = || async { Ok(store.get(database.stored_key(&item.key), consistency).await?) };
     // A key that the cluster refuses to read cannot exist.
     Ok(with_retries(get).await?.unwrap_or_default())
 }

@@ -5,11 +5,16 @@ use crate::catalog::Catalog;
 use crate::choice::{Choice, Point, Purpose, Request, Scope, check_repetition, choose};
 use crate::encryption::Identity;
 use crate::history::{History, Lineage, Parent};
+use crate::loader::cluster_error;
 use crate::marker::RestoreMarker;
 use crate::{Error, Location, Manifest};
 use bytes::Bytes;
 use std::time::Duration;
+use tokio::time::timeout;
 use uuid::Uuid;
+
+/// How long a restore waits for a directory that it only checks for newer data.
+const OTHER_DIRECTORY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for a restore.
 #[derive(Clone, Default)]
@@ -178,7 +183,7 @@ async fn descend(
     now_ms: u64,
 ) -> Result<Lineage, Error> {
     let is_new_cluster = matches!(purpose, Purpose::NewCluster);
-    let own = read_if_permitted(options.own_directory.as_ref().filter(|_| is_new_cluster), now_ms).await?;
+    let own = read_if_possible(options.own_directory.as_ref().filter(|_| is_new_cluster), now_ms).await;
     let mut seen: Vec<&History> = histories.iter().chain(&own).collect();
     if is_new_cluster {
         check_repetition(&seen, (&parent, time_ms), options.until_ms.is_some(), options.discard)
@@ -192,16 +197,15 @@ async fn descend(
     Ok(Lineage::new(parent, &seen))
 }
 
-/// Reads a directory that is not the source, and that the credentials therefore need not cover.
-async fn read_if_permitted(directory: Option<&Location>, now_ms: u64) -> Result<Vec<History>, Error> {
-    let Some(directory) = directory else { return Ok(Vec::new()) };
-    match Catalog::read(directory, false, now_ms).await {
-        Err(error) if error.is_permanent() => {
-            tracing::warn!(%error, path = directory.path(), "cannot check this directory for newer data");
-            Ok(Vec::new())
-        }
-        catalog => Ok(catalog?.histories),
-    }
+/// Reads a directory that is not the source. The credentials need not cover it, and it may have been lost in the same disaster.
+async fn read_if_possible(directory: Option<&Location>, now_ms: u64) -> Vec<History> {
+    let Some(directory) = directory else { return Vec::new() };
+    let read = timeout(OTHER_DIRECTORY_TIMEOUT, Catalog::read(directory, false, now_ms)).await;
+    let catalog = read.map_err(cluster_error).flatten().unwrap_or_else(|error| {
+        tracing::warn!(%error, path = directory.path(), "cannot check this directory for newer data");
+        Catalog::default()
+    });
+    catalog.histories
 }
 
 impl RdbFiles {
@@ -239,7 +243,7 @@ impl RdbFiles {
     ) -> Result<Lineage, Error> {
         let Self::Backup(location, backup) = self else { return Ok(Lineage::default()) };
         let directory = location.parent().filter(|_| matches!(purpose, Purpose::NewCluster));
-        let histories = read_if_permitted(directory.as_ref(), now_ms).await?;
+        let histories = read_if_possible(directory.as_ref(), now_ms).await;
         let parent = Parent { history: backup.history(), point: location.name().to_owned() };
         descend(&histories, (parent, backup.started_ms()), purpose, options, now_ms).await
     }

@@ -37,7 +37,7 @@ pub struct RestoreArguments {
     #[arg(long = "database", value_name = "NUMBERS", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..16))]
     databases: Vec<u8>,
     /// Restore the keys that match this Redis glob pattern, such as 'cart:*'. Existing keys are overwritten, unless --only-missing is
-    /// set. Unless it is '*', a pattern that would replace keys in several databases needs --database.
+    /// set. Unless it is '*', a pattern that matches keys in several databases needs --database.
     #[arg(long, value_name = "PATTERN")]
     keys: Option<String>,
     /// Restore only keys that the cluster does not have, so that nothing is overwritten. This includes keys deleted since the
@@ -159,7 +159,9 @@ pub async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value
         );
     }
     let id = format!("{:x}", SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos());
-    kubernetes.annotate(cluster, REQUEST_ANNOTATION, &json!({"id": id, "command": command}).to_string()).await?;
+    kubernetes
+        .annotate(cluster, REQUEST_ANNOTATION, Some(&json!({"id": id, "command": command}).to_string()))
+        .await?;
     let (started, mut last_progress, mut last_plan) = (Instant::now(), String::new(), None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -169,11 +171,14 @@ pub async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value
             // The operator has not picked up this request.
             let replaced = request_id(&resource).is_some_and(|current| current != id);
             ensure!(!replaced, "another request has replaced this one; see kubectl get jobs");
-            ensure!(
-                started.elapsed() < PICKUP_TIMEOUT,
-                "the operator did not start the request within {} s; check that it is running, and that its version supports this command and its flags",
-                PICKUP_TIMEOUT.as_secs()
-            );
+            if started.elapsed() >= PICKUP_TIMEOUT {
+                // Otherwise a later operator would execute the request unattended.
+                kubernetes.annotate(cluster, REQUEST_ANNOTATION, None).await?;
+                bail!(
+                    "the operator did not start the request within {} s, so it was withdrawn; check that the operator is running, and that its version supports this command and its flags",
+                    PICKUP_TIMEOUT.as_secs()
+                );
+            }
             continue;
         }
         let job = &request["job"];

@@ -68,7 +68,7 @@ impl Kubernetes {
     }
 
     /// Sets an annotation of the `KeyValueCluster`.
-    pub async fn annotate(&self, name: &str, annotation: &str, value: &str) -> anyhow::Result<()> {
+    pub async fn annotate(&self, name: &str, annotation: &str, value: Option<&str>) -> anyhow::Result<()> {
         let patch = Patch::Merge(json!({"metadata": {"annotations": {annotation: value}}}));
         let written = self.cluster_api().patch(name, &PatchParams::default(), &patch).await;
         written.map(drop).with_context(|| format!("annotating kvc/{name} in namespace {}", self.namespace))

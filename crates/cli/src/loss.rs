@@ -12,7 +12,7 @@ const GIVE_UP_ANNOTATION: &str = "annulus.dev/give-up";
 pub async fn confirm(kubernetes: &Kubernetes, cluster: &str) -> anyhow::Result<String> {
     let resource = kubernetes.resource(cluster).await?;
     let value = annotation_value(&resource).with_context(|| format!("kvc/{cluster} reports no data loss"))?;
-    kubernetes.annotate(cluster, GIVE_UP_ANNOTATION, &value).await?;
+    kubernetes.annotate(cluster, GIVE_UP_ANNOTATION, Some(&value)).await?;
     let nodes = resource.data["status"]["lostData"]["nodes"].as_array().into_iter().flatten();
     let nodes: Vec<&str> = nodes.filter_map(Value::as_str).collect();
     Ok(format!("confirmed the loss of the data that was stored only on {}", nodes.join(", ")))

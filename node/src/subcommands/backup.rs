@@ -107,7 +107,7 @@ pub struct Restore {
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Restore only the keys that match this pattern, such as 'cart:*'. They replace existing keys, and the cluster does not have
-    /// to be empty. Unless it is '*', a pattern that would replace keys in several databases needs --database.
+    /// to be empty. Unless it is '*', a pattern that matches keys in several databases needs --database.
     #[arg(long, value_name = "PATTERN")]
     keys: Option<String>,
     /// Restore only the keys of these databases, such as 8 or 8,9. They replace existing keys, and the cluster does not have to be empty.
@@ -322,7 +322,10 @@ impl Backups {
                 for archive in archive::describe_all(&location, self.check).await? {
                     corrupt_count += if self.check { archive.damaged.len() } else { 0 };
                     match lists_archives {
-                        true => anstream::println!("{}", serde_json::json!(archive)),
+                        // Earlier kubectl plugins take each line that starts with a brace for a backup.
+                        true => {
+                            anstream::println!("{}{}", if self.all { " " } else { "" }, serde_json::json!(archive))
+                        }
                         false => archive.damaged.iter().for_each(|damage| eprintln!("{damage}")),
                     }
                 }

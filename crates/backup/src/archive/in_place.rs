@@ -1,13 +1,14 @@
 //! Restores selected keys of a recovery point into a running cluster.
 //!
 //! It [extracts](super::extract) the keys, compares them with the cluster to announce its plan, and then writes them in batches. Before
-//! each batch, it stores a *checkpoint* in the cluster. A restore of the same time and selection continues from there, unless the
-//! checkpoint is complete.
+//! each batch, it stores a *checkpoint* in the cluster. A restore of the same recovery point and selection continues from there, unless
+//! the checkpoint is complete or old, or a selected database has been flushed since.
 
 use super::bucket::Archive;
 use super::extract::{Extract, ExtractedKey};
 use super::segment::Segment;
 use crate::Error;
+use crate::cluster::Cluster;
 use crate::cut::NOT_CAUSAL_WARNING;
 use crate::file::hex;
 use crate::loader::{WriteMode, cluster_error, key_of, memory_bytes, put, with_retries};
@@ -25,6 +26,9 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// Time after which another run does not continue from a checkpoint.
+const RESUMABLE_MS_MAX: u64 = 24 * 3_600_000;
+
 /// The progress of a restore.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -32,6 +36,9 @@ struct Checkpoint {
     /// ID of the run that wrote it.
     run: String,
     started_at: String,
+    saved_ms: u64,
+    /// The timestamp of the last flush of any selected database.
+    flushed_until: u64,
     is_done: bool,
     /// The position of the last key of the last complete batch.
     position: Vec<u8>,
@@ -61,7 +68,7 @@ struct InPlaceRestore<'a> {
 
 /// Restores the keys that `options` selects. Nothing is written unless the whole recovery point is intact. Returns remarks for the user.
 pub(crate) async fn restore_in_place(
-    store: &dyn KeyValue,
+    (cluster, store): (&dyn Cluster, &dyn KeyValue),
     (archive, point): (&Archive, &Segment),
     options: &RestoreOptions,
     progress: &Progress,
@@ -69,7 +76,7 @@ pub(crate) async fn restore_in_place(
     point.check_key(options.identity.as_ref())?;
     let up_to = rfc3339(point.time_ms);
     progress.update(|report| (report.phase, report.name) = (Phase::Running, String::from("archive")));
-    let mut restore = InPlaceRestore::open(store, archive, options, progress).await?;
+    let mut restore = InPlaceRestore::open((cluster, store), (archive, point), options, progress).await?;
     let Checkpoint { is_done, started_at, position, pending, .. } = &restore.checkpoint;
     if *is_done {
         let remark = format!("already restored at {started_at}; nothing was written");
@@ -81,7 +88,7 @@ pub(crate) async fn restore_in_place(
         (!position.is_empty() || !pending.is_empty())
             .then(|| format!("the keys that the interrupted restore of {started_at} had reached are kept")),
     );
-    let first_segment = point.base.map_or(0, |base| base.segment);
+    let first_segment = point.base_segment();
     let extract = tokio::select! {
         never = archive.hold_lease(first_segment, || store.now_ms()) => never,
         extract = Extract::read((archive, point), options, progress) => extract?,
@@ -107,20 +114,29 @@ pub(crate) async fn restore_in_place(
 impl<'a> InPlaceRestore<'a> {
     /// Reads the checkpoint. A complete one applies only to a retry of its own run, such as a pod that replaces one that has finished.
     async fn open(
-        store: &'a dyn KeyValue,
-        archive: &Archive,
+        (cluster, store): (&dyn Cluster, &'a dyn KeyValue),
+        (archive, point): (&Archive, &Segment),
         options: &'a RestoreOptions,
         progress: &'a Progress,
     ) -> Result<Self, Error> {
-        let RestoreOptions { until_ms, only_missing, run, .. } = options;
-        let request = format!("{} {until_ms:?} {only_missing} {}", archive.history(), Selection::of(options));
+        let RestoreOptions { only_missing, databases, run, .. } = options;
+        let request = format!("{} {} {only_missing} {}", archive.history(), point.time_ms, Selection::of(options));
         let name = format!("restored-keys:{}", hash(request.as_bytes()));
         let read = || async { Ok(dataset::metadata(store, &name).await?) };
         let text = with_retries(read).await?.map_err(Error::Cluster)?;
         let stored: Option<Checkpoint> = text.and_then(|text| serde_json::from_slice(&text).ok());
-        let stored = stored.filter(|stored| !stored.is_done || !run.is_empty() && stored.run == *run);
-        let new = || Checkpoint { started_at: rfc3339(store.now_ms()), ..Checkpoint::default() };
-        let checkpoint = Checkpoint { run: run.clone(), ..stored.unwrap_or_else(new) };
+        let is_selected = |(database, _): &(u8, u64)| databases.is_empty() || databases.contains(database);
+        let flush_times = (0..).zip(cluster.flush_times().await).filter(is_selected);
+        let flushed_until = flush_times.map(|(_, time)| time).max().unwrap_or(0);
+        let applies = |stored: &Checkpoint| {
+            let is_retry = !run.is_empty() && stored.run == *run;
+            let is_recent = store.now_ms() < stored.saved_ms + RESUMABLE_MS_MAX;
+            // A restore of missing keys overwrites nothing, so it can simply start again.
+            let is_resumable = (is_retry || is_recent && !only_missing) && flushed_until <= stored.flushed_until;
+            if stored.is_done { is_retry } else { is_resumable }
+        };
+        let new = || Checkpoint { started_at: rfc3339(store.now_ms()), flushed_until, ..Checkpoint::default() };
+        let checkpoint = Checkpoint { run: run.clone(), ..stored.filter(applies).unwrap_or_else(new) };
         progress.update(|report| report.skipped = checkpoint.skipped.clone());
         Ok(Self { store, options, progress, name, checkpoint })
     }
@@ -211,7 +227,8 @@ impl<'a> InPlaceRestore<'a> {
     }
 
     async fn save(&mut self) -> Result<(), Error> {
-        self.checkpoint.skipped = self.progress.report().skipped;
+        (self.checkpoint.skipped, self.checkpoint.saved_ms) =
+            (self.progress.report().skipped, self.store.now_ms());
         let text = Bytes::from(serde_json::to_vec(&self.checkpoint).map_err(cluster_error)?);
         let write = || async { Ok(dataset::set_metadata(self.store, &self.name, text.clone()).await?) };
         with_retries(write).await?.map_err(Error::Cluster)

@@ -8,7 +8,7 @@ use super::segment::{Base, Loss, Segment};
 use super::settings::{Options, is_planted, millis};
 use crate::Error;
 use crate::cluster::SnapshotStep;
-use crate::cut::{HOLDS_MAX, Plan, Taken};
+use crate::cut::{NOT_CAUSAL_WARNING, Plan, Taken};
 use crate::reader::{no_ring_error, span_slots};
 use crate::replicas::PendingHints;
 use crate::snapshots::{Members, Snapshots, gather};
@@ -73,7 +73,8 @@ pub(super) async fn run(
         Verdict::Complete => {
             let (snapshots, taken) =
                 take_cut(cluster, poll, &plan_cut(&view, &statuses), previous, options).await?;
-            (segment.cut_ms, segment.is_causal) = (cluster.now_ms(), snapshots.cut.is_causal);
+            segment.cut_ms = cluster.now_ms();
+            segment.record_cut(snapshots.cut.is_causal, taken.len() < responsive.len());
             apply_node_clocks(&mut segment, &taken, started);
             let (participants, workers) = (taken.into_keys().collect(), options.workers.max(1));
             let round = Round { cluster, poll, snapshots, participants, workers, writer: Mutex::new(&mut writer) };
@@ -150,21 +151,17 @@ async fn take_cut(
     previous: &Segment,
     options: &Options,
 ) -> Result<(Snapshots, Taken), Error> {
-    // If the nodes stay too slow for a causal cut, retries would only delay more writes.
-    let holds_max = if previous.is_causal || previous.gap == previous.number { HOLDS_MAX } else { 1 };
     let plan = Plan {
         cluster,
         participants: &poll.statuses.keys().copied().collect(),
         steps: [SnapshotStep::PauseForArchive, SnapshotStep::TakeForArchive],
-        holds_max: if options.holds_writes { holds_max } else { 0 },
+        holds_max: if options.holds_writes { previous.holds_max() } else { 0 },
         is_enough: |members: &Members| suffice(poll, planned, members),
     };
     let why = "the archive is paused, because too few replicas could take a snapshot";
     let (snapshots, taken) = plan.execute(planned).await.ok_or_else(|| Error::Cluster(why.to_owned()))?;
-    if plan.holds_max > 1 && !snapshots.cut.is_causal {
-        tracing::warn!(
-            "recovery points may contain a write without one that was acknowledged just before it, because nodes are slow or older than 0.8.0"
-        );
+    if plan.holds_max > 0 && previous.is_causal && !snapshots.cut.is_causal {
+        tracing::warn!("{NOT_CAUSAL_WARNING}");
     }
     Ok((snapshots, taken))
 }

@@ -7,6 +7,7 @@ use super::completeness::Coverage;
 use super::inventory::{Inventory, second_after};
 use super::settings::{Options, is_planted, millis};
 use crate::Error;
+use crate::cut::HOLDS_MAX;
 use crate::encryption::Identity;
 use crate::history::Lineage;
 use crate::manifest::rfc3339;
@@ -18,6 +19,8 @@ use uuid::Uuid;
 
 /// A recovery point stands for the times up to this much later: twice the longest interval between rounds.
 pub(super) const POINT_AGE_MS_MAX: u64 = 60_000;
+/// After this many rounds, the archiver tries the other kind of cut: with holds, or with slow members.
+const RETRY_ROUNDS: u64 = 12;
 /// A smaller base counts as this size, so that a small cluster does not copy its data constantly.
 const BASE_BYTES_MIN: u64 = 64 << 20;
 /// Each segment counts as this much larger, for the request that a restore needs to fetch it.
@@ -73,6 +76,12 @@ pub struct Segment {
     /// Whether the segment's cut is [causally consistent](crate::Cut::is_causal).
     #[serde(default, rename = "causal")]
     pub is_causal: bool,
+    /// Number of consecutive cuts that were not.
+    #[serde(default)]
+    pub(super) non_causal_cuts: u64,
+    /// Number of consecutive causal cuts that have left out a member that responded.
+    #[serde(default)]
+    pub(super) partial_cuts: u64,
 }
 
 /// The loss of all replicas of some keys.
@@ -119,6 +128,23 @@ impl Segment {
     #[must_use]
     pub fn is_recovery_point(&self) -> bool {
         self.base.is_some()
+    }
+
+    pub(super) fn record_cut(&mut self, is_causal: bool, is_partial: bool) {
+        self.is_causal = is_causal;
+        self.non_causal_cuts = if is_causal { 0 } else { self.non_causal_cuts + 1 };
+        self.partial_cuts = if is_causal && is_partial { self.partial_cuts + 1 } else { 0 };
+    }
+
+    /// Returns how often the next cut may hold writes.
+    pub(super) fn holds_max(&self) -> u32 {
+        match self.non_causal_cuts {
+            // A cut without holds waits longer for a slow member, whose log would otherwise fill up.
+            _ if self.partial_cuts >= RETRY_ROUNDS => 0,
+            0 | 1 => HOLDS_MAX,
+            // While the archiver or the nodes are too slow for a causal cut, holds only delay writes.
+            cuts => u32::from(cuts < 4 || cuts.is_multiple_of(RETRY_ROUNDS)),
+        }
     }
 
     /// Whether the archiver has failed to make the cut causally consistent. Version 0.7.0 does not try.
@@ -274,6 +300,22 @@ mod tests {
         assert_eq!(check(|segment| segment.gap = 9), (true, false));
         assert_eq!(check(|segment| segment.encrypted_for = Some(String::from("another key"))), (true, false));
         assert_eq!(check(|segment| segment.forget_unusable(&usable_from(2))), (true, false));
+    }
+
+    #[test]
+    fn holds_become_rare_while_they_fail_and_pause_for_a_member_that_is_always_left_out() {
+        let holds = |can_be_causal: bool, is_partial: bool| -> String {
+            let mut segment = Segment::default();
+            let round = |_| {
+                let holds_max = segment.holds_max();
+                segment.record_cut(can_be_causal && holds_max > 0, is_partial);
+                holds_max.to_string()
+            };
+            (0..15).map(round).collect()
+        };
+        assert_eq!(holds(true, false), "333333333333333");
+        assert_eq!(holds(false, false), "331100000000100");
+        assert_eq!(holds(true, true), "333333333333033");
     }
 
     #[test]

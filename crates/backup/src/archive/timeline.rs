@@ -18,7 +18,7 @@ use uuid::Uuid;
 const FLUSHES_MAX: usize = 20;
 
 /// An archive, as `annulus-node backups` lists it. Times are in RFC 3339 format.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Description {
     /// ID of its history.
@@ -64,21 +64,37 @@ struct Flush {
 /// Describes each archive in a backup directory. With `verifies`, it reads all files to find the corrupt ones.
 ///
 /// # Errors
-/// Fails if an archive cannot be read.
+/// Fails if the object store is unavailable. An archive that is inaccessible or in a newer format is described as damaged.
 pub async fn describe_all(directory: &Location, verifies: bool) -> Result<Vec<Description>, Error> {
     let mut all = Vec::new();
     for archive in Archive::all(&Scope::of(directory).0).await? {
-        let corruption = if verifies { archive.verify_all().await? } else { Corruption::default() };
-        let (inventory, mut windows) = (archive.inventory(&corruption).await?, Vec::new());
+        all.extend(match archive.describe(verifies).await {
+            Err(error) if error.is_permanent() => Some(Description {
+                archive: archive.data,
+                damaged: vec![error.to_string()],
+                ..Description::default()
+            }),
+            described => described?,
+        });
+    }
+    all.sort_by(|first, second| second.up_to.cmp(&first.up_to));
+    Ok(all)
+}
+
+impl Archive {
+    /// Returns `None` if the archive has no segments.
+    async fn describe(&self, verifies: bool) -> Result<Option<Description>, Error> {
+        let corruption = if verifies { self.verify_all().await? } else { Corruption::default() };
+        let (inventory, mut windows) = (self.inventory(&corruption).await?, Vec::new());
         for window in &inventory.windows {
             let [from, to] = [window.from_ms, window.end_ms].map(|cut_ms| rfc3339(second_after(cut_ms)));
-            let (flushes, has_more_flushes) = archive.flushes(window).await?;
+            let (flushes, has_more_flushes) = self.flushes(window).await?;
             windows.push(WindowDescription { from, to, keys: window.keys, flushes, has_more_flushes });
         }
         let newest = inventory.newest.as_ref();
         let (from, up_to) = inventory.windows.first().map(|window| window.window().times()).unzip();
-        all.extend((inventory.last_number > 0).then(|| Description {
-            archive: archive.data,
+        Ok((inventory.last_number > 0).then(|| Description {
+            archive: self.data,
             cluster: newest.map(|newest| newest.cluster),
             parent: newest.and_then(|newest| Some(newest.lineage.as_ref()?.parent.as_ref()?.history)),
             from,
@@ -86,13 +102,9 @@ pub async fn describe_all(directory: &Location, verifies: bool) -> Result<Vec<De
             lost_at: inventory.lost_ms().map(rfc3339),
             windows,
             damaged: inventory.damage.clone(),
-        }));
+        }))
     }
-    all.sort_by(|first, second| second.up_to.cmp(&first.up_to));
-    Ok(all)
-}
 
-impl Archive {
     /// Returns a window's last recovery point, or its last one before a time.
     pub(crate) async fn recovery_point(&self, window: &Span, until_ms: Option<u64>) -> Result<Segment, Error> {
         let Some(until_ms) = until_ms else { return self.segment(*window.numbers.end()).await };

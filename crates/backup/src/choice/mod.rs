@@ -136,11 +136,6 @@ fn choose_history<'a>(all: &'a [History], request: Request<'_>) -> Result<&'a Hi
         if until_ms > request.now_ms && all.iter().all(|history| history.end_ms() < until_ms) {
             return Err(String::from("the time to restore is in the future; check its time zone"));
         }
-        if let Purpose::Keys(own) = request.purpose
-            && let Some(own) = candidates.iter().find(|history| Some(history.id) == own)
-        {
-            return Ok(own);
-        }
         // The cluster that served clients at that time may have no recovery point for it.
         let had_taken_over = |other: &History, history| {
             other.lineage().is_some_and(|lineage| (1..until_ms).contains(&lineage.restored_ms))
@@ -149,6 +144,18 @@ fn choose_history<'a>(all: &'a [History], request: Request<'_>) -> Result<&'a Hi
         if !matches!(request.scope, Scope::Archive(_)) {
             candidates.retain(|history| !all.iter().any(|other| had_taken_over(other, history)));
         }
+    }
+    let reads_archive = request.until_ms.is_some() || request.scope == Scope::Archives;
+    if let (Purpose::Keys(Some(own)), true) = (request.purpose, reads_archive)
+        && !matches!(request.scope, Scope::Archive(_))
+    {
+        let wanted = ancestor_at(all, own, request.until_ms.unwrap_or(u64::MAX));
+        let found = all.iter().filter(is_candidate).find(|history| history.id == wanted);
+        return found.ok_or_else(|| {
+            let (problem, advice) =
+                (nothing_to_restore(all, request), "to read another cluster's archive, name its path");
+            if candidates.is_empty() { problem } else { format!("for this cluster, {problem}; {advice}") }
+        });
     }
     let is_current = |history: &&History| {
         let (time_ms, trusts_key_counts) = (request.until_ms.unwrap_or(u64::MAX), request.scope == Scope::Backups);
@@ -162,6 +169,19 @@ fn choose_history<'a>(all: &'a [History], request: Request<'_>) -> Result<&'a Hi
             describe_all(&candidates)
         )),
     }
+}
+
+/// Returns the history that had a cluster's data at a time: its own, or the one from which it was restored later.
+fn ancestor_at(all: &[History], mut id: Uuid, time_ms: u64) -> Uuid {
+    for _ in all {
+        let lineage = all.iter().find(|history| history.id == id).and_then(History::lineage);
+        match lineage.filter(|lineage| time_ms <= lineage.restored_ms).and_then(|lineage| lineage.parent.as_ref())
+        {
+            Some(parent) => id = parent.history,
+            None => break,
+        }
+    }
+    id
 }
 
 /// Returns the newest point of a history that a new cluster can trust, and a warning if there is newer data.

@@ -147,6 +147,10 @@ impl Cluster for Shared {
         Ok(())
     }
 
+    async fn flush_times(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
     fn now_ms(&self) -> u64 {
         self.0.now_ms.load(Relaxed)
     }

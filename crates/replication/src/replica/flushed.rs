@@ -132,13 +132,14 @@ impl Replica {
 
     /// Returns the flush times, in the form that nodes exchange.
     #[must_use]
-    pub(crate) fn flush_times(&self) -> Vec<u64> {
+    pub fn flush_times(&self) -> Vec<u64> {
         self.flushed.times()
     }
 
     /// Returns the flush times if they have changed since version `sent_version`, and an empty list otherwise. Updates
     /// `sent_version`, which the caller initializes to zero.
-    pub(crate) fn flush_times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
+    #[must_use]
+    pub fn flush_times_if_changed(&self, sent_version: &mut u64) -> Vec<u64> {
         if self.flush_version() == *sent_version || fault_injection::is_enabled("flush-not-propagated") {
             return Vec::new();
         }

@@ -5,6 +5,7 @@
 //! cannot wait for that during the hold, because the decision may need other nodes that are holding too. It therefore *captures* such
 //! batches, and adds those that are decided to the snapshot afterwards.
 
+use super::read::RollbackMark;
 use super::{Replica, ReplicaError};
 use crate::fault_injection;
 use bytes::Bytes;
@@ -19,8 +20,9 @@ use tokio::time::{Instant, timeout_at};
 const HOLD_MAX: Duration = Duration::from_millis(90);
 
 /// The writes of transactions that belong in a snapshot, but may not be in the engine.
-#[derive(Default)]
 pub(super) struct Capture {
+    /// A commit that fails after this mark may have rolled back captured writes, which the key log then lacks.
+    mark: RollbackMark,
     /// The writes that are known to be decided.
     decided: Vec<Item>,
     /// The batches that were undecided when the hold started, with their writes, by hash slot.
@@ -30,6 +32,10 @@ pub(super) struct Capture {
 }
 
 impl Capture {
+    pub(super) fn new(mark: RollbackMark) -> Self {
+        Self { mark, decided: Vec::new(), undecided: BTreeMap::new(), is_closed: false }
+    }
+
     /// Observes a change of a slot's record, which merges `applied` into the data.
     pub(super) fn observe(&mut self, slot: u16, record: &Record, applied: &[Item]) {
         if self.undecided.get(&slot).is_some_and(|(id, _)| proves_decision(record, *id)) {
@@ -49,7 +55,7 @@ impl Replica {
     /// Fails if the pause has ended, or if a commit fails.
     pub(crate) async fn hold_writes(&self, snapshot_id: u64) -> Result<Instant, ReplicaError> {
         let mark = self.wait_for_rollbacks().await;
-        let hold = self.pauses.start_capture(snapshot_id).ok_or(ReplicaError::Undecided)?;
+        let hold = self.pauses.start_capture(snapshot_id, Capture::new(mark)).ok_or(ReplicaError::Undecided)?;
         let end_on_drop = hold.clone().drop_guard();
         if fault_injection::is_enabled("archive-cut-without-hold") {
             hold.cancel();
@@ -64,7 +70,9 @@ impl Replica {
         });
         for slot in (0..SLOTS).filter(|&slot| self.records.may_be_undecided(slot)) {
             self.records.inspect(slot, |record| {
-                let batch = record.undecided().map(|id| (slot, (id, record.clone().decide(id))));
+                // An intent may commit after the cut. The pause has put every earlier one into some snapshot.
+                let undecided = record.undecided().filter(|_| record.condition().is_none());
+                let batch = undecided.map(|id| (slot, (id, record.clone().decide(id))));
                 self.pauses.with_capture(snapshot_id, |capture| capture.undecided.extend(batch));
             })?;
         }
@@ -86,13 +94,13 @@ impl Replica {
         for (slot, id) in batches {
             self.records.wait_for(slot, id, deadline).await?;
         }
-        let decided = |capture: &mut Capture| capture.undecided.is_empty().then(|| capture.decided.clone());
-        let mut decided =
+        let decided =
+            |capture: &mut Capture| capture.undecided.is_empty().then(|| (capture.decided.clone(), capture.mark));
+        let (mut decided, mark) =
             self.pauses.with_capture(snapshot_id, decided).flatten().ok_or(ReplicaError::Undecided)?;
         decided
             .retain(|item| !item.object.is_empty() && !fault_injection::is_enabled("archive-cut-omits-undecided"));
         if !decided.is_empty() {
-            let mark = self.wait_for_rollbacks().await;
             self.committer().barrier().await?;
             if self.has_failed_since(mark) {
                 return Err(ReplicaError::Undecided);

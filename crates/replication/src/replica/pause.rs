@@ -64,10 +64,10 @@ impl Pauses {
     }
 
     /// Starts to capture batches. Returns a token that is cancelled when the hold must end, or `None` if there is no such pause.
-    pub(super) fn start_capture(&self, snapshot_id: u64) -> Option<CancellationToken> {
+    pub(super) fn start_capture(&self, snapshot_id: u64, capture: Capture) -> Option<CancellationToken> {
         let (mut pauses, hold) = (self.0.lock(), CancellationToken::new());
         let pause = pauses.get_mut(&snapshot_id)?;
-        (pause.hold, pause.capture) = (Some(hold.clone().drop_guard()), Some(Capture::default()));
+        (pause.hold, pause.capture) = (Some(hold.clone().drop_guard()), Some(capture));
         Some(hold)
     }
 

@@ -300,6 +300,22 @@ async fn standby_takes_newer_data_of_its_own_history() {
 }
 
 #[tokio::test]
+async fn running_cluster_reads_only_its_own_past_unless_the_path_names_another() {
+    for (story, request, expected) in [
+        ("new=4 .. new=4 .. @0 . @1 .", "75", "1 at 60"),
+        ("new=4 ... new=4 ..", "35", "for this cluster, there is no recovery point"),
+        ("new=4 ... new=4 ..", "_archive/0,35", "0 at 30"),
+        ("new=4 ... restored ..", "35", "0 at 30"),
+        ("new=4 ... restored @0 .. @1 ..", "75", "for this cluster, there is no recovery point"),
+    ] {
+        let (path, options) = parse(request);
+        let restored = play(story).await.restore(&path, Purpose::Keys(Some(id(1))), &options).await;
+        let outcome = restored.map_or_else(|error| error.to_string(), |restored| describe(restored.ok().unwrap()));
+        assert!(outcome.contains(expected), "{story} [{request}]: {outcome}");
+    }
+}
+
+#[tokio::test]
 async fn listing_has_every_window_with_its_flushes() {
     for version in ["new", "old"] {
         let world =
