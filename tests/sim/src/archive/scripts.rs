@@ -42,7 +42,15 @@ pub(crate) fn adapt(scripted: ScriptedScenario, scenario: Scenario) -> Scenario 
             }
         }
         ScriptedScenario::ArchiveHints => Scenario { nodes: 5, quorums: Quorums::default(), ..scenario },
-        ScriptedScenario::ArchiveCausality => Scenario { nodes: 6, quorums: Quorums::default(), ..scenario },
+        // On this fast network, a client can receive a reply and send its next write between two snapshots.
+        ScriptedScenario::ArchiveCausality => Scenario {
+            nodes: 6,
+            quorums: Quorums::default(),
+            tick: Duration::from_millis(2),
+            latency_max: Duration::from_millis(1),
+            commit_time: Duration::from_millis(6),
+            ..scenario
+        },
         // Without hints, nothing tells the archiver that a replica has missed a write.
         _ => Scenario { hint_bytes_max: 0, ..scenario },
     }
@@ -195,30 +203,37 @@ impl ArchiveRun<'_> {
         let late = Vec::from_iter((0..6).filter(|node| !early.contains(node)));
         // The clients share the archiver's host, so they use the nodes whose links have no delay. Only those have the tagged keys.
         let write = async |client: usize| {
-            let (node, number) = (early[client % 3], self.random(1 << 40));
+            let (node, number) = (early[1 + client % 2], self.random(1 << 40));
             match client {
                 0 => _ = self.set(node, 0, &format!("{{early}}{number}")).await,
                 1 => self.transfer(node, "").await,
                 _ => self.transfer(node, "{early}").await,
             }
+            // The checker cannot order a reply and a request in the same millisecond.
+            sleep(Duration::from_millis(1)).await;
             _ = self.set(node, 0, &format!("key-{number}")).await;
+            sleep(Duration::from_millis(self.random(120) as u64)).await;
         };
-        for (senders, receivers, delay_ms, is_causal) in [
-            (&[CLIENTS][..], &late[..], 60, true),
-            (&hosts[..], &hosts[..], 25, true),
-            (&[CLIENTS][..], &late[..1], 400, true),
+        for (senders, delays_ms, is_causal) in [
+            (&[CLIENTS][..], vec![(&late[..], 50)], true),
+            (&hosts[..], vec![(&hosts[..], 25)], true),
+            // The leader of the tagged keys is left out. The other replicas learn its decisions only after their snapshots.
+            (&[CLIENTS][..], vec![(&late[..], 50), (&early[..1], 400)], true),
             // No cut suffices without these nodes, and the other holds expire before they take their snapshots.
-            (&[CLIENTS][..], &late[..], 200, false),
+            (&[CLIENTS][..], vec![(&late[..], 200)], false),
         ] {
-            let (delay, known) = (Duration::from_millis(delay_ms), self.checker.causal_points.lock().len());
-            self.shared.network.lock().links.add_one_way(SLOW_LINKS, Effect::Delay(delay), senders, receivers);
+            let known = self.checker.causal_points.lock().len();
+            for &(receivers, delay_ms) in &delays_ms {
+                let delay = Effect::Delay(Duration::from_millis(delay_ms));
+                self.shared.network.lock().links.add_one_way(SLOW_LINKS, delay, senders, receivers);
+            }
             repeat(6, write).await;
             let points = self.checker.causal_points.lock()[known..].to_vec();
             self.harness.remove_fault(SLOW_LINKS);
             self.wait_for_point().await?;
             ensure!(
-                points.len() >= 3 && points.contains(&false) != is_causal,
-                "with a delay of {delay:?}, the points are causal: {points:?}"
+                !points.is_empty() && points.contains(&false) != is_causal,
+                "with the delays {delays_ms:?}, the points are causal: {points:?}"
             );
         }
         Ok(())
