@@ -189,15 +189,15 @@ async fn retention_frees_a_full_bucket() {
     let has_base =
         |report: Report| report.archive.is_some_and(|archive| archive.up_to.is_some() && archive.base.is_none());
     let add_days = |days: u32| cluster.0.now_ms.fetch_add((DAY * days).as_millis() as u64, Relaxed);
-    let last =
-        archive_during((&cluster, &bucket), &Options { keep: DAY * 30, ..Options::default() }, async |progress| {
-            wait_until(progress, has_base).await;
-            add_days(8);
-            wait_until(progress, |report| !has_base(report)).await;
-            wait_until(progress, has_base).await;
-            segment(progress.report())
-        });
-    let last = last.await;
+    let options = Options { keep: DAY * 30, ..Options::default() };
+    let last = archive_during((&cluster, &bucket), &options, async |progress| {
+        wait_until(progress, has_base).await;
+        add_days(8);
+        wait_until(progress, |report| !has_base(report)).await;
+        wait_until(progress, has_base).await;
+        segment(progress.report())
+    })
+    .await;
     add_days(2);
     files.is_full.store(true, Relaxed);
     let options = Options { keep: DAY, ..Options::default() };
