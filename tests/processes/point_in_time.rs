@@ -309,6 +309,11 @@ fn standby_at_a_gap_is_promoted_with_a_warning_until_there_is_a_new_base() -> Re
     catch_up(&follower)?;
     drop(archiver);
     set_all(&mut connection, (0..500).map(|number| (format!("{number:0200}"), vec![1])))?;
+    eventually(TIMEOUT, || {
+        let log = std::fs::read_to_string(primary.dir.path().join("node-0.log"))?;
+        ensure!(log.contains("dropping the key log"), "the log is not full");
+        Ok(())
+    })?;
     // At this rate, the base takes hours.
     let slow = ["archive", "--to", &bucket.url, "--interval", "300ms", "--limit", "1"];
     let _archiver = BackgroundTool::start_with_env(&primary, &slow, &[])?;
