@@ -14,7 +14,7 @@ use crate::cut::{self, NO_CUT_WARNING};
 use crate::encryption::Recipient;
 use crate::fence::{self, UNFENCED_WARNING};
 use crate::file::DataFileWriter;
-use crate::history::Lineage;
+use crate::lineage::Lineage;
 use crate::manifest::{default_name, rfc3339};
 use crate::progress::{Phase, Progress};
 use crate::promotion::Promotion;

@@ -5,34 +5,12 @@
 
 use crate::Manifest;
 use crate::archive::Inventory;
-use crate::marker::RestoreMarker;
+use crate::lineage::{Lineage, Parent};
 use crate::promotion::Promotion;
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 /// Maximum length of [`Lineage::replaces`]. Every segment repeats it.
 const REPLACED_MAX: usize = 16;
-
-/// Where a cluster's data came from. The default describes a cluster that started empty, or with data from Redis.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Lineage {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) parent: Option<Parent>,
-    /// The parent, the other histories that the restore has passed over, and those that they replace.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) replaces: Vec<Uuid>,
-    /// When the restore was complete, or zero if that is unknown.
-    pub(crate) restored_ms: u64,
-}
-
-/// What a restore was asked to read.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Parent {
-    pub(crate) history: Uuid,
-    /// The name of a backup, a time in milliseconds since the Unix epoch, or empty for the archive's newest recovery point.
-    pub(crate) point: String,
-}
 
 /// One cluster's part of a backup directory.
 #[derive(Clone, Debug, Default)]
@@ -46,20 +24,6 @@ pub(crate) struct History {
 }
 
 impl Lineage {
-    /// Returns the lineage of the cluster with this restore marker, or `None` if an earlier release has not recorded it.
-    #[must_use]
-    pub fn of(marker: Option<&RestoreMarker>) -> Option<Self> {
-        // An incomplete restore replaces nothing.
-        let Some(marker) = marker.filter(|marker| marker.is_done) else { return Some(Self::default()) };
-        match (&marker.lineage, &marker.archive) {
-            (Some(lineage), _) => Some(lineage.clone()),
-            (None, Some(state)) => {
-                Some(Self::new(Parent { history: state.data, point: marker.version.clone() }, &[]))
-            }
-            (None, None) => marker.name.is_empty().then(Self::default),
-        }
-    }
-
     /// Returns the lineage of a cluster that is restored from `parent`, with knowledge of the histories `seen`.
     pub(crate) fn new(parent: Parent, seen: &[&History]) -> Self {
         let inherited = seen.iter().filter_map(|history| history.lineage()).flat_map(|lineage| &lineage.replaces);

@@ -7,10 +7,11 @@ use crate::encryption::Identity;
 use crate::existing_keys::{Comparison, ExistingKeys};
 use crate::file::{DataFile, Download, read_verified};
 use crate::progress::Progress;
+use crate::retry::{cluster_error, with_retries};
 use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, current_object, effect};
 use crate::skipped::Skipped;
 use crate::{Error, Location};
-use annulus_redis::dataset::{self, Key, PutError};
+use annulus_redis::dataset::{self, Key};
 use annulus_redis::rdb::{File, Item, Value};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -19,21 +20,14 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 /// Maximum number of concurrent writes.
 const WRITES_IN_FLIGHT_MAX: usize = 256;
 /// The memory budget: the maximum total size of the items that have been read but not yet written, in KiB.
 const IN_FLIGHT_KIB_MAX: u32 = 32 << 10;
-/// How long a failing write is retried.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-/// The delay before the first retry. It doubles with each retry, up to `BACKOFF_MAX`.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Writes keys into a cluster.
 pub(crate) struct Loader {
@@ -230,11 +224,6 @@ async fn join_writes(writes: &mut JoinSet<Result<(), Error>>) -> Result<(), Erro
     Ok(())
 }
 
-/// Wraps an error as a transient failure of the cluster.
-pub(crate) fn cluster_error(error: impl std::fmt::Display) -> Error {
-    Error::Cluster(error.to_string())
-}
-
 fn write_result(joined: Option<Result<Result<(), Error>, tokio::task::JoinError>>) -> Result<(), Error> {
     joined.map_or(Ok(()), |joined| joined.map_err(cluster_error)?)
 }
@@ -281,27 +270,6 @@ fn read_items(
     let libraries = file.libraries().to_vec();
     // Read to the end, because the checksum also covers the bytes after the keys.
     std::io::copy(&mut input, &mut std::io::sink()).map(|_| libraries).map_err(|error| error.to_string())
-}
-
-/// Retries a request with backoff, for up to `RETRY_TIMEOUT`. Returns `Ok(Err(reason))` if the cluster has
-/// rejected the request permanently.
-pub(crate) async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<Result<T, String>, Error>
-where
-    F: Future<Output = Result<T, PutError>>,
-{
-    let (deadline, mut backoff) = (Instant::now() + RETRY_TIMEOUT, BACKOFF_MIN);
-    loop {
-        match attempt().await {
-            Ok(done) => return Ok(Ok(done)),
-            Err(PutError::Refused(why)) => return Ok(Err(why)),
-            Err(PutError::Request(error)) if Instant::now() >= deadline => return Err(cluster_error(error)),
-            Err(PutError::Request(error)) => {
-                tracing::debug!(%error, "write failed; retrying");
-                tokio::time::sleep(backoff).await;
-                backoff = (backoff * 2).min(BACKOFF_MAX);
-            }
-        }
-    }
 }
 
 /// Writes a key, with retries.
@@ -388,6 +356,7 @@ pub(crate) fn memory_bytes(item: &Item) -> usize {
 mod tests {
     use super::*;
     use annulus_redis::rdb::{FileWriter, Piece};
+    use std::time::Duration;
 
     #[tokio::test]
     async fn read_ahead_is_limited_by_the_memory_budget() {

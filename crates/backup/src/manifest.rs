@@ -4,7 +4,7 @@
 use crate::archive::parse_time_ms;
 use crate::encryption::Identity;
 use crate::file::{DataFile, Download, read_verified};
-use crate::history::Lineage;
+use crate::lineage::Lineage;
 use crate::location::{MANIFEST, UNFINISHED};
 use crate::reader::SPAN_SLOTS_MAX;
 use crate::{Cut, Error, Location};

@@ -3,9 +3,9 @@
 //! To *synchronize* a non-empty cluster with a backup is to add, replace and delete keys until the cluster matches the backup.
 
 use crate::archive::parse_time_ms;
-use crate::history::Lineage;
-use crate::loader::with_retries;
+use crate::lineage::{Lineage, Parent};
 use crate::manifest::rfc3339;
+use crate::retry::with_retries;
 use crate::skipped::Skipped;
 use crate::{Error, Manifest};
 use annulus_redis::dataset;
@@ -149,6 +149,23 @@ impl StandbyState {
     /// every write that was acknowledged before that time.
     pub(crate) fn recovery_point(&self) -> Option<String> {
         (!self.started_at.is_empty()).then(|| self.started_at.clone())
+    }
+}
+
+impl Lineage {
+    /// Returns the lineage of the cluster with this restore marker, or `None` if an earlier release has not recorded it.
+    #[must_use]
+    pub fn of(marker: Option<&RestoreMarker>) -> Option<Self> {
+        // An incomplete restore replaces nothing.
+        let Some(marker) = marker.filter(|marker| marker.is_done) else { return Some(Self::default()) };
+        match (&marker.lineage, &marker.archive) {
+            (Some(lineage), _) => Some(lineage.clone()),
+            (None, Some(state)) => {
+                let parent = Some(Parent { history: state.data, point: marker.version.clone() });
+                Some(Self { parent, replaces: vec![state.data], restored_ms: 0 })
+            }
+            (None, None) => marker.name.is_empty().then(Self::default),
+        }
     }
 }
 

@@ -1,9 +1,9 @@
 //! The keys that a restore into a running cluster selects, and its *plan*: the effect that it will have on them.
 
 use crate::Error;
-use crate::loader::with_retries;
 use crate::progress::{DatabasePlan, Progress};
 use crate::reader::no_ring_error;
+use crate::retry::with_retries;
 use crate::source::RestoreOptions;
 use annulus_redis::collections::referenced_collections;
 use annulus_redis::database::Database;

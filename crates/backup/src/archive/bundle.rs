@@ -11,7 +11,7 @@
 
 use crate::encryption::{Encryptor, Identity, Recipient, plaintext};
 use crate::file::{compress, hex};
-use crate::loader::cluster_error;
+use crate::retry::cluster_error;
 use crate::{Error, Location};
 use annulus_redis::dataset::Entry;
 use bytes::{Buf, BufMut, Bytes};

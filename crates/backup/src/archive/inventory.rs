@@ -5,7 +5,8 @@
 //! missing or empty. Only [verification](super::verify) finds other damage.
 
 use super::bucket::Archive;
-use super::segment::{POINT_AGE_MS_MAX, Segment, Window};
+use super::completeness::Coverage;
+use super::segment::{POINT_AGE_MS_MAX, Segment, Window, second_after};
 use super::verify::Corruption;
 use crate::Error;
 use crate::manifest::rfc3339;
@@ -228,6 +229,34 @@ impl Inventory {
     }
 }
 
+impl Segment {
+    /// Returns the state from which an archiver continues. After a damaged segment, whose cursors are unknown, it starts with a gap.
+    pub(super) fn resumed(inventory: &Inventory) -> Self {
+        let mut state = inventory.newest.clone().unwrap_or_default();
+        if state.number < inventory.last_number {
+            (state.number, state.coverage) = (inventory.last_number, Coverage::default());
+            state.damaged_ms = inventory.damaged_ms;
+        }
+        state
+    }
+
+    /// Shortens the window to what can be restored. If files of a base are deleted or damaged, the next round starts another base.
+    pub(super) fn forget_unusable(&mut self, inventory: &Inventory) {
+        self.next_base.take_if(|base| base.segment < inventory.usable_from);
+        if self.base.take_if(|base| base.segment < inventory.usable_from).is_some() {
+            self.damaged_ms = self.damaged_ms.max(self.time_ms);
+            self.window = None;
+        }
+        let restorable = inventory.windows.first().map(|window| window.window());
+        match &mut self.window {
+            Some(window) if self.base.is_some() || window.segment > inventory.last_number => {
+                window.from_ms = window.from_ms.max(restorable.map_or(0, |restorable| restorable.from_ms));
+            }
+            window => *window = restorable,
+        }
+    }
+}
+
 impl Span {
     fn new(first: &Segment, last: &Segment) -> Self {
         let (numbers, from_ms) = (first.number..=last.number, first.cut_ms);
@@ -238,11 +267,6 @@ impl Span {
         let (first, segment) = self.numbers.clone().into_inner();
         Window { from_ms: self.from_ms, up_to_ms: self.up_to_ms, segment, first }
     }
-}
-
-/// Returns the first whole second after a cut, which is a time that restores that cut.
-pub(super) fn second_after(cut_ms: u64) -> u64 {
-    (cut_ms + 1).next_multiple_of(1000)
 }
 
 impl std::fmt::Display for Span {

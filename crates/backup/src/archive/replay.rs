@@ -4,15 +4,14 @@
 
 use super::bucket::Archive;
 use super::bundle::Bundle;
-use super::inventory::second_after;
-use super::segment::{Base, Segment};
+use super::segment::{Base, Segment, second_after};
 use super::settings::{WRITE_LIFETIME, is_planted};
 use crate::Error;
 use crate::encryption::Identity;
-use crate::loader::cluster_error;
 use crate::manifest::rfc3339;
 use crate::marker::ReplayState;
 use crate::progress::Progress;
+use crate::retry::cluster_error;
 use annulus_redis::database::Database;
 use annulus_redis::dataset::Entry;
 use async_trait::async_trait;

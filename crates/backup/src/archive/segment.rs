@@ -4,12 +4,11 @@
 //! key names. Times are in milliseconds since the Unix epoch, by the cluster's clocks.
 
 use super::completeness::Coverage;
-use super::inventory::{Inventory, second_after};
 use super::settings::{Options, is_planted, millis};
 use crate::Error;
 use crate::cut::HOLDS_MAX;
 use crate::encryption::Identity;
-use crate::history::Lineage;
+use crate::lineage::Lineage;
 use crate::manifest::rfc3339;
 use dynamo::hlc::Hlc;
 use dynamo::token::SLOTS;
@@ -198,32 +197,6 @@ impl Segment {
         }
     }
 
-    /// Returns the state from which an archiver continues. After a damaged segment, whose cursors are unknown, it starts with a gap.
-    pub(super) fn resumed(inventory: &Inventory) -> Self {
-        let mut state = inventory.newest.clone().unwrap_or_default();
-        if state.number < inventory.last_number {
-            (state.number, state.coverage) = (inventory.last_number, Coverage::default());
-            state.damaged_ms = inventory.damaged_ms;
-        }
-        state
-    }
-
-    /// Shortens the window to what can be restored. If files of a base are deleted or damaged, the next round starts another base.
-    pub(super) fn forget_unusable(&mut self, inventory: &Inventory) {
-        self.next_base.take_if(|base| base.segment < inventory.usable_from);
-        if self.base.take_if(|base| base.segment < inventory.usable_from).is_some() {
-            self.damaged_ms = self.damaged_ms.max(self.time_ms);
-            self.window = None;
-        }
-        let restorable = inventory.windows.first().map(|window| window.window());
-        match &mut self.window {
-            Some(window) if self.base.is_some() || window.segment > inventory.last_number => {
-                window.from_ms = window.from_ms.max(restorable.map_or(0, |restorable| restorable.from_ms));
-            }
-            window => *window = restorable,
-        }
-    }
-
     /// Updates the bases and the window that a new segment has inherited. `copied` is a base that was complete before the round
     /// started. `part_slots` applies if another base is due.
     pub(super) fn update_bases(&mut self, copied: Option<Base>, part_slots: u16, options: &Options) {
@@ -273,9 +246,15 @@ impl Window {
     }
 }
 
+/// Returns the first whole second after a cut, which is a time that restores that cut.
+pub(super) fn second_after(cut_ms: u64) -> u64 {
+    (cut_ms + 1).next_multiple_of(1000)
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::completeness::{Poll, Statuses, Verdict};
+    use super::super::inventory::Inventory;
     use super::super::logs::LogStatus;
     use super::*;
     use dynamo::preference::MemberIndex;

@@ -1,7 +1,7 @@
 //! The settings of an archiver.
 
 use crate::encryption::Recipient;
-use crate::history::Lineage;
+use crate::lineage::Lineage;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 

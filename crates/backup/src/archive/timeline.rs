@@ -2,8 +2,8 @@
 
 use super::bucket::Archive;
 use super::bundle::Bundle;
-use super::inventory::{Span, second_after};
-use super::segment::{POINT_AGE_MS_MAX, Segment};
+use super::inventory::Span;
+use super::segment::{POINT_AGE_MS_MAX, Segment, second_after};
 use super::verify::Corruption;
 use crate::choice::Scope;
 use crate::manifest::rfc3339;

@@ -5,7 +5,8 @@
 mod next_backup;
 
 use crate::archive::{ARCHIVES, Span};
-use crate::history::{History, Parent};
+use crate::history::History;
+use crate::lineage::Parent;
 use crate::manifest::rfc3339;
 use crate::marker::StandbyState;
 use crate::retention::latest;
