@@ -22,13 +22,13 @@ if [[ " $* " == *" life "* || " $* " == *" e2e "* ]] && [[ $(tests/cluster/targe
   nice -n 10 tests/cluster/tools.sh >"$logs/kubernetes.log" 2>&1 &
 fi
 
-# The simulation uses a virtual clock, so it can run in the background at a low priority.
+# The simulation uses a virtual clock, so it can run in the background at a lower priority. At the lowest, a busy machine would starve it.
 # This variable holds the simulation's make target and process ID.
 simulation=
 for part; do
   if [[ $part == sim* ]]; then
     printf '\n=== make %s, in the background\n' "$part"
-    (renice -n 19 "$BASHPID" >/dev/null && run_part "$part" >/dev/null) &
+    (renice -n 5 "$BASHPID" >/dev/null && run_part "$part" >/dev/null) &
     simulation="$part $!"
     continue
   fi
