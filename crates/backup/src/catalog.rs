@@ -41,13 +41,54 @@ impl Catalog {
 
     /// Returns a warning if something unreadable may be newer than everything else. Backups are judged by when their files were written.
     pub(crate) async fn newer_unreadable(&self, directory: &Location) -> Result<Option<String>, Error> {
-        let newest = rfc3339(self.histories.first().map_or(0, History::end_ms));
         for (name, error) in &self.unreadable_backups {
-            if rfc3339(directory.child(name).last_modified_ms().await?) >= newest {
+            if self.may_be_newest(directory, name).await? {
                 return Ok(Some(format!("backup {name} is skipped, and may be the newest: {error}")));
             }
         }
         let archive = self.unreadable_archives.first();
         Ok(archive.map(|(_, error)| format!("an archive is skipped, and may be the newest: {error}")))
+    }
+
+    async fn may_be_newest(&self, directory: &Location, backup: &str) -> Result<bool, Error> {
+        let Some(newest) = self.histories.first() else { return Ok(true) };
+        let modified_ms = directory.child(backup).last_modified_ms().await?;
+        let (modified, end) = (rfc3339(modified_ms), rfc3339(newest.end_ms()));
+        match newest.backups.first() {
+            // A manifest has only whole seconds, so the files decide within the same second.
+            Some(other) if modified == end && other.started_at == end => {
+                Ok(modified_ms >= directory.child(&other.name).last_modified_ms().await?)
+            }
+            _ => Ok(modified >= end),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::Manifest;
+    use std::time::{Duration, UNIX_EPOCH};
+
+    #[tokio::test]
+    async fn corrupt_backup_may_be_the_newest_only_if_it_was_written_last() {
+        const SECOND_MS: u64 = 1_700_000_000_000;
+        let temporary = tempfile::tempdir().unwrap();
+        let url = format!("file://{}", temporary.path().display());
+        let directory = Location::open(&url, &Default::default()).unwrap();
+        let set_modified = |name: &str, at_ms: u64| {
+            let file = std::fs::File::open(temporary.path().join(name).join("manifest.json")).unwrap();
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(at_ms)).unwrap();
+        };
+        let manifest = Manifest::new("intact", uuid::Uuid::from_u128(1), SECOND_MS + 400);
+        Manifest { next_slot: dynamo::token::SLOTS, ..manifest }.write(&directory.child("intact")).await.unwrap();
+        set_modified("intact", SECOND_MS + 500);
+        directory.child("corrupt").child("manifest.json").write("{".into()).await.unwrap();
+        for (at_ms, expected) in [(-1, false), (100, false), (500, true), (900, true), (1000, true)] {
+            set_modified("corrupt", SECOND_MS.saturating_add_signed(at_ms));
+            let lists_files = false;
+            let catalog = Catalog::read(&directory, lists_files, SECOND_MS + 5000).await.unwrap();
+            assert_eq!(catalog.newer_unreadable(&directory).await.unwrap().is_some(), expected, "{at_ms} ms");
+        }
     }
 }
