@@ -6,13 +6,18 @@
 
 use super::cluster::{Cluster, incarnation, wait_until, wall_ms, with_value};
 use super::sender::Sender;
+use super::virtual_time::{START_MS, VirtualRing};
 use annulus_node::config::Limits;
 use annulus_proto::v1::{Frame, Request, request::Operation};
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Change, Engine, Keyspace};
 use bytes::Bytes;
 use dynamo::object::Object;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+
+type Items = Vec<(Bytes, Bytes)>;
 
 const NODES: usize = 3;
 /// How long traffic and CPU use are measured after the replicas have converged.
@@ -28,8 +33,8 @@ struct Divergence {
     bytes: usize,
 }
 
-/// Stores `keys` keys on the nodes. `differing` of those keys differ between the nodes, in one of four ways.
-fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize) -> Divergence {
+/// Returns the keys and objects of each node. `differing` of the `keys` keys differ between the nodes, in one of four ways.
+fn diverge(now_ms: u64, keys: usize, differing: usize, value_bytes: usize) -> (Divergence, Vec<Items>) {
     let value = |number: usize, version: u8| {
         let mut value = format!("{number}.{version}.").into_bytes();
         value.resize(value_bytes, version);
@@ -37,9 +42,9 @@ fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize)
     };
     let step = keys / differing;
     let mut divergence = Divergence { expected: BTreeMap::new(), bytes: 0 };
-    let mut items_by_node: Vec<Vec<(Bytes, Bytes)>> = vec![Vec::new(); NODES];
+    let mut items_by_node: Vec<Items> = vec![Vec::new(); NODES];
     for number in 0..keys {
-        let first = with_value(&Object::default(), 1, wall_ms() - 60_000, &value(number, 0));
+        let first = with_value(&Object::default(), 1, now_ms - 60_000, &value(number, 0));
         let mut objects = vec![Some(first.clone()); NODES];
         if number % step == 0 && number / step < differing {
             let case = number / step;
@@ -53,14 +58,14 @@ fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize)
                 }
                 // Stale on one node.
                 2 => {
-                    let second = with_value(&first, 1, wall_ms() - 30_000, &value(number, 1));
+                    let second = with_value(&first, 1, now_ms - 30_000, &value(number, 1));
                     objects[case / 4 % NODES] = Some(second.clone());
                     objects[(case / 4 + 1) % NODES] = Some(second);
                 }
                 // Overwritten concurrently on two nodes, by different writers.
                 _ => {
-                    objects[0] = Some(with_value(&first, 2, wall_ms() - 30_000, &value(number, 2)));
-                    objects[1] = Some(with_value(&first, 3, wall_ms() - 30_000, &value(number, 3)));
+                    objects[0] = Some(with_value(&first, 2, now_ms - 30_000, &value(number, 2)));
+                    objects[1] = Some(with_value(&first, 3, now_ms - 30_000, &value(number, 3)));
                 }
             }
             // The expected object is the merge of all states, in any order.
@@ -75,10 +80,7 @@ fn diverge(cluster: &Cluster, keys: usize, differing: usize, value_bytes: usize)
             items_by_node[node].extend(object.map(|object| (key(number), object.encode())));
         }
     }
-    for (node, items) in items_by_node.into_iter().enumerate() {
-        cluster.preload(node, items);
-    }
-    divergence
+    (divergence, items_by_node)
 }
 
 async fn wait_until_equal(cluster: &Cluster, divergence: &Divergence, timeout: Duration) -> Duration {
@@ -123,10 +125,11 @@ fn on_measured_threads(test: impl Future<Output = ()>) {
     runtime.build().unwrap().block_on(test);
 }
 
-/// Lets divergent replicas converge. Checks the traffic that the repair needs, and then the traffic and CPU use of the idle nodes.
+/// Lets divergent replicas converge, and then checks the traffic and CPU use of the idle nodes.
 async fn measure(keys: usize, differing: usize, value_bytes: usize, timeout: Duration) {
     let mut cluster = Cluster::new(NODES, 1024);
-    let divergence = diverge(&cluster, keys, differing, value_bytes);
+    let (divergence, items_by_node) = diverge(wall_ms(), keys, differing, value_bytes);
+    items_by_node.into_iter().enumerate().for_each(|(node, items)| cluster.preload(node, items));
     let limits = Limits { disk_reserve_bytes: 0, ..Limits::default() };
     let started = Instant::now();
     for node in 0..NODES {
@@ -156,7 +159,6 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, timeout: Dur
         idle_cpu * 100.0
     );
     cluster.stop().await;
-    assert!(ratio < 2.0, "the repair sent {ratio} bytes for each divergent byte");
     assert!(idle_bytes < 2000.0, "each pair of idle nodes exchanges {idle_bytes} bytes/s");
     // An idle node uses about 1% of a core, and a busy loop would use all of it.
     assert!(idle_cpu < 0.1, "each idle node uses {idle_cpu} cores");
@@ -166,6 +168,30 @@ async fn measure(keys: usize, differing: usize, value_bytes: usize, timeout: Dur
 fn divergent_replicas_converge() {
     let (keys, differing, value_bytes) = (20_000, 1_000, 1_000);
     on_measured_threads(measure(keys, differing, value_bytes, Duration::from_secs(60)));
+}
+
+/// The traffic depends on how the pulls of the three nodes interleave, because a node also pulls stale copies. In virtual time, all
+/// start at once, whatever the machine's load.
+#[tokio::test(start_paused = true)]
+async fn repair_sends_less_than_twice_the_divergent_bytes() {
+    let mut ring = VirtualRing::with_size(NODES, 1024);
+    ring.limits.anti_entropy_interval = Limits::default().anti_entropy_interval;
+    let (divergence, items_by_node) = diverge(START_MS, 20_000, 1_000, 1_000);
+    let view = ring.view.clone();
+    let to_storage_key = |key: &Bytes| storage_key(view.token(key), key);
+    for (engine, items) in ring.engines.iter().zip(items_by_node) {
+        let put = |(key, value)| Change::Put { space: Keyspace::Data, key: to_storage_key(&key), value };
+        engine.commit(&Vec::from_iter(items.into_iter().map(put))).unwrap();
+    }
+    ring.start().await;
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    for (key, object) in &divergence.expected {
+        let stored = ring.engines.iter().map(|engine| engine.get(Keyspace::Data, &to_storage_key(key)).unwrap());
+        stored.for_each(|stored| assert_eq!(stored.as_ref(), Some(object)));
+    }
+    let ratio = ring.network.bytes.load(Ordering::Relaxed) as f64 / divergence.bytes as f64;
+    println!("the repair sent {ratio:.2} bytes for each divergent byte");
+    assert!(ratio < 2.0);
 }
 
 /// All keys share a hash tag, so they are in one hash slot, which has only four leaves in the Merkle tree. Each leaf holds about
