@@ -92,10 +92,16 @@ impl Maintenance {
     fn flush_next(&mut self) -> Result<bool, fjall::Error> {
         let store = self.store.clone();
         let Some(tree) = store.next_flush() else { return Ok(false) };
-        if self.is_release_due() {
+        self.flush(tree)
+    }
+
+    /// Flushes a tree. A flush drops only the values that were overwritten before the last release. Nearly all that is written to the
+    /// transaction records is overwritten within milliseconds, so this function releases before it flushes them.
+    fn flush(&mut self, tree: &Tree) -> Result<bool, fjall::Error> {
+        if tree.id() == self.store.tree(Keyspace::Slots).id() || self.is_release_due() {
             self.release_obsolete()?;
         }
-        store.flush(tree)
+        self.store.flush(tree)
     }
 
     fn is_release_due(&self) -> bool {
@@ -177,7 +183,8 @@ impl Maintenance {
             since.elapsed() >= if is_under_pressure { JOURNAL_AGE_MAX_UNDER_PRESSURE } else { JOURNAL_AGE_MAX };
         // Under heavy load no journal stays the oldest for long, so the journals' total size must also trigger an eviction.
         let is_too_large = sealed_bytes > bytes_max + inspection::SEALED_JOURNAL_BYTES_MIN;
-        let trees: Vec<&Tree> = self.store.managed_trees().collect();
+        let store = self.store.clone();
+        let trees: Vec<&Tree> = store.managed_trees().collect();
         // Do not evict while compaction is behind, unless the disk is full. Each eviction adds a level 0 run to every tree.
         let is_behind = writable_bytes > 0 && trees.iter().any(|tree| tree.is_behind());
         if !(is_old || is_too_large) || is_behind || !trees.iter().all(|tree| accepts_flush(tree)) {
@@ -186,9 +193,9 @@ impl Maintenance {
         self.oldest_journal = None;
         // fjall decides whether a tree still needs a journal from the highest sequence number in the tree's tables. That number falls
         // if compaction drops the newest entries. Raise it by flushing a *marker*, a dummy entry, in each tree.
-        self.store.commit_markers(&trees)?;
+        store.commit_markers(&trees)?;
         for tree in trees {
-            self.store.flush(tree)?;
+            self.flush(tree)?;
         }
         Ok(true)
     }

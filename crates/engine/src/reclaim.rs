@@ -17,6 +17,10 @@ const GARBAGE_DELAY: Duration = Duration::from_secs(60);
 const URGENT_DIVISOR: u64 = 128;
 /// Minimum amount of garbage that justifies a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
+/// Each full compaction also flushes the metadata tree twice, which on average rewrites a megabyte of it. Garbage below this size
+/// therefore accumulates for `SMALL_GARBAGE_DELAY`, unless space is short.
+const SMALL_GARBAGE_BYTES: u64 = 2 << 20;
+const SMALL_GARBAGE_DELAY: Duration = Duration::from_secs(10);
 /// A full compaction suspends leveled compaction of its tree. Level 0 can absorb about this many bytes of writes in the meantime.
 /// If the tree receives more, all commits stall.
 const ABSORBED_BYTES_MAX: f64 = 200e6;
@@ -86,7 +90,9 @@ pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<FullCo
     let fitting = candidates.iter().filter(|tree| tree.needed_bytes <= bytes_max);
     let is_urgent = fitting.clone().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
     let is_due = |tree: &&Candidate| {
-        tree.has_garbage_fraction(if is_urgent { URGENT_DIVISOR } else { IMMEDIATE_DIVISOR })
+        let may_accumulate = tree.garbage_bytes < SMALL_GARBAGE_BYTES && tree.wasteful_for < SMALL_GARBAGE_DELAY;
+        is_urgent && tree.has_garbage_fraction(URGENT_DIVISOR)
+            || tree.has_garbage_fraction(IMMEDIATE_DIVISOR) && !may_accumulate
             || tree.is_wasteful() && tree.wasteful_for >= GARBAGE_DELAY
             || tree.needs_rewrite
     };
@@ -131,6 +137,14 @@ mod tests {
         let after_delay = |garbage_mib| Candidate { wasteful_for: GARBAGE_DELAY, ..tree(1, 300, garbage_mib) };
         assert_eq!(chosen(&[after_delay(50)], 300, 1000), Some((1, false)));
         assert_eq!(chosen(&[after_delay(49)], 300, 1000), None);
+    }
+
+    #[test]
+    fn a_little_garbage_accumulates_briefly_unless_space_is_short() {
+        assert_eq!(chosen(&[tree(1, 2, 1)], 300, 1000), None);
+        assert_eq!(chosen(&[tree(1, 2, 1)], 300, 0), Some((1, true)));
+        let after_delay = Candidate { wasteful_for: SMALL_GARBAGE_DELAY, ..tree(1, 2, 1) };
+        assert_eq!(chosen(&[after_delay], 300, 1000), Some((1, false)));
     }
 
     #[test]

@@ -412,3 +412,23 @@ fn journals_are_deleted_even_if_the_last_writes_to_a_tree_were_deletions() {
         model.reopen().verify(0..2000);
     }
 }
+
+#[test]
+fn overwritten_transaction_records_do_not_reach_a_table() {
+    const RECORD_BYTES: usize = 64 << 10;
+    let directory = tempfile::tempdir().unwrap();
+    let options = FjallOptions { write_buffer_bytes: 64 << 20, ..FjallOptions::default() };
+    let engine = FjallEngine::open(&directory.path().join("data"), &options).unwrap();
+    let records = engine.store().tree(Keyspace::Slots);
+    let put = |number| {
+        let (key, value) = (Bytes::from_static(&[0, 1]), random_bytes(number, RECORD_BYTES));
+        [Change::Put { space: Keyspace::Slots, key, value }]
+    };
+    (0..=records.flush_bytes / RECORD_BYTES as u64).for_each(|number| engine.commit(&put(number)).unwrap());
+    let started = Instant::now();
+    while records.keyspace.disk_space() == 0 {
+        assert!(started.elapsed() < TIMEOUT, "the records were not flushed");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    assert!(records.keyspace.disk_space() < records.flush_bytes / 16, "{}", records.keyspace.disk_space());
+}
