@@ -22,6 +22,9 @@ use std::fmt;
 #[serde(transparent)]
 pub struct MemberIndex(pub u16);
 
+/// Some members, such as the replicas of a key. Up to eight need no allocation.
+pub type Members = smallvec::SmallVec<[MemberIndex; 8]>;
+
 impl fmt::Display for MemberIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

@@ -8,7 +8,8 @@
 //! hints count only if too few members are reachable. Each list counts distinct physical copies: a member counts once however often
 //! it responds, a fallback substitutes for at most one member, and a member of the list never counts as a fallback.
 
-use crate::preference::MemberIndex;
+use crate::preference::{MemberIndex, Members};
+use smallvec::{Array, SmallVec};
 
 /// The result of sending a write to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,13 +54,13 @@ pub fn copy_sources_needed(replicas: usize, w: usize, gone: usize) -> usize {
 /// The members of one list and its quorum size, which is at least one and at most the length of the list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct List {
-    members: Vec<MemberIndex>,
+    members: Members,
     need: usize,
 }
 
 impl List {
     fn new(list: &[MemberIndex], need: usize) -> Self {
-        let mut members = Vec::with_capacity(list.len());
+        let mut members = Members::new();
         for member in list {
             push_unique(&mut members, *member);
         }
@@ -82,16 +83,16 @@ impl List {
 /// Counts the copies of one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteQuorum {
-    lists: Vec<List>,
+    lists: SmallVec<[List; 1]>,
     sloppy: bool,
-    stored: Vec<MemberIndex>,
+    stored: Members,
     /// (member, the fallback that holds a hint for it), in order of arrival.
-    hinted: Vec<(MemberIndex, MemberIndex)>,
-    failed: Vec<MemberIndex>,
+    hinted: SmallVec<[(MemberIndex, MemberIndex); 2]>,
+    failed: Members,
     /// Pairs (grantor, holder) of read leases. The grantor's copy counts only once the holder has the write too. `None` stands for a
     /// holder that is not a replica. Such a holder never gets the write, so the grantor's copy counts only after a call to
     /// `ignore_lease_holders`.
-    leases: Vec<(MemberIndex, Option<MemberIndex>)>,
+    leases: SmallVec<[(MemberIndex, Option<MemberIndex>); 2]>,
 }
 
 impl WriteQuorum {
@@ -102,7 +103,8 @@ impl WriteQuorum {
     #[must_use]
     pub fn new<L: AsRef<[MemberIndex]>>(lists: &[(L, usize)], sloppy: bool) -> Self {
         let lists = lists.iter().map(|(list, w)| List::new(list.as_ref(), *w)).collect();
-        Self { lists, sloppy, stored: Vec::new(), hinted: Vec::new(), failed: Vec::new(), leases: Vec::new() }
+        let (stored, failed) = (Members::new(), Members::new());
+        Self { lists, sloppy, stored, hinted: SmallVec::new(), failed, leases: SmallVec::new() }
     }
 
     /// Returns the state of this write under new lists, after a ring change. All recorded copies and failures carry over,
@@ -154,7 +156,7 @@ impl WriteQuorum {
     /// Returns whether the write is waiting only for lease holders.
     #[must_use]
     pub fn is_blocked_by_leases(&self) -> bool {
-        let without_leases = Self { leases: Vec::new(), ..self.clone() };
+        let without_leases = Self { leases: SmallVec::new(), ..self.clone() };
         self.progress() != Progress::Done && without_leases.progress() == Progress::Done
     }
 
@@ -184,7 +186,7 @@ impl WriteQuorum {
 
     /// Returns the members that have not stored the write themselves, in ascending order.
     #[must_use]
-    pub fn members_without_copy(&self) -> Vec<MemberIndex> {
+    pub fn members_without_copy(&self) -> Members {
         let mut members = self.members();
         members.retain(|member| !self.stored.contains(member));
         members
@@ -221,7 +223,7 @@ impl WriteQuorum {
     /// Returns the members that have the write, in ascending order. A member also counts if a fallback substitutes for it in every
     /// list that contains the member.
     #[must_use]
-    pub fn acknowledged(&self) -> Vec<MemberIndex> {
+    pub fn acknowledged(&self) -> Members {
         let missing = self.members_without_copy_or_hint();
         let mut acknowledged = self.members();
         acknowledged.retain(|member| !missing.contains(member));
@@ -230,25 +232,18 @@ impl WriteQuorum {
 
     /// Returns the members of the lists that are not in `acknowledged`, in ascending order.
     #[must_use]
-    pub fn members_without_copy_or_hint(&self) -> Vec<MemberIndex> {
-        let mut missing = self.members();
-        let covered: Vec<_> = self
-            .lists
-            .iter()
-            .map(|list| (list, self.covered(list, |member| self.stored.contains(member), |_| true)))
-            .collect();
-        missing.retain(|member| {
-            covered.iter().any(|(list, covered)| list.members.contains(member) && !covered.contains(member))
-        });
-        missing
+    pub fn members_without_copy_or_hint(&self) -> Members {
+        let mut missing = Members::new();
+        for list in &self.lists {
+            let covered = self.covered(list, |member| self.stored.contains(member), |_| true);
+            missing.extend(list.members.iter().copied().filter(|member| !covered.contains(member)));
+        }
+        sorted(missing)
     }
 
     /// Returns the distinct members of all lists, in ascending order.
-    fn members(&self) -> Vec<MemberIndex> {
-        let mut members: Vec<_> = self.lists.iter().flat_map(|list| &list.members).copied().collect();
-        members.sort_unstable();
-        members.dedup();
-        members
+    fn members(&self) -> Members {
+        sorted(self.lists.iter().flat_map(|list| &list.members).copied().collect())
     }
 
     /// Returns (copies, required copies) for the list that is furthest from its quorum.
@@ -284,11 +279,11 @@ impl WriteQuorum {
         list: &List,
         has_copy: impl Fn(&MemberIndex) -> bool,
         may_use_hint: impl Fn(&MemberIndex) -> bool,
-    ) -> Vec<MemberIndex> {
-        let (mut covered, without_copy): (Vec<_>, Vec<_>) = list.members.iter().copied().partition(has_copy);
+    ) -> Members {
+        let mut covered: Members = list.members.iter().copied().filter(&has_copy).collect();
         if self.sloppy && !self.hinted.is_empty() {
             let mut assignments = Vec::new();
-            for member in without_copy.into_iter().filter(may_use_hint) {
+            for member in list.members.iter().copied().filter(|member| !has_copy(member) && may_use_hint(member)) {
                 self.assign_fallback(list, member, &mut assignments, &mut Vec::new());
             }
             covered.extend(assignments.iter().map(|(member, _)| *member));
@@ -334,8 +329,8 @@ impl WriteQuorum {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadQuorum {
     list: List,
-    responded: Vec<MemberIndex>,
-    failed: Vec<MemberIndex>,
+    responded: Members,
+    failed: Members,
 }
 
 impl ReadQuorum {
@@ -343,7 +338,7 @@ impl ReadQuorum {
     /// one.
     #[must_use]
     pub fn new(list: &[MemberIndex], r: usize) -> Self {
-        Self { list: List::new(list, r), responded: Vec::new(), failed: Vec::new() }
+        Self { list: List::new(list, r), responded: Members::new(), failed: Members::new() }
     }
 
     /// Returns the number of responses required.
@@ -379,14 +374,21 @@ impl ReadQuorum {
 
     /// Returns the members that have not responded, in list order.
     #[must_use]
-    pub fn missing(&self) -> Vec<MemberIndex> {
+    pub fn missing(&self) -> Members {
         let silent = |member: &&MemberIndex| !self.responded.contains(member);
         self.list.members.iter().filter(silent).copied().collect()
     }
 }
 
+/// Returns the distinct members in ascending order.
+pub(crate) fn sorted(mut members: Members) -> Members {
+    members.sort_unstable();
+    members.dedup();
+    members
+}
+
 /// Appends `new` unless it is already present.
-fn push_unique<T: PartialEq>(known: &mut Vec<T>, new: T) {
+fn push_unique<A: Array<Item: PartialEq>>(known: &mut SmallVec<A>, new: A::Item) {
     if !known.contains(&new) {
         known.push(new);
     }

@@ -3,7 +3,7 @@
 //! Each node reports its own [`Standing`], and all nodes apply the same function to these reports. If each sender judged for itself,
 //! two replicas would lead the same slot, and preempt each other. Ranking excludes no replica, and safety does not depend on it.
 
-use crate::preference::MemberIndex;
+use crate::preference::{MemberIndex, Members};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a member reports about itself.
@@ -54,9 +54,11 @@ impl Ranking {
 
     /// Returns all replicas, the best first. Equal penalties keep the order of the list.
     #[must_use]
-    pub fn order(&self, list: &[MemberIndex]) -> Vec<MemberIndex> {
-        let mut ordered = list.to_vec();
-        ordered.sort_by_key(|&member| self.penalty(list, member));
+    pub fn order(&self, list: &[MemberIndex]) -> Members {
+        let mut ordered = Members::from_slice(list);
+        if !self.0.is_empty() {
+            ordered.sort_by_key(|&member| self.penalty(list, member));
+        }
         ordered
     }
 

@@ -58,6 +58,7 @@
 
 mod codec;
 mod lists;
+pub mod patch;
 mod proposer;
 mod receipts;
 mod record;
@@ -180,7 +181,8 @@ pub enum Message {
     },
     /// Accept a batch, durably.
     Accept(Proposal),
-    /// Apply the previous batch, and then accept this one only if the local copies of these keys match the leader's hashes.
+    /// Apply the previous batch, and then accept this one only if the local copies of these keys match the leader's hashes. Its items
+    /// may have [patches](patch) against those copies in place of objects.
     AcceptIfCopiesMatch(Proposal, Vec<(Bytes, u64)>),
     /// This batch is decided: apply it.
     Decided(BatchId),

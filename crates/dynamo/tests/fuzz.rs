@@ -19,7 +19,7 @@ use dynamo::ring::{
     Target, from_json, to_json,
 };
 use dynamo::token::{HashKey, Token};
-use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, Proposal, Record};
+use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, Proposal, Record, patch};
 use uuid::Uuid;
 
 /// Maximum size of a generated value.
@@ -313,4 +313,48 @@ fn decoders_of_transactions_survive_anything() {
             }
         }
     });
+}
+
+/// Returns a version of `base` in which a few ranges are replaced, inserted or removed.
+fn edited(rng: &mut FuzzRng, base: &[u8]) -> Vec<u8> {
+    let mut object = base.to_vec();
+    for _ in 0..rng.below(4) {
+        let (start, inserted) = (rng.below(object.len() + 1), rng.below(40));
+        let end = object.len().min(start + rng.below(40));
+        object.splice(start..end, rng.bytes(inserted));
+    }
+    object
+}
+
+#[test]
+fn patches_survive_anything() {
+    fuzz("patches", |rng| {
+        let length = *rng.pick(&[0, 10, 300, 4000, 32 << 10, (32 << 10) + 1, 100_000]);
+        let base = if rng.one_in(4) { vec![b'x'; length] } else { rng.bytes(length) };
+        let (object, other_base) = (edited(rng, &base), edited(rng, &base));
+        let Some(good) = patch::create(&base, &object) else {
+            return assert!(length < 4000, "a small edit of {length} bytes has no patch");
+        };
+        assert!(patch::is_patch(&good) && good.len() <= object.len() / 2);
+        assert_eq!(patch::apply(&base, &good).unwrap(), object);
+        let corrupted = Bytes::from(mutate(rng, &good, &base[..length.min(100)]));
+        for (base, patch) in [(&base, &corrupted), (&other_base, &good), (&other_base, &corrupted)] {
+            let applied = with_memory_limit(2 * base.len() + 1024, || patch::apply(base, patch));
+            assert!(applied.is_none_or(|applied| applied == object), "a patch has yielded a wrong object");
+        }
+    });
+}
+
+#[test]
+fn message_with_a_patch_has_a_kind_that_earlier_releases_reject() {
+    let rng = &mut FuzzRng::new(1);
+    let base = rng.bytes(1000);
+    for (object, kind) in [(random_object(rng).encode(), 4), (patch::create(&base, &base).unwrap(), 5)] {
+        let items = vec![Item { key: "key".into(), object }];
+        let message = Message::AcceptIfCopiesMatch(Proposal { items, ..random_proposal(rng) }, Vec::new());
+        let mut encoded = message.encode().to_vec();
+        assert_eq!((encoded[1], Message::decode(encoded.clone().into())), (kind, Ok(message)));
+        encoded[1] ^= 1;
+        assert!(Message::decode(encoded.into()).is_err());
+    }
 }

@@ -256,31 +256,41 @@ impl Broker {
     /// Delivers a message to the subscribers on this node, and returns the number of deliveries.
     pub fn deliver(&self, message: &Message) -> u64 {
         let (mut delivered, mut copied) = (0, None);
-        let mut put = |mailboxes: &[Arc<Mailbox>], pattern: Option<&Bytes>| {
-            for mailbox in mailboxes.iter().filter(|mailbox| mailbox.tenant.read().may_receive(message)) {
-                // Copy the message once. It is a slice of the publisher's read buffer, which would otherwise stay in memory until the
-                // slowest subscriber has read the message.
-                let message = copied.get_or_insert_with(|| Message {
-                    channel: Bytes::copy_from_slice(&message.channel),
-                    payload: Bytes::copy_from_slice(&message.payload),
-                    sharded: message.sharded,
-                    tenant: Bytes::copy_from_slice(&message.tenant),
-                });
-                mailbox.put(Delivery { message: message.clone(), pattern: pattern.cloned() });
-                delivered += 1;
-            }
+        self.for_each_subscriber(message, |mailbox, pattern| {
+            // Copy the message once. It is a slice of the publisher's read buffer, which would otherwise stay in memory until the
+            // slowest subscriber has read the message.
+            let message = copied.get_or_insert_with(|| Message {
+                channel: Bytes::copy_from_slice(&message.channel),
+                payload: Bytes::copy_from_slice(&message.payload),
+                sharded: message.sharded,
+                tenant: Bytes::copy_from_slice(&message.tenant),
+            });
+            mailbox.put(Delivery { message: message.clone(), pattern: pattern.cloned() });
+            delivered += 1;
+        });
+        delivered
+    }
+
+    /// Returns whether [`deliver`](Self::deliver) would deliver a message with this channel and tenant to any subscriber.
+    pub fn has_subscribers(&self, message: &Message) -> bool {
+        let mut is_found = false;
+        self.for_each_subscriber(message, |_, _| is_found = true);
+        is_found
+    }
+
+    /// Calls `visit` for each subscription that gets a message, with its pattern if it has one.
+    fn for_each_subscriber(&self, message: &Message, mut visit: impl FnMut(&Mailbox, Option<&Bytes>)) {
+        let mut visit_all = |mailboxes: &[Arc<Mailbox>], pattern: Option<&Bytes>| {
+            let recipients = mailboxes.iter().filter(|mailbox| mailbox.tenant.read().may_receive(message));
+            recipients.for_each(|mailbox| visit(mailbox, pattern));
         };
         let channels = if message.sharded { &self.shard_channels } else { &self.channels };
-        put(channels.read().get(&message.channel).map_or(&[], Vec::as_slice), None);
+        visit_all(channels.read().get(&message.channel).map_or(&[], Vec::as_slice), None);
         if !message.sharded {
             let patterns = self.patterns.read();
-            for (pattern, mailboxes) in
-                patterns.iter().filter(|(pattern, _)| glob::matches(pattern, &message.channel))
-            {
-                put(mailboxes, Some(pattern));
-            }
+            let matching = patterns.iter().filter(|(pattern, _)| glob::matches(pattern, &message.channel));
+            matching.for_each(|(pattern, mailboxes)| visit_all(mailboxes, Some(pattern)));
         }
-        delivered
     }
 
     /// Delivers a message to one mailbox, if it is subscribed to the message's channel.

@@ -6,13 +6,14 @@ use crate::clients::memory::{Memory, MemoryReservation};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Protocol;
-use crate::store::{Causality, CommandStore, Consistency, KeyValue, ReadAhead, RequestError, Write, Written};
+use crate::store::{Causality, CommandStore, Consistency, KeyValue, RequestError, Write, Written};
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::object::{
     Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, pack_string, packed,
 };
 use dynamo::ring::DATA_LEVEL_1;
+use parking_lot::Mutex;
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -30,8 +31,8 @@ pub(crate) struct Store<'a> {
     pub(crate) scope: Scope,
     /// If set, listings of keys and channels include only those that this user may read.
     pub(crate) user: Option<&'a User>,
-    /// If set, reading a collection's key may also fetch the pages that the command needs.
-    pub(crate) read_ahead: Option<&'a dyn ReadAhead>,
+    /// The object of the command's only key, if that has already been read. The first [`read`](Store::read) takes it.
+    pub(crate) prefetched: Option<&'a Mutex<Option<Object>>>,
     /// If set, values that are much larger in memory than in storage count towards this limit.
     pub(crate) memory: Option<&'a Arc<Memory>>,
 }
@@ -74,7 +75,7 @@ impl Deref for Store<'_> {
 impl<'a> Store<'a> {
     /// Creates a view with a connection's settings, whose listings are not filtered by user.
     pub(crate) fn new(inner: &'a dyn CommandStore, scope: Scope) -> Self {
-        Self { inner, scope, user: None, read_ahead: None, memory: None }
+        Self { inner, scope, user: None, prefetched: None, memory: None }
     }
 
     /// Creates a view of a database with the cluster's default consistency.
@@ -122,10 +123,9 @@ impl<'a> Store<'a> {
 
     /// Reads a key.
     pub(crate) async fn read(&self, key: &Bytes) -> Result<ReadResult, RequestError> {
-        let (key, consistency) = (self.stored_key(key), self.scope.consistency);
-        let object = match self.read_ahead {
-            Some(read_ahead) => self.inner.get_with_pages(key, consistency, read_ahead).await?,
-            None => self.inner.get(key, consistency).await?,
+        let object = match self.prefetched.and_then(|prefetched| prefetched.lock().take()) {
+            Some(object) => object,
+            None => self.inner.get(self.stored_key(key), self.scope.consistency).await?,
         };
         Ok(ReadResult { object, now_ms: self.inner.now_ms() })
     }

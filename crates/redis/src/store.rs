@@ -25,16 +25,6 @@ pub trait CommandStore: Send + Sync + 'static {
     /// Returns all concurrent values of a key, merged from r replicas. A missing key is an empty object.
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError>;
 
-    /// Like [`get`](CommandStore::get). If the key is a large collection on other nodes, the store may also fetch pages for `read_ahead`.
-    async fn get_with_pages(
-        &self,
-        key: Bytes,
-        options: Consistency,
-        _read_ahead: &dyn ReadAhead,
-    ) -> Result<Object, RequestError> {
-        self.get(key, options).await
-    }
-
     /// Reads several keys concurrently, and returns a result for each, in order. Other nodes are queried for all keys together.
     async fn get_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
         futures::future::join_all(keys.into_iter().map(|key| self.get(key, options))).await
@@ -110,6 +100,17 @@ pub trait KeyValue: CommandStore {
     /// Reads a key without waiting, if this node may serve it from its local copy. Otherwise returns `None`, and the caller
     /// must use [`get`](CommandStore::get).
     fn try_get(&self, _key: &Bytes, _options: Consistency) -> Option<Object> {
+        None
+    }
+
+    /// If only other nodes store a key, returns a future that reads it, and offers one of them to execute `command`. That is a program
+    /// which only reads the key.
+    fn read_remotely(
+        &self,
+        _key: Bytes,
+        _options: Consistency,
+        _command: &dyn Fn() -> Bytes,
+    ) -> Option<BoxFuture<'_, Result<ReadOutcome, RequestError>>> {
         None
     }
 
@@ -252,6 +253,11 @@ pub trait KeyValue: CommandStore {
     /// Returns whether clients would be better served by another node.
     fn health(&self) -> Health {
         Health::Healthy
+    }
+
+    /// Returns this node's availability zone, if it is known.
+    fn zone(&self) -> Option<String> {
+        None
     }
 
     /// Returns the node status that `INFO` and `CLUSTER` report.

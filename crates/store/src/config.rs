@@ -64,6 +64,8 @@ pub struct Limits {
     pub replica_timeout: Duration,
     /// Whether the node holds and grants read leases. Without them, no read depends on the rates of clocks.
     pub read_leases: bool,
+    /// Whether the node reads values from the replica in its own zone, and routes sidecars to that replica.
+    pub zone_local_reads: bool,
     /// Whether the node corrects its clock by the majority's. Only tests disable this, to keep a skew that they have injected.
     pub guards_clock: bool,
     /// Access control and RESP settings.
@@ -157,6 +159,7 @@ impl Default for Limits {
             request_timeout: Duration::from_secs(5),
             replica_timeout: Duration::from_secs(1),
             read_leases: true,
+            zone_local_reads: false,
             guards_clock: true,
             redis: RedisSettings::default(),
         }

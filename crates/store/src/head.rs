@@ -28,6 +28,13 @@ pub struct Head {
     pub unfinished_root: Option<Bytes>,
 }
 
+/// The first field of a [`Head`], which is cheaper to decode than all of them.
+#[derive(Clone, PartialEq, Message)]
+struct HeadId {
+    #[prost(fixed64, tag = "1")]
+    id: u64,
+}
+
 /// Returns the IDs of the collections whose pages an object references. There may be several, because each of the object's
 /// siblings (concurrent values) may be a head.
 pub fn referenced_collections(object: &Object) -> impl Iterator<Item = u64> + '_ {
@@ -36,5 +43,5 @@ pub fn referenced_collections(object: &Object) -> impl Iterator<Item = u64> + '_
         Payload::Bytes(value) => unpack_tree(value),
         Payload::Tombstone => None,
     });
-    encoded_heads.filter_map(|encoded| Head::decode(encoded).ok()).map(|head| head.id).filter(|&id| id > 0)
+    encoded_heads.filter_map(|encoded| HeadId::decode(encoded).ok()).map(|head| head.id).filter(|&id| id > 0)
 }

@@ -143,4 +143,10 @@ pub trait ProgramRunner: Send + Sync + 'static {
     fn run_if_short(&self, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
         Some(self.run(program, snapshot))
     }
+
+    /// Runs a program that consists of one read-only command, and returns the encoded reply for the client. Returns `None` if the
+    /// command fails, needs a key that the snapshot lacks, or has a reply of more than 128 KiB.
+    fn run_read(&self, _program: &Bytes, _snapshot: &Snapshot) -> Option<Bytes> {
+        None
+    }
 }

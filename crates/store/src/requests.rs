@@ -6,16 +6,13 @@ use dynamo::object::Object;
 use dynamo::ring::Quorums;
 use std::net::SocketAddr;
 
-/// A command that is about to read pages of a collection.
-pub trait ReadAhead: Sync {
-    /// Returns the command as a program, from which a replica can tell the pages.
-    fn program(&self) -> Bytes;
-
-    /// Stores a copy of a page, which may be stale.
-    fn supply(&self, key: Bytes, page: Object);
-
-    /// Removes and returns a page that was supplied.
-    fn take(&self, key: &Bytes) -> Option<Object>;
+/// The result of offering a read-only command to a replica of its key.
+#[derive(Debug)]
+pub enum ReadOutcome {
+    /// The replica has executed the command. This is the encoded reply for the client.
+    Reply(Bytes),
+    /// The key's object, on which the caller must execute the command.
+    Object(Object),
 }
 
 /// The key and condition that a blocked client waits for.

@@ -16,7 +16,7 @@ use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::store::{
-    AwaitedKey, CommandStore, Consistency, Health, KeyValue, Overview, ProgramOutcome, ReadAhead, RequestError,
+    AwaitedKey, CommandStore, Consistency, Health, KeyValue, Overview, ProgramOutcome, ReadOutcome, RequestError,
     ScanPage, Snapshot, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
@@ -24,7 +24,7 @@ use annulus_replication::coordinator::Coordinator;
 use bytes::Bytes;
 use dynamo::object::{Change, Object, Outcome};
 use dynamo::ring::{DATA_LEVEL_1, Policy, RingView};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -68,15 +68,6 @@ impl Dispatcher {
 impl CommandStore for Dispatcher {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
         self.coordinator.read(key, options).await
-    }
-
-    async fn get_with_pages(
-        &self,
-        key: Bytes,
-        options: Consistency,
-        read_ahead: &dyn ReadAhead,
-    ) -> Result<Object, RequestError> {
-        self.coordinator.read_with_pages(key, options, read_ahead).await
     }
 
     async fn get_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
@@ -130,6 +121,16 @@ impl CommandStore for Dispatcher {
 impl KeyValue for Dispatcher {
     fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {
         self.coordinator.try_read(key, options)
+    }
+
+    fn read_remotely(
+        &self,
+        key: Bytes,
+        options: Consistency,
+        command: &dyn Fn() -> Bytes,
+    ) -> Option<BoxFuture<'_, Result<ReadOutcome, RequestError>>> {
+        let is_remote = !self.coordinator.is_replica_of(&key);
+        is_remote.then(|| self.coordinator.execute_read(key, options, command()).boxed())
     }
 
     /// Implements `FLUSHDB`, or `FLUSHALL` if `database` is `None`. Returns `false` if keys may remain, which the caller must delete.
@@ -258,6 +259,10 @@ impl KeyValue for Dispatcher {
             diagnosis if diagnosis.turns_sidecars_away() => Health::Sick,
             _ => Health::Healthy,
         }
+    }
+
+    fn zone(&self) -> Option<String> {
+        self.statistics.zone()
     }
 
     fn overview(&self) -> Overview {

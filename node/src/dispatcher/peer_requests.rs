@@ -7,13 +7,25 @@ use annulus_proto::v1::{Request, Stored, failure, reply, request::Operation};
 use annulus_replication::coordinator::Coordinator;
 use annulus_replication::fault_injection;
 use annulus_replication::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
+use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::StorageError;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
 impl RequestHandler for Dispatcher {
     fn handle(self: Arc<Self>, request: Request, caller: Caller) -> BoxFuture<'static, Handled> {
-        Box::pin(async move { self.execute(request, caller).await.unwrap_or_else(Handled::Done) })
+        let Some(ring) = self.parts.ring.load() else {
+            return Box::pin(std::future::ready(Handled::Done(
+                self.reply_without_ring(request.operation.as_ref()),
+            )));
+        };
+        // The requests of transactions have futures of their own, which saves each an allocation.
+        let transactions = || self.coordinator.transactions.clone();
+        match request.operation {
+            Some(Operation::Paxos(paxos)) => transactions().handle_paxos(paxos, request.placement_epoch),
+            Some(Operation::Transact(message)) => transactions().handle_transact(ring, message, caller),
+            _ => Box::pin(async move { self.execute(&ring, request, caller).await.unwrap_or_else(Handled::Done) }),
+        }
     }
 
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result {
@@ -38,12 +50,15 @@ impl Dispatcher {
     }
 
     /// Executes a request. `Err` holds the error reply for the peer: `reply::Result` is the Protobuf body of a reply, not a `Result`.
-    async fn execute(&self, request: Request, caller: Caller) -> Result<Handled, reply::Result> {
+    async fn execute(
+        &self,
+        ring: &Arc<InstalledRing>,
+        request: Request,
+        caller: Caller,
+    ) -> Result<Handled, reply::Result> {
         // `placement_epoch` is the version of the key's replica list that the sender used.
         let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
-        let (coordinator, ring) = (&self.coordinator, self.parts.ring.load());
-        let Coordinator { cluster, transactions } = coordinator;
-        let ring = &ring.ok_or_else(|| self.reply_without_ring(operation.as_ref()))?;
+        let coordinator @ Coordinator { cluster, transactions } = &self.coordinator;
         cluster.check_key(&key).map_err(invalid_request)?;
         let token = ring.view.token(&key);
         let (replica, error_reply) = (&self.parts.replica, |error| cluster.error_reply(error));
@@ -63,9 +78,6 @@ impl Dispatcher {
             }
             Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(cluster.grant_lease(&lease).await)),
             Some(Operation::Read(read)) => coordinator.handle_read(ring, &read).await.map_err(error_reply),
-            Some(Operation::Paxos(paxos)) => {
-                return transactions.handle_paxos(&paxos, placement_epoch).await;
-            }
             Some(Operation::Hint(hint)) => return coordinator.handle_hint(ring, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => coordinator.handle_read_hint(token, &key, &hint.incarnation).await,
             Some(Operation::RecoverPartition(partition)) => {
@@ -75,12 +87,12 @@ impl Dispatcher {
             Some(Operation::Coordinate(message)) => {
                 Box::pin(coordinator.handle_coordinate(ring, &key, message)).await
             }
-            Some(Operation::Transact(body)) => Box::pin(transactions.handle_transact(ring, body, caller)).await,
             // One step of a cross-slot transaction, in which this node participates.
             Some(Operation::Attempt(attempt)) => transactions.handle_attempt(attempt, &caller).await,
             // Asks whether a cross-slot transaction has committed.
             Some(Operation::Outcome(condition)) => transactions.handle_outcome(condition).await,
-            Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(&message)),
+            Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(message)),
+            Some(Operation::HasSubscribers(message)) => Ok(self.pubsub.handle_has_subscribers(message)),
             Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
@@ -112,7 +124,10 @@ impl Dispatcher {
             // The first of the two steps of `FLUSHDB` and `FLUSHALL`: transactions must wait for the flush.
             Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),
             Some(Operation::Flush(flush)) => Ok(Box::pin(coordinator.handle_flush(&flush)).await),
-            None => Err(failure_reply(failure::Code::Invalid, "no operation")),
+            // `handle` has taken the first two.
+            Some(Operation::Paxos(_) | Operation::Transact(_)) | None => {
+                Err(failure_reply(failure::Code::Invalid, "no operation"))
+            }
         };
         response.map(Handled::Done)
     }

@@ -63,7 +63,7 @@ impl Collector {
             replicas.retain(|member| up.contains(member) && is_selected(object));
             replicas
         };
-        let replicas: Vec<Vec<MemberIndex>> = objects.iter().map(reachable_replicas).collect();
+        let replicas: Vec<_> = objects.iter().map(reachable_replicas).collect();
         let first = replicas.iter().enumerate().filter_map(|(at, replicas)| Some((*replicas.first()?, at)));
         let shrunk = self.request_shrinking(installed, objects, first.collect(), CALL_TIMEOUT).await;
         let others = shrunk.iter().flat_map(|&at| replicas[at][1..].iter().map(move |&member| (member, at)));

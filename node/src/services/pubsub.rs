@@ -3,7 +3,7 @@
 use crate::parts::NodeParts;
 use annulus_proto::v1::{Publish, SubscriberCounts, Subscribers, reply, request::Operation, subscribers};
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
-use annulus_replication::peers::Peers;
+use annulus_replication::peers::{Peers, Publisher};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,11 +13,16 @@ use std::sync::Arc;
 pub(crate) struct PubSub {
     broker: Arc<Broker>,
     peers: Arc<Peers>,
+    publisher: Publisher,
 }
 
 impl PubSub {
     pub(crate) fn new(parts: &NodeParts) -> Self {
-        Self { broker: parts.broker.clone(), peers: parts.peers.clone() }
+        Self {
+            broker: parts.broker.clone(),
+            peers: parts.peers.clone(),
+            publisher: Publisher::new(parts.peers.clone()),
+        }
     }
 
     /// Delivers a message on this node and on every reachable node, and returns the total number of deliveries. A node that is
@@ -25,14 +30,7 @@ impl PubSub {
     pub(crate) async fn publish_to_cluster(&self, message: Message) -> u64 {
         let local = self.broker.deliver(&message);
         let Message { channel, payload, sharded, tenant } = message;
-        let responses = self
-            .peers
-            .broadcast_without_delay(&Operation::Publish(Publish { channel, payload, sharded, tenant }))
-            .await;
-        let counts = responses
-            .into_iter()
-            .map(|response| if let reply::Result::Delivered(count) = response { count } else { 0 });
-        local + counts.sum::<u64>()
+        local + self.publisher.publish(&Publish { channel, payload, sharded, tenant }).await
     }
 
     /// Counts the subscribers of each channel or pattern on all reachable nodes, for the client at the address `client`.
@@ -78,9 +76,13 @@ impl PubSub {
     }
 
     /// Delivers a message that was published on another node.
-    pub(crate) fn handle_publish(&self, message: &Publish) -> reply::Result {
-        let Publish { channel, payload, sharded, tenant } = message.clone();
-        reply::Result::Delivered(self.broker.deliver(&Message { channel, payload, sharded, tenant }))
+    pub(crate) fn handle_publish(&self, message: Publish) -> reply::Result {
+        reply::Result::Delivered(self.broker.deliver(&from_peer(message)))
+    }
+
+    /// Tells another node whether to send the payload of a message.
+    pub(crate) fn handle_has_subscribers(&self, message: Publish) -> reply::Result {
+        reply::Result::Delivered(self.broker.has_subscribers(&from_peer(message)).into())
     }
 
     /// Returns this node's subscriber counts, in reply to a peer's `count_subscribers`.
@@ -99,4 +101,8 @@ impl PubSub {
         let is_cluster_client = request.client.parse().is_ok_and(|client| broker.is_cluster_client(client));
         reply::Result::SubscriberCounts(SubscriberCounts { names, counts, is_cluster_client })
     }
+}
+
+fn from_peer(Publish { channel, payload, sharded, tenant }: Publish) -> Message {
+    Message { channel, payload, sharded, tenant }
 }

@@ -76,6 +76,14 @@ impl Statistics {
         self.pod_locations.load_full()
     }
 
+    /// Returns this node's zone according to the operator or, until that has reported it, according to the ring.
+    pub(crate) fn zone(&self) -> Option<String> {
+        let locations = self.pod_locations.load();
+        let reported = locations.iter().find(|location| location.pod == self.name && !location.zone.is_empty());
+        let in_ring = || self.ring.with_current(|installed| installed.view.member(installed.me?)?.zone.clone())?;
+        reported.map(|location| location.zone.clone()).or_else(in_ring)
+    }
+
     /// Replaces the pod locations, unless the new list is empty.
     pub(crate) fn set_pod_locations(&self, locations: &[PodLocation]) {
         let is_valid = |PodLocation { pod, host, zone }: &&PodLocation| {

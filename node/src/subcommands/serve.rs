@@ -108,6 +108,9 @@ pub struct Arguments {
     /// Do not hold or grant read leases. Every read then queries a quorum, and does not depend on clock rates.
     #[arg(long, env = "ANNULUS_NO_READ_LEASES")]
     no_read_leases: bool,
+    /// Fetch values from the replica in this node's zone, and only hashes from other zones. Reads stay linearizable.
+    #[arg(long, env = "ANNULUS_ZONE_LOCAL_READS")]
+    zone_local_reads: bool,
     /// Size of the block cache, in bytes. Default: a share of `--memory-bytes`.
     #[arg(long, env = "ANNULUS_CACHE_BYTES")]
     cache_bytes: Option<u64>,
@@ -280,6 +283,7 @@ fn build_limits(arguments: &Arguments, memory: &MemoryBudgets) -> Limits {
         disk_reserve_bytes: arguments.disk_reserve_bytes,
         object_cache_bytes_max: arguments.object_cache_bytes.unwrap_or(bytes(memory.object_cache)),
         read_leases: !arguments.no_read_leases,
+        zone_local_reads: arguments.zone_local_reads,
         redis: RedisSettings {
             acl_file: arguments.acl_file.clone(),
             operator_users_file: arguments.peer_tls.as_ref().map(|directory| directory.join("users.acl")),

@@ -99,7 +99,11 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
         receipts: Bytes::new(),
         condition: None,
     };
-    let accept = PaxosMessage { slot: slot(&key).into(), message: Message::Accept(proposal).encode(), now: 0 };
+    let accept = PaxosMessage {
+        slot: slot(&key).into(),
+        message: Message::Accept(proposal).encode(),
+        ..PaxosMessage::default()
+    };
     stream.send(frame(1, Operation::Paxos(accept))).await;
     let accepted = stream.replies().await;
     assert!(matches!(accepted[0].result, Some(reply::Result::Stored(_))), "{accepted:?}");

@@ -136,6 +136,11 @@ pub fn with_memory_limit<T>(bytes_max: usize, work: impl FnOnce() -> T) -> T {
     }
 }
 
+/// Returns the number of allocations that `work` makes on the current thread.
+pub fn count_allocations(work: impl FnOnce()) -> u64 {
+    allocation_counter::measure(work).count_total
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

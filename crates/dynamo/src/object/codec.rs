@@ -24,7 +24,7 @@
 //! The encoding is canonical and decoding rejects all other input, so two objects are equal if and only if their encodings are.
 //! Trailing bytes are an error.
 
-use super::siblings::{Entry, Object};
+use super::siblings::{Entry, Object, Values};
 use super::{Actor, Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -117,8 +117,12 @@ impl Object {
         for _ in 0..count {
             let actor = reader.actor(entries.last().map(|entry| entry.actor))?;
             let counter = reader.counter()?;
-            let values = reader.read_vec(VALUE_BYTES_MIN, Reader::value)?;
-            if values.len() as u64 > counter {
+            let value_count = reader.count(VALUE_BYTES_MIN)?;
+            let mut values = Values::with_capacity(value_count);
+            for _ in 0..value_count {
+                values.push(reader.value()?);
+            }
+            if value_count as u64 > counter {
                 return Err(CodecError::NotCanonical);
             }
             entries.push(Entry { actor, counter, values });
@@ -293,7 +297,7 @@ fn put_value(bytes: &mut BytesMut, value: &Value) {
     }
 }
 
-pub(crate) fn put_bytes(bytes: &mut BytesMut, content: &[u8]) {
+pub(crate) fn put_bytes(bytes: &mut impl BufMut, content: &[u8]) {
     put_varint(bytes, content.len() as u64);
     bytes.put_slice(content);
 }
@@ -303,7 +307,7 @@ pub(crate) fn put_actor(bytes: &mut BytesMut, actor: Actor) {
     put_varint(bytes, actor.birth);
 }
 
-pub(crate) fn put_varint(bytes: &mut BytesMut, mut number: u64) {
+pub(crate) fn put_varint(bytes: &mut impl BufMut, mut number: u64) {
     while number >= 0x80 {
         // The mask leaves seven bits.
         bytes.put_u8((number & 0x7f) as u8 | 0x80);

@@ -11,6 +11,7 @@ use super::legacy::cells::Cells;
 use super::legacy::tally::Tallies;
 use super::{Actor, Context, Dot, Payload, Value};
 use crate::hlc::Hlc;
+use smallvec::SmallVec;
 use std::cmp::Ordering;
 
 /// A replica's state for one key: all events that it has seen, and the values that have not been replaced.
@@ -49,8 +50,11 @@ pub(super) struct Entry {
     /// At least one.
     pub counter: u64,
     /// Values of the events `counter`, `counter` − 1, …: newest first, no more than `counter` of them.
-    pub values: Vec<Value>,
+    pub values: Values,
 }
+
+/// The values of an entry. There is rarely more than one.
+pub(super) type Values = SmallVec<[Value; 1]>;
 
 impl Object {
     /// Returns whether the object has no state at all, not even a tombstone.
@@ -125,7 +129,7 @@ impl Object {
 
     /// Returns a copy that has also seen all events in the context, and has discarded their values.
     pub(super) fn with_context(&self, context: &Context) -> Self {
-        let covered = context.iter().map(|(actor, counter)| Entry { actor, counter, values: Vec::new() });
+        let covered = context.iter().map(|(actor, counter)| Entry { actor, counter, values: Values::new() });
         self.merge(&Self { entries: covered.collect(), ..Self::default() })
     }
 
@@ -137,7 +141,7 @@ impl Object {
                 // Transactions use one actor for all keys of a slot. That actor may have written this key before the key was deleted
                 // and garbage-collected. A counter that restarted at zero would reissue the old dots, so start it at the timestamp.
                 let counter = if actor.is_transactional() { timestamp.0 } else { 0 };
-                self.entries.insert(at, Entry { actor, counter, values: Vec::new() });
+                self.entries.insert(at, Entry { actor, counter, values: Values::new() });
                 at
             }
         };
@@ -192,7 +196,16 @@ impl Object {
     /// Calls [`put`](Object::put) with the object's own context, which replaces all known values (last write wins).
     #[must_use]
     pub fn overwrite(&self, actor: Actor, value: Value) -> Self {
-        self.put(actor, &self.context(), value)
+        if !self.is_plain() {
+            return self.put(actor, &self.context(), value);
+        }
+        let without_values =
+            |&Entry { actor, counter, .. }: &Entry| Entry { actor, counter, values: Values::new() };
+        let (entries, replaced_at) =
+            (self.entries.iter().map(without_values), self.replaced_at.max(value.timestamp));
+        let mut object = Self { entries: entries.collect(), replaced_at, ..Self::default() };
+        object.record_event(actor, value.timestamp).values.push(value);
+        object
     }
 
     /// Merges two objects. The result has seen the events of both, and keeps the values that neither has replaced. Merging is

@@ -86,6 +86,13 @@ impl RingView {
         self.ring.member(index)
     }
 
+    /// Returns whether two members are known to be in the same zone.
+    #[must_use]
+    pub fn are_in_same_zone(&self, left: MemberIndex, right: MemberIndex) -> bool {
+        let zone = |index| self.member(index)?.zone.as_ref();
+        zone(left).is_some_and(|left| Some(left) == zone(right))
+    }
+
     /// Returns whether the member owns a partition. Only such members act as fallbacks.
     #[must_use]
     pub fn owns(&self, index: MemberIndex) -> bool {

@@ -25,10 +25,10 @@
 //! optional  = 0 | 1 value
 //! ```
 
-use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, Record};
+use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, Record, patch};
 use crate::object::{CodecError, Context, Reader, VERSION, put_actor, put_bytes, put_varint};
 use crate::token::SLOTS;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The byte before an intent's condition. Earlier releases reject it, because they expect the 0 or 1 that starts `previous_batch`.
 const CONDITION_TAG: u8 = 2;
@@ -41,17 +41,39 @@ const COPY_HASH_BYTES_MIN: usize = 9;
 /// Minimum encoded size of an item: the lengths of its key and its object.
 const ITEM_BYTES_MIN: usize = 2;
 
+/// The usual size of the fields of a record or a message, apart from a proposal.
+const FIXED_BYTES: usize = 64;
+
 type Input = Reader<Bytes>;
 
 impl Record {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = new_buffer(self.accepted.as_ref().map_or(0, size_hint));
+        self.encode_after(&[])
+    }
+
+    /// Returns `prefix`, followed by the encoded record.
+    #[must_use]
+    pub fn encode_after(&self, prefix: &[u8]) -> Bytes {
+        let mut out =
+            BytesMut::with_capacity(prefix.len() + FIXED_BYTES + self.accepted.as_ref().map_or(0, size_hint));
+        out.put_slice(prefix);
+        out.put_u8(VERSION);
         put_ballot(&mut out, self.promised);
         out.put_u8(u8::from(self.decided));
         put_optional(&mut out, self.accepted.as_ref(), put_proposal);
         out.freeze()
+    }
+
+    /// Decodes only the start of a record: the promised ballot, and whether the accepted batch is marked as decided.
+    ///
+    /// # Errors
+    /// Fails with [`CodecError`] if those fields are malformed.
+    pub fn decode_header(encoded: &[u8]) -> Result<(BallotNumber, bool), CodecError> {
+        let mut reader = Reader::new(encoded);
+        reader.version()?;
+        Ok((read_ballot(&mut reader)?, reader.flag()?))
     }
 
     /// Decodes the output of [`encode`](Record::encode).
@@ -71,7 +93,10 @@ impl Message {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = new_buffer(match self {
-            Self::Accept(proposal) | Self::AcceptIfCopiesMatch(proposal, _) => size_hint(proposal),
+            Self::Accept(proposal) => size_hint(proposal),
+            Self::AcceptIfCopiesMatch(proposal, keys) => {
+                size_hint(proposal) + keys.iter().map(|(key, _)| key.len() + COPY_HASH_BYTES_MIN).sum::<usize>()
+            }
             _ => 0,
         });
         match self {
@@ -94,7 +119,7 @@ impl Message {
                 put_batch_id(&mut out, id);
             }
             Self::AcceptIfCopiesMatch(proposal, keys) => {
-                out.put_u8(4);
+                out.put_u8(conditional_accept_kind(proposal));
                 put_proposal(&mut out, proposal);
                 put_copy_hashes(&mut out, keys);
             }
@@ -116,7 +141,10 @@ impl Message {
             }),
             2 => Ok(Self::Accept(read_proposal(reader)?)),
             3 => Ok(Self::Decided(read_batch_id(reader)?)),
-            4 => Ok(Self::AcceptIfCopiesMatch(read_proposal(reader)?, read_copy_hashes(reader)?)),
+            kind @ (4 | 5) => match (read_proposal(reader)?, read_copy_hashes(reader)?) {
+                (proposal, _) if conditional_accept_kind(&proposal) != kind => Err(CodecError::NotCanonical),
+                (proposal, keys) => Ok(Self::AcceptIfCopiesMatch(proposal, keys)),
+            },
             _ => Err(CodecError::NotCanonical),
         })
     }
@@ -191,8 +219,13 @@ impl CommitCondition {
     }
 }
 
+/// A message with patches has its own kind, which releases before 0.8.0 reject. They would otherwise store a patch as an object.
+fn conditional_accept_kind(proposal: &Proposal) -> u8 {
+    if proposal.items.iter().any(|item| patch::is_patch(&item.object)) { 5 } else { 4 }
+}
+
 fn new_buffer(size_hint: usize) -> BytesMut {
-    let mut out = BytesMut::with_capacity(size_hint + 64);
+    let mut out = BytesMut::with_capacity(size_hint + FIXED_BYTES);
     out.put_u8(VERSION);
     out
 }
@@ -217,7 +250,7 @@ fn put_ballot(out: &mut BytesMut, ballot: BallotNumber) {
     put_actor(out, ballot.actor);
 }
 
-fn read_ballot(reader: &mut Input) -> Result<BallotNumber, CodecError> {
+fn read_ballot(reader: &mut Reader<impl Buf>) -> Result<BallotNumber, CodecError> {
     let counter = reader.varint()?;
     // Valid counters never get this high. Reject such a counter, because it could overflow when later leaders increment it.
     if counter > Context::COUNTER_MAX {

@@ -4,6 +4,7 @@
 
 use crate::preference::MemberIndex;
 use crate::ring::{Placement, Ring};
+use smallvec::SmallVec;
 
 /// The replicas of a slot and their quorum sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,7 +75,7 @@ impl ReplicaLists {
         &self,
         required_acks: usize,
         quorum_size: impl Fn(&AcceptQuorum) -> usize,
-    ) -> Vec<(&[MemberIndex], usize)> {
+    ) -> SmallVec<[(&[MemberIndex], usize); 2]> {
         self.accepting.iter().map(|list| (list.list.as_slice(), required_acks.max(quorum_size(list)))).collect()
     }
 }

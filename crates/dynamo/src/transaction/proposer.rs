@@ -7,9 +7,10 @@
 
 use super::{AcceptQuorum, Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, ReplicaLists};
 use crate::object::Object;
-use crate::preference::MemberIndex;
-use crate::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum};
+use crate::preference::{MemberIndex, Members};
+use crate::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum, sorted};
 use bytes::Bytes;
+use smallvec::smallvec;
 use std::cmp::Ordering;
 
 /// The value of `required_acks` that requires no more than the usual quorum.
@@ -29,7 +30,7 @@ pub struct LocalCopy {
 pub struct NewBatch {
     /// See [`Proposal::items`].
     pub items: Vec<Item>,
-    /// The current objects of the previous batch's [keys](Proposer::previous_keys).
+    /// The previous batch's [keys](Proposer::previous_keys), with their current objects if [needed](Proposer::needs_previous_objects).
     pub previous_writes: Vec<Item>,
     /// See [`Proposal::receipts`].
     pub receipts: Bytes,
@@ -76,8 +77,7 @@ pub struct Proposer {
     ballot: BallotNumber,
     /// Number of proposals in this ballot so far.
     proposal_count: u64,
-    /// The last decided batch, its keys, and the replicas that have accepted it.
-    last_decided: Option<(BatchId, Vec<Bytes>, Vec<MemberIndex>)>,
+    last_decided: Option<DecidedBatch>,
     /// Positions, in the last read, of the keys whose copies differed.
     differing: Vec<usize>,
     /// The receipts of the proposal that the takeover has found, until the caller takes them.
@@ -86,21 +86,37 @@ pub struct Proposer {
     phase: Phase,
 }
 
+/// The last batch that a ballot knows to be decided.
+#[derive(Clone, Debug)]
+struct DecidedBatch {
+    id: BatchId,
+    keys: Vec<Bytes>,
+    acceptances: Acceptances,
+}
+
+/// The replicas that are known to have accepted a batch durably.
+#[derive(Clone, Debug)]
+struct Acceptances {
+    by: Members,
+    /// The round in which this ballot has proposed the batch, if it has. Late responses to that round still count.
+    round: Option<u64>,
+}
+
 /// The distinct copies of a key among the replicas, both encoded and decoded. Usually there is only one.
 type Versions = Vec<(Bytes, Object)>;
 
 #[derive(Clone, Debug)]
 enum Phase {
     /// The takeover. `found` is the latest proposal among the promises so far, and `accepted_by` has the replicas that returned it.
-    TakingOver { quorum: ReadQuorum, found: Option<Proposal>, accepted_by: Vec<MemberIndex>, must_fence: bool },
+    TakingOver { quorum: ReadQuorum, found: Option<Proposal>, accepted_by: Members, must_fence: bool },
     /// A quorum read. `versions` has one element for each of the `local_copies`.
     Reading { quorum: ReadQuorum, local_copies: Vec<LocalCopy>, versions: Vec<Versions> },
     /// Paxos phase 2, for a batch or an intent.
     Proposing { quorum: WriteQuorum, required_acks: usize, proposal: Proposal, local: Option<LocalBatch> },
     /// See [`Step::Prepared`].
-    Prepared { intent: Proposal, accepted_by: Vec<MemberIndex> },
+    Prepared { intent: Proposal, acceptances: Acceptances },
     /// See [`Step::InDoubt`].
-    InDoubt { intent: Proposal, accepted_by: Vec<MemberIndex>, must_fence: bool },
+    InDoubt { intent: Proposal, accepted_by: Members, must_fence: bool },
     /// No round is in progress.
     Idle,
 }
@@ -128,7 +144,7 @@ impl Proposer {
     #[must_use]
     pub fn take_over(lists: ReplicaLists, ballot: BallotNumber, must_fence: bool) -> Self {
         let quorum = ReadQuorum::new(&lists.reading.0, lists.reading.1);
-        let phase = Phase::TakingOver { quorum, found: None, accepted_by: Vec::new(), must_fence };
+        let phase = Phase::TakingOver { quorum, found: None, accepted_by: Members::new(), must_fence };
         let (differing, found_receipts) = (Vec::new(), Bytes::new());
         Self { lists, ballot, proposal_count: 0, last_decided: None, differing, found_receipts, round: 0, phase }
     }
@@ -158,10 +174,16 @@ impl Proposer {
     /// between batches.
     #[must_use]
     pub fn has_fenced(&self, earlier: BallotNumber) -> bool {
-        self.ballot > earlier && self.proposal_count > 0
+        self.ballot > earlier && self.has_proposed()
     }
 
-    /// Returns the number of the current round of requests. Responses to other rounds are ignored.
+    /// Returns whether this ballot has proposed any batch.
+    #[must_use]
+    pub fn has_proposed(&self) -> bool {
+        self.proposal_count > 0
+    }
+
+    /// Returns the number of the current round of requests. Responses to other rounds do not count towards it.
     #[must_use]
     pub fn round(&self) -> u64 {
         self.round
@@ -175,11 +197,8 @@ impl Proposer {
 
     /// Returns the distinct replicas of all lists.
     #[must_use]
-    pub fn replicas(&self) -> Vec<MemberIndex> {
-        let mut replicas: Vec<_> = self.lists.accepting.iter().flat_map(|list| &list.list).copied().collect();
-        replicas.sort_unstable();
-        replicas.dedup();
-        replicas
+    pub fn replicas(&self) -> Members {
+        sorted(self.lists.accepting.iter().flat_map(|list| &list.list).copied().collect())
     }
 
     /// Starts a quorum read of these keys.
@@ -191,14 +210,25 @@ impl Proposer {
 
     /// Returns the last decided batch that this ballot knows of.
     fn last_decided_id(&self) -> Option<BatchId> {
-        self.last_decided.as_ref().map(|(id, ..)| *id)
+        self.last_decided.as_ref().map(|batch| batch.id)
     }
 
-    /// Returns the keys of the last decided batch. The next [proposal](Proposer::propose) must include the leader's current copies
-    /// of these keys, for replicas that missed that batch.
+    /// Returns the keys of the last decided batch. The next [proposal](Proposer::propose) must include them, with the leader's
+    /// current copies [if a replica may have missed that batch](Proposer::needs_previous_objects).
     #[must_use]
     pub fn previous_keys(&self) -> &[Bytes] {
-        self.last_decided.as_ref().map_or(&[], |(_, keys, _)| keys)
+        self.last_decided.as_ref().map_or(&[], |batch| &batch.keys)
+    }
+
+    /// Returns whether any replica may lack the objects of the last decided batch.
+    #[must_use]
+    pub fn needs_previous_objects(&self) -> bool {
+        let mut replicas = self.lists.accepting.iter().flat_map(|list| &list.list);
+        replicas.any(|&member| !self.has_accepted_previous(member))
+    }
+
+    fn has_accepted_previous(&self, member: MemberIndex) -> bool {
+        self.last_decided.as_ref().is_some_and(|batch| batch.acceptances.by.contains(&member))
     }
 
     /// Starts proposing a batch, and returns its ID. An empty batch only ensures that all earlier batches are applied.
@@ -216,10 +246,10 @@ impl Proposer {
 
     /// Decides the prepared intent. Call this only after the home slot has committed. Returns `None` if no intent is prepared.
     pub fn commit(&mut self) -> Option<Step> {
-        let Phase::Prepared { intent, accepted_by } = std::mem::replace(&mut self.phase, Phase::Idle) else {
+        let Phase::Prepared { intent, acceptances } = std::mem::replace(&mut self.phase, Phase::Idle) else {
             return None;
         };
-        Some(self.record_decision(intent, accepted_by))
+        Some(self.record_decision(intent, acceptances))
     }
 
     /// Continues the takeover after [`Step::InDoubt`]. Returns `None` if the leader is not in doubt.
@@ -307,25 +337,51 @@ impl Proposer {
         self.phase = phase;
     }
 
-    /// Returns the messages for the replicas that have not responded yet.
+    /// Returns the message for each replica that has not responded yet.
     #[must_use]
     pub fn messages(&self) -> Vec<(MemberIndex, Message)> {
+        let for_each =
+            |(members, message): (Members, Message)| members.into_iter().zip(std::iter::repeat(message));
+        self.broadcasts().flat_map(for_each).collect()
+    }
+
+    /// Like [`messages`](Proposer::messages), but returns each distinct message once, with all its recipients.
+    pub fn broadcasts(&self) -> impl Iterator<Item = (Members, Message)> {
+        let is_proposing = matches!(self.phase, Phase::Proposing { .. });
+        let (lagging, current): (Members, Members) =
+            self.recipients().into_iter().partition(|&member| is_proposing && !self.has_accepted_previous(member));
+        [current, lagging].into_iter().filter_map(|members| {
+            let message = self.message_for(*members.first()?)?;
+            Some((members, message))
+        })
+    }
+
+    fn recipients(&self) -> Members {
         match &self.phase {
-            Phase::TakingOver { quorum, .. } => broadcast(quorum.missing(), &Message::Prepare(self.ballot)),
-            Phase::Reading { quorum, local_copies, .. } => {
-                let keys = local_copies.iter().map(|copy| (copy.item.key.clone(), copy.hash)).collect();
-                let decided = self.last_decided_id();
-                broadcast(quorum.missing(), &Message::Read { ballot: self.ballot, decided, keys })
-            }
-            Phase::Proposing { quorum, proposal, local, .. } => {
+            Phase::TakingOver { quorum, .. } | Phase::Reading { quorum, .. } => quorum.missing(),
+            Phase::Proposing { quorum, local, .. } => {
+                let mut members = quorum.members_without_copy_or_hint();
                 // If the batch was computed from local copies, another replica must accept it before the leader: see `accept_locally`.
-                let may_vote =
-                    |member| local.as_ref().is_none_or(|local| local.is_sent_to_leader || local.leader != member);
-                let recipients =
-                    quorum.members_without_copy_or_hint().into_iter().filter(|&member| may_vote(member));
-                recipients.map(|member| (member, self.accept_request(member, proposal, local.as_ref()))).collect()
+                members.retain(|member| {
+                    local.as_ref().is_none_or(|local| local.is_sent_to_leader || local.leader != *member)
+                });
+                members
             }
-            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Vec::new(),
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Members::new(),
+        }
+    }
+
+    fn message_for(&self, member: MemberIndex) -> Option<Message> {
+        match &self.phase {
+            Phase::TakingOver { .. } => Some(Message::Prepare(self.ballot)),
+            Phase::Reading { local_copies, .. } => {
+                let keys = local_copies.iter().map(|copy| (copy.item.key.clone(), copy.hash)).collect();
+                Some(Message::Read { ballot: self.ballot, decided: self.last_decided_id(), keys })
+            }
+            Phase::Proposing { proposal, local, .. } => {
+                Some(self.accept_request(member, proposal, local.as_ref()))
+            }
+            Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => None,
         }
     }
 
@@ -333,8 +389,8 @@ impl Proposer {
     fn accept_request(&self, member: MemberIndex, proposal: &Proposal, local: Option<&LocalBatch>) -> Message {
         let mut proposal = proposal.clone();
         // A replica that has accepted the previous batch already has that batch's objects, so send only the keys.
-        if self.last_decided.as_ref().is_some_and(|(_, _, accepted_by)| accepted_by.contains(&member)) {
-            proposal.previous_writes = proposal.previous_writes.iter().map(Item::without_object).collect();
+        if self.has_accepted_previous(member) {
+            proposal.previous_writes.iter_mut().for_each(|item| item.object = Bytes::new());
         }
         match local {
             Some(local) => Message::AcceptIfCopiesMatch(proposal, local.key_hashes.clone()),
@@ -345,6 +401,9 @@ impl Proposer {
     /// Processes a replica's response in the given `round`. `None` means that the request failed.
     pub fn on_reply(&mut self, round: u64, from: MemberIndex, answer: Option<Answer>) -> Step {
         if round != self.round {
+            if answer == Some(Answer::Accepted) {
+                self.record_late_acceptance(round, from);
+            }
             return Step::Waiting;
         }
         if let Some(Answer::Refused(promised)) = answer {
@@ -357,7 +416,9 @@ impl Proposer {
                     match rank.cmp(&found.as_ref().map(Proposal::rank)) {
                         Ordering::Less => {}
                         Ordering::Equal => accepted_by.push(from),
-                        Ordering::Greater => (*found, *accepted_by) = (theirs.map(|theirs| *theirs), vec![from]),
+                        Ordering::Greater => {
+                            (*found, *accepted_by) = (theirs.map(|theirs| *theirs), smallvec![from])
+                        }
                     }
                     quorum.add_response(from)
                 }
@@ -391,6 +452,19 @@ impl Proposer {
         }
     }
 
+    /// Records that a replica has accepted the proposal of a finished round, so that the next proposal need not repeat its objects.
+    pub fn record_late_acceptance(&mut self, round: u64, from: MemberIndex) {
+        let acceptances = match &mut self.phase {
+            Phase::Prepared { acceptances, .. } => Some(acceptances),
+            _ => self.last_decided.as_mut().map(|batch| &mut batch.acceptances),
+        };
+        if let Some(Acceptances { by, .. }) = acceptances.filter(|known| known.round == Some(round))
+            && !by.contains(&from)
+        {
+            by.push(from);
+        }
+    }
+
     /// Lets the leader accept a batch that it computed from its local copies, once another replica has accepted it. Otherwise a
     /// leader with stale copies could accept a wrong batch alone, and the next leader would recover that batch.
     fn accept_locally(&mut self) -> Option<Step> {
@@ -411,14 +485,14 @@ impl Proposer {
 
     /// Counts every replica that has not responded as failed.
     pub fn time_out(&mut self) -> Step {
-        let silent: Vec<_> = self.messages().into_iter().map(|(member, _)| member).collect();
-        let mut steps = silent.into_iter().map(|member| self.on_reply(self.round, member, None));
+        let mut steps = self.recipients().into_iter().map(|member| self.on_reply(self.round, member, None));
         steps.find(|step| *step != Step::Waiting).unwrap_or(Step::Failed { got: 0, need: 1 })
     }
 
     /// Advances to the next phase after a quorum has responded.
     fn finish_round(&mut self) -> Step {
-        // Ignore late responses to the finished round.
+        let round = Some(self.round);
+        // Late responses must not count towards the next round.
         self.round += 1;
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::TakingOver { found: None, must_fence: false, .. } => Step::TookOver,
@@ -441,20 +515,22 @@ impl Proposer {
                 });
                 Step::Read(local_copies.into_iter().map(|copy| copy.item.key).zip(objects).collect())
             }
-            Phase::Proposing { quorum, proposal, .. } if proposal.condition.is_some() => {
-                let id = proposal.id;
-                self.phase = Phase::Prepared { intent: proposal, accepted_by: quorum.acknowledged() };
+            Phase::Proposing { quorum, proposal, .. } => {
+                let (id, acceptances) = (proposal.id, Acceptances { by: quorum.acknowledged(), round });
+                if proposal.condition.is_none() {
+                    return self.record_decision(proposal, acceptances);
+                }
+                self.phase = Phase::Prepared { intent: proposal, acceptances };
                 Step::Prepared(id)
             }
-            Phase::Proposing { quorum, proposal, .. } => self.record_decision(proposal, quorum.acknowledged()),
             Phase::Prepared { .. } | Phase::InDoubt { .. } | Phase::Idle => Step::Waiting,
         }
     }
 
     /// Completes the batch that the takeover found, re-proposing it if necessary.
-    fn recover(&mut self, found: Proposal, accepted_by: Vec<MemberIndex>, must_fence: bool) -> Step {
+    fn recover(&mut self, found: Proposal, accepted_by: Members, must_fence: bool) -> Step {
         if !must_fence && self.is_decided(&found, &accepted_by) {
-            return self.record_decision(found, accepted_by);
+            return self.record_decision(found, Acceptances { by: accepted_by, round: None });
         }
         self.propose_batch(found, QUORUM_ONLY, None);
         Step::Send
@@ -469,15 +545,11 @@ impl Proposer {
         found.placement_epoch == self.lists.placement_epoch && self.lists.accepting.iter().all(enough)
     }
 
-    fn record_decision(&mut self, batch: Proposal, accepted_by: Vec<MemberIndex>) -> Step {
+    fn record_decision(&mut self, batch: Proposal, acceptances: Acceptances) -> Step {
         let keys = batch.items.iter().map(|item| item.key.clone()).collect();
-        self.last_decided = Some((batch.id, keys, accepted_by));
+        self.last_decided = Some(DecidedBatch { id: batch.id, keys, acceptances });
         Step::Decided(batch.id, batch.items)
     }
-}
-
-fn broadcast(members: Vec<MemberIndex>, message: &Message) -> Vec<(MemberIndex, Message)> {
-    members.into_iter().map(|member| (member, message.clone())).collect()
 }
 
 /// Adds the objects of a response to `versions`. Returns `None`, and adds nothing, if the response is malformed.

@@ -122,14 +122,13 @@ impl Record {
             .map(|accepted| accepted.id);
         let mut to_merge = implicitly_decided.map(|id| self.decide(id)).unwrap_or_default();
         // The record keeps only the keys of the previous batch.
-        let keys = proposal.previous_writes.iter().map(Item::without_object).collect();
-        let mut received = std::mem::replace(&mut proposal.previous_writes, keys);
-        if self.has_previous_batch(&proposal) {
-            received.clear();
-        }
-        // An object that came with the proposal supersedes this replica's item for the same key. An empty object means that none came.
-        to_merge.retain(|own| received.iter().all(|item| item.key != own.key || item.object.is_empty()));
-        to_merge.extend(received.into_iter().filter(|item| !item.object.is_empty()));
+        let has_previous_batch = self.has_previous_batch(&proposal);
+        let with_objects = proposal.previous_writes.iter_mut().filter(|item| !item.object.is_empty());
+        let received = with_objects.map(|item| std::mem::replace(item, item.without_object()));
+        let received: Vec<Item> = received.filter(|_| !has_previous_batch).collect();
+        // An object that came with the proposal supersedes this replica's item for the same key.
+        to_merge.retain(|own| received.iter().all(|item| item.key != own.key));
+        to_merge.extend(received);
         self.promised = proposal.ballot;
         self.decided = false;
         self.accepted = Some(proposal);

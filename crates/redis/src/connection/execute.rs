@@ -6,7 +6,7 @@ mod blocking;
 mod pipeline;
 pub(super) mod plan;
 mod program;
-mod read_ahead;
+mod remote_read;
 mod transaction;
 
 use crate::catalogue::categories::may_write;
@@ -22,9 +22,10 @@ use crate::scripting::scripts;
 use crate::state::clients::Client;
 use crate::state::command::Command;
 use crate::state::server::Server;
+use crate::store::ReadOutcome;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use program::{memory_deadline, run_as_transaction, wait_for_memory};
-use read_ahead::CollectionRead;
 use std::collections::HashSet;
 use tokio::time::Instant;
 use transaction::{exec, watch};
@@ -135,15 +136,20 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     let is_scan = spec.access == Access::All || spec.id == Id::Cluster;
     // The semaphore is never closed, so acquiring a permit cannot fail.
     let permit = if is_scan { server.scan_permits.acquire().await.ok() } else { None };
+    let prefetched = match remote_read::start(server, command) {
+        Some(read) => match read.await? {
+            ReadOutcome::Reply(reply) => return Ok(Reply::Encoded(reply)),
+            ReadOutcome::Object(object) => Some(Box::new(Mutex::new(Some(object)))),
+        },
+        None => None,
+    };
     let (mut attempts, mut deadline) = (0, None);
     while attempts < PER_KEY_ATTEMPTS_MAX {
-        let read = CollectionRead::new(spec, arguments, scope.database);
-        let read_ahead = read.as_ref().map(|read| read as _);
         let store = Store {
             inner: &*server.store,
             scope: *scope,
             user: command.user.as_deref(),
-            read_ahead,
+            prefetched: prefetched.as_deref(),
             memory: Some(&server.memory),
         };
         match dispatch::execute(&store, spec, arguments).await {

@@ -8,7 +8,7 @@
 
 use super::legacy::transfer;
 use super::sweep;
-use crate::catalogue::table::{Id, Spec};
+use crate::catalogue::table::{Access, Id, Spec};
 use crate::clients::memory::Memory;
 use crate::commands::multi_key;
 use crate::config::Limits;
@@ -40,10 +40,15 @@ const SHORT_TIME_MAX: Duration = Duration::from_millis(50);
 const SHORT_ARGUMENTS_MAX: usize = 50_000;
 /// Maximum number of scripts that are remembered as long.
 const LONG_SCRIPTS_MAX: usize = 256;
+/// Limits on a read for another node, which delays that node's other requests. Beyond them, that node executes the command itself.
+const READ_REPLY_BYTES_MAX: usize = 128 << 10;
+const READ_STEPS_MAX: usize = 1 << 18;
 
 /// Runs programs.
 pub struct Runner {
     limits: Arc<Limits>,
+    /// Replaces `limits` in a read for another node.
+    read_limits: Arc<Limits>,
     memory: Option<Arc<Memory>>,
     /// Hashes of the scripts whose last runs were long. Starting them on a runtime thread again would waste [`SHORT_TIME_MAX`].
     long_scripts: Cache<u64, ()>,
@@ -53,7 +58,9 @@ impl Runner {
     /// Creates a runner that enforces these limits on writes.
     #[must_use]
     pub fn new(limits: Arc<Limits>) -> Self {
-        Self { limits, memory: None, long_scripts: Cache::new(LONG_SCRIPTS_MAX) }
+        let connection_reply_bytes_max = limits.connection_reply_bytes_max.min(READ_REPLY_BYTES_MAX);
+        let read_limits = Arc::new(Limits { connection_reply_bytes_max, ..Limits::clone(&limits) });
+        Self { limits, read_limits, memory: None, long_scripts: Cache::new(LONG_SCRIPTS_MAX) }
     }
 
     /// Counts the documents that programs parse towards a node's client memory.
@@ -75,6 +82,23 @@ impl ProgramRunner for Runner {
 
     fn run_if_short(&self, program: &Bytes, snapshot: &Snapshot) -> Option<ProgramOutcome> {
         self.run_until(Some(Instant::now() + SHORT_TIME_MAX), program, snapshot)
+    }
+
+    fn run_read(&self, program: &Bytes, snapshot: &Snapshot) -> Option<Bytes> {
+        let Ok(Program::Commands(Commands { commands, options, .. })) = Program::decode(program.clone()) else {
+            return None;
+        };
+        let [Command { arguments, database }] = &commands[..] else { return None };
+        let spec = lookup_command(arguments).ok().filter(|spec| spec.access == Access::Read)?;
+        let (database, protocol) = (Database::from_number(*database)?, protocol_of(&options));
+        let store = SnapshotStore::new(self.read_limits.clone(), self.memory.clone(), snapshot, options);
+        store.limit_steps(READ_STEPS_MAX);
+        let reply =
+            execute_command(&store, &mut Scope { database, protocol, ..Scope::default() }, spec, arguments)
+                .ok()?;
+        let is_complete = store.missing_count() == 0 && !store.is_aborted() && !reply.is_error();
+        let encoded = (is_complete && reply.bytes() <= READ_REPLY_BYTES_MAX).then(|| reply.encoded(protocol));
+        encoded.filter(|encoded| encoded.len() <= READ_REPLY_BYTES_MAX)
     }
 }
 

@@ -90,7 +90,8 @@ fn describe_ring(server: &Server) -> Result<Reply, CommandError> {
 }
 
 /// `ROUTES`: returns a line `first last address` for each range of hash slots, with the address of its first reachable replica. Unlike
-/// `CLUSTER SLOTS`, it does not make the nodes treat the sender as a cluster client.
+/// `CLUSTER SLOTS`, it does not make the nodes treat the sender as a cluster client. With zone-local reads, a fit replica in this
+/// node's zone takes precedence.
 ///
 /// There are no routes if a client that reads from another node could miss its own writes: if r + w ≤ n, or if several nodes are
 /// unreachable, because they might form the other side of a network partition.
@@ -101,8 +102,14 @@ fn routes(server: &Server) -> Result<Reply, CommandError> {
     if quorums.r.saturating_add(quorums.w) <= quorums.n || overview.unreachable.len() > 1 {
         return Ok(Reply::Bulk(Bytes::new()));
     }
+    // With r = 1, the first replica would not learn of the reads, which eviction needs.
+    let prefers_zone = server.store.limits().zone_local_reads && quorums.r > 1;
+    let me = view.ring().member_by_incarnation(overview.incarnation).filter(|_| prefers_zone);
+    let is_nearby = |member: &&MemberIndex| {
+        me.is_some_and(|me| view.are_in_same_zone(me.index, **member)) && !overview.ranking.is_unfit(**member)
+    };
     let lines = slot_ranges(&view, &overview).into_iter().filter_map(|range| {
-        let member = view.member(*range.members.first()?)?;
+        let member = view.member(*range.members.iter().find(is_nearby).or(range.members.first())?)?;
         Some(format!("{} {} {}\n", range.first, range.last, member.client_address))
     });
     Ok(Reply::Bulk(lines.collect::<String>().into()))

@@ -88,6 +88,7 @@ fn identity(server: &Server, overview: &Overview) -> Fields {
         ("server_time_usec", (server.store.now_ms() * 1000).to_string()),
         ("uptime_in_seconds", uptime_seconds.to_string()),
         ("uptime_in_days", (uptime_seconds / 86_400).to_string()),
+        ("availability_zone", server.store.zone().unwrap_or_default()),
     ]
 }
 

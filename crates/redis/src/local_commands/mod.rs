@@ -121,7 +121,7 @@ fn hello(
         client.names.lock().name = name;
     }
     session.set_protocol(protocol, client);
-    Ok(Reply::Map(vec![
+    let mut fields = vec![
         (Reply::Word("server"), Reply::Word("redis")),
         (Reply::Word("version"), Reply::Word(REDIS_VERSION)),
         (Reply::Word("proto"), Reply::Integer(protocol.number().into())),
@@ -129,7 +129,9 @@ fn hello(
         (Reply::Word("mode"), Reply::Word("standalone")),
         (Reply::Word("role"), Reply::Word("master")),
         (Reply::Word("modules"), modules::list(server.store.level())),
-    ]))
+    ];
+    fields.extend(server.store.zone().map(|zone| (Reply::Word("availability_zone"), Reply::Text(zone))));
+    Ok(Reply::Map(fields))
 }
 
 fn authenticate(server: &Server, client: &Client, user: &Bytes, password: &Bytes) -> Result<Login, CommandError> {

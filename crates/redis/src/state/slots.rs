@@ -5,7 +5,7 @@
 use crate::protocol::reply::{Protocol, Reply};
 use crate::store::Overview;
 use bytes::Bytes;
-use dynamo::preference::MemberIndex;
+use dynamo::preference::{MemberIndex, Members};
 use dynamo::ranking::Ranking;
 use dynamo::ring::{Member, RingView};
 use dynamo::token::SLOTS;
@@ -37,7 +37,7 @@ impl SlotsCache {
 pub(crate) struct SlotRange {
     pub(crate) first: u32,
     pub(crate) last: u32,
-    pub(crate) members: Vec<MemberIndex>,
+    pub(crate) members: Members,
 }
 
 /// Returns the slot ranges, each with its reachable replicas by rank, or with all its replicas if none is reachable.
@@ -50,9 +50,9 @@ pub(crate) fn slot_ranges(view: &RingView, overview: &Overview) -> Vec<SlotRange
     let mut ranges: Vec<SlotRange> = Vec::new();
     for (partition, placement) in (0..).zip(&view.ring().partitions) {
         let mut members = overview.ranking.order(&placement.preference);
-        members.retain(reachable);
+        members.retain(|member| reachable(member));
         if members.is_empty() {
-            members.clone_from(&placement.preference);
+            members.extend_from_slice(&placement.preference);
         }
         let (first, last) = (partition * slots_per_partition, (partition + 1) * slots_per_partition - 1);
         match ranges.last_mut().filter(|range| range.members == members) {

@@ -155,6 +155,11 @@ impl SnapshotStore {
         }))
     }
 
+    /// Lowers the number of steps that the program may still execute.
+    pub(crate) fn limit_steps(&self, steps: usize) {
+        self.0.state.lock().spent_steps = STEPS_MAX - steps;
+    }
+
     /// Creates a store that contains only these objects.
     pub(crate) fn from_objects(objects: HashMap<Bytes, Object>, now_ms: u64) -> Self {
         // Lift the reply size limit, which a whole collection may exceed.

@@ -15,12 +15,15 @@ use dynamo::preference::MemberIndex;
 use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// Interval at which an overdue deletion checks that its member is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+type Recipients = SmallVec<[(MemberIndex, Arc<Peer>); 3]>;
 
 impl Cluster {
     /// Forwards a request to `members`, one at a time. Tries the connected members by rank, and then waits for members that are
@@ -114,10 +117,10 @@ impl Cluster {
         Err(if may_have_executed { last_error.after_unknown_outcome() } else { last_error })
     }
 
-    fn recipients(&self, members: &[MemberIndex]) -> Vec<(MemberIndex, Arc<Peer>)> {
+    fn recipients(&self, members: &[MemberIndex]) -> Recipients {
         let ranked = self.peers.ranked(members).into_iter();
         let peers = ranked.filter_map(|member| Some((member, self.peers.by_index(member)?)));
-        let (mut peers, disconnected): (Vec<_>, Vec<_>) = peers.partition(|(_, peer)| peer.is_up());
+        let (mut peers, disconnected): (Recipients, Recipients) = peers.partition(|(_, peer)| peer.is_up());
         peers.extend(disconnected.into_iter().filter(|(_, peer)| peer.is_connecting()));
         peers
     }

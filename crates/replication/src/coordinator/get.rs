@@ -2,8 +2,8 @@
 //! contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads). Keys that
 //! are requested together and have the same replicas share these messages.
 //!
-//! `query` exchanges the messages. On a node that is not a replica, `leaseholder` saves one of them, and `pages` fetches parts of a
-//! large collection in advance.
+//! `query` exchanges the messages. On a node that is not a replica, `leaseholder` saves one of them, and `summary` keeps the others
+//! small.
 //!
 //! `repair` merges the responses, and ensures that later reads find the result. `fallbacks` completes a read when too few replicas are
 //! up. `large` fetches large objects a few at a time.
@@ -11,33 +11,35 @@
 mod fallbacks;
 mod large;
 mod leaseholder;
-mod pages;
 mod query;
 mod repair;
+mod summary;
 
 pub(super) use leaseholder::LeasePredictor;
 
 use super::attempt::AttemptError;
-use super::{Cluster, Consistency, Coordinator, RequestError};
+use super::{Cluster, Consistency, Coordinator, RequestError, preference_list};
 use crate::fault_injection;
 use crate::peers::Peer;
 use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReadPermit};
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::{KeyObject, found};
-use annulus_store::ReadAhead;
+use annulus_proto::v1::found;
+use annulus_store::ReadOutcome;
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
-use dynamo::preference::MemberIndex;
+use dynamo::preference::{MemberIndex, Members};
 use dynamo::quorum::ReadQuorum;
-use dynamo::token::Token;
+use dynamo::token::{Token, slot};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
+use summary::{Conclusion, Wanted};
 use tokio::time::Instant;
 
 /// A key to read, and its placement.
+#[derive(Clone)]
 struct KeyRead {
     key: Bytes,
     token: Token,
@@ -49,8 +51,9 @@ struct KeyRead {
     is_lease_eligible: bool,
     /// Whether this node is not a replica, and accepts the response of a leaseholder in place of a quorum.
     accepts_lease: bool,
-    /// A program whose pages the first queried replica should return too. Empty if there is none.
-    program: Bytes,
+    wanted: Wanted,
+    /// The replica in this node's zone, if it is to be queried before the first replica.
+    nearby: Option<MemberIndex>,
     /// `None` if this node is not a replica, is sick, or has not learned in time whether a transaction on the key has committed.
     read_permit: Option<ReadPermit>,
 }
@@ -74,15 +77,15 @@ struct QuorumRead {
 struct State {
     quorum: ReadQuorum,
     /// Members that have not been queried yet.
-    unqueried: Vec<MemberIndex>,
+    unqueried: Members,
     /// The member that was queried first.
     first_queried: Option<MemberIndex>,
     /// Whether one query is being held back, because the first replica probably has a read lease.
     expects_lease: bool,
     /// Whether a replica has responded under a read lease. That response completes the read.
     is_leased: bool,
-    /// The pages that a replica has returned for [`KeyRead::program`].
-    pages: Vec<KeyObject>,
+    /// The responses that have a summary instead of the object.
+    summaries: Vec<(MemberIndex, found::Summary)>,
     /// Each member's objects that differ from the local copies.
     responses: Vec<(MemberIndex, Vec<found::Object>)>,
     /// The nodes to which the responding replicas have granted a read lease on any of the keys.
@@ -112,25 +115,48 @@ struct State {
 impl Coordinator {
     /// Reads a key from r replicas, and returns the object as clients see it.
     pub async fn read(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
-        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, None)).await
+        self.read_object(&key, options, &Wanted::OneObject).await
     }
 
-    /// Like [`Self::read`]. If this node is not a replica, also fetches the pages for `read_ahead`.
-    pub async fn read_with_pages(
+    /// Whether this node is in the list that serves the reads of a key.
+    #[must_use]
+    pub fn is_replica_of(&self, key: &[u8]) -> bool {
+        let is_replica = |installed: &InstalledRing| {
+            installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me))
+        };
+        self.cluster.ring.with_current(is_replica).unwrap_or(false)
+    }
+
+    /// Like [`Self::read`], but lets a replica execute `command`, a program that only reads the key.
+    pub async fn execute_read(
         &self,
         key: Bytes,
         options: Consistency,
-        read_ahead: &dyn ReadAhead,
-    ) -> Result<Object, RequestError> {
-        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, Some(read_ahead))).await
+        command: Bytes,
+    ) -> Result<ReadOutcome, RequestError> {
+        let wanted = Wanted::Reply(command);
+        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted)).await
     }
 
+    async fn read_object(
+        &self,
+        key: &Bytes,
+        options: Consistency,
+        wanted: &Wanted,
+    ) -> Result<Object, RequestError> {
+        match self.cluster.retry_on_new_ring(|| self.attempt_read(key, options, wanted)).await? {
+            ReadOutcome::Object(object) => Ok(object),
+            ReadOutcome::Reply(_) => Err(decode_error("a replica has replied to a command that was not sent")),
+        }
+    }
+
+    /// `wanted` applies unless this node reads its own copy.
     async fn attempt_read(
         &self,
         key: &Bytes,
         options: Consistency,
-        read_ahead: Option<&dyn ReadAhead>,
-    ) -> Result<Object, AttemptError> {
+        wanted: &Wanted,
+    ) -> Result<ReadOutcome, AttemptError> {
         self.cluster.replica.wall.settled().await;
         let mut read_permit = None;
         if self.uses_local_copies(options) {
@@ -141,17 +167,25 @@ impl Coordinator {
         let installed = self.cluster.installed()?;
         let mut key_read = self.key_read(&installed, key, options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
-            return Ok(object);
+            return Ok(ReadOutcome::Object(object));
         }
-        let read_ahead = read_ahead.filter(|_| key_read.read_permit.is_none());
-        key_read.program = read_ahead.map(ReadAhead::program).unwrap_or_default();
-        let quorum_read = QuorumRead::start(&self.cluster, installed, vec![key_read], options);
-        quorum_read.wait_for_quorum().await?;
-        if let Some(read_ahead) = read_ahead {
-            quorum_read.supply_pages(read_ahead);
+        if key_read.read_permit.is_none() {
+            key_read.wanted = wanted.clone();
         }
-        let key_index = 0;
-        Ok(quorum_read.merge(key_index, &quorum_read.responses()).finish().await?)
+        loop {
+            let quorum_read = QuorumRead::start(&self.cluster, installed.clone(), vec![key_read.clone()], options);
+            quorum_read.wait_for_quorum().await?;
+            let key_index = 0;
+            let merged = match quorum_read.conclude() {
+                Conclusion::Objects(responses) => quorum_read.merge(key_index, &responses),
+                Conclusion::Reply(reply) => return Ok(ReadOutcome::Reply(reply)),
+                Conclusion::NeedsObjects => {
+                    key_read.wanted = Wanted::Objects;
+                    continue;
+                }
+            };
+            return Ok(ReadOutcome::Object(merged.finish().await?));
+        }
     }
 
     /// Reads a key locally, if that needs no quorum and no waiting.
@@ -189,7 +223,7 @@ impl Coordinator {
         for (positions, quorum_read) in self.start_reads(&keys, &read_permits, options, &mut results) {
             match quorum_read.wait_for_quorum().await {
                 Ok(()) => {
-                    let responses = quorum_read.responses();
+                    let Conclusion::Objects(responses) = quorum_read.conclude() else { continue };
                     for (index, position) in positions.into_iter().enumerate() {
                         merged.push((position, quorum_read.merge(index, &responses)));
                     }
@@ -207,7 +241,7 @@ impl Coordinator {
             results[position] = Some(merged.finish().await);
         }
         let remaining: Vec<usize> = (0..keys.len()).filter(|&index| results[index].is_none()).collect();
-        let retried = remaining.iter().map(|&index| self.read(keys[index].clone(), options));
+        let retried = remaining.iter().map(|&index| self.read_object(&keys[index], options, &Wanted::Objects));
         for (index, retried) in remaining.iter().zip(futures::future::join_all(retried).await) {
             results[*index] = Some(retried);
         }
@@ -268,16 +302,29 @@ impl Coordinator {
         let allows_lease = options.read.is_none() && !options.strict && self.cluster.limits.read_leases;
         let may_use_lease =
             read_permit.is_some() && allows_lease && !self.cluster.replica.may_be_unreplicated(token);
+        let nearby = if read_permit.is_none() && needed > 1 { self.nearby_replica(installed, list) } else { None };
+        let is_outsider = installed.me.is_some_and(|me| !list.contains(&me));
         KeyRead {
             key: key.clone(),
             token,
             placement_epoch: placement.epoch,
             needed,
             is_lease_eligible: may_use_lease && self.cluster.is_lease_eligible(installed, list, needed),
-            accepts_lease: allows_lease && needed == 2 && installed.me.is_some_and(|me| !list.contains(&me)),
-            program: Bytes::new(),
+            accepts_lease: allows_lease && needed == 2 && is_outsider && nearby.is_none(),
+            wanted: if read_permit.is_some() { Wanted::Objects } else { Wanted::OneObject },
+            nearby,
             read_permit,
         }
+    }
+
+    /// With zone-local reads, returns a healthy replica in this node's zone, unless the first replica is in that zone. A quorum of two
+    /// still includes the first replica, which holds the read lease, and whose read times guide eviction.
+    fn nearby_replica(&self, installed: &InstalledRing, list: &[MemberIndex]) -> Option<MemberIndex> {
+        let (me, peers) = (installed.me.filter(|_| self.cluster.limits.zone_local_reads)?, &self.cluster.peers);
+        let is_nearby = |member: MemberIndex| installed.view.are_in_same_zone(me, member);
+        let is_healthy = |member| peers.by_index(member).is_some_and(|peer| peer.is_up() && !peer.is_unfit());
+        peers.first_other_replica(list).filter(|&first| !is_nearby(first))?;
+        list.iter().copied().find(|&member| is_nearby(member) && is_healthy(member))
     }
 
     /// Reads a key locally if r is 1 or this node has a read lease. Returns `None` otherwise, or if the local copy is not usable.

@@ -12,7 +12,7 @@ use super::timestamps::{TimestampFields, Timestamps, outcome_unknown};
 use super::{Causality, Consistency, Coordinator, Write};
 use crate::fault_injection;
 use crate::peers::{Handled, failure_reply, invalid_request};
-use crate::replica::{LocalRead, ReadPermit, ReplicaError};
+use crate::replica::{HashedValue, LocalRead, ReadPermit, ReplicaError};
 use crate::ring_state::InstalledRing;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{
@@ -105,35 +105,42 @@ impl Coordinator {
             let permit = self.cluster.replica.wait_until_all_readable(&read.items, |item| &item.key).await?;
             let reply =
                 self.cluster.replica.read(permit, |local| self.read_differing(installed, read, permit, local))?;
-            let Some(mut reply) = reply else { continue };
-            if let (reply::Result::Found(found), [item]) = (&mut reply, &read.items[..])
-                && let Some(head) = found.objects.first().filter(|_| !read.program.is_empty())
-            {
-                found.pages = Box::pin(self.pages_read_by(&read.program, &item.key, head.object.clone())).await;
+            let (mut found, last_copy) = match reply {
+                Some(Ok(found)) => found,
+                Some(Err(refusal)) => return Ok(refusal),
+                None => continue,
+            };
+            if let ([item], Some(copy), true) = (&read.items[..], last_copy, read.accepts_summary) {
+                found.summary = self.summarize(&item.key, copy, &read.command).await;
+                found.objects.retain(|_| found.summary.is_none());
             }
-            return Ok(reply);
+            let bytes = found.objects.iter().map(|found| found.object.len() as u64).sum();
+            // A `bytes_max` of 0 means no limit.
+            let is_too_large = read.bytes_max > 0 && bytes > read.bytes_max;
+            return Ok(if is_too_large { reply::Result::TooLarge(bytes) } else { reply::Result::Found(found) });
         }
         Err(ReplicaError::Undecided)
     }
 
-    /// Reads the requested keys, and omits each object whose hash matches the requester's copy.
+    /// Reads the requested keys, and omits each object whose hash matches the requester's copy. Also returns the last object that is
+    /// not omitted, with its hash.
     fn read_differing(
         &self,
         installed: &InstalledRing,
         read: &Read,
         permit: ReadPermit,
         local: LocalRead<'_>,
-    ) -> Result<reply::Result, ReplicaError> {
+    ) -> Result<Result<(Found, Option<HashedValue>), reply::Result>, ReplicaError> {
         let leased_key = match &read.items[..] {
             [read::Item { key, .. }] if read.accepts_lease => {
                 self.has_lease_for_peer(installed, key, permit).then_some(key)
             }
             _ => None,
         };
-        let (replica, mut objects, mut bytes) = (&self.cluster.replica, Vec::new(), 0);
+        let (replica, mut objects, mut last_copy, mut bytes) = (&self.cluster.replica, Vec::new(), None, 0);
         for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
             if let Err(error) = self.cluster.check_key(key) {
-                return Ok(invalid_request(error));
+                return Ok(Err(invalid_request(error)));
             }
             let token = installed.view.token(key);
             if let Some(requester_hash) = *requester_hash
@@ -142,23 +149,19 @@ impl Coordinator {
             {
                 continue;
             }
-            let object = local.object(token, key, *placement_epoch)?.value;
+            let object = last_copy.insert(local.object(token, key, *placement_epoch)?).value.clone();
             bytes += object.len();
             if bytes > REPLY_BYTES_MAX && index > 0 {
-                return Ok(failure_reply(
+                return Ok(Err(failure_reply(
                     failure::Code::Overloaded,
                     "the objects are too large to be read together",
-                ));
+                )));
             }
             objects.push(found::Object { index, object });
         }
-        // A `bytes_max` of 0 means no limit.
-        if read.bytes_max > 0 && bytes as u64 > read.bytes_max {
-            return Ok(reply::Result::TooLarge(bytes as u64));
-        }
         let lease_holders = self.cluster.lease_holders(read.items.iter().map(|item| &item.key));
         let is_leased = leased_key.is_some_and(|key| !replica.may_be_unreplicated(installed.view.token(key)));
-        Ok(reply::Result::Found(Found { objects, lease_holders, is_leased, pages: Vec::new() }))
+        Ok(Ok((Found { objects, lease_holders, is_leased, summary: None }, last_copy)))
     }
 
     /// Coordinates a write that another node has forwarded to this replica.

@@ -25,6 +25,7 @@ mod programs;
 mod queue;
 mod replicas;
 mod request;
+mod round;
 mod run;
 mod undecided;
 
@@ -97,7 +98,7 @@ enum Body {
 pub struct Transactions {
     cluster: Arc<Cluster>,
     /// Executes the programs of transactions.
-    pub(super) programs: Arc<dyn ProgramRunner>,
+    programs: Arc<dyn ProgramRunner>,
     /// One permit for each thread that runs long programs.
     program_threads: Arc<Semaphore>,
     /// The same for programs that read pages from the disk.

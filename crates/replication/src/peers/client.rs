@@ -20,6 +20,7 @@ use annulus_store::config::Limits;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::Member;
+use futures::FutureExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -102,6 +103,8 @@ pub struct Peer {
     connect_deadline: parking_lot::Mutex<Instant>,
     /// State shared with the probes that confirm an outage of the peer. A probe can request an immediate reconnect.
     pub(super) probe: Probe,
+    /// Keeps Pub/Sub messages to the peer in order while one of them waits to learn whether it is needed.
+    pub(super) publish_turn: tokio::sync::Mutex<()>,
     closed: CancellationToken,
 }
 
@@ -135,6 +138,7 @@ impl Peer {
             clock: PeerClock::default(),
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
+            publish_turn: tokio::sync::Mutex::default(),
             closed,
         });
         (peer, queue_rx)
@@ -202,9 +206,11 @@ impl Peer {
         !self.has_stream() && self.connect_deadline.lock().elapsed() >= time
     }
 
-    /// Whether the pending requests have reached about half of their limit, by count or by size.
-    pub(super) fn has_backlog(&self) -> bool {
-        self.pending.len() * 2 > self.requests_max || self.outstanding_bytes.is_half_full()
+    /// Whether a broadcast that must not be delayed waits for the peer. It does if the peer is [responsive](Self::is_responsive), or if
+    /// its pending requests have reached about half of their limit, so that the caller slows down before requests are dropped.
+    pub(super) fn is_awaited(&self) -> bool {
+        let has_backlog = || self.pending.len() * 2 > self.requests_max || self.outstanding_bytes.is_half_full();
+        self.is_responsive() || (self.is_up() && has_backlog())
     }
 
     /// Returns the peer's capabilities, from its handshake on the most recent stream.
@@ -254,10 +260,20 @@ impl Peer {
     /// # Errors
     /// Fails with a [`PeerError`], whose variant says whether the request may have been executed.
     pub async fn request(self: &Arc<Self>, key: Bytes, placement_epoch: u64, operation: Operation) -> PeerResult {
+        self.start_request(key, placement_epoch, operation)?.await
+    }
+
+    /// Like [`request`](Self::request), but sends the request before it returns.
+    pub(super) fn start_request(
+        self: &Arc<Self>,
+        key: Bytes,
+        placement_epoch: u64,
+        operation: Operation,
+    ) -> Result<impl Future<Output = PeerResult> + use<>, PeerError> {
         let (reply_tx, reply) = oneshot::channel();
         // The result of `reply_tx.send` is ignored, because the caller may have stopped waiting.
         self.send(key, placement_epoch, operation, move |response| drop(reply_tx.send(response)))?;
-        reply.await.unwrap_or(Err(PeerError::Lost))
+        Ok(reply.map(|reply| reply.unwrap_or(Err(PeerError::Lost))))
     }
 
     /// Sends a request that names no key, and waits for its reply. Stops waiting as soon as the peer is suspected, which is before the

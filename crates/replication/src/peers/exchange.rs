@@ -15,7 +15,7 @@ use crate::replica::OperationGuard;
 use crate::storage::{StorageError, Submitted};
 use crate::ticker::Ticks;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Frame, Reply, Request, Standing, Stored, failure, reply};
+use annulus_proto::v1::{Found, Frame, Reply, Request, Standing, Stored, failure, reply, request::Operation};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -33,6 +33,8 @@ use uuid::Uuid;
 
 /// Maximum number of reply frames that are queued for writing.
 const REPLY_FRAMES_MAX: usize = 8;
+/// After the commands of a frame's reads have executed for this long, their replies are sent and other tasks run.
+const COMMANDS_SLICE: Duration = Duration::from_millis(5);
 /// How long a node that has just started waits for its peers to connect, and the interval at which it checks.
 const PEERS_WAIT_MAX: Duration = Duration::from_secs(1);
 const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -355,12 +357,21 @@ impl Session {
     ) {
         let (mut done, mut done_bytes) = (Vec::new(), 0);
         let (mut committing, mut waiting_writes, mut waiting_non_writes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut slice_start = None;
         for request in requests {
+            if matches!(&request.operation, Some(Operation::Read(read)) if !read.command.is_empty())
+                && slice_start.get_or_insert_with(Instant::now).elapsed() >= COMMANDS_SLICE
+            {
+                self.send(&mut done).await;
+                tokio::task::yield_now().await;
+                (done_bytes, slice_start) = (0, Some(Instant::now()));
+            }
             let (id, is_write) = (request.id, is_write(&request));
             let mut handled = self.handler.clone().handle(request, frame_guard.caller.clone());
             match (&mut handled).now_or_never() {
                 Some(Handled::Done(result)) => {
                     done_bytes += match &result {
+                        reply::Result::Found(Found { summary: Some(summary), .. }) => summary.reply.len(),
                         reply::Result::Found(found) => found.objects.iter().map(|found| found.object.len()).sum(),
                         reply::Result::PaxosAnswer(bytes) => bytes.len(),
                         _ => 0,

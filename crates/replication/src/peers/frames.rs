@@ -72,6 +72,8 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_list_clients: true,
         supports_read_clock: true,
         supports_ranking: true,
+        supports_patches: true,
+        supports_has_subscribers: true,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }

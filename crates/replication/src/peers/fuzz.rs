@@ -52,7 +52,8 @@ fn random_request(rng: &mut FuzzRng) -> Request {
         1 => Some(Operation::Store(random_bytes(rng))),
         2 => Some(Operation::Read(Read {
             accepts_lease: rng.below(2) == 0,
-            program: random_bytes(rng),
+            accepts_summary: rng.one_in(2),
+            command: random_bytes(rng),
             bytes_max: 0,
             items: (0..rng.below(3))
                 .map(|_| read::Item {
@@ -89,7 +90,7 @@ fn random_request(rng: &mut FuzzRng) -> Request {
         })),
         6 => {
             let (slot, message) = (rng.below(20_000) as u32, random_bytes(rng));
-            Some(Operation::Paxos(PaxosMessage { slot, message, now: rng.number() }))
+            Some(Operation::Paxos(PaxosMessage { slot, message, now: rng.number(), saved_bytes: rng.number() }))
         }
         _ => Some(Operation::Coordinate(Coordinate {
             value: rng.one_in(2).then(|| random_bytes(rng)),
@@ -122,7 +123,11 @@ fn random_reply(rng: &mut FuzzRng) -> Reply {
         }),
         1 => reply::Result::Found(Found {
             is_leased: rng.below(2) == 0,
-            pages: Vec::new(),
+            summary: rng.one_in(2).then(|| found::Summary {
+                hash: rng.any(),
+                reply: random_bytes(rng),
+                flushed: rng.number(),
+            }),
             objects: (0..rng.below(3))
                 .map(|_| found::Object { index: rng.below(9) as u32, object: random_bytes(rng) })
                 .collect(),
@@ -166,6 +171,8 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_read_clock: rng.one_in(2),
             supports_ranking: rng.one_in(2),
             supports_slow_heartbeats: rng.one_in(2),
+            supports_patches: rng.one_in(2),
+            supports_has_subscribers: rng.one_in(2),
         }),
         requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),
         replies: (0..rng.below(4)).map(|_| random_reply(rng)).collect(),

@@ -2,7 +2,7 @@
 //! *Bulk calls*, such as those that copy partitions, use gRPC on a separate connection.
 //!
 //! `client` is the side of a stream that sends requests, and `exchange` is the side that answers them. `outage` and `probe` confirm
-//! that a silent peer is really down. `caller` detects requests whose sender no longer waits.
+//! that a silent peer is really down. `caller` detects requests whose sender no longer waits. `publisher` sends Pub/Sub messages.
 //!
 //! `monitor` and `clocks` compare this node with its peers to find out whether it is sick, and `standings` ranks replicas accordingly.
 
@@ -19,6 +19,7 @@ mod monitor;
 mod outage;
 mod pending;
 mod probe;
+mod publisher;
 mod standings;
 mod symptoms;
 mod write_budget;
@@ -34,6 +35,7 @@ pub use incoming::split_protocols;
 pub use monitor::Diagnosis;
 pub use pending::PeerResult;
 pub use probe::Outage;
+pub use publisher::Publisher;
 
 use crate::net::{ChannelError, Connector};
 use crate::replica::{NodeId, Replica, ReplicaError};
@@ -326,13 +328,11 @@ impl Peers {
         self.broadcast_to(operation, |_| true).await
     }
 
-    /// Sends a request to every connected peer, but waits only for those that are [responsive](Peer::is_responsive). It also waits for
-    /// a slow peer that has a backlog, so that the caller slows down before requests are dropped.
+    /// Sends a request to every connected peer, but does not wait for slow ones: see [`Peer::is_awaited`].
     pub async fn broadcast_without_delay(&self, operation: &Operation) -> Vec<reply::Result> {
         let requests = self.all().into_iter().filter(|peer| peer.is_connected()).map(|peer| async move {
             let (no_key, no_placement_epoch) = (Bytes::new(), 0);
-            let is_awaited = peer.is_responsive() || (peer.is_up() && peer.has_backlog());
-            if !is_awaited {
+            if !peer.is_awaited() {
                 let _ = peer.send(no_key, no_placement_epoch, operation.clone(), drop);
                 return None;
             }

@@ -1,6 +1,7 @@
 //! Tracks the requests that were sent to a peer and are *pending*: still waiting for their replies.
 
 use super::PeerError;
+use super::frames::FRAME_BYTES_MAX;
 use annulus_proto::v1::{Request, reply, request::Operation};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -33,22 +34,26 @@ pub(super) fn is_write(request: &Request) -> bool {
     matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Paxos(_)))
 }
 
-/// Estimates the encoded size of a request. The literals are rough allowances for fixed-size fields.
+/// Estimates the encoded size of a request, with its patches applied. The literals are rough allowances for fixed-size fields.
 pub(super) fn request_bytes(request: &Request) -> usize {
     let bytes = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
     let operation = match &request.operation {
         Some(Operation::Store(object)) => object.len(),
         Some(Operation::Hint(hint)) => hint.object.len() + 16,
         Some(Operation::Coordinate(write)) => bytes(&write.value) + bytes(&write.change) + 64,
-        Some(Operation::Publish(message)) => message.channel.len() + message.payload.len(),
+        Some(Operation::Publish(message) | Operation::HasSubscribers(message)) => {
+            message.channel.len() + message.payload.len()
+        }
         Some(Operation::Expired(expired)) => expired.keys.iter().map(|expired| expired.key.len() + 16).sum(),
         Some(Operation::Transact(transact)) => {
             let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
             keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
         }
         Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
-        Some(Operation::Paxos(paxos)) => paxos.message.len(),
-        Some(Operation::Read(read)) => read.items.iter().map(|item| item.key.len() + 32).sum(),
+        Some(Operation::Paxos(paxos)) => paxos.message.len() + (paxos.saved_bytes as usize).min(FRAME_BYTES_MAX),
+        Some(Operation::Read(read)) => {
+            read.command.len() + read.items.iter().map(|item| item.key.len() + 32).sum::<usize>()
+        }
         Some(Operation::GrantLease(grant)) => grant.slots.len() * 12,
         _ => 16,
     };

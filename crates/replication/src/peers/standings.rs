@@ -4,7 +4,7 @@ use super::{Diagnosis, Peer, Peers};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1 as proto;
 use dynamo::fitness::Cause;
-use dynamo::preference::MemberIndex;
+use dynamo::preference::{MemberIndex, Members};
 use dynamo::ranking::{Ranking, Standing};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl Peers {
     }
 
     /// Returns all replicas in `list`, the best first, whether or not they are up.
-    pub(crate) fn ranked(&self, list: &[MemberIndex]) -> Vec<MemberIndex> {
+    pub(crate) fn ranked(&self, list: &[MemberIndex]) -> Members {
         self.ranking.load().order(list)
     }
 

@@ -212,6 +212,11 @@ impl Replica {
         self.committer().submit([change], reservation)
     }
 
+    /// Returns the flush time of a key's database, or zero if it was never flushed.
+    pub(crate) fn flush_time_of(&self, key: &[u8]) -> Hlc {
+        self.flushed.time_of(key)
+    }
+
     /// Returns whether a flush hides a value that was written to the key at `written`.
     #[must_use]
     pub(crate) fn is_timestamp_flushed(&self, key: &[u8], written: Hlc) -> bool {
@@ -245,9 +250,9 @@ impl Replica {
         }
     }
 
-    /// Schedules garbage collection of the slot if a flush hides a newly stored object.
-    pub(super) fn mark_if_hidden(&self, slot: u16, key: &[u8], object: &Object) {
-        if self.is_flushed(key, object) {
+    /// Schedules garbage collection of the slot if a flush hides a newly stored object, whose last write is `newest`.
+    pub(super) fn mark_if_hidden(&self, slot: u16, key: &[u8], newest: Option<Hlc>) {
+        if newest.is_some_and(|newest| self.flushed.hides(key, newest)) {
             self.flushed.mark_slot(slot);
             self.counters.schedule_scan(slot.into(), DUE_NOW_MS);
         }

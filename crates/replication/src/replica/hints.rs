@@ -144,11 +144,10 @@ impl Hints {
         self.prefetch(target, token, key).await;
         let reservation = self.objects.committer.reserve(TARGET_BYTES + key.len() + incoming.len()).await?;
         let hint_key = hint_key(target, token, key);
-        let counter_key = hint_key.clone();
         // The closure returns a pair: the new value (`None` keeps the current value), and a result for the caller, unused here.
-        let ((), submitted) = self.objects.update(hint_key, reservation, |current| {
+        let ((), submitted) = self.objects.update(&hint_key, reservation, |current| {
             let Some(current) = current else {
-                self.counters.adjust(&counter_key, 1, signed(counter_key.len() + incoming.len()));
+                self.counters.adjust(&hint_key, 1, signed(hint_key.len() + incoming.len()));
                 return Ok((Some(incoming), ()));
             };
             let local = Object::decode(current.clone())?;
@@ -157,7 +156,7 @@ impl Hints {
                 return Ok((None, ()));
             }
             let encoded = merged.encode();
-            self.counters.adjust(&counter_key, 0, signed(encoded.len()) - signed(current.len()));
+            self.counters.adjust(&hint_key, 0, signed(encoded.len()) - signed(current.len()));
             Ok::<_, ReplicaError>((Some(encoded), ()))
         })?;
         Ok(submitted)

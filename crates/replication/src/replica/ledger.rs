@@ -16,7 +16,7 @@
 use super::counters::Delta;
 use super::flushed::FlushTimes;
 use super::{Counters, Digest, Leaves, index, token_and_key};
-use crate::storage::Change;
+use crate::storage::Submission;
 use annulus_store::is_page;
 use bytes::{Buf, BufMut};
 use dynamo::anti_entropy::{leaf, leaf_tokens};
@@ -40,18 +40,12 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Updates the counters and checksums for an object that changes from `before` to `after`, and appends an entry to `log`. Appends
-    /// the changes of the index to `changes`. Call it under the key's lock.
-    pub(super) fn record(
-        &self,
-        storage_key: &[u8],
-        before: Digest,
-        after: Digest,
-        (changes, log): (&mut Vec<Change>, &mut Vec<u8>),
-    ) {
+    /// Updates the counters and checksums for an object that changes from `before` to `after`, and adds an entry of the
+    /// log and the changes of the index to `submission`. Call it under the key's lock.
+    pub(super) fn record(&self, storage_key: &[u8], before: Digest, after: Digest, submission: &mut Submission) {
         let Some((token, key)) = token_and_key(storage_key) else { return };
         let (old, new) = (before.stats, after.stats);
-        changes.extend(index::changes(storage_key, old.position(), new.position()));
+        submission.changes.extend(index::changes(storage_key, old.position(), new.position()));
         let hash_delta = after.hash.wrapping_sub(before.hash);
         self.leaves.add(leaf(token), hash_delta);
         let mut delta = self.counters.replace(token, old, new);
@@ -62,7 +56,8 @@ impl Ledger {
             delta.due_ms = Some(0);
         }
         let is_hidden = new.exists() && self.flushed.hides(key, new.written());
-        log.reserve(ENTRY_BYTES_MAX);
+        let mut entry = [0; ENTRY_BYTES_MAX];
+        let mut log = &mut entry[..];
         log.put_u16_le(u16::try_from(leaf(token)).unwrap_or(u16::MAX));
         log.put_u64_le(hash_delta);
         log.put_int_le(delta.bytes, 4);
@@ -71,6 +66,8 @@ impl Ledger {
             .for_each(|count| log.put_int_le(count, 1));
         log.put_u8(delta.database | delta.due_ms.map_or(0, |_| HAS_DUE) | if is_hidden { IS_HIDDEN } else { 0 });
         delta.due_ms.into_iter().for_each(|due_ms| log.put_u64_le(due_ms));
+        let length = ENTRY_BYTES_MAX - log.len();
+        submission.log.extend_from_slice(&entry[..length]);
     }
 }
 

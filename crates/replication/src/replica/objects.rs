@@ -9,13 +9,13 @@
 //! avoids it.
 
 mod digest;
-mod record;
+mod update;
 
 pub use digest::Digest;
-pub use record::RecordChange;
+pub(super) use update::{NewValue, RecordChange};
 
 use super::ledger::Ledger;
-use crate::storage::{Change, Committer, EngineError, Keyspace, Reader, Reservation, Submitted, Work};
+use crate::storage::{Change, Committer, EngineError, Keyspace, Reader, Work};
 use bytes::{BufMut, Bytes, BytesMut};
 use digest::Digests;
 use dynamo::anti_entropy::item_hash;
@@ -207,10 +207,11 @@ impl Overlay {
             shard.finished_changes += 1;
             shard.digests.remove(key);
             let is_newest = shard.is_newest(key, value);
-            let pending = if is_newest { shard.pending.remove_entry(key) } else { None };
+            let pending = if is_newest { shard.pending.remove(key) } else { None };
             match pending {
-                // Only the newest change of a key is worth caching, because a replaced one is never read again.
-                Some((key, Some(hashed))) if is_committed => shard.cache(key, hashed),
+                // Only the newest change of a key is worth caching, because a replaced one is never read again. The key in `pending`
+                // may be that of an earlier change, and so in another allocation than the value.
+                Some(Some(hashed)) if is_committed => shard.cache(key.clone(), hashed),
                 // The committed value is unknown until it is read from the engine.
                 _ => drop(shard.cache.remove(key)),
             }
@@ -271,25 +272,6 @@ impl Objects {
     /// Attaches a ledger, which updates the node's counters and anti-entropy checksums for each change.
     pub(super) fn with_ledger(self, ledger: Ledger) -> Self {
         Self { ledger: Some(ledger), ..self }
-    }
-
-    /// Reports a change to the ledger, if any. The ledger adds to the changes and the summary log that `commit` holds.
-    fn account(
-        &self,
-        key: &[u8],
-        before: Option<&HashedValue>,
-        after: Option<&HashedValue>,
-        commit: (&mut Vec<Change>, &mut Vec<u8>),
-    ) {
-        if let Some(ledger) = &self.ledger {
-            ledger.record(key, self.ledger_digest(key, before), self.ledger_digest(key, after), commit);
-        }
-    }
-
-    /// Returns the digest of a value. Without a ledger, nothing needs it, so the value is not decoded.
-    fn ledger_digest(&self, key: &[u8], hashed: Option<&HashedValue>) -> Digest {
-        let hashed = hashed.filter(|_| self.ledger.is_some());
-        hashed.map(|hashed| Digest::new(key, &hashed.value, hashed.hash)).unwrap_or_default()
     }
 
     /// Returns the newest value of a key, which may not be durable yet.
@@ -375,65 +357,6 @@ impl Objects {
             None => HashedValue::new(key, value),
         };
         Ok(self.reader.get(self.overlay.space, key)?.map(hashed))
-    }
-
-    /// Atomically updates one key. `reservation` is space in the commit queue. `decide` receives the newest value, and returns a pair:
-    /// the value to store (`None` for no change), and a result for the caller.
-    ///
-    /// Returns that result, and a future that resolves when the value is durable. Until then, the value may be lost. There is no
-    /// future if the value is unchanged and already durable.
-    ///
-    /// `decide` runs under the lock of the key's shard, so any condition that it checks, such as the version of the ring, holds at
-    /// the write's position in the commit queue.
-    ///
-    /// # Errors
-    /// Fails if the engine cannot be read or `decide` fails. Nothing is changed in that case.
-    pub fn update<R, E: From<EngineError>>(
-        &self,
-        key: Bytes,
-        reservation: Reservation,
-        decide: impl FnOnce(Option<Bytes>) -> Result<(Option<Bytes>, R), E>,
-    ) -> Result<(R, Option<Submitted>), E> {
-        // `update_with` atomically writes one key (the `record`), and merges further objects. Here, there are no further objects.
-        let decide =
-            |current| decide(current).map(|(record, result)| RecordChange { record, objects: Vec::new(), result });
-        self.update_with(key, self, reservation, decide, |_, _, _| Ok(None))
-    }
-
-    /// Removes a key if `decide` returns `true` for its newest value. `decide` runs under the lock of the key's shard.
-    ///
-    /// # Errors
-    /// Fails if the engine cannot be read. Nothing is removed in that case.
-    pub(crate) fn remove_if(
-        &self,
-        key: &Bytes,
-        reservation: Reservation,
-        decide: impl FnOnce(&Bytes) -> bool,
-    ) -> Result<Option<Submitted>, EngineError> {
-        let mut shard = self.overlay.shard(key).lock();
-        let current = self.current(&shard, key)?;
-        let Some(current) = current.filter(|current| decide(&current.value)) else { return Ok(None) };
-        Ok(Some(self.submit_removal(&mut shard, key, self.ledger_digest(key, Some(&current)), reservation)))
-    }
-
-    fn submit_removal(
-        &self,
-        shard: &mut Shard,
-        key: &[u8],
-        removed: Digest,
-        reservation: Reservation,
-    ) -> Submitted {
-        let (mut changes, mut log) = (Vec::new(), Vec::new());
-        if let Some(ledger) = &self.ledger {
-            ledger.record(key, removed, Digest::default(), (&mut changes, &mut log));
-        }
-        // `is_newest` recognizes this removal by the address of its key, so copy the key. Remove any pending entry before inserting,
-        // because `insert` would keep that entry's key instead of the copy.
-        let key = Bytes::copy_from_slice(key);
-        changes.push(Change::Remove { space: self.overlay.space, key: key.clone() });
-        shard.pending.remove(&key);
-        shard.pending.insert(key, None);
-        self.committer.submit_logged(changes, &log, reservation)
     }
 }
 

@@ -6,7 +6,7 @@
 //! future that resolves when the data is cached.
 
 use super::objects::Prefetch;
-use super::storage_key::with_storage_key;
+use super::storage_key::temporary_key;
 use super::transaction::slot_key;
 use super::{Replica, storage_key};
 use crate::fault_injection;
@@ -39,7 +39,7 @@ impl Replica {
     /// Returns whether reading the key might block on the disk unless it is prefetched.
     #[must_use]
     pub(crate) fn needs_prefetch(&self, token: Token, key: &[u8]) -> bool {
-        self.reader().is_slow() && with_storage_key(token, key, |key| !self.objects.is_cached(key))
+        self.reader().is_slow() && !self.objects.is_cached(&temporary_key(token, key))
     }
 
     /// Prefetches the given keys, skipping those that this node does not replicate.
@@ -61,7 +61,7 @@ impl Replica {
 
     /// Prefetches the transaction record of a hash slot.
     pub(crate) fn prefetch_record(&self, slot: u16) -> Prefetch {
-        self.records.objects.prefetch(std::iter::once(slot).map(slot_key))
+        self.records.objects.prefetch(std::iter::once_with(|| Bytes::copy_from_slice(&slot_key(slot))))
     }
 
     /// Waits while a snapshot is [due](super::Pauses), and a batch would leave a gap in the slot's local history.

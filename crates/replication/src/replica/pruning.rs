@@ -113,7 +113,7 @@ impl Replica {
             self.recently_pruned.add(key, pruning);
             Ok::<_, ReplicaError>((Some(after.encode()), ()))
         };
-        let ((), durable) = self.objects.update(storage_key.clone(), reservation, decide)?;
+        let ((), durable) = self.objects.update(storage_key, reservation, decide)?;
         Ok(durable)
     }
 }

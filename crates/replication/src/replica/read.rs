@@ -3,7 +3,7 @@
 //! A write is readable before it is durable, and is rolled back if its commit fails. The rollback may remove the local copy of an
 //! acknowledged transaction. [`Replica::read`] therefore discards its result after a rollback. Longer work keeps a [`RollbackMark`].
 
-use super::storage_key::with_storage_key;
+use super::storage_key::temporary_key;
 use super::{HashedValue, Replica, ReplicaError};
 use dynamo::token::Token;
 
@@ -86,13 +86,13 @@ impl LocalRead<'_> {
     ) -> Result<HashedValue, ReplicaError> {
         self.0.admit(token, placement_epoch)?;
         self.0.last_reads.record(token);
-        Ok(with_storage_key(token, key, |key| self.0.objects.read(key))?.unwrap_or_default())
+        Ok(self.0.objects.read(&temporary_key(token, key))?.unwrap_or_default())
     }
 
     /// Like [`LocalRead::object`], but returns only the hash.
     pub(crate) fn hash(self, token: Token, key: &[u8], placement_epoch: u64) -> Result<u64, ReplicaError> {
         self.0.admit(token, placement_epoch)?;
         self.0.last_reads.record(token);
-        Ok(with_storage_key(token, key, |key| self.0.objects.hash(key))?.unwrap_or(0))
+        Ok(self.0.objects.hash(&temporary_key(token, key))?.unwrap_or(0))
     }
 }

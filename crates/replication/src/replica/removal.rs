@@ -92,7 +92,7 @@ impl Replica {
         should_shrink: impl Fn([u64; 2]) -> bool,
     ) -> Result<(bool, Option<Submitted>), ReplicaError> {
         let reservation = self.committer().reserve_maintenance().await;
-        let (is_shrunk, commit) = self.objects.update(storage_key.clone(), reservation, |current| {
+        let (is_shrunk, commit) = self.objects.update(storage_key, reservation, |current| {
             let Some(current) = current else { return Ok((None, false)) };
             let object = Some(Object::decode(current.clone())?).filter(Object::has_siblings_with_values);
             let hash = |encoded: &Bytes| item_hash(storage_key, encoded);

@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use dynamo::token::Token;
+use smallvec::SmallVec;
 
 /// Length of the token at the start of a storage key.
 const TOKEN_BYTES: usize = 8;
-/// Keys up to this length are looked up without a heap allocation.
-const STACK_KEY_BYTES_MAX: usize = 120;
+
+/// A storage key that needs no allocation, unless the key is unusually long.
+pub(super) type TemporaryKey = SmallVec<[u8; 64]>;
 
 /// Returns the storage key: the big-endian token followed by the key. A partition is thus one contiguous key range, for any
 /// number of partitions.
@@ -18,19 +20,12 @@ pub fn storage_key(token: Token, key: &[u8]) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// Calls `f` with a temporary storage key, which is built on the stack unless the key is unusually long.
-pub(super) fn with_storage_key<T>(token: Token, key: &[u8], f: impl FnOnce(&[u8]) -> T) -> T {
-    let mut buffer = [0; TOKEN_BYTES + STACK_KEY_BYTES_MAX];
-    let length = TOKEN_BYTES + key.len();
-    match buffer.get_mut(..length) {
-        Some(on_stack) => {
-            let (token_part, key_part) = on_stack.split_at_mut(TOKEN_BYTES);
-            token_part.copy_from_slice(&token.0.to_be_bytes());
-            key_part.copy_from_slice(key);
-            f(on_stack)
-        }
-        None => f(&storage_key(token, key)),
-    }
+/// Like [`storage_key`], for a key that is not retained.
+pub(super) fn temporary_key(token: Token, key: &[u8]) -> TemporaryKey {
+    let mut bytes = TemporaryKey::with_capacity(TOKEN_BYTES + key.len());
+    bytes.extend_from_slice(&token.0.to_be_bytes());
+    bytes.extend_from_slice(key);
+    bytes
 }
 
 /// Splits a storage key into its token and its key. Returns `None` if `bytes` is shorter than a token.

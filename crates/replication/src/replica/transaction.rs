@@ -5,7 +5,9 @@
 //! and the objects that change with it are written in one storage *commit*. Changes are visible before their commit is durable, and
 //! are rolled back if it fails.
 
-use super::{Objects, RecordChange, Replica, ReplicaError, storage_key, token_and_key};
+use super::objects::RecordChange;
+use super::storage_key::temporary_key;
+use super::{Objects, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
 use crate::storage::{EngineError, Keyspace, Purpose, ScanRange, Submitted};
 use bytes::Bytes;
@@ -17,6 +19,7 @@ use dynamo::transaction::{
 };
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::{ControlFlow, RangeInclusive};
@@ -83,11 +86,13 @@ impl Records {
 
     /// Clears the slot's `undecided` flag if its last batch is decided. In either case, wakes the tasks that wait for the slot.
     fn unmark_if_decided(&self, slot: u16) -> Result<(), ReplicaError> {
-        self.inspect(slot, |record| {
-            if record.undecided().is_none() {
+        self.objects.inspect(&slot_key(slot), |record| {
+            let (_, is_marked_decided) = decode_header(record.as_deref())?;
+            if is_marked_decided || decode(record)?.undecided().is_none() {
                 self.undecided[usize::from(slot)].store(false, Ordering::Release);
             }
-        })?;
+            Ok::<_, CodecError>(())
+        })??;
         self.wake(slot);
         Ok(())
     }
@@ -161,7 +166,7 @@ impl Replica {
             }
             // An unconditional accept has no keys to compare.
             Message::Accept(proposal) => self.accept(slot, proposal, &[], placement_epoch).await,
-            Message::AcceptIfCopiesMatch(proposal, keys) => {
+            Message::AcceptIfCopiesMatch(mut proposal, keys) => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
                 // Apply the previous batch first, because the leader's hashes include its writes.
                 let previous_writes = proposal.previous_writes.iter().filter(|item| !item.object.is_empty());
@@ -177,6 +182,11 @@ impl Replica {
                     && (!previous_writes.is_empty() || self.records.may_be_undecided(slot))
                 {
                     self.apply(slot, previous_batch, previous_writes).await?;
+                }
+                if !self.apply_patches(&mut proposal.items)? {
+                    // The base is also missing if the slot has moved away, which the leader must learn.
+                    self.admit(slot_token(slot), placement_epoch)?;
+                    return Ok((Answer::CopiesDiffer, None));
                 }
                 self.accept(slot, proposal, &keys, placement_epoch).await
             }
@@ -282,48 +292,50 @@ impl Replica {
         // Changes without an epoch need not be durable, so their commit can be deferred. A batch that is applied is already durable
         // in the records of a quorum.
         let reservation = if placement_epoch.is_none() { reservation.deferred() } else { reservation };
-        let (mut incoming_objects, mut is_decided, mut is_wait_over) = (Vec::new(), false, false);
-        let mut keys = Vec::new();
+        let (mut is_decided, mut is_wait_over) = (false, false);
+        // The keys of the merged items, and the newest timestamp in each.
+        let (mut keys, mut timestamps) = (SmallVec::<[Bytes; 1]>::new(), SmallVec::<[Option<Hlc>; 1]>::new());
         let change_record = |current: Option<Bytes>| {
             placement_epoch.map_or(Ok(()), |placement_epoch| self.admit(slot_token(slot), placement_epoch))?;
-            let before = decode(current)?;
-            let mut record = before.clone();
+            let mut record = decode(current.clone())?;
+            let undecided_before = record.undecided();
             let (items, result) = change(&mut record)?;
             is_decided = record.undecided().is_none();
             // Tasks that wait for the previously undecided batch can continue if it was decided or replaced.
-            is_wait_over = before.undecided().is_some_and(|before| record.undecided() != Some(before));
+            is_wait_over = undecided_before.is_some_and(|before| record.undecided() != Some(before));
             if !is_decided {
                 self.records.undecided[usize::from(slot)].store(true, Ordering::Release);
             }
             if is_wait_over || !items.is_empty() {
                 self.pauses.observe(slot, &record, &items);
             }
-            let has_changed = record != before;
+            let encoded = record.encode_after(&slot_key(slot));
+            let has_changed = match current {
+                Some(current) => current != encoded[size_of::<SlotKey>()..],
+                None => record != Record::default(),
+            };
             if has_changed && record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX {
                 self.records.large_receipts.lock().insert(slot, Instant::now());
             }
             let items = items.into_iter().filter(|item| !item.object.is_empty());
-            Ok(RecordChange {
-                record: has_changed.then(|| record.encode()),
-                objects: items
-                    .map(|item| (storage_key(self.token_of(&item.key), &item.key), item.object))
-                    .collect(),
-                result,
-            })
+            let objects = items.map(|Item { key, object }| {
+                let storage_key = temporary_key(self.token_of(&key), &key);
+                keys.push(key);
+                (storage_key, object)
+            });
+            Ok(RecordChange { record: has_changed.then_some(encoded), objects: objects.collect(), result })
         };
-        let merge = |storage_key: &Bytes, current: Option<Bytes>, incoming: Bytes| {
-            let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
+        let merge = |storage_key: &[u8], current: Option<Bytes>, incoming: Bytes| {
             let object = Object::decode(incoming.clone())?;
-            let merged = self.merged(token, key, current, incoming, &object)?;
-            incoming_objects.push(object);
-            keys.push(storage_key.slice_ref(key));
-            Ok::<_, ReplicaError>(merged)
+            timestamps.push(object.max_timestamp());
+            let Some((token, key)) = token_and_key(storage_key) else { return Ok(None) };
+            Ok::<_, ReplicaError>(self.merged(token, key, current, incoming, &object)?)
         };
         let changed =
-            self.records.objects.update_with(slot_key(slot), &self.objects, reservation, change_record, merge)?;
+            self.records.objects.update_with(&slot_key(slot), &self.objects, reservation, change_record, merge)?;
         // Advance the clock past the new timestamps, and schedule garbage collection for objects that a `FLUSHDB` hides.
-        incoming_objects.iter().for_each(|object| self.observe_object(object));
-        keys.iter().zip(&incoming_objects).for_each(|(key, object)| self.mark_if_hidden(slot, key, object));
+        timestamps.iter().flatten().for_each(|&newest| self.observe(newest));
+        keys.iter().zip(timestamps).for_each(|(key, newest)| self.mark_if_hidden(slot, key, newest));
         // Notify blocked clients (`BLPOP`) and client-side caches.
         self.wait_queues.mark_changed(&keys);
         keys.iter().for_each(|key| self.change_tracker.record(key));
@@ -342,7 +354,7 @@ impl Replica {
     pub fn local_copy(&self, key: &Bytes) -> Result<LocalCopy, ReplicaError> {
         let token = self.token_of(key);
         self.last_reads.record(token);
-        let hashed = self.objects.read(&storage_key(token, key))?.unwrap_or_default();
+        let hashed = self.objects.read(&temporary_key(token, key))?.unwrap_or_default();
         // Include the time of the database's last `FLUSHDB` in the hash, even for missing keys, so that the hashes differ if the
         // leader has missed a flush. If they matched, the leader could give its writes timestamps that the flush hides.
         let hash = hashed.hash.wrapping_add(self.flushed.time_of(key).0);
@@ -368,7 +380,9 @@ impl Replica {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn promised(&self, slot: u16) -> Result<BallotNumber, ReplicaError> {
-        self.records.inspect(slot, Record::promised)
+        let (promised, _) =
+            self.records.objects.inspect(&slot_key(slot), |record| decode_header(record.as_deref()))??;
+        Ok(promised)
     }
 
     /// Returns whether the slot is ready, on this node, for the next change of its preference lists. It is ready if its last batch was
@@ -521,8 +535,10 @@ impl Replica {
     }
 }
 
-pub(super) fn slot_key(slot: u16) -> Bytes {
-    Bytes::copy_from_slice(&slot.to_be_bytes())
+type SlotKey = [u8; 2];
+
+pub(super) fn slot_key(slot: u16) -> SlotKey {
+    slot.to_be_bytes()
 }
 
 fn slot_of_key(key: &[u8]) -> Option<u16> {
@@ -545,4 +561,9 @@ fn bytes_of(item: &Item) -> usize {
 /// Decodes a record. A slot that has had no transactions has no stored record, and gets the default.
 fn decode(record: Option<Bytes>) -> Result<Record, CodecError> {
     record.map_or_else(|| Ok(Record::default()), Record::decode)
+}
+
+/// Like [`decode`], for [`Record::decode_header`].
+fn decode_header(record: Option<&[u8]>) -> Result<(BallotNumber, bool), CodecError> {
+    record.map_or_else(|| Ok(Default::default()), Record::decode_header)
 }

@@ -1,6 +1,8 @@
 //! Local writes: merges objects from other replicas, coordinates plain writes, and computes the results of transactions.
 
-use super::{PLACEHOLDER_TOKEN, Replica, ReplicaError, RollbackMark, storage_key};
+use super::objects::NewValue;
+use super::storage_key::temporary_key;
+use super::{ObjectStats, PLACEHOLDER_TOKEN, Replica, ReplicaError, RollbackMark};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
 use annulus_store::{Causality, Write, is_page};
@@ -85,18 +87,18 @@ impl Replica {
         let purpose = self.purpose_of_object(key, &object, purpose);
         let reservation = self.committer().reserve_for(purpose, key.len() + incoming.len()).await?;
         let reservation = if is_fill { reservation.unlogged() } else { reservation };
-        let ((), submitted) = self.objects.update(storage_key(token, key), reservation, |current| {
+        let ((), submitted) = self.objects.update(&temporary_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
-            let Some(encoded) = self.merged(token, key, current, incoming, &object)? else {
+            let Some(merged) = self.merged(token, key, current, incoming, &object)? else {
                 return Ok((None, ()));
             };
             // Schedule garbage collection if a flush hides the object.
-            self.mark_if_hidden(token.slot(), key, &object);
+            self.mark_if_hidden(token.slot(), key, object.max_timestamp());
             // Transactions write pages, so this page comes from a repair. Its collection may have been deleted long ago.
             if is_page(key) && object.visible_ignoring_expiry().is_some() {
                 self.counters.schedule_scan(token.slot().into(), self.now_ms() + REPAIRED_PAGE_SCAN_DELAY_MS);
             }
-            Ok::<_, ReplicaError>((Some(encoded), ()))
+            Ok::<_, ReplicaError>((Some(merged), ()))
         })?;
         // Advance the clock past the object's timestamps.
         self.observe_object(&object);
@@ -133,17 +135,17 @@ impl Replica {
         current: Option<Bytes>,
         incoming: Bytes,
         object: &Object,
-    ) -> Result<Option<Bytes>, CodecError> {
+    ) -> Result<Option<NewValue>, CodecError> {
         // `invalidate_actor` stops this node from reusing one of its actors if `object` has dots of that actor that the local copy
         // lacks. Reusing the actor could repeat a dot.
         let Some(current) = current else {
             self.actors.invalidate_actor(token, None, object);
-            return Ok(Some(incoming));
+            return Ok(Some(new_value(key, None, object, incoming)));
         };
         if current == incoming {
             return Ok(None);
         }
-        let local = Object::decode(current)?;
+        let (local_bytes, local) = (current.len(), Object::decode(current)?);
         self.actors.invalidate_actor(token, Some(&local), object);
         // The stored value may be from before a restart, or from a time at which this node's own clock was ahead.
         if let Some(stored) = local.max_timestamp().filter(|&stored| Some(stored) > object.max_timestamp()) {
@@ -168,7 +170,8 @@ impl Replica {
         if merged == local {
             return Ok(None);
         }
-        Ok(Some(if merged == *object { incoming } else { merged.encode() }))
+        let encoded = if merged == *object { incoming } else { merged.encode() };
+        Ok(Some(new_value(key, Some((&local, local_bytes)), &merged, encoded)))
     }
 
     /// Coordinates a client's write on a replica of the key: assigns a dot, discards the values that the write replaces, and
@@ -197,8 +200,9 @@ impl Replica {
             OnTransactionalKey::Overwrite => self.undecided_timestamp(token, key)?,
             OnTransactionalKey::Reject { .. } => None,
         };
-        let (written, durable) = self.objects.update(storage_key(token, key), reservation, |current| {
+        let (written, durable) = self.objects.update(&temporary_key(token, key), reservation, |current| {
             self.admit(token, placement_epoch)?;
+            let bytes_before = current.as_ref().map_or(0, Bytes::len);
             let before = current.map(Object::decode).transpose()?;
             if let OnTransactionalKey::Reject { mark } = on_transactional {
                 if before.as_ref().is_some_and(Object::is_transactional) {
@@ -209,8 +213,9 @@ impl Replica {
                 }
             }
             let result = self.apply_write(token, key, before.as_ref(), undecided_timestamp, write, mode)?;
-            self.mark_if_hidden(token.slot(), key, &result.object);
-            Ok::<_, ReplicaError>((Some(result.encoded.clone()), result))
+            self.mark_if_hidden(token.slot(), key, result.object.max_timestamp());
+            let before = before.as_ref().map(|before| (before, bytes_before));
+            Ok::<_, ReplicaError>((Some(new_value(key, before, &result.object, result.encoded.clone())), result))
         })?;
         self.change_tracker.record(key);
         // The closure always stores a value, so `durable` is never `None`, and this error cannot occur.
@@ -221,8 +226,10 @@ impl Replica {
     #[must_use]
     pub(crate) fn is_claimed(&self, token: Token, key: &[u8]) -> bool {
         let is_stored = || {
-            let stored = self.stored(&storage_key(token, key)).ok().flatten();
-            stored.and_then(|stored| Object::decode(stored).ok()).is_some_and(|object| object.is_transactional())
+            let stored = self.objects.read(&temporary_key(token, key)).ok().flatten();
+            stored
+                .and_then(|stored| Object::decode(stored.value).ok())
+                .is_some_and(|object| object.is_transactional())
         };
         // A batch moves from the record to the data, so check them in that order.
         self.data_level() >= DATA_LEVEL_CLAIMS && (self.is_written_by_undecided(token, key) || is_stored())
@@ -346,6 +353,12 @@ impl Replica {
         }
         Ok(CoordinatedWrite { object, encoded, timestamp, existed })
     }
+}
+
+/// Describes the replacement of an object, which is given with its encoded size, by `after`, whose encoding is `encoded`.
+fn new_value(key: &[u8], before: Option<(&Object, usize)>, after: &Object, encoded: Bytes) -> NewValue {
+    let before = before.map(|(object, bytes)| ObjectStats::of(key, object, bytes)).unwrap_or_default();
+    NewValue { stats: Some([before, ObjectStats::of(key, after, encoded.len())]), encoded }
 }
 
 /// Returns the approximate size of a write in the commit queue.

@@ -22,6 +22,7 @@ pub use annulus_engine::{
     Change, DiskSpace, Engine, EngineError, FjallEngine, FjallOptions, INDEX_PREFIX, KEY_BYTES_MAX, Keyspace,
     LiveData, LiveDataReport, MemoryEngine, MemoryKeyspaces, Page, RangeSnapshot, ScanRange, ScanStats, now_ms,
 };
+pub(crate) use committer::Submission;
 pub use committer::{CommitListener, Committer, Reservation, Submitted};
 pub use directory::{DataDirectory, DirectoryError};
 pub use disk_guard::Purpose;

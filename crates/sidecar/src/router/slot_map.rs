@@ -1,4 +1,4 @@
-//! The first replica of each hash slot, as `ANNULUS ROUTES` reports it.
+//! The preferred replica of each hash slot, as `ANNULUS ROUTES` reports it.
 
 use crate::pool::ConnectionPool;
 use annulus_redis::protocol::encode_request;

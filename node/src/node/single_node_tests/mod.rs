@@ -325,7 +325,11 @@ fn value(object: Bytes) -> Bytes {
 }
 
 fn paxos_request(key: &str, message: &Message) -> Operation {
-    Operation::Paxos(PaxosMessage { slot: slot(key.as_bytes()).into(), message: message.encode(), now: 0 })
+    Operation::Paxos(PaxosMessage {
+        slot: slot(key.as_bytes()).into(),
+        message: message.encode(),
+        ..PaxosMessage::default()
+    })
 }
 
 fn is_stored(response: &reply::Result) -> bool {

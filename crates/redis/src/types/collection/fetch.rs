@@ -90,7 +90,7 @@ impl Collection<'_> {
         if self.try_fetch(tree, pages, self.read_bytes_max()).await? { Ok(()) } else { Err(self.reads_too_much()) }
     }
 
-    /// Fetches pages from the nearest replica, unless they were read ahead. If a page is missing or has the wrong hash there, reads it
+    /// Fetches pages from the nearest replica. If a page is missing or has the wrong hash there, reads it
     /// from a quorum, without fallbacks or read leases. Returns `false` as soon as the pages in memory exceed `bytes_max`.
     async fn try_fetch(
         &mut self,
@@ -98,12 +98,6 @@ impl Collection<'_> {
         mut pages: Vec<PageRef>,
         bytes_max: usize,
     ) -> Result<bool, CommandError> {
-        if let Some(read_ahead) = self.store.read_ahead {
-            pages.retain(|&page| {
-                let object = read_ahead.take(&self.page_key(page.number));
-                !object.is_some_and(|object| self.supply(tree, page, &object))
-            });
-        }
         // A program never waits for a read, so it loses nothing by reading large pages one at a time.
         let large_pages_max = if self.store.inner.cluster().is_some() { BATCH_PAGES_MAX } else { 1 };
         let nearest = Consistency { read: Some(1), ..Consistency::default() };

@@ -6,13 +6,13 @@
 
 use super::QuorumRead;
 use crate::peers::Peer;
-use bytes::Bytes;
+use annulus_proto::v1::Read;
 use dynamo::preference::MemberIndex;
 use std::sync::Arc;
 use tokio::time::timeout_at;
 
 /// A replica sends objects up to this size immediately. For larger objects, the extra round trip is short compared with the transfer.
-pub(super) const SMALL_BYTES_MAX: u64 = 128 << 10;
+pub(super) const SMALL_BYTES_MAX: usize = 128 << 10;
 /// In a request, this size limit means that the replica must send objects of any size.
 const NO_SIZE_LIMIT: u64 = 0;
 
@@ -32,8 +32,8 @@ impl QuorumRead {
                 drop(permit);
                 pending_read.on_response(member, response);
             };
-            let no_program = Bytes::new();
-            if let Err(error) = quorum_read.send(&peer, NO_SIZE_LIMIT, no_program, on_reply) {
+            let read = Read { bytes_max: NO_SIZE_LIMIT, ..quorum_read.request() };
+            if let Err(error) = quorum_read.send(&peer, read, on_reply) {
                 quorum_read.on_response(member, Err(error));
             }
         });

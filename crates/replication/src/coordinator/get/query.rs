@@ -1,6 +1,7 @@
 //! Sends the queries of a quorum read, and collects the responses. It queries as few replicas as it needs, and another one whenever
 //! a replica fails or stalls.
 
+use super::summary::Wanted;
 use super::{KeyRead, QuorumRead, State, large};
 use crate::coordinator::attempt::AttemptError;
 use crate::coordinator::{Cluster, Consistency, RequestError};
@@ -8,7 +9,7 @@ use crate::fault_injection;
 use crate::peers::{Outage, Peer, PeerError, PeerResult, RESENDS_MAX};
 use crate::replica::ReplicaError;
 use crate::ring_state::InstalledRing;
-use annulus_proto::v1::{Read, failure, read, reply, request::Operation};
+use annulus_proto::v1::{Found, Read, failure, read, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::{Progress, ReadQuorum};
@@ -22,6 +23,15 @@ use tokio::time::{Instant, timeout_at};
 /// Interval between checks for a stalled replica. A stall triggers a hedged read from another replica.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What a query must contribute to a read that accepts summaries. At most r − 1 queries only confirm, so a quorum includes another one.
+#[derive(Clone, Copy, PartialEq)]
+enum Role {
+    /// The object or, in the first query, the reply to the command.
+    Content,
+    /// A hash that confirms another replica's content.
+    Confirmation,
+}
+
 impl QuorumRead {
     pub(super) fn start(
         cluster: &Arc<Cluster>,
@@ -31,20 +41,18 @@ impl QuorumRead {
     ) -> Arc<Self> {
         // Take the guard before reading anything. The read may see a deleted value, whose tombstone must outlive read repair.
         let operation = cluster.replica.grace_period_guard();
-        let KeyRead { token, needed, read_permit, .. } = keys[0];
+        let KeyRead { token, needed, read_permit, nearby, .. } = keys[0];
         let list = &installed.placement(token).preference;
+        let mut unqueried = cluster.peers.ranked(list);
+        unqueried.retain(|member| installed.me != Some(*member));
+        unqueried.sort_by_key(|&member| nearby != Some(member));
         let mut state = State {
             quorum: ReadQuorum::new(list, needed),
-            unqueried: cluster
-                .peers
-                .ranked(list)
-                .into_iter()
-                .filter(|member| installed.me != Some(*member))
-                .collect(),
+            unqueried,
             first_queried: None,
             expects_lease: false,
             is_leased: false,
-            pages: Vec::new(),
+            summaries: Vec::new(),
             responses: Vec::with_capacity(needed),
             lease_holders: Vec::new(),
             failures: Vec::new(),
@@ -102,7 +110,8 @@ impl QuorumRead {
         for _ in state.responses.len()..*needed {
             state.expects_lease = *accepts_lease && state.first_queried.is_some_and(is_likely_leased);
             if !state.expects_lease {
-                self.query_next(&mut state);
+                let role = if state.first_queried.is_some() { Role::Confirmation } else { Role::Content };
+                self.query_next(&mut state, role);
             }
         }
     }
@@ -110,7 +119,7 @@ impl QuorumRead {
     /// Sends the query that was held back, if any.
     fn stop_expecting_lease(self: &Arc<Self>, state: &mut State) {
         if std::mem::take(&mut state.expects_lease) {
-            self.query_next(state);
+            self.query_next(state, Role::Confirmation);
         }
     }
 
@@ -132,7 +141,7 @@ impl QuorumRead {
                 self.stop_expecting_lease(&mut state);
                 let stalled = |peer: &Arc<Peer>| peer.health().stalled_for() >= STALL_CHECK_INTERVAL;
                 if next_check - self.started >= limits.replica_timeout / 2 || state.queried.iter().any(stalled) {
-                    self.query_next(&mut state);
+                    self.query_next(&mut state, Role::Content);
                 }
             }
             // Probe whether the replicas that have not responded are down. If so, fallbacks may respond in their place.
@@ -172,7 +181,7 @@ impl QuorumRead {
 
     /// Queries the next reachable member. If none is reachable, queries the next member anyway, because that member may be
     /// about to reconnect.
-    fn query_next(self: &Arc<Self>, state: &mut State) {
+    fn query_next(self: &Arc<Self>, state: &mut State, role: Role) {
         let Some(&first) = state.unqueried.first() else { return };
         let peers = &self.cluster.peers;
         let if_up = |(index, &member): (usize, &MemberIndex)| {
@@ -195,8 +204,17 @@ impl QuorumRead {
             Ok(reply::Result::TooLarge(bytes)) => quorum_read.fetch_large(member, queried, bytes),
             response => quorum_read.on_response(member, response),
         };
-        let program = if state.first_queried.is_none() { self.keys[0].program.clone() } else { Bytes::new() };
-        match self.send(&peer, large::SMALL_BYTES_MAX, program, on_reply) {
+        let read = match (&self.keys[0].wanted, role) {
+            // A hash under a lease would not complete the read.
+            (Wanted::OneObject | Wanted::Reply(_), Role::Confirmation) => {
+                Read { accepts_summary: true, accepts_lease: false, ..self.request() }
+            }
+            (Wanted::Reply(command), Role::Content) if state.first_queried.is_none() => {
+                Read { accepts_summary: true, command: command.clone(), ..self.request() }
+            }
+            _ => self.request(),
+        };
+        match self.send(&peer, read, on_reply) {
             Ok(()) => {
                 state.first_queried.get_or_insert(member);
                 state.queried.push(peer);
@@ -209,22 +227,24 @@ impl QuorumRead {
         }
     }
 
-    /// Sends the read to a replica. If the objects exceed `bytes_max`, the replica returns only their size. A `bytes_max` of zero
-    /// means no limit.
-    pub(super) fn send(
-        &self,
-        peer: &Arc<Peer>,
-        bytes_max: u64,
-        program: Bytes,
-        on_reply: impl FnOnce(PeerResult) + Send + 'static,
-    ) -> Result<(), PeerError> {
+    /// Returns a request for the objects. If they are large, the replica returns only their size.
+    pub(super) fn request(&self) -> Read {
         let item = |(index, key_read): (usize, &KeyRead)| read::Item {
             key: key_read.key.clone(),
             placement_epoch: key_read.placement_epoch,
             requester_hash: self.local_objects.as_ref().map(|local_objects| local_objects[index].hash),
         };
         let items = self.keys.iter().enumerate().map(item).collect();
-        let read = Read { items, bytes_max, accepts_lease: self.keys[0].accepts_lease, program };
+        let (bytes_max, accepts_lease) = (large::SMALL_BYTES_MAX as u64, self.keys[0].accepts_lease);
+        Read { items, bytes_max, accepts_lease, ..Read::default() }
+    }
+
+    pub(super) fn send(
+        &self,
+        peer: &Arc<Peer>,
+        read: Read,
+        on_reply: impl FnOnce(PeerResult) + Send + 'static,
+    ) -> Result<(), PeerError> {
         let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
         // The keys are in the items, so the request's own key is empty.
         peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply)
@@ -234,7 +254,15 @@ impl QuorumRead {
     fn record_failure(self: &Arc<Self>, state: &mut State, member: MemberIndex, reason: &dyn std::fmt::Display) {
         state.failures.push(format!("{} ({reason})", self.installed.name(member)));
         state.quorum.add_failure(member);
-        self.query_next(state);
+        self.query_next(state, Role::Content);
+    }
+
+    /// Whether a response covers all keys. A replica omits the objects that equal the local copies.
+    fn is_complete(&self, found: &Found) -> bool {
+        match found.summary {
+            Some(_) => !matches!(self.keys[0].wanted, Wanted::Objects),
+            None => self.local_objects.is_some() || found.objects.len() == self.keys.len(),
+        }
     }
 
     /// Records a member's response.
@@ -250,18 +278,18 @@ impl QuorumRead {
             return;
         }
         match response {
-            // A replica omits the objects that equal the local copies. Without local copies, it must send an object for each key.
-            Ok(reply::Result::Found(found))
-                if self.local_objects.is_some() || found.objects.len() == self.keys.len() =>
-            {
+            Ok(reply::Result::Found(found)) if self.is_complete(&found) => {
                 if is_leased {
                     // Another replica's newer value would need a write-back. It is not acknowledged yet, so it can be ignored.
                     state.responses.clear();
+                    state.summaries.clear();
                     state.lease_holders.clear();
                     (state.is_leased, state.expects_lease) = (true, false);
                 }
-                state.pages.extend(found.pages);
-                state.responses.push((member, found.objects));
+                match found.summary {
+                    Some(summary) => state.summaries.push((member, summary)),
+                    None => state.responses.push((member, found.objects)),
+                }
                 state.lease_holders.extend(found.lease_holders);
                 state.quorum.add_response(member);
             }
@@ -279,7 +307,7 @@ impl QuorumRead {
             {
                 state.disconnected.push(member);
                 state.unqueried.push(member);
-                self.query_next(&mut state);
+                self.query_next(&mut state, Role::Content);
             }
             response => self.record_failure(&mut state, member, &response.err().unwrap_or(PeerError::Protocol)),
         }
@@ -298,7 +326,7 @@ impl QuorumRead {
 impl State {
     fn unavailable(&self) -> RequestError {
         RequestError::Unavailable {
-            got: self.responses.len(),
+            got: self.responses.len() + self.summaries.len(),
             need: self.quorum.needed(),
             missing: self.failures.join(", "),
         }

@@ -17,13 +17,20 @@ use std::sync::Arc;
 /// The responses that make up a quorum.
 pub(super) struct Responses {
     /// Each responder, with those of its objects that differ from this node's copies. Identical objects are omitted.
-    objects: Vec<(MemberIndex, Vec<found::Object>)>,
+    pub(super) objects: Vec<(MemberIndex, Vec<found::Object>)>,
     /// Whether the read quorum is at least two and includes no fallback. Any other read is not linearizable anyway, and needs no
     /// write-back.
     is_strict: bool,
     /// Whether a node with a read lease on one of the keys has not responded. That node may lack a write that all the
     /// responders have.
     is_lease_holder_missing: bool,
+}
+
+impl Responses {
+    /// Whether a plain write needs a write-back even if all responders have it.
+    pub(super) fn may_need_write_back(&self) -> bool {
+        self.is_strict && self.is_lease_holder_missing
+    }
 }
 
 /// The result of reading one key.
@@ -43,11 +50,13 @@ impl Merged {
 }
 
 impl QuorumRead {
-    /// Takes the responses received so far.
-    pub(super) fn responses(&self) -> Responses {
+    /// Takes the responses received so far: those with objects, and those with summaries.
+    pub(super) fn take_responses(&self) -> (Responses, Vec<(MemberIndex, found::Summary)>) {
         let mut state = self.state.lock();
-        let objects = std::mem::take(&mut state.responses);
-        let responders = || objects.iter().filter_map(|(member, _)| self.installed.view.member(*member));
+        let (objects, summaries) = (std::mem::take(&mut state.responses), std::mem::take(&mut state.summaries));
+        let members =
+            || objects.iter().map(|(member, _)| member).chain(summaries.iter().map(|(member, _)| member));
+        let responders = || members().filter_map(|member| self.installed.view.member(*member));
         // A lease holder is identified by the low 64 bits of its member UUID (`incarnation`).
         let is_lease_holder_missing = state
             .lease_holders
@@ -55,7 +64,7 @@ impl QuorumRead {
             .any(|&holder| responders().all(|member| member.incarnation.as_u64_pair().1 != holder));
         let read_quorum = self.keys[0].needed;
         let is_strict = read_quorum > 1 && !state.has_fallbacks;
-        Responses { objects, is_strict, is_lease_holder_missing }
+        (Responses { objects, is_strict, is_lease_holder_missing }, summaries)
     }
 
     /// Merges the responses for the key at `index`, and starts read repair of stale replicas.

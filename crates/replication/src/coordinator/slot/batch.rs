@@ -27,7 +27,7 @@ use dynamo::object::{Actor, Change, Object};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, Item};
-use std::collections::BTreeMap;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -59,9 +59,9 @@ pub(super) struct Batch {
 /// The writes that a batch has proposed.
 pub(super) struct PendingProposal {
     ballot: BallotNumber,
-    /// For each written key, the *progress* of the ballot's actor after the write. Progress is a pair (counter, timestamp) that
+    /// For each written key, in ascending order, the *progress* of the ballot's actor after the write. Progress is a pair (counter, timestamp) that
     /// increases with each of the actor's writes to the key.
-    written: BTreeMap<Bytes, (u64, Hlc)>,
+    written: SmallVec<[(Bytes, (u64, Hlc)); 1]>,
     /// The replies to send once the proposal is decided.
     replies: Vec<Reply>,
     /// Whether the client asked for acknowledgements from more replicas than a Paxos decision requires.
@@ -86,7 +86,7 @@ impl Transactions {
         let mut leader = Leader::begin(self, placement, leadership, lost_ballot).await?;
         // An earlier ballot was lost after it had proposed this batch. The objects show whether the batch was decided.
         if let Some(proposed) = &batch.proposed {
-            let objects = leader.read(proposed.written.keys().cloned().collect()).await?;
+            let objects = leader.read(proposed.written.iter().map(|(key, _)| key.clone()).collect()).await?;
             let is_decided =
                 proposed.is_included_in(&objects) && !fault_injection::is_enabled("decided-batch-executed-again");
             if let Some(proposed) = batch.proposed.take().filter(|_| is_decided) {
@@ -280,7 +280,7 @@ impl Transactions {
         request: &mut QueuedTransaction,
         deadline: Instant,
     ) -> Result<Reply, BallotError> {
-        let (mut keys, home) = (request.keys.clone(), locks.home());
+        let (mut keys, home) = (SmallVec::<[Bytes; 2]>::from(&request.keys[..]), locks.home());
         loop {
             if fault_injection::is_enabled("timestamp-chosen-after-read") {
                 run.clock = self.cluster.replica.stopped_clock();
@@ -351,7 +351,7 @@ impl Transactions {
                 }
                 read => read?,
             }
-            keys.append(&mut missing);
+            keys.extend(missing);
         }
     }
 
@@ -441,7 +441,8 @@ impl PendingProposal {
     /// receipts that it has stored.
     fn is_included_in(&self, objects: &[(Bytes, Object)]) -> bool {
         let includes = |(key, object): &(Bytes, Object)| {
-            self.written.get(key).is_none_or(|progress| object.progress_of(self.ballot.actor) >= *progress)
+            let index = self.written.binary_search_by_key(&key, |(written, _)| written).ok();
+            index.is_none_or(|index| object.progress_of(self.ballot.actor) >= self.written[index].1)
         };
         !self.written.is_empty() && objects.iter().all(includes)
     }

@@ -73,7 +73,7 @@ impl WorkingCopies {
     }
 
     /// Adds objects that were read, without the values that a `FLUSHDB` or `FLUSHALL` has removed.
-    pub(super) fn add(&self, objects: Vec<(Bytes, Object)>) {
+    pub(super) fn add(&self, objects: impl IntoIterator<Item = (Bytes, Object)>) {
         let visible = objects.into_iter().map(|(key, object)| {
             let object = self.replica.without_flushed(&key, object);
             (key, object)

@@ -28,28 +28,34 @@ use std::sync::Arc;
 
 impl Transactions {
     /// Handles a Paxos message from the leader of a slot. This node is one of the slot's acceptors.
-    pub fn handle_paxos<'a>(
-        self: &'a Arc<Self>,
-        paxos: &'a PaxosMessage,
+    pub fn handle_paxos(
+        self: Arc<Self>,
+        paxos: PaxosMessage,
         placement_epoch: u64,
-    ) -> BoxFuture<'a, Result<Handled, reply::Result>> {
-        Box::pin(async move {
-            let slot = u16::try_from(paxos.slot).ok().filter(|slot| *slot < SLOTS);
-            let slot = slot.ok_or_else(|| failure_reply(failure::Code::Invalid, "there is no such hash slot"))?;
-            let message = Message::decode(paxos.message.clone()).map_err(invalid_request)?;
-            // Advance the local hybrid logical clock to the sender's.
-            self.cluster.replica.observe(Hlc(paxos.now));
-            let answered = self.answer_as_replica(slot, message, placement_epoch).await;
-            let (answer, durable) = answered.map_err(|error| self.cluster.error_reply(error))?;
-            // The reply to an accepted proposal is the same `Stored` acknowledgement as for a plain write.
-            if answer == Answer::Accepted {
-                return Ok(reply_when_durable(durable, Stored::default()));
-            }
-            if let Some(durable) = durable {
-                durable.await.map_err(|error| self.cluster.error_reply(error.into()))?;
-            }
-            Ok(Handled::Done(reply::Result::PaxosAnswer(answer.encode())))
-        })
+    ) -> BoxFuture<'static, Handled> {
+        Box::pin(async move { self.answer_paxos(paxos, placement_epoch).await.unwrap_or_else(Handled::Done) })
+    }
+
+    async fn answer_paxos(
+        self: &Arc<Self>,
+        paxos: PaxosMessage,
+        placement_epoch: u64,
+    ) -> Result<Handled, reply::Result> {
+        let slot = u16::try_from(paxos.slot).ok().filter(|slot| *slot < SLOTS);
+        let slot = slot.ok_or_else(|| failure_reply(failure::Code::Invalid, "there is no such hash slot"))?;
+        let message = Message::decode(paxos.message).map_err(invalid_request)?;
+        // Advance the local hybrid logical clock to the sender's.
+        self.cluster.replica.observe(Hlc(paxos.now));
+        let answered = self.answer_as_replica(slot, message, placement_epoch).await;
+        let (answer, durable) = answered.map_err(|error| self.cluster.error_reply(error))?;
+        // The reply to an accepted proposal is the same `Stored` acknowledgement as for a plain write.
+        if answer == Answer::Accepted {
+            return Ok(reply_when_durable(durable, Stored::default()));
+        }
+        if let Some(durable) = durable {
+            durable.await.map_err(|error| self.cluster.error_reply(error.into()))?;
+        }
+        Ok(Handled::Done(reply::Result::PaxosAnswer(answer.encode())))
     }
 
     /// Executes one step of the two-phase commit of a cross-slot transaction, as a participant. Each try to commit the transaction
@@ -101,9 +107,21 @@ impl Transactions {
     }
 
     /// Executes a transaction that another node has forwarded to this node, the slot's leader.
-    pub async fn handle_transact(
+    pub fn handle_transact(
+        self: Arc<Self>,
+        installed: Arc<InstalledRing>,
+        message: Transact,
+        caller: Caller,
+    ) -> BoxFuture<'static, Handled> {
+        Box::pin(async move {
+            let (Ok(reply) | Err(reply)) = self.transact_for_peer(&installed, message, caller).await;
+            Handled::Done(reply)
+        })
+    }
+
+    async fn transact_for_peer(
         self: &Arc<Self>,
-        installed: &Arc<InstalledRing>,
+        installed: &InstalledRing,
         message: Transact,
         caller: Caller,
     ) -> Result<reply::Result, reply::Result> {

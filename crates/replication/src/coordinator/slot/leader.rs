@@ -7,7 +7,7 @@
 //! In a two-phase commit across slots, a slot's part is an *intent*: a batch that is decided only if the transaction commits in its
 //! home slot. Until the leader knows that outcome, the intent is *in doubt*.
 
-use super::replicas::SlotPlacement;
+use super::replicas::{PastRounds, SlotPlacement};
 use super::{Transactions, unavailable};
 use crate::coordinator::attempt::BallotError;
 use crate::coordinator::get::decode_error;
@@ -15,6 +15,7 @@ use crate::coordinator::replicate::Replication;
 use crate::fault_injection;
 use crate::peers::Peer;
 use crate::replica::{ReplicaError, RollbackMark};
+use annulus_proto::v1::request::Operation;
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::ring::DATA_LEVEL_1;
@@ -42,8 +43,9 @@ pub(super) struct Leadership {
     mark: RollbackMark,
     /// The value of `Replica::rewind_count` when the ballot started.
     rewinds: u64,
-    /// The highest ballot seen.
-    highest: BallotNumber,
+    /// The ring epoch at the last comparison of the slot's lists with those of the ballot.
+    ring_epoch: u64,
+    past_rounds: PastRounds,
 }
 
 /// This node acting as the leader of a slot. Dropping it ends the ballot, unless the ballot is [kept](Leader::keep_ballot).
@@ -121,9 +123,10 @@ impl<'a> Leader<'a> {
         // Load the slot's Paxos state into the cache.
         replica.prefetch_record(placement.slot).await;
         let mark = replica.wait_for_rollbacks().await;
-        let promised = replica.promised(placement.slot)?;
+        let (promised, ring_epoch) = (replica.promised(placement.slot)?, placement.installed.view.epoch());
+        let is_same_ring = std::mem::replace(&mut leadership.ring_epoch, ring_epoch) == ring_epoch;
         if let Some(proposer) = leadership.proposer.take()
-            && *proposer.lists() == placement.lists()
+            && (is_same_ring || *proposer.lists() == placement.lists())
             && leadership.mark == mark
             && leadership.rewinds == replica.rewind_count()
             // A higher promise means that another leader has taken over, so proposals in this ballot would fail.
@@ -136,10 +139,11 @@ impl<'a> Leader<'a> {
         }
         transactions.check_can_lead(placement)?;
         (leadership.mark, leadership.rewinds) = (mark, replica.rewind_count());
-        let highest = leadership.highest.max(promised).max(fence.unwrap_or_default());
-        leadership.highest = BallotNumber::above(highest, replica.transaction_actor());
+        let highest = leadership.past_rounds.highest_ballot.max(promised).max(fence.unwrap_or_default());
+        let ballot = BallotNumber::above(highest, replica.transaction_actor());
+        leadership.past_rounds.highest_ballot = ballot;
         let must_fence = fence.is_some();
-        let proposer = Box::new(Proposer::take_over(placement.lists(), leadership.highest, must_fence));
+        let proposer = Box::new(Proposer::take_over(placement.lists(), ballot, must_fence));
         let mut leader = Self { transactions, placement, leadership, proposer };
         let mut step = leader.run_proposer().await?;
         leader.adopt_receipts()?;
@@ -265,11 +269,18 @@ impl<'a> Leader<'a> {
         required_acks: usize,
     ) -> Result<(), BallotError> {
         let batch = self.new_batch(items, replies).await?;
-        match local_hashes.zip(self.placement.installed.me) {
-            Some((keys, me)) => self.proposer.propose_from_local(me, keys, batch),
-            None => self.proposer.propose(batch, required_acks),
+        let patched = match local_hashes.zip(self.placement.installed.me) {
+            Some((keys, me)) => {
+                let patched = self.transactions.cluster.replica.create_patches(&batch.items)?;
+                self.proposer.propose_from_local(me, keys, batch);
+                patched
+            }
+            None => {
+                self.proposer.propose(batch, required_acks);
+                None
+            }
         };
-        let step = self.run_proposer().await?;
+        let step = self.run_proposer_with(patched.as_deref()).await?;
         self.finish(step).await
     }
 
@@ -319,29 +330,43 @@ impl<'a> Leader<'a> {
 
     /// Returns the content of the next proposal. The ballot must end unless it is decided, because the new receipts would be false.
     async fn new_batch(
-        &self,
+        &mut self,
         items: Vec<Item>,
         replies: BTreeMap<TransactionId, Bytes>,
     ) -> Result<NewBatch, BallotError> {
+        self.leadership.past_rounds.report_late_acceptances(&mut self.proposer);
         let previous_writes = self.previous_writes(&items).await?;
         let (mut receipts, now_ms) = (self.receipts(), self.transactions.now_ms());
         replies.into_iter().for_each(|(id, reply)| receipts.add(id, &reply, now_ms));
         Ok(NewBatch { items, previous_writes, receipts: receipts.propose(now_ms) })
     }
 
-    /// Returns the current objects of the keys that the previous batch wrote. The next proposal carries them, for replicas that have
-    /// missed the previous batch. Also prefetches the keys of `items`, the writes of the next batch.
+    /// Returns the keys that the previous batch wrote, with their current objects if any replica may have missed that batch. Also
+    /// prefetches the keys of `items`, the writes of the next batch.
     async fn previous_writes(&self, items: &[Item]) -> Result<Vec<Item>, BallotError> {
-        let replica = &self.transactions.cluster.replica;
-        replica.prefetch(items.iter().map(|item| &item.key).chain(self.proposer.previous_keys())).await;
-        let writes = self.proposer.previous_keys().iter().map(|key| Ok(replica.local_copy(key)?.item));
-        let writes = writes.collect::<Result<Vec<_>, ReplicaError>>()?;
+        let (replica, keys) = (&self.transactions.cluster.replica, self.proposer.previous_keys());
+        let needs_objects = self.proposer.needs_previous_objects();
+        replica.prefetch(items.iter().map(|item| &item.key).chain(keys.iter().filter(|_| needs_objects))).await;
+        let mut writes = Vec::with_capacity(keys.len());
+        for key in keys {
+            let object = if needs_objects { replica.local_copy(key)?.item.object } else { Bytes::new() };
+            writes.push(Item { key: key.clone(), object });
+        }
         // After a failed disk commit, the objects that were read may lack the previous batch.
         if replica.has_failed_since(self.leadership.mark) { Err(BallotError::Preempted) } else { Ok(writes) }
     }
 
-    async fn run_proposer(&mut self) -> Result<Step, BallotError> {
-        self.transactions.run_proposer(self.placement, &mut self.leadership.highest, &mut self.proposer).await
+    fn run_proposer(&mut self) -> impl Future<Output = Result<Step, BallotError>> {
+        self.run_proposer_with(None)
+    }
+
+    fn run_proposer_with(&mut self, patched: Option<&[Item]>) -> impl Future<Output = Result<Step, BallotError>> {
+        self.transactions.run_proposer(
+            self.placement,
+            &mut self.leadership.past_rounds,
+            &mut self.proposer,
+            patched,
+        )
     }
 
     /// Applies a decided batch, and notifies the other replicas so that they apply it too. Fails if it could not be applied
@@ -363,7 +388,7 @@ impl<'a> Leader<'a> {
             // Drop the slot's read lease, because a local read could then return an older value.
             cluster.replica.read_leases.drop_slot(placement.slot);
         }
-        let decided = placement.paxos_request(&Message::Decided(batch), cluster.replica.now());
+        let decided = placement.paxos_message(&Message::Decided(batch), cluster.replica.now());
         // This guard makes a shutdown of this node wait for the replies.
         let guard = cluster.replica.grace_period_guard();
         for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))
@@ -371,7 +396,8 @@ impl<'a> Leader<'a> {
             if let Some(peer) = cluster.peers.by_index(member) {
                 // If this message is lost, the replica learns the decision from the next proposal or through recovery.
                 let (guard, no_key) = (guard.clone(), Bytes::new());
-                let _ = peer.send(no_key, placement.placement_epoch, decided.clone(), |_| drop(guard));
+                let _ = peer
+                    .send(no_key, placement.placement_epoch, Operation::Paxos(decided.clone()), |_| drop(guard));
             }
         }
         match immediate_result {

@@ -66,6 +66,28 @@ impl Transactions {
         Ok(self.run_on_thread(thread, program, snapshot).await)
     }
 
+    /// Runs a read-only command for another node: see [`ProgramRunner::run_read`](annulus_store::ProgramRunner::run_read). If it
+    /// `is_slow`, it is executed only if another thread is free.
+    ///
+    /// It waits for no turn or thread, because a peer that stops reading its stream would keep this future from returning them.
+    pub(in crate::coordinator) async fn run_read(
+        &self,
+        program: &Bytes,
+        snapshot: Snapshot,
+        is_slow: bool,
+    ) -> Option<Bytes> {
+        if !is_slow {
+            return self.programs.run_read(program, &snapshot);
+        }
+        let thread = self.reading_threads.clone().try_acquire_owned().ok()?;
+        let (programs, program) = (self.programs.clone(), program.clone());
+        let running = self.cluster.replica.reader().run(Work::Transaction, move |_| {
+            let _thread = thread;
+            programs.run_read(&program, &snapshot)
+        });
+        running.await
+    }
+
     /// Returns the time until which a long program may wait for a thread, and can still expect to commit by `deadline`.
     pub(super) fn latest_start(&self, deadline: Instant) -> Instant {
         deadline - self.cluster.limits.request_timeout / 4

@@ -58,7 +58,11 @@ impl Queue {
         let (mut bytes, mut keys, mut slots) = (0, HashSet::new(), HashSet::new());
         let Some(first) = self.waiting.front() else { return Vec::new() };
         let length_max = if first.needs_own_batch { 1 } else { BATCH_LENGTH_MAX };
+        // The first transaction always fits, so the usual queue of one needs no accounting.
         let batch = self.waiting.iter().take(length_max).take_while(|request| {
+            if self.waiting.len() == 1 {
+                return true;
+            }
             slots.extend(request.other_slots.iter().copied());
             let is_first = keys.is_empty();
             let is_compatible =

@@ -1,29 +1,28 @@
-//! The messages between a slot's leader and its replicas: how the leader sends them, and how this node responds as a replica.
+//! The exchange between a slot's leader and its replicas: how the leader runs its rounds, and how this node responds as a replica.
 //!
 //! The leader runs `CASPaxos`. Each proposal is a *batch*: the writes of one or more transactions. A `Proposer` is the leader's state
 //! machine, which performs no I/O. A slot's replicas are the *members* (nodes) in its preference list. While the slot moves to other
 //! nodes, it has two lists: the *serving* list, which answers reads, and a pending list. Both lists must accept a batch.
 
+use super::round::{Inbox, Round};
 use super::{Transactions, preference_list};
 use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::get::encode_object;
 use crate::fault_injection;
-use crate::peers::{PeerError, RESENDS_MAX, failure_reply, invalid_request};
+use crate::peers::PeerError;
 use crate::replica::{ReplicaError, slot_token};
 use crate::ring_state::InstalledRing;
 use crate::storage::Submitted;
-use annulus_proto::v1::{Failure, PaxosMessage, failure, reply, request::Operation};
+use annulus_proto::v1::{Failure, PaxosMessage, failure, reply};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::preference::MemberIndex;
 use dynamo::transaction::{Answer, BallotNumber, Item, Message, Proposer, ReplicaLists, Step};
-use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep};
 
 /// How long a leader waits for the other replica after one has reported different copies. That replica may be down, and a quorum read
 /// does not need it.
@@ -39,10 +38,30 @@ pub(super) struct SlotPlacement {
     pub(super) is_serving: bool,
 }
 
+/// What a leader has learned in its past rounds.
+#[derive(Default)]
+pub(super) struct PastRounds {
+    /// The highest ballot seen.
+    pub(super) highest_ballot: BallotNumber,
+    /// The ballot and round of the last proposal that a quorum has accepted, and the inbox for the responses of the other replicas.
+    last_proposal: Option<(BallotNumber, u64, Arc<Inbox>)>,
+}
+
+impl PastRounds {
+    /// Tells the proposer which replicas have accepted its last proposal after the quorum.
+    pub(super) fn report_late_acceptances(&mut self, proposer: &mut Proposer) {
+        if let Some((_, round, inbox)) =
+            self.last_proposal.take().filter(|(ballot, ..)| *ballot == proposer.ballot())
+        {
+            inbox.late_acceptances().into_iter().for_each(|member| proposer.record_late_acceptance(round, member));
+        }
+    }
+}
+
 impl SlotPlacement {
     /// Wraps a message for a replica, together with the current time.
-    pub(super) fn paxos_request(&self, message: &Message, Hlc(now): Hlc) -> Operation {
-        Operation::Paxos(PaxosMessage { slot: self.slot.into(), message: message.encode(), now })
+    pub(super) fn paxos_message(&self, message: &Message, Hlc(now): Hlc) -> PaxosMessage {
+        PaxosMessage { slot: self.slot.into(), message: message.encode(), now, saved_bytes: 0 }
     }
 
     /// Returns the replicas that must agree, and their quorums.
@@ -55,6 +74,15 @@ impl SlotPlacement {
             lists.accepting.iter_mut().for_each(|list| (list.required, list.preferred) = (1, 1));
         }
         lists
+    }
+}
+
+/// Describes a reply that is not a Paxos answer.
+fn reason_for(refusal: reply::Result) -> String {
+    match refusal {
+        reply::Result::StaleEpoch(_) => String::from("the replicas of the hash slot have changed"),
+        reply::Result::Failure(Failure { message, .. }) => message,
+        _ => PeerError::Protocol.to_string(),
     }
 }
 
@@ -88,79 +116,76 @@ impl Transactions {
         Err(RequestError::Unavailable { got: 1, need, missing: missing.join(", ") })
     }
 
-    /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result. If a replica has
-    /// promised a higher ballot, raises `highest_ballot` to that ballot.
+    /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result.
     ///
     /// If the leader computed a batch from its own copies of the keys, without a quorum read, it first sends `AcceptIfCopiesMatch`
-    /// to the other replicas. Once one of them accepts, the proposer returns `AcceptLocally`, and then `Decided`.
+    /// to the other replicas, with the items `patched` if there are any. Once one of them accepts, the proposer returns
+    /// `AcceptLocally`, and then `Decided`.
     ///
     /// `DiskFull` is not returned if any replica may have accepted the batch without saying so (`is_uncertain`).
     pub(super) async fn run_proposer(
         self: &Arc<Self>,
         placement: &SlotPlacement,
-        highest_ballot: &mut BallotNumber,
+        past_rounds: &mut PastRounds,
         proposer: &mut Proposer,
+        patched: Option<&[Item]>,
     ) -> Result<Step, BallotError> {
         let (mut newer_epoch, mut failures) = (None, Vec::new());
         loop {
             // Each round of messages gets its own timeout, because both the prepare and the accept phase may wait for slow disks.
-            let mut deadline = Instant::now() + self.cluster.limits.replica_timeout * 2;
-            let round = proposer.round();
-            let requests = proposer
-                .messages()
-                .into_iter()
-                .map(|(member, message)| self.send_to_replica(placement, member, message));
-            let mut answers: FuturesUnordered<_> = requests.collect();
+            let mut timer = pin!(sleep(self.cluster.limits.replica_timeout * 2));
+            let (round, mut requests) = (proposer.round(), Round::new(self, placement));
+            proposer.broadcasts().for_each(|(members, message)| requests.send(&members, message, patched));
             let (mut disk_full, mut is_uncertain, mut is_accepted) = (None, false, false);
             let step = loop {
-                let Ok(Some((member, answer))) = timeout_at(deadline, answers.next()).await else {
+                let response = tokio::select! {
+                    biased;
+                    response = requests.next() => response,
+                    () = &mut timer => None,
+                };
+                let Some((member, answer)) = response else {
                     failures.push(String::from("timed out waiting for a response"));
                     is_uncertain = true;
                     break proposer.time_out();
                 };
                 let answer = answer.map_err(|refusal| {
-                    let reason = match refusal {
-                        reply::Result::StaleEpoch(stale) => {
-                            newer_epoch = newer_epoch.max(Some(stale.epoch));
-                            String::from("the replicas of the hash slot have changed")
-                        }
-                        reply::Result::Failure(Failure { code, message, .. }) => {
-                            match failure::Code::try_from(code) {
-                                Ok(failure::Code::DiskFull) => disk_full = Some(message.clone()),
-                                Ok(failure::Code::Unknown | failure::Code::Storage) | Err(_) => {
-                                    is_uncertain = true
-                                }
-                                Ok(_) => {}
-                            }
-                            message
-                        }
-                        _ => PeerError::Protocol.to_string(),
-                    };
-                    failures.push(format!("{} ({reason})", placement.installed.name(member)));
+                    match &refusal {
+                        reply::Result::StaleEpoch(stale) => newer_epoch = newer_epoch.max(Some(stale.epoch)),
+                        reply::Result::Failure(failure) => match failure::Code::try_from(failure.code) {
+                            Ok(failure::Code::DiskFull) => disk_full = Some(failure.message.clone()),
+                            Ok(failure::Code::Unknown | failure::Code::Storage) | Err(_) => is_uncertain = true,
+                            Ok(_) => {}
+                        },
+                        _ => {}
+                    }
+                    failures.push(format!("{} ({})", placement.installed.name(member), reason_for(refusal)));
                 });
                 // Record an acceptance even if it comes from the pending list. Once that list becomes the serving list, this one
                 // acceptance may be enough for a later leader to find the batch and decide it.
                 is_accepted |= answer.is_ok();
                 match proposer.on_reply(round, member, answer.ok()) {
                     Step::Waiting if proposer.has_mismatch() => {
-                        deadline = deadline.min(Instant::now() + MISMATCH_WAIT)
+                        let deadline = timer.deadline().min(Instant::now() + MISMATCH_WAIT);
+                        timer.as_mut().reset(deadline);
                     }
                     Step::Waiting => {}
                     // A `DiskFull` error must say whether any replica has accepted the batch, so wait for the remaining responses.
-                    Step::Failed { .. } if disk_full.is_some() && !answers.is_empty() => {}
-                    Step::AcceptLocally(me, message) => {
-                        answers.push(self.send_to_replica(placement, me, *message))
-                    }
+                    Step::Failed { .. } if disk_full.is_some() && !requests.is_complete() => {}
+                    Step::AcceptLocally(me, message) => requests.send(&[me], *message, None),
                     step => break step,
                 }
             };
             match step {
                 Step::Send | Step::Waiting | Step::AcceptLocally(..) => {}
-                Step::TookOver | Step::Read(_) | Step::Decided(..) | Step::Prepared(_) | Step::InDoubt(_) => {
+                Step::TookOver | Step::Read(_) | Step::InDoubt(_) => return Ok(step),
+                Step::Decided(..) | Step::Prepared(_) => {
+                    // A takeover may decide a batch without proposing it. Its late responses may be large.
+                    let inbox = requests.finish().filter(|_| proposer.has_proposed());
+                    past_rounds.last_proposal = inbox.map(|inbox| (proposer.ballot(), round, inbox));
                     return Ok(step);
                 }
                 Step::Preempted(promised) => {
-                    *highest_ballot = promised.max(*highest_ballot);
+                    past_rounds.highest_ballot = promised.max(past_rounds.highest_ballot);
                     return Err(BallotError::Preempted);
                 }
                 Step::Failed { .. } if proposer.has_mismatch() => return Err(BallotError::CopiesDiffer),
@@ -172,75 +197,6 @@ impl Transactions {
                     return Err(newer_epoch.map_or(error.into(), AttemptError::RingChanged).into());
                 }
             }
-        }
-    }
-
-    /// Sends a message to a replica, which may be this node, and waits for its answer. `Err` holds a reply that is not a Paxos answer,
-    /// such as a failure or `StaleEpoch`.
-    async fn send_to_replica(
-        self: &Arc<Self>,
-        placement: &SlotPlacement,
-        member: MemberIndex,
-        message: Message,
-    ) -> (MemberIndex, Result<Answer, reply::Result>) {
-        if placement.installed.me == Some(member) {
-            return (member, self.answer_locally(placement, message).await);
-        }
-        let answer = match self.cluster.peers.by_index(member) {
-            Some(peer) => {
-                let request = || placement.paxos_request(&message, self.cluster.replica.now());
-                // A Paxos request names a slot, so its key is empty.
-                let send = || peer.request(Bytes::new(), placement.placement_epoch, request());
-                let mut answer = send().await;
-                // Resending is safe, because a replica gives the same answer to a duplicate. If a retry is refused, keep the `Lost`
-                // error, because the replica may have accepted an earlier message.
-                for _ in 0..RESENDS_MAX {
-                    if !matches!(answer, Err(PeerError::Lost)) {
-                        break;
-                    }
-                    match send().await {
-                        Ok(reply::Result::Failure(_))
-                        | Err(PeerError::Down | PeerError::Overloaded | PeerError::Protocol) => break,
-                        retried => answer = retried,
-                    }
-                }
-                answer
-            }
-            None => Err(PeerError::Down),
-        };
-        let answer = match answer {
-            Ok(reply::Result::Stored(_)) => Ok(Answer::Accepted),
-            Ok(reply::Result::PaxosAnswer(answer)) => Answer::decode(answer).map_err(invalid_request),
-            Ok(refusal) => Err(refusal),
-            Err(error @ (PeerError::Down | PeerError::Overloaded)) => {
-                Err(failure_reply(failure::Code::Unavailable, &error.to_string()))
-            }
-            Err(error) => Err(failure_reply(failure::Code::Unknown, &error.to_string())),
-        };
-        (member, answer)
-    }
-
-    async fn answer_locally(
-        self: &Arc<Self>,
-        placement: &SlotPlacement,
-        message: Message,
-    ) -> Result<Answer, reply::Result> {
-        let transactions = self.clone();
-        let (slot, placement_epoch) = (placement.slot, placement.placement_epoch);
-        // This guard keeps garbage collection from removing tombstones while the task below may still store an older value of a key.
-        let operation = self.cluster.replica.grace_period_guard();
-        // Use a task, so that the local work completes even if other replicas form a quorum first.
-        let answered = tokio::spawn(async move {
-            let _operation = operation;
-            let (answer, durable) = transactions.answer_as_replica(slot, message, placement_epoch).await?;
-            if let Some(durable) = durable {
-                durable.await?;
-            }
-            Ok::<_, ReplicaError>(answer)
-        });
-        match answered.await {
-            Ok(answer) => answer.map_err(|error| self.cluster.error_reply(error)),
-            Err(error) => Err(failure_reply(failure::Code::Unknown, &error.to_string())),
         }
     }
 
@@ -298,7 +254,7 @@ impl Transactions {
                 keys.iter().map(|key| self.cluster.replica.local_copy(key)).collect::<Result<Vec<_>, _>>().ok()?;
             let mut reader = Box::new(Proposer::for_catch_up(placement.lists(), ballot, local_copies));
             let Ok(Step::Read(objects)) =
-                self.run_proposer(&placement, &mut BallotNumber::default(), &mut reader).await
+                self.run_proposer(&placement, &mut PastRounds::default(), &mut reader, None).await
             else {
                 return None;
             };

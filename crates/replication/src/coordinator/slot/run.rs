@@ -100,16 +100,15 @@ impl Run {
 
     /// Reads keys in the home slot, from a quorum or locally.
     async fn read_home(&mut self, leader: &mut Leader<'_>, keys: BTreeSet<Bytes>) -> Result<(), BallotError> {
-        let objects = match &mut self.local_hashes {
-            None => leader.read(keys).await?,
-            Some(hashes) => {
-                let copies = keys.iter().map(|key| self.copies.read_local(key));
-                let copies = copies.collect::<Result<Vec<_>, _>>()?;
-                hashes.extend(copies.iter().map(|(local, _)| (local.item.key.clone(), local.hash)));
-                copies.into_iter().map(|(local, object)| (local.item.key, object)).collect()
-            }
+        let Some(hashes) = &mut self.local_hashes else {
+            self.copies.add(leader.read(keys).await?);
+            return Ok(());
         };
-        self.copies.add(objects);
+        for key in keys {
+            let (local, object) = self.copies.read_local(&key)?;
+            hashes.push((local.item.key, local.hash));
+            self.copies.add([(key, object)]);
+        }
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Tests of the overlay, the cache and the digests, on an engine in memory.
 
 use super::*;
-use crate::storage::{Engine, MemoryEngine};
+use crate::storage::{Engine, MemoryEngine, Submitted};
 use annulus_store::config::Limits;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn objects(cache_bytes: usize) -> (Objects, Arc<dyn Engine>) {
 async fn put(objects: &Objects, number: u64, value: &'static [u8]) -> Submitted {
     let reservation = objects.committer.reserve(100).await.unwrap();
     let decide = |_| Ok::<_, EngineError>((Some(Bytes::from_static(value)), ()));
-    objects.update(key(number), reservation, decide).unwrap().1.expect("the update stores a value")
+    objects.update(&key(number), reservation, decide).unwrap().1.expect("the update stores a value")
 }
 
 fn put_bypassing_cache(engine: &Arc<dyn Engine>, number: u64, value: &'static [u8]) {
@@ -141,4 +141,12 @@ async fn a_write_invalidates_the_digest_before_and_after_its_commit() {
     commit.await.unwrap();
     assert!(!is_old_removed().await);
     assert_eq!(objects.digest(&key(1)).unwrap().unwrap().hash, item_hash(&key(1), b"new"));
+}
+
+#[tokio::test]
+async fn value_that_replaces_a_pending_one_is_cached() {
+    let (objects, _) = objects(SHARDS << 20);
+    drop(put(&objects, 1, b"one").await);
+    put(&objects, 1, b"two").await.await.unwrap();
+    assert!(objects.is_cached(&key(1)));
 }

@@ -9,6 +9,7 @@ mod queue;
 mod worker;
 
 pub use completion::{CommitListener, Submitted};
+pub(crate) use queue::Submission;
 
 use super::disk_guard::{DiskGuard, Purpose};
 use super::error::StorageError;
@@ -176,17 +177,15 @@ impl Committer {
     /// Queues changes to be committed atomically. Never blocks. Returns a future that resolves when they are durable or
     /// have failed. Their position in the queue is fixed by this call, even if the future is never polled.
     pub fn submit(&self, changes: impl IntoIterator<Item = Change>, reservation: Reservation) -> Submitted {
-        self.submit_logged(changes.into_iter().collect(), &[], reservation)
+        self.submit_logged(
+            Submission { changes: changes.into_iter().collect(), ..Submission::default() },
+            reservation,
+        )
     }
 
     /// Like `submit`, but also commits entries for the [`SummaryLog`] atomically with the changes.
-    pub(crate) fn submit_logged(
-        &self,
-        changes: Vec<Change>,
-        summary_entries: &[u8],
-        reservation: Reservation,
-    ) -> Submitted {
-        self.push(changes, summary_entries, reservation.0)
+    pub(crate) fn submit_logged(&self, submission: Submission, reservation: Reservation) -> Submitted {
+        self.push(submission, reservation.0)
     }
 
     /// Returns the log of each commit's effect on the object counts and the anti-entropy checksums. At startup, the node restores
@@ -208,7 +207,7 @@ impl Committer {
     /// Fails if the batch that contains the barrier fails, or if the committer has stopped.
     #[must_use]
     pub fn barrier(&self) -> Submitted {
-        self.push(Vec::new(), &[], Permits { is_urgent: true, ..Permits::default() })
+        self.push(Submission::default(), Permits { is_urgent: true, ..Permits::default() })
     }
 
     /// Like [`barrier`](Self::barrier), but then commits nothing until `hold` is cancelled, which the caller must ensure. Meanwhile,
@@ -219,7 +218,7 @@ impl Committer {
         if queue.is_closed {
             return Submitted::completed(Err(shared.closed_error()));
         }
-        let submitted = queue.push(Vec::new(), &[], Permits { is_urgent: true, ..Permits::default() });
+        let submitted = queue.push(Submission::default(), Permits { is_urgent: true, ..Permits::default() });
         queue.hold_after_last(hold);
         shared.wake_if_due(queue);
         submitted
@@ -299,7 +298,7 @@ impl Committer {
         }
     }
 
-    fn push(&self, changes: Vec<Change>, summary_entries: &[u8], permits: Permits) -> Submitted {
+    fn push(&self, submission: Submission, permits: Permits) -> Submitted {
         let shared = &self.0.shared;
         let mut queue = shared.queue.lock();
         if queue.is_closed {
@@ -307,7 +306,7 @@ impl Committer {
         }
         // A deferred write starts the deferral timer, unless the timer is already running.
         let needs_timer = !permits.is_urgent && !std::mem::replace(&mut queue.has_timer, true);
-        let submitted = queue.push(changes, summary_entries, permits);
+        let submitted = queue.push(submission, permits);
         shared.wake_if_due(queue);
         if needs_timer {
             tokio::spawn(shared.clone().end_deferral());

@@ -5,6 +5,7 @@ use super::completion::{Completion, Submitted};
 use crate::fault_injection;
 use crate::storage::error::StorageError;
 use annulus_engine::{Change, check_keys};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -15,7 +16,15 @@ pub(super) const BATCH_CHANGES_MAX: usize = 1024;
 /// A batch is full once it has this many bytes.
 pub(super) const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// Changes that are committed together.
+/// Changes that must be committed atomically. Those of one key, or of a key and its slot's record, need no allocation.
+#[derive(Default)]
+pub(crate) struct Submission {
+    pub(crate) changes: SmallVec<[Change; 2]>,
+    /// Entries for the summary log.
+    pub(crate) log: SmallVec<[u8; 32]>,
+}
+
+/// The submissions that are committed together.
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) changes: Vec<Change>,
@@ -62,9 +71,9 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn push(&mut self, changes: Vec<Change>, log: &[u8], permits: Permits) -> Submitted {
+    pub(super) fn push(&mut self, Submission { changes, log }: Submission, permits: Permits) -> Submitted {
         if let Err(error) = check_keys(&changes) {
-            return self.push_rejected(changes, permits, error.into());
+            return self.push_rejected(changes.into_vec(), permits, error.into());
         }
         if !self.batches.back().is_some_and(Batch::has_capacity) {
             self.batches.push_back(Batch::default());
@@ -76,7 +85,7 @@ impl Queue {
             batch.unlogged.extend((batch.changes.len()..).take(changes.len()));
         }
         batch.changes.extend(changes);
-        batch.log.extend_from_slice(log);
+        batch.log.extend_from_slice(&log);
         batch.permits.add(permits);
         // A deliberate bug, to check that the tests detect it.
         if fault_injection::is_enabled("ack-before-sync") {

@@ -1,0 +1,122 @@
+//! Spares a node that is not a replica from fetching a key's object from every replica that it queries. One replica returns the object,
+//! or executes the client's command and returns the reply. The others return a *summary*, which has only the object's hash.
+//!
+//! If the hashes differ, or a write-back may be needed, the read is repeated with whole objects.
+
+use super::large::SMALL_BYTES_MAX;
+use super::repair::Responses;
+use super::{QuorumRead, decode_object};
+use crate::coordinator::Coordinator;
+use crate::replica::{HashedValue, Replica, storage_key};
+use annulus_proto::v1::found::{self, Summary};
+use annulus_store::{Objects, Snapshot, is_page, placeholder_actor, referenced_collections};
+use bytes::Bytes;
+use dynamo::anti_entropy::item_hash;
+use dynamo::hlc::Hlc;
+use dynamo::object::Object;
+use dynamo::token::slot;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+/// An object below this size is returned whole, which also saves the second read if copies differ.
+const SUMMARIZED_BYTES_MIN: usize = 256;
+
+/// What a read requests from the replicas.
+#[derive(Clone)]
+pub(super) enum Wanted {
+    /// The object from each, unless it equals this node's copy.
+    Objects,
+    /// The object from one, and hashes from the others.
+    OneObject,
+    /// The reply to this command from one, and hashes from the others.
+    Reply(Bytes),
+}
+
+/// What the responses of a quorum amount to.
+pub(super) enum Conclusion {
+    /// The objects of all responders are known.
+    Objects(Responses),
+    Reply(Bytes),
+    /// The read must be repeated with [`Wanted::Objects`].
+    NeedsObjects,
+}
+
+/// Gives a command one key, and the local copies of its pages up to a total of [`SMALL_BYTES_MAX`]. The command detects a stale page by
+/// the hash in its parent.
+struct OneKey {
+    replica: Arc<Replica>,
+    key: Bytes,
+    object: Object,
+    page_bytes: AtomicUsize,
+}
+
+impl Objects for OneKey {
+    fn get(&self, key: &Bytes) -> Option<Object> {
+        if *key == self.key {
+            return Some(self.object.clone());
+        }
+        if !is_page(key) || self.page_bytes.load(Relaxed) > SMALL_BYTES_MAX {
+            return None;
+        }
+        let page = self.replica.local_copy(key).ok()?.item.object;
+        self.page_bytes.fetch_add(page.len(), Relaxed);
+        decode_object(page).ok()
+    }
+}
+
+impl Coordinator {
+    /// Returns the summary of a local copy, with the reply to `command` unless that is empty. Returns `None` if the requester should get
+    /// the object instead.
+    pub(in crate::coordinator) async fn summarize(
+        &self,
+        key: &Bytes,
+        copy: HashedValue,
+        command: &Bytes,
+    ) -> Option<Summary> {
+        let (replica, bytes) = (&self.cluster.replica, copy.value.len());
+        if command.is_empty() {
+            return (bytes >= SUMMARIZED_BYTES_MIN).then(|| Summary { hash: copy.hash, ..Summary::default() });
+        }
+        let (object, flushed) = (decode_object(copy.value).ok()?, replica.flush_time_of(key));
+        let object = replica.without_flushed(key, object);
+        let has_pages = referenced_collections(&object).next().is_some();
+        if (bytes < SUMMARIZED_BYTES_MIN && !has_pages) || replica.wall.is_in_doubt() {
+            return None;
+        }
+        let objects =
+            Arc::new(OneKey { replica: replica.clone(), key: key.clone(), object, page_bytes: 0.into() });
+        let write_context =
+            replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
+        let snapshot = Snapshot { objects, slot: Some(slot(key)), write_context };
+        let is_slow = bytes > SMALL_BYTES_MAX || (has_pages && replica.reader().is_slow());
+        let reply = Box::pin(self.transactions.run_read(command, snapshot, is_slow)).await?;
+        Some(Summary { hash: copy.hash, reply, flushed: flushed.0 })
+    }
+}
+
+impl QuorumRead {
+    /// Takes the responses received so far, which must form a quorum.
+    pub(super) fn conclude(&self) -> Conclusion {
+        let (mut responses, summaries) = self.take_responses();
+        let Some(hash) = summaries.first().map(|(_, summary)| summary.hash) else {
+            return Conclusion::Objects(responses);
+        };
+        // Only reads of a single key request summaries.
+        let (key, token) = (&self.keys[0].key, self.keys[0].token);
+        let objects = || responses.objects.iter().flat_map(|(_, objects)| objects);
+        let has_hash = |found: &found::Object| item_hash(&storage_key(token, key), &found.object) == hash;
+        let are_equal = summaries.iter().all(|(_, summary)| summary.hash == hash) && objects().all(has_hash);
+        if !are_equal {
+            return Conclusion::NeedsObjects;
+        }
+        // A responder reports the flushes that it knows before its response, and the executing replica may have missed one.
+        let is_current = |summary: &&Summary| Hlc(summary.flushed) >= self.cluster.replica.flush_time_of(key);
+        let executed = summaries.iter().map(|(_, summary)| summary).find(|summary| !summary.reply.is_empty());
+        if let Some(summary) = executed.filter(is_current).filter(|_| !responses.may_need_write_back()) {
+            return Conclusion::Reply(summary.reply.clone());
+        }
+        let Some(object) = objects().next().cloned() else { return Conclusion::NeedsObjects };
+        responses.objects.extend(summaries.into_iter().map(|(member, _)| (member, vec![object.clone()])));
+        Conclusion::Objects(responses)
+    }
+}

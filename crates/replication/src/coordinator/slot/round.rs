@@ -1,0 +1,202 @@
+//! One round of a leader's requests to the replicas of its slot: sends the messages, and collects the responses.
+
+use super::Transactions;
+use super::replicas::SlotPlacement;
+use crate::peers::{PeerError, PeerResult, RESENDS_MAX, failure_reply, invalid_request};
+use crate::replica::ReplicaError;
+use annulus_proto::v1::{PaxosMessage, failure, reply, request::Operation};
+use bytes::Bytes;
+use dynamo::preference::{MemberIndex, Members};
+use dynamo::transaction::{Answer, Item, Message, Proposal};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+
+/// A round in progress. Dropping it ends the resending of requests, but their responses still reach the [`Inbox`].
+pub(super) struct Round<'a> {
+    transactions: &'a Arc<Transactions>,
+    placement: &'a SlotPlacement,
+    inbox: Arc<Inbox>,
+    sent: SmallVec<[Sent; 2]>,
+    /// Number of replicas whose response `next` has yet to return.
+    outstanding: usize,
+}
+
+/// A request to another node.
+struct Sent {
+    member: MemberIndex,
+    request: PaxosMessage,
+    resends: usize,
+}
+
+/// The responses that have arrived and have not been taken, and the task that waits for them.
+#[derive(Default)]
+pub(super) struct Inbox(Mutex<(Responses, Option<Waker>)>);
+
+type Responses = SmallVec<[(MemberIndex, Response); 2]>;
+
+enum Response {
+    Answer(Answer),
+    /// A reply that is not a Paxos answer, such as a failure or `StaleEpoch`.
+    Refusal(Box<reply::Result>),
+    Error(PeerError),
+}
+
+impl Inbox {
+    fn push(&self, member: MemberIndex, response: Response) {
+        let mut inbox = self.0.lock();
+        inbox.0.push((member, response));
+        let waker = inbox.1.take();
+        drop(inbox);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    async fn pop(&self) -> (MemberIndex, Response) {
+        poll_fn(|cx| {
+            let (responses, waker) = &mut *self.0.lock();
+            if responses.is_empty() {
+                *waker = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            Poll::Ready(responses.remove(0))
+        })
+        .await
+    }
+
+    /// Returns the replicas whose acceptance of a proposal has arrived, but was not taken during the round.
+    pub(super) fn late_acceptances(&self) -> Members {
+        let (responses, _) = &*self.0.lock();
+        let accepted =
+            responses.iter().filter(|(_, response)| matches!(response, Response::Answer(Answer::Accepted)));
+        accepted.map(|(member, _)| *member).collect()
+    }
+}
+
+impl From<PeerResult> for Response {
+    fn from(result: PeerResult) -> Self {
+        match result {
+            Ok(reply::Result::Stored(_)) => Self::Answer(Answer::Accepted),
+            Ok(reply::Result::PaxosAnswer(answer)) => Answer::decode(answer)
+                .map_or_else(|error| Self::Refusal(invalid_request(error).into()), Self::Answer),
+            Ok(refusal) => Self::Refusal(refusal.into()),
+            Err(error) => Self::Error(error),
+        }
+    }
+}
+
+impl<'a> Round<'a> {
+    pub(super) fn new(transactions: &'a Arc<Transactions>, placement: &'a SlotPlacement) -> Self {
+        Self { transactions, placement, inbox: Arc::default(), sent: SmallVec::new(), outstanding: 0 }
+    }
+
+    /// Sends a message to replicas, which may include this node. `patched` are the items of a conditional proposal, for the peers that
+    /// support patches.
+    pub(super) fn send(&mut self, members: &[MemberIndex], message: Message, patched: Option<&[Item]>) {
+        let (cluster, placement) = (&self.transactions.cluster, self.placement);
+        let (me, mut whole, mut with_patches) = (placement.installed.me, None, None);
+        self.outstanding += members.len();
+        for &member in members.iter().filter(|&&member| me != Some(member)) {
+            let supports_patches =
+                || cluster.peers.by_index(member).is_some_and(|peer| peer.hello().supports_patches);
+            let request = match (&message, patched) {
+                (Message::AcceptIfCopiesMatch(proposal, keys), Some(items)) if supports_patches() => {
+                    with_patches.get_or_insert_with(|| self.encode_with_patches(proposal, keys, items))
+                }
+                _ => whole.get_or_insert_with(|| placement.paxos_message(&message, cluster.replica.now())),
+            };
+            self.send_to_peer(member, request.clone());
+            self.sent.push(Sent { member, request: request.clone(), resends: 0 });
+        }
+        if let Some(me) = me.filter(|me| members.contains(me)) {
+            self.answer_locally(me, message);
+        }
+    }
+
+    fn encode_with_patches(&self, proposal: &Proposal, keys: &[(Bytes, u64)], items: &[Item]) -> PaxosMessage {
+        let bytes = |items: &[Item]| items.iter().map(|item| item.object.len() as u64).sum::<u64>();
+        let message =
+            Message::AcceptIfCopiesMatch(Proposal { items: items.to_vec(), ..proposal.clone() }, keys.to_vec());
+        let saved_bytes = bytes(&proposal.items).saturating_sub(bytes(items));
+        PaxosMessage {
+            saved_bytes,
+            ..self.placement.paxos_message(&message, self.transactions.cluster.replica.now())
+        }
+    }
+
+    fn send_to_peer(&self, member: MemberIndex, request: PaxosMessage) {
+        let (peer, inbox) = (self.transactions.cluster.peers.by_index(member), self.inbox.clone());
+        let on_reply = move |result: PeerResult| inbox.push(member, result.into());
+        // A Paxos request names a slot, so its key is empty.
+        let sent = peer.ok_or(PeerError::Down).and_then(|peer| {
+            peer.send(Bytes::new(), self.placement.placement_epoch, Operation::Paxos(request), on_reply)
+        });
+        if let Err(error) = sent {
+            self.inbox.push(member, Response::Error(error));
+        }
+    }
+
+    /// Uses a task, so that the local work completes even if other replicas form a quorum first.
+    fn answer_locally(&self, me: MemberIndex, message: Message) {
+        let (transactions, inbox) = (self.transactions.clone(), self.inbox.clone());
+        let (slot, placement_epoch) = (self.placement.slot, self.placement.placement_epoch);
+        // This guard keeps garbage collection from removing tombstones while the task may still store an older value of a key.
+        let operation = transactions.cluster.replica.grace_period_guard();
+        tokio::spawn(async move {
+            let _operation = operation;
+            let answered = match transactions.answer_as_replica(slot, message, placement_epoch).await {
+                Ok((answer, Some(durable))) => durable.await.map(|()| answer).map_err(ReplicaError::from),
+                answered => answered.map(|(answer, _)| answer),
+            };
+            let refusal = |error| Response::Refusal(transactions.cluster.error_reply(error).into());
+            inbox.push(me, answered.map_or_else(refusal, Response::Answer));
+        });
+    }
+
+    /// Waits for the next response. `Err` holds a reply that is not a Paxos answer. Returns `None` once all replicas have responded.
+    /// Cancel-safe.
+    pub(super) async fn next(&mut self) -> Option<(MemberIndex, Result<Answer, reply::Result>)> {
+        while self.outstanding > 0 {
+            let (member, response) = self.inbox.pop().await;
+            let sent = self.sent.iter_mut().find(|sent| sent.member == member);
+            let is_resent = sent.as_ref().is_some_and(|sent| sent.resends > 0);
+            let unknown = |error: &PeerError| failure_reply(failure::Code::Unknown, &error.to_string());
+            let answer = match (response, sent) {
+                // Resending is safe, because a replica gives the same answer to a duplicate.
+                (Response::Error(PeerError::Lost), Some(sent)) if sent.resends < RESENDS_MAX => {
+                    sent.resends += 1;
+                    let request = sent.request.clone();
+                    self.send_to_peer(member, request);
+                    continue;
+                }
+                (Response::Answer(answer), _) => Ok(answer),
+                // If a resent request fails, the replica may still have accepted an earlier copy.
+                (Response::Error(_), _) if is_resent => Err(unknown(&PeerError::Lost)),
+                (Response::Refusal(refusal), _) => match *refusal {
+                    reply::Result::Failure(_) if is_resent => Err(unknown(&PeerError::Lost)),
+                    refusal => Err(refusal),
+                },
+                (Response::Error(error @ (PeerError::Down | PeerError::Overloaded)), _) => {
+                    Err(failure_reply(failure::Code::Unavailable, &error.to_string()))
+                }
+                (Response::Error(error), _) => Err(unknown(&error)),
+            };
+            self.outstanding -= 1;
+            return Some((member, answer));
+        }
+        None
+    }
+
+    /// Whether `next` has returned the responses of all replicas.
+    pub(super) fn is_complete(&self) -> bool {
+        self.outstanding == 0
+    }
+
+    /// Ends the round. Returns the inbox if more responses may arrive in it.
+    pub(super) fn finish(self) -> Option<Arc<Inbox>> {
+        // The waker would keep the memory of its task allocated.
+        self.inbox.0.lock().1 = None;
+        (self.outstanding > 0).then_some(self.inbox)
+    }
+}

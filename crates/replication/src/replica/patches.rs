@@ -1,0 +1,35 @@
+//! Converts the objects of a proposal to [patches](patch) against the local copies, and back.
+
+use super::{Replica, ReplicaError};
+use bytes::Bytes;
+use dynamo::transaction::{Item, patch};
+
+/// Maximum total size of the objects that the patches of one proposal yield. No leader proposes as much.
+const PATCHED_BYTES_MAX: usize = 64 << 20;
+
+impl Replica {
+    /// Returns the items with a patch in place of each object for which that pays, or `None` if it pays for none.
+    pub(crate) fn create_patches(&self, items: &[Item]) -> Result<Option<Vec<Item>>, ReplicaError> {
+        let mut patched = None;
+        for (index, Item { key, object }) in items.iter().enumerate() {
+            if object.len() > patch::WHOLE_BYTES_MAX
+                && let Some(patch) = patch::create(&self.local_copy(key)?.item.object, object)
+            {
+                patched.get_or_insert_with(|| items.to_vec())[index].object = patch;
+            }
+        }
+        Ok(patched)
+    }
+
+    /// Replaces each patch with its object. Returns `false` if a patch does not fit the local copy, or is invalid.
+    pub(super) fn apply_patches(&self, items: &mut [Item]) -> Result<bool, ReplicaError> {
+        let mut bytes = 0;
+        for item in items.iter_mut().filter(|item| patch::is_patch(&item.object)) {
+            let object = patch::apply(&self.local_copy(&item.key)?.item.object, &item.object);
+            bytes += object.as_ref().map_or(0, Bytes::len);
+            let Some(object) = object.filter(|_| bytes <= PATCHED_BYTES_MAX) else { return Ok(false) };
+            item.object = object;
+        }
+        Ok(true)
+    }
+}
