@@ -3743,6 +3743,12 @@ spec:
                 description: Spreads the replicas of each key across zones.
                 nullable: true
                 properties:
+                  localReads:
+                    description: |-
+                      Whether reads keep their values within the client's zone. The client Service then prefers nodes in that zone, and other zones
+                      return only hashes. Reads stay linearizable. It pays for replies of several kilobytes, and concentrates load if most clients
+                      share a zone.
+                    type: boolean
                   topologyKey:
                     description: >-
                       Label of the Kubernetes nodes whose value identifies the failure domain, such

@@ -111,11 +111,14 @@ pub fn client_service(cluster: &KeyValueCluster) -> Service {
     if is_awaiting_restore(cluster) || promoted_standby(cluster).is_some() {
         selector.insert(BLOCK_CLIENTS_LABEL.to_owned(), "true".to_owned());
     }
+    let has_local_reads = cluster.spec.zones.as_ref().is_some_and(|zones| zones.local_reads);
     let mut service = Service {
         metadata: metadata(cluster, name),
         spec: Some(ServiceSpec {
             selector: Some(selector),
             ports: Some([("resp", RESP_PORT), ("grpc", GRPC_PORT)].map(port).to_vec()),
+            // A value stays within a zone only if the client connects to a node in its own zone.
+            traffic_distribution: has_local_reads.then(|| "PreferClose".to_owned()),
             ..ServiceSpec::default()
         }),
         ..Service::default()

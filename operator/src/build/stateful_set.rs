@@ -435,6 +435,9 @@ fn node_arguments(cluster: &KeyValueCluster) -> Vec<String> {
     if cluster.spec.consistency.as_ref().is_some_and(|consistency| consistency.read_leases == Some(false)) {
         arguments.push("--no-read-leases".to_owned());
     }
+    if cluster.spec.zones.as_ref().is_some_and(|zones| zones.local_reads) {
+        arguments.push("--zone-local-reads".to_owned());
+    }
     arguments
 }
 

@@ -28,6 +28,11 @@ pub struct Zones {
             .message("spec.zones.weights must be from 1 to 100")
     )]
     pub weights: BTreeMap<String, i32>,
+    /// Whether reads keep their values within the client's zone. The client Service then prefers nodes in that zone, and other zones
+    /// return only hashes. Reads stay linearizable. It pays for replies of several kilobytes, and concentrates load if most clients
+    /// share a zone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub local_reads: bool,
 }
 
 /// Limits for rolling restarts.

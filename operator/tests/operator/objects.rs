@@ -331,6 +331,16 @@ fn only_disabling_read_leases_changes_the_pods() {
     assert_eq!(node_container(&with(false)).args.unwrap(), expected);
 }
 
+#[test]
+fn zone_local_reads_change_the_pods_and_the_client_service() {
+    for (zones, traffic_distribution) in [("{}", None), ("{localReads: true}", Some("PreferClose"))] {
+        let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n  zones: {zones}\n")));
+        let has_flag = node_container(&built).args.unwrap().contains(&"--zone-local-reads".to_owned());
+        assert_eq!(has_flag, traffic_distribution.is_some());
+        assert_eq!(built.client_service.spec.unwrap().traffic_distribution.as_deref(), traffic_distribution);
+    }
+}
+
 /// With a custom Secret of users (`auth.secretName`), TLS is required by default, so that passwords are not sent in plaintext.
 #[test]
 fn client_tls_follows_the_spec_and_defaults_to_required_for_custom_users() {
