@@ -9,11 +9,14 @@
 //! * `caching`: client-side caching.
 //! * `checkpoint`: a node restores its key counts and checksums after a crash.
 //! * `converge`: anti-entropy.
+//! * `cost`: bounds on the allocations of commands, and on the bytes that they send between nodes.
 //! * `events`: keyspace events.
 //! * `flushed`: `FLUSHDB` and `FLUSHALL`.
 //! * `large`: large collections.
+//! * `patches`: proposals that carry the difference from the stored object.
 //! * `stall`: a joining node copies from a replica that stops responding.
 //! * `streams`: the streams that carry requests between nodes, not Redis streams.
+//! * `summaries`: reads for which replicas return a hash or a reply instead of the object.
 //! * `transfers`: commands such as `RENAME` that move a value to another hash slot.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
@@ -27,6 +30,7 @@ mod clocks;
 mod cluster;
 mod contention;
 mod converge;
+mod cost;
 mod databases;
 mod evacuation;
 mod events;
@@ -44,7 +48,9 @@ mod linearizable;
 mod newer_ring;
 mod outage;
 mod partitions;
+mod patches;
 mod peer_auth;
+mod publishing;
 mod quorum;
 mod races;
 mod rollout;
@@ -56,6 +62,7 @@ mod slow_disk;
 mod snapshots;
 mod stall;
 mod streams;
+mod summaries;
 mod traffic;
 mod transfers;
 mod version_vectors;

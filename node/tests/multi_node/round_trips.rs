@@ -4,7 +4,7 @@ use super::cluster::with_value;
 use super::virtual_time::{START_MS, VirtualRing, query};
 use annulus_proto::v1::{InstallRingRequest, SignedRing};
 use annulus_redis::collections::is_page;
-use annulus_replication::replica::{split_storage_key, storage_key};
+use annulus_replication::replica::split_storage_key;
 use annulus_replication::storage::{Change, Engine, Keyspace, ScanRange};
 use bytes::Bytes;
 use dynamo::object::Object;
@@ -42,14 +42,10 @@ struct Scenario {
 impl Scenario {
     fn new() -> Self {
         let ring = VirtualRing::with_size(NODES, 64);
-        let replicas_of = |key: &str| {
-            let placement = ring.view.placement(ring.view.partition(ring.view.token(key.as_bytes()))).unwrap();
-            [0, 1, 2].map(|index| usize::from(placement.preference[index].0))
-        };
-        let replicas = replicas_of(KEY);
-        let is_disjoint = |key: &String| replicas_of(key).iter().all(|node| !replicas.contains(node));
+        let replicas = ring.replicas(KEY);
+        let is_disjoint = |key: &String| ring.replicas(key).iter().all(|node| !replicas.contains(node));
         let home_key = (0..1000).map(|number| format!("home{number}")).find(is_disjoint).unwrap();
-        let home = replicas_of(&home_key);
+        let home = ring.replicas(&home_key);
         let outsider = (0..NODES).find(|node| !replicas.contains(node) && !home.contains(node)).unwrap();
         Self { ring, replicas, home_key, home: home[0], outsider }
     }
@@ -153,10 +149,7 @@ async fn no_reply_depends_on_the_stale_copy_of_a_restarted_leader() {
         let old = with_value(&Object::default(), 1, START_MS - 2, b"1");
         let new = with_value(&old, 1, START_MS - 1, b"7");
         for (node, object) in scenario.replicas.into_iter().zip([&old, &new, &new]) {
-            let key = storage_key(scenario.ring.view.token(KEY.as_bytes()), KEY.as_bytes());
-            scenario.ring.engines[node]
-                .commit(&[Change::Put { space: Keyspace::Data, key, value: object.encode() }])
-                .unwrap();
+            scenario.ring.preload_on(node, KEY, object);
         }
         scenario.ring.start().await;
         assert_eq!(scenario.eval(script).await.await.unwrap(), Ok(expected), "{script}");
@@ -296,7 +289,7 @@ async fn read_finds_a_write_that_the_former_leaseholder_has_missed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pages_arrive_with_the_head_and_stale_pages_are_fetched_again() {
+async fn large_collection_is_read_in_one_round_trip_unless_its_pages_are_stale() {
     let mut scenario = Scenario::new();
     scenario.ring.start().await;
     let mut client = scenario.ring.client(scenario.outsider).await;

@@ -14,6 +14,7 @@ use dynamo::object::Object;
 use dynamo::ring::{Quorums, RingView, to_json};
 use dynamo::token::{HashKey, PartitionCount};
 use futures::StreamExt;
+use rand::distr::SampleString;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo};
 use std::collections::HashMap;
@@ -71,6 +72,8 @@ pub struct Network {
     pub messages: AtomicU64,
     /// Number of bytes that were relayed between nodes.
     pub bytes: AtomicU64,
+    /// The same for each link, given as sender and receiver.
+    pub bytes_by_link: Mutex<HashMap<[usize; 2], u64>>,
     /// The links on which messages are held back, each given as sender and receiver.
     pub cut: watch::Sender<Vec<[usize; 2]>>,
     /// The nodes whose outgoing connections are held back. Connections that other nodes open to them still work.
@@ -92,12 +95,22 @@ impl VirtualRing {
     }
 
     pub fn with_quorums(nodes: usize, partitions: u32, quorums: Quorums) -> Self {
+        Self::with_zones(nodes, partitions, quorums, |_| None)
+    }
+
+    pub fn with_zones(
+        nodes: usize,
+        partitions: u32,
+        quorums: Quorums,
+        zone_of: fn(usize) -> Option<String>,
+    ) -> Self {
         let member = |node: usize| DesiredMember {
             // `CLUSTER` is the UUID of the test cluster.
             incarnation: incarnation(node),
             name: format!("node-{node}"),
             peer_address: format!("peer:{node}"),
             client_address: format!("client:{node}"),
+            zone: zone_of(node),
             ..DesiredMember::default()
         };
         let desired = DesiredRing {
@@ -127,6 +140,23 @@ impl VirtualRing {
             http_ports: (0..nodes).map(|_| Port::default()).collect(),
             running: Vec::new(),
         }
+    }
+
+    /// Returns the three replicas of a key, starting with its leader.
+    pub fn replicas(&self, key: &str) -> [usize; 3] {
+        let placement = self.view.placement(self.view.partition(self.view.token(key.as_bytes()))).unwrap();
+        [0, 1, 2].map(|index| usize::from(placement.preference[index].0))
+    }
+
+    /// Returns a node that is not a replica of the key.
+    pub fn outsider(&self, key: &str) -> usize {
+        (0..self.engines.len()).find(|node| !self.replicas(key).contains(node)).unwrap()
+    }
+
+    /// Stores an object on one node, before the nodes start.
+    pub fn preload_on(&self, node: usize, key: &str, object: &Object) {
+        let key = storage_key(self.view.token(key.as_bytes()), key.as_bytes());
+        self.engines[node].commit(&[Change::Put { space: Keyspace::Data, key, value: object.encode() }]).unwrap();
     }
 
     /// Stores this object under each key on every node, before the nodes start.
@@ -310,6 +340,7 @@ async fn relay(
         }
         network.messages.fetch_add(1, Relaxed);
         network.bytes.fetch_add(bytes as u64, Relaxed);
+        *network.bytes_by_link.lock().unwrap().entry(ends).or_default() += bytes as u64;
         to.write_all(&buffer[..bytes]).await?;
     }
 }
@@ -324,4 +355,9 @@ pub fn command(line: &str) -> redis::Cmd {
 /// Sends the [`command`] that `line` contains, and returns the reply. Panics on an error.
 pub async fn query<T: redis::FromRedisValue>(client: &mut MultiplexedConnection, line: &str) -> T {
     command(line).query_async(client).await.unwrap_or_else(|error| panic!("{line}: {error}"))
+}
+
+/// Returns random letters and digits, which do not compress.
+pub fn random_text(bytes: usize) -> String {
+    rand::distr::Alphanumeric.sample_string(&mut rand::rng(), bytes)
 }

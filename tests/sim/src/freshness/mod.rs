@@ -101,8 +101,9 @@ fn parse_number(number: &Bytes) -> Option<u64> {
     std::str::from_utf8(number).ok()?.parse().ok()
 }
 
-/// Returns the item that the `RPUSH` at this index in `History::requests` adds.
+/// Returns the item that the `RPUSH` at this index in `History::requests` adds. A list of two items is large enough for nodes to
+/// exchange patches and summaries instead of the object.
 #[must_use]
 pub fn item_of(request_index: usize) -> Bytes {
-    Bytes::from(format!("item-{request_index}"))
+    Bytes::from(format!("item-{request_index:.<130}"))
 }

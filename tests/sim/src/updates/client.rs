@@ -71,7 +71,11 @@ impl Client {
         let index = self.rng.random_range(0..2);
         let amount = self.rng.random_range(-AMOUNT_LIMIT..AMOUNT_LIMIT);
         let name = |kind: &str, number: u32| Bytes::from(format!("{kind}{number}"));
-        let member = name("m", self.rng.random_range(0..4));
+        // One member is so long that nodes exchange patches and summaries instead of the objects that contain it.
+        let member = match self.rng.random_range(0..4_u32) {
+            0 => name(&"m".repeat(300), 0),
+            number => name("m", number),
+        };
         let (key, command) = match self.rng.random_range(0..100) {
             0..15 => (name("counter-", index), Command::Increment(amount)),
             15..27 => (name("set-", index), Command::Add(member)),
