@@ -19,7 +19,7 @@ use annulus_proto::v1::snapshot_request::Step as CutStep;
 use annulus_proto::v1::{ExportRequest, SlotRange, SnapshotRequest};
 use annulus_replication::net;
 use annulus_replication::storage::Keyspace;
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dynamo::token::slot;
 use dynamo::transaction::Record;
 use futures::future::{join_all, try_join_all};
@@ -368,22 +368,19 @@ impl<'a> Fixture<'a> {
         Ok(fixture)
     }
 
-    /// Creates mutually dependent intents, and resolves the one in [`HOME`]. Starts over if background recovery resolves both.
+    /// Creates mutually dependent intents, and resolves the one in [`HOME`].
     async fn with_only_older_intent(harness: &'a Harness) -> Result<Self> {
-        for attempt in 0..5 {
-            let fixture @ Self { home, remote, .. } = Self::with_mutually_dependent_intents(harness).await?;
-            let restart = async {
-                sleep(SETTLE_TIME + ms(200) * attempt).await;
-                fixture.start(remote[2]);
-            };
-            let steps = [append(HOME)];
-            join!(fixture.commit_within(ms(6000), home[0], &steps), restart);
-            if fixture.is_undecided(remote[0], REMOTE) {
-                return Ok(fixture);
-            }
-            fixture.heal().await;
-        }
-        bail!("the older intent was resolved too early")
+        let fixture @ Self { home, remote, .. } = Self::with_mutually_dependent_intents(harness).await?;
+        // The recovery of `REMOTE` needs a second ballot. Slow links let the commit in `HOME` finish before that.
+        fixture.slow_down(&remote, &remote, ms(80));
+        let promised = || fixture.paxos_record(remote[2], REMOTE).promised();
+        let before = promised();
+        fixture.start(remote[2]);
+        harness.wait_until("the third replica has promised a new ballot", || promised() > before).await?;
+        fixture.commit_within(ms(6000), home[0], &[append(HOME)]).await;
+        harness.remove_fault(SLOW_LINKS);
+        ensure!(fixture.is_undecided(remote[0], REMOTE), "the older intent was resolved too early");
+        Ok(fixture)
     }
 }
 
