@@ -21,6 +21,7 @@ mod leader;
 mod lock;
 mod outcome;
 mod participant;
+mod placement;
 mod programs;
 mod queue;
 mod replicas;

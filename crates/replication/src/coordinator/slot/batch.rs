@@ -11,7 +11,7 @@
 use super::exactly_once::{is_abandoned, reply_without_executing};
 use super::home::Locks;
 use super::leader::{Leader, Leadership};
-use super::replicas::SlotPlacement;
+use super::placement::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction, Reply};
 use super::run::{ReadFrom, Run};
 use super::{Body, Transactions, extra_timeout, uncertain};

@@ -7,7 +7,8 @@
 //! In a two-phase commit across slots, a slot's part is an *intent*: a batch that is decided only if the transaction commits in its
 //! home slot. Until the leader knows that outcome, the intent is *in doubt*.
 
-use super::replicas::{PastRounds, SlotPlacement};
+use super::placement::SlotPlacement;
+use super::replicas::PastRounds;
 use super::{Transactions, unavailable};
 use crate::coordinator::attempt::BallotError;
 use crate::coordinator::get::decode_error;

@@ -13,7 +13,7 @@
 
 use super::leader::{Leader, Prepared};
 use super::lock::{Age, SlotGuard};
-use super::replicas::SlotPlacement;
+use super::placement::SlotPlacement;
 use super::run::ReadFrom;
 use super::{Transactions, extra_timeout};
 use crate::coordinator::attempt::{AttemptError, BallotError, Blocked};

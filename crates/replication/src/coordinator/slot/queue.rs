@@ -8,7 +8,7 @@
 use super::batch::{BATCH_BYTES_MAX, Batch};
 use super::home::Locks;
 use super::lock::SlotLock;
-use super::replicas::SlotPlacement;
+use super::placement::SlotPlacement;
 use super::request::{OTHER_SLOTS_MAX, QueuedTransaction};
 use super::{Transaction, Transactions, back_off, extra_timeout, unavailable, uncertain};
 use crate::coordinator::RequestError;

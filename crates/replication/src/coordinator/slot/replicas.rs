@@ -4,20 +4,19 @@
 //! machine, which performs no I/O. A slot's replicas are the *members* (nodes) in its preference list. While the slot moves to other
 //! nodes, it has two lists: the *serving* list, which answers reads, and a pending list. Both lists must accept a batch.
 
+use super::Transactions;
+use super::placement::SlotPlacement;
 use super::round::{Inbox, Round};
-use super::{Transactions, preference_list};
 use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::get::encode_object;
 use crate::fault_injection;
 use crate::peers::PeerError;
-use crate::replica::{ReplicaError, slot_token};
-use crate::ring_state::InstalledRing;
+use crate::replica::ReplicaError;
 use crate::storage::Submitted;
-use annulus_proto::v1::{Failure, PaxosMessage, failure, reply};
+use annulus_proto::v1::{Failure, failure, reply};
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
-use dynamo::transaction::{Answer, BallotNumber, Item, Message, Proposer, ReplicaLists, Step};
+use dynamo::transaction::{Answer, BallotNumber, Item, Message, Proposer, Step};
 use futures::future::BoxFuture;
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,16 +26,6 @@ use tokio::time::{Instant, sleep};
 /// How long a leader waits for the other replica after one has reported different copies. That replica may be down, and a quorum read
 /// does not need it.
 const MISMATCH_WAIT: Duration = Duration::from_millis(100);
-
-/// The ring, and therefore the preference lists, that a leader uses for a slot.
-pub(super) struct SlotPlacement {
-    pub(super) installed: Arc<InstalledRing>,
-    pub(super) slot: u16,
-    /// The version (epoch) of the ring in which the slot's lists last changed.
-    pub(super) placement_epoch: u64,
-    /// Whether this node is in the list that currently serves the slot.
-    pub(super) is_serving: bool,
-}
 
 /// What a leader has learned in its past rounds.
 #[derive(Default)]
@@ -58,25 +47,6 @@ impl PastRounds {
     }
 }
 
-impl SlotPlacement {
-    /// Wraps a message for a replica, together with the current time.
-    pub(super) fn paxos_message(&self, message: &Message, Hlc(now): Hlc) -> PaxosMessage {
-        PaxosMessage { slot: self.slot.into(), message: message.encode(), now, saved_bytes: 0 }
-    }
-
-    /// Returns the replicas that must agree, and their quorums.
-    pub(super) fn lists(&self) -> ReplicaLists {
-        let placement = self.installed.placement(slot_token(self.slot));
-        let mut lists = ReplicaLists::of(self.installed.view.ring(), placement);
-        if fault_injection::is_enabled("transaction-without-quorum") {
-            // Reduce the read quorum and all accept quorums to one replica.
-            lists.reading.1 = 1;
-            lists.accepting.iter_mut().for_each(|list| (list.required, list.preferred) = (1, 1));
-        }
-        lists
-    }
-}
-
 /// Describes a reply that is not a Paxos answer.
 fn reason_for(refusal: reply::Result) -> String {
     match refusal {
@@ -87,20 +57,6 @@ fn reason_for(refusal: reply::Result) -> String {
 }
 
 impl Transactions {
-    /// Returns the placement with which this node can lead a slot, or `None` if it is not in the serving list.
-    pub(super) fn placement_if_serving(&self, slot: u16) -> Result<Option<SlotPlacement>, RequestError> {
-        let placement = self.slot_placement(slot)?;
-        Ok(placement.is_serving.then_some(placement))
-    }
-
-    /// Returns the current placement of a slot, whether or not this node is in the serving list.
-    pub(super) fn slot_placement(&self, slot: u16) -> Result<SlotPlacement, RequestError> {
-        let installed = self.cluster.installed()?;
-        let is_serving = installed.me.is_some_and(|me| preference_list(&installed, slot).contains(&me));
-        let placement_epoch = installed.view.placement_epoch(slot_token(slot));
-        Ok(SlotPlacement { installed, slot, placement_epoch, is_serving })
-    }
-
     /// Fails if this node's storage is broken, or if it can connect to no other replica. A takeover would then only preempt a healthy
     /// leader, which may still reach this node.
     pub(super) fn check_can_lead(&self, placement: &SlotPlacement) -> Result<(), RequestError> {

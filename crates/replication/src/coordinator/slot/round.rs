@@ -1,7 +1,7 @@
 //! One round of a leader's requests to the replicas of its slot: sends the messages, and collects the responses.
 
 use super::Transactions;
-use super::replicas::SlotPlacement;
+use super::placement::SlotPlacement;
 use crate::peers::{PeerError, PeerResult, RESENDS_MAX, failure_reply, invalid_request};
 use crate::replica::ReplicaError;
 use annulus_proto::v1::{PaxosMessage, failure, reply, request::Operation};
