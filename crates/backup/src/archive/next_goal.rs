@@ -94,7 +94,7 @@ impl Archive {
                 Ok(next) if next.gap > position.number => {
                     format!("the archive has a gap at {}", rfc3339(next.gap_ms))
                 }
-                Ok(next) if !position.precedes(&next) => format!("{} has been started anew", self.root.path()),
+                Ok(next) if !position.precedes(&next) => format!("{} has been restarted", self.root.path()),
                 Ok(next) => {
                     match next.check_key(options.identity.as_ref()) {
                         Ok(()) => {}
@@ -178,7 +178,7 @@ mod tests {
             ("the same archive", (5500, 5000), (5500, 1000), true),
             ("rewritten since the standby has read it", (5500, 5000), (7000, 1000), false),
             ("an archiver of an earlier release", (5500, 5000), (0, 1000), true),
-            ("which has started anew", (5500, 5000), (0, 6000), false),
+            ("which has restarted", (5500, 5000), (0, 6000), false),
             ("a checkpoint of an earlier release", (0, 5000), (5500, 5200), true),
             ("and a new archive", (0, 5000), (9000, 6000), false),
         ] {
