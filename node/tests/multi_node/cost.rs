@@ -16,8 +16,11 @@ const COUNT: u64 = 60;
 /// Returns the bytes that a plain client's command sends between nodes. The client replaces `#` with the number of the repetition.
 async fn peer_bytes(ring: &VirtualRing, node: usize, line: &str) -> u64 {
     let mut client = ring.client(node).await;
-    query::<()>(&mut client, &line.replace('#', "0")).await;
-    sleep(Duration::from_millis(20)).await;
+    // Do not count what a new ballot or a read lease costs once.
+    for _ in 0..3 {
+        query::<()>(&mut client, &line.replace('#', "0")).await;
+        sleep(Duration::from_millis(20)).await;
+    }
     let before = ring.network.bytes.load(Relaxed);
     for number in 1..=COUNT {
         query::<()>(&mut client, &line.replace('#', &(number * 83).to_string())).await;

@@ -333,8 +333,8 @@ fn only_disabling_read_leases_changes_the_pods() {
 
 #[test]
 fn zone_local_reads_change_the_pods_and_the_client_service() {
-    for (zones, traffic_distribution) in [("{}", None), ("{localReads: true}", Some("PreferClose"))] {
-        let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n  zones: {zones}\n")));
+    for (setting, traffic_distribution) in [("", None), (", localReads: true", Some("PreferClose"))] {
+        let built = built(&PLAIN.replace("spec:\n", &format!("spec:\n  zones: {{topologyKey: zone{setting}}}\n")));
         let has_flag = node_container(&built).args.unwrap().contains(&"--zone-local-reads".to_owned());
         assert_eq!(has_flag, traffic_distribution.is_some());
         assert_eq!(built.client_service.spec.unwrap().traffic_distribution.as_deref(), traffic_distribution);
