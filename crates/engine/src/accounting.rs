@@ -187,6 +187,7 @@ impl Accounting {
                 garbage_bytes,
                 needed_bytes: tree.full_compaction_bytes() + HEADROOM_BYTES,
                 wasteful_for: wasteful_since.map(|since| since.elapsed()).unwrap_or_default(),
+                compacted_ago: tree.fully_compacted_at.lock().map(|at| at.elapsed()),
                 write_bytes_per_second: write_rate.update(tree.written_bytes.load(Relaxed)),
                 needs_rewrite: tree.needs_rewrite.load(Relaxed),
             };

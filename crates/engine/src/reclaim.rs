@@ -17,10 +17,10 @@ const GARBAGE_DELAY: Duration = Duration::from_secs(60);
 const URGENT_DIVISOR: u64 = 128;
 /// Minimum amount of garbage that justifies a compaction.
 const GARBAGE_BYTES_MIN: u64 = 256 << 10;
-/// Each full compaction also flushes the metadata tree twice, which on average rewrites a megabyte of it. Garbage below this size
-/// therefore accumulates for `SMALL_GARBAGE_DELAY`, unless space is short.
+/// Each full compaction also flushes the metadata tree twice, which on average rewrites a megabyte of it. For less garbage than this, a
+/// tree is therefore compacted at most once in `SMALL_GARBAGE_INTERVAL`, unless space is short.
 const SMALL_GARBAGE_BYTES: u64 = 2 << 20;
-const SMALL_GARBAGE_DELAY: Duration = Duration::from_secs(10);
+const SMALL_GARBAGE_INTERVAL: Duration = Duration::from_secs(10);
 /// A full compaction suspends leveled compaction of its tree. Level 0 can absorb about this many bytes of writes in the meantime.
 /// If the tree receives more, all commits stall.
 const ABSORBED_BYTES_MAX: f64 = 200e6;
@@ -37,6 +37,8 @@ pub(super) struct Candidate {
     pub(super) needed_bytes: u64,
     /// How long the tree has been [wasteful](Candidate::is_wasteful).
     pub(super) wasteful_for: Duration,
+    /// The time since the tree's last full compaction, if it has had one since the store was opened.
+    pub(super) compacted_ago: Option<Duration>,
     pub(super) write_bytes_per_second: f64,
     /// Whether a compaction was requested regardless of garbage.
     pub(super) needs_rewrite: bool,
@@ -90,7 +92,8 @@ pub(super) fn choose(candidates: &[Candidate], free: FreeSpace) -> Option<FullCo
     let fitting = candidates.iter().filter(|tree| tree.needed_bytes <= bytes_max);
     let is_urgent = fitting.clone().map(|tree| tree.garbage_bytes).sum::<u64>() > free.writable_bytes;
     let is_due = |tree: &&Candidate| {
-        let may_accumulate = tree.garbage_bytes < SMALL_GARBAGE_BYTES && tree.wasteful_for < SMALL_GARBAGE_DELAY;
+        let may_accumulate = tree.garbage_bytes < SMALL_GARBAGE_BYTES
+            && tree.compacted_ago.is_some_and(|ago| ago < SMALL_GARBAGE_INTERVAL);
         is_urgent && tree.has_garbage_fraction(URGENT_DIVISOR)
             || tree.has_garbage_fraction(IMMEDIATE_DIVISOR) && !may_accumulate
             || tree.is_wasteful() && tree.wasteful_for >= GARBAGE_DELAY
@@ -140,11 +143,12 @@ mod tests {
     }
 
     #[test]
-    fn a_little_garbage_accumulates_briefly_unless_space_is_short() {
-        assert_eq!(chosen(&[tree(1, 2, 1)], 300, 1000), None);
-        assert_eq!(chosen(&[tree(1, 2, 1)], 300, 0), Some((1, true)));
-        let after_delay = Candidate { wasteful_for: SMALL_GARBAGE_DELAY, ..tree(1, 2, 1) };
-        assert_eq!(chosen(&[after_delay], 300, 1000), Some((1, false)));
+    fn a_little_garbage_accumulates_after_a_compaction_unless_space_is_short() {
+        let compacted = |compacted_ago| [Candidate { compacted_ago, ..tree(1, 2, 1) }];
+        assert_eq!(chosen(&compacted(Some(Duration::ZERO)), 300, 1000), None);
+        assert_eq!(chosen(&compacted(Some(Duration::ZERO)), 300, 0), Some((1, true)));
+        assert_eq!(chosen(&compacted(Some(SMALL_GARBAGE_INTERVAL)), 300, 1000), Some((1, false)));
+        assert_eq!(chosen(&compacted(None), 300, 1000), Some((1, false)));
     }
 
     #[test]

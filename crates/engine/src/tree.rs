@@ -16,6 +16,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
 
 /// Minimum target size of a table. Small tables need less free space to compact, but fjall's cost of choosing and installing a
 /// compaction grows quadratically with their number.
@@ -62,6 +63,7 @@ pub(super) struct Tree {
     /// Bytes added to memtables since the store was opened.
     pub(super) written_bytes: AtomicU64,
     pub(super) is_compacting_fully: AtomicBool,
+    pub(super) fully_compacted_at: Mutex<Option<Instant>>,
     /// The number and size of the tree's live keys and values, as last reported by the node. While this is `None`, the tree is never
     /// fully compacted, unless it holds the index.
     pub(super) live: Mutex<Option<LiveData>>,
@@ -127,6 +129,7 @@ impl Tree {
             flush_bytes,
             written_bytes: AtomicU64::new(0),
             is_compacting_fully: AtomicBool::new(false),
+            fully_compacted_at: Mutex::default(),
             live: Mutex::default(),
             needs_rewrite: AtomicBool::new(false),
             uncompressed_bytes: Mutex::default(),
@@ -199,6 +202,7 @@ impl Tree {
         self.is_compacting_fully.store(true, Ordering::Relaxed);
         let compacted = self.keyspace.tree.major_compact(table_bytes(self.full_compaction_bytes()), watermark);
         self.is_compacting_fully.store(false, Ordering::Relaxed);
+        *self.fully_compacted_at.lock() = Some(Instant::now());
         compacted
     }
 
