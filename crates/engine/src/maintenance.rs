@@ -24,6 +24,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RELEASE_BYTES_MAX: u64 = 16 << 20;
 /// Replaces `RELEASE_BYTES_MAX` on a full disk.
 const RELEASE_BYTES_MIN: u64 = 256 << 10;
+/// Each release flushes the metadata tree, and every fourth flush rewrites that tree. Replaced tables and flushed memtables therefore
+/// wait for the next release for up to this long, while clients may still fill `AMPLE_SPACE_BYTES`.
+const RELEASE_DELAY: Duration = Duration::from_secs(5);
+const AMPLE_SPACE_BYTES: u64 = 1 << 30;
 /// A memtable is flushed for lack of disk space only if it has this size, and 1/`EARLY_FLUSH_DIVISOR` of the size of its tree.
 const EARLY_FLUSH_BYTES_MIN: u64 = 128 << 10;
 const EARLY_FLUSH_DIVISOR: u64 = 32;
@@ -46,7 +50,8 @@ pub(super) struct Maintenance {
     /// If the store was opened read-only for lack of disk space: the free space that it needs to be writable. A read-only store
     /// neither flushes nor compacts. `None` if the store is writable.
     read_only_below_bytes: Option<u64>,
-    /// The store's `committed_bytes` at the last call of `Store::release_obsolete`.
+    /// The time of the last call of `Store::release_obsolete`, and the store's `committed_bytes` at that time.
+    released_at: Instant,
     released_at_bytes: u64,
     /// The number of the oldest sealed journal, and the time at which it became the oldest.
     oldest_journal: Option<(u64, Instant)>,
@@ -60,13 +65,14 @@ impl Maintenance {
         journal_bytes_max: u64,
         read_only_below_bytes: Option<u64>,
     ) -> Self {
-        let (released_at_bytes, oldest_journal) = (0, None);
+        let (released_at, released_at_bytes, oldest_journal) = (Instant::now(), 0, None);
         Self {
             store,
             compactions,
             accounting,
             journal_bytes_max,
             read_only_below_bytes,
+            released_at,
             released_at_bytes,
             oldest_journal,
         }
@@ -112,7 +118,7 @@ impl Maintenance {
     }
 
     fn release_obsolete(&mut self) -> Result<(), fjall::Error> {
-        self.released_at_bytes = self.store.committed_bytes.load(Relaxed);
+        (self.released_at, self.released_at_bytes) = (Instant::now(), self.store.committed_bytes.load(Relaxed));
         self.store.release_obsolete().map(drop)
     }
 
@@ -135,9 +141,11 @@ impl Maintenance {
             }
             Some(_) => {}
             None => {
+                let may_wait = self.released_at.elapsed() < RELEASE_DELAY
+                    && self.accounting.latest().writable_bytes >= AMPLE_SPACE_BYTES;
                 if self.evict_journals()?
                     || self.is_release_due()
-                    || store.managed_trees().any(Tree::has_old_versions)
+                    || !may_wait && store.managed_trees().any(Tree::has_old_versions)
                 {
                     self.release_obsolete()?;
                 }
