@@ -11,7 +11,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::transaction::{
-    AcceptQuorum, Answer, BallotNumber, Item, LocalCopy, Message, NewBatch, Proposer, Record, Rejection,
+    AcceptQuorum, Answer, BallotNumber, Item, Items, LocalCopy, Message, NewBatch, Proposer, Record, Rejection,
     ReplicaLists, Step,
 };
 
@@ -95,8 +95,8 @@ pub fn main() {
     let (_, current) = &found[0];
     let written = current.overwrite(ballot.actor, value);
     // There is no previous batch, and no acknowledgements are required beyond the quorum.
-    let (previous_writes, required_acks) = (Vec::new(), 0);
-    let items = vec![Item { key, object: written.encode() }];
+    let (previous_writes, required_acks) = (Items::new(), 0);
+    let items = [Item { key, object: written.encode() }].into();
     leader.propose(NewBatch { items, previous_writes, ..NewBatch::default() }, required_acks);
     let Step::Decided(batch, _) = run_round("accept", &mut leader, &mut replicas) else {
         unreachable!("all accept")

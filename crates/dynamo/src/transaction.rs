@@ -116,6 +116,9 @@ pub struct Item {
     pub object: Bytes,
 }
 
+/// The items of a batch, which usually writes one key.
+pub type Items = smallvec::SmallVec<[Item; 1]>;
+
 impl Item {
     fn without_object(&self) -> Self {
         Self { key: self.key.clone(), object: Bytes::new() }
@@ -153,12 +156,12 @@ pub struct Proposal {
     /// The batch's ID, which stays the same when another leader re-proposes it.
     pub id: BatchId,
     /// The batch's writes.
-    pub items: Vec<Item>,
+    pub items: Items,
     /// The previous decided batch.
     pub previous_batch: Option<BatchId>,
     /// The keys of the previous batch. If the recipient may not have accepted that batch, each item also has the key's current
     /// object.
-    pub previous_writes: Vec<Item>,
+    pub previous_writes: Items,
     /// If set, the batch is an intent: acceptance by a quorum does not decide it.
     pub condition: Option<CommitCondition>,
     /// All [`Receipts`] of the slot, encoded. Only leaders decode them. An intent adds none, so they hold even if it aborts.

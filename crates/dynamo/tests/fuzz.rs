@@ -350,7 +350,7 @@ fn message_with_a_patch_has_a_kind_that_earlier_releases_reject() {
     let rng = &mut FuzzRng::new(1);
     let base = rng.bytes(1000);
     for (object, kind) in [(random_object(rng).encode(), 4), (patch::create(&base, &base).unwrap(), 5)] {
-        let items = vec![Item { key: "key".into(), object }];
+        let items = [Item { key: "key".into(), object }].into();
         let message = Message::AcceptIfCopiesMatch(Proposal { items, ..random_proposal(rng) }, Vec::new());
         let mut encoded = message.encode().to_vec();
         assert_eq!((encoded[1], Message::decode(encoded.clone().into())), (kind, Ok(message)));

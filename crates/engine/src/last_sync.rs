@@ -47,7 +47,8 @@ pub(super) fn read_numbers(path: &Path) -> Option<Vec<u64>> {
 
 /// Encodes numbers, followed by their checksum.
 pub(super) fn encode_numbers(numbers: &[u64]) -> Vec<u8> {
-    let mut bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
+    let mut bytes = Vec::with_capacity(size_of_val(numbers) + size_of::<u64>());
+    numbers.iter().for_each(|number| bytes.extend(number.to_le_bytes()));
     bytes.extend(xxh3_64(&bytes).to_le_bytes());
     bytes
 }

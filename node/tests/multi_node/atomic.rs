@@ -16,7 +16,7 @@ use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{DATA_LEVEL_RECEIPTS, PendingReplicas, Phase, Ring, RingView};
 use dynamo::token::slot;
-use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Item, Proposal, Record};
+use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Item, Items, Proposal, Record};
 use futures::StreamExt;
 use futures::future::join_all;
 use redis::aio::MultiplexedConnection;
@@ -221,9 +221,9 @@ fn preload_intent(ring: &VirtualRing, key: &str, condition: CommitCondition) {
         number: 1,
         placement_epoch: ring.view.epoch(),
         id: BatchId { ballot, number: 1 },
-        items: vec![item],
+        items: [item].into(),
         previous_batch: None,
-        previous_writes: Vec::new(),
+        previous_writes: Items::new(),
         receipts: Bytes::new(),
         condition: Some(condition),
     };

@@ -3,6 +3,8 @@
 
 use super::virtual_time::{VirtualRing, command, query, random_text};
 use annulus_fuzz::count_allocations;
+use annulus_replication::replica::storage_key;
+use annulus_replication::storage::{Engine, Keyspace};
 use dynamo::moves::DesiredRing;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -74,6 +76,26 @@ async fn a_write_sends_about_what_it_changes() {
         }
     }
     assert_eq!(exceeded, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_value_is_not_repeated_for_a_replica_whose_acceptance_is_in_flight() {
+    let ring = ring_with_large_values(3).await;
+    let [leader, _, third] = ring.replicas("k");
+    let mut client = ring.client(leader).await;
+    query::<()>(&mut client, "EXPIRE {k}session 1000").await;
+    ring.network.distant.lock().unwrap().push(third);
+    sleep(Duration::from_millis(20)).await;
+    let before = ring.network.bytes.load(Relaxed);
+    query::<()>(&mut client, "EXPIRE {k}session 1001").await;
+    query::<()>(&mut client, "EXPIRE {k}session 1002").await;
+    sleep(Duration::from_secs(1)).await;
+    let bytes = ring.network.bytes.load(Relaxed) - before;
+    assert!(bytes < 10_000, "{bytes} bytes for a value of 20,000");
+    // Only a replica that has accepted both batches has the last expiry time.
+    let key = storage_key(ring.view.token(b"{k}session"), b"{k}session");
+    let [own, distant] = [leader, third].map(|node| ring.engines[node].get(Keyspace::Data, &key).unwrap());
+    assert!(own.is_some() && own == distant);
 }
 
 #[tokio::test(start_paused = true)]

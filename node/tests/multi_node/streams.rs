@@ -9,7 +9,7 @@ use annulus_proto::v1::{Frame, PaxosMessage, Read, Request, read, reply, request
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::token::slot;
-use dynamo::transaction::{BallotNumber, BatchId, Item, Message, Proposal};
+use dynamo::transaction::{BallotNumber, BatchId, Item, Items, Message, Proposal};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -93,9 +93,9 @@ async fn waiting_requests_do_not_block_later_ones_on_the_stream() {
         number: 1,
         placement_epoch: ring.epoch,
         id: BatchId { ballot, number: 1 },
-        items: vec![Item { key: key.clone(), object }],
+        items: [Item { key: key.clone(), object }].into(),
         previous_batch: None,
-        previous_writes: Vec::new(),
+        previous_writes: Items::new(),
         receipts: Bytes::new(),
         condition: None,
     };

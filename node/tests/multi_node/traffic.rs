@@ -120,8 +120,7 @@ async fn without_read_leases_every_read_queries_another_node() {
         cluster.limits.read_leases = read_leases;
         cluster.start().await;
         // Connect to the key's first replica, which is the only one that may hold a lease.
-        let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();
-        let mut client = cluster.client(placement.preference[0].0.into()).await;
+        let mut client = cluster.client(cluster.replicas("key")[0]).await;
         let mut remote_reads = 0;
         for _ in 0..READS {
             let before = Traffic::of(&cluster);
@@ -141,8 +140,7 @@ async fn a_transaction_on_an_idle_slot_of_a_busy_leader_takes_one_round_trip() {
     let mut cluster = VirtualRing::with_size(3, PARTITIONS);
     cluster.start().await;
     // Connect to the key's first replica, which leads its hash slot.
-    let placement = cluster.view.placement(cluster.view.partition(cluster.view.token(b"key"))).unwrap();
-    let mut client = cluster.client(placement.preference[0].0.into()).await;
+    let mut client = cluster.client(cluster.replicas("key")[0]).await;
     let _: u64 = query(&mut client, "INCR key").await;
     cluster.network.latency_ms.store(LATENCY_MS, Ordering::Relaxed);
     sleep(Duration::from_secs(1)).await;

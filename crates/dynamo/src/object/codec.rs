@@ -47,6 +47,7 @@ pub(super) const ACTOR_BYTES_MIN: usize = 9;
 const ENTRY_BYTES_MIN: usize = ACTOR_BYTES_MIN + 2;
 /// A tombstone: the flags and the timestamp.
 const VALUE_BYTES_MIN: usize = 9;
+const VARINT_BYTES_MAX: usize = 10;
 
 /// The reason why the input is not a valid encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -148,7 +149,7 @@ impl Object {
     }
 }
 
-/// Reads fields sequentially, and checks every length against the remaining input.
+/// Reads fields sequentially, and checks every length against the remaining input, which must be contiguous.
 pub(crate) struct Reader<B> {
     rest: B,
 }
@@ -255,23 +256,30 @@ impl<B: Buf> Reader<B> {
         self.rest.try_get_u64_le().map_err(|_| CodecError::Truncated)
     }
 
+    #[inline]
     pub(crate) fn varint(&mut self) -> Result<u64, CodecError> {
-        let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
-            let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7f);
-            // The first nine bytes hold 63 bits, so the tenth may have only its lowest bit set.
-            if shift == 63 && byte > 1 {
-                return Err(CodecError::NotCanonical);
-            }
-            number |= bits << shift;
-            if byte & 0x80 == 0 {
-                let shortest = bits != 0 || shift == 0;
-                return if shortest { Ok(number) } else { Err(CodecError::NotCanonical) };
-            }
-        }
-        Err(CodecError::NotCanonical)
+        let (number, length) = match *self.rest.chunk() {
+            [byte @ ..0x80, ..] => (byte.into(), 1),
+            ref bytes => long_varint(bytes)?,
+        };
+        self.rest.advance(length);
+        Ok(number)
     }
+}
+
+/// Decodes a varint of at least two bytes, and returns it with its length.
+fn long_varint(bytes: &[u8]) -> Result<(u64, usize), CodecError> {
+    let mut number = 0;
+    for index in 0..VARINT_BYTES_MAX {
+        let byte = *bytes.get(index).ok_or(CodecError::Truncated)?;
+        number |= u64::from(byte & 0x7f) << (7 * index);
+        if byte < 0x80 {
+            // The first nine bytes hold 63 bits, so the tenth may have only its lowest bit set.
+            let is_canonical = byte != 0 && (index < VARINT_BYTES_MAX - 1 || byte == 1);
+            return if is_canonical { Ok((number, index + 1)) } else { Err(CodecError::NotCanonical) };
+        }
+    }
+    Err(CodecError::NotCanonical)
 }
 
 fn value_len(value: &Value) -> usize {
@@ -308,12 +316,17 @@ pub(crate) fn put_actor(bytes: &mut BytesMut, actor: Actor) {
 }
 
 pub(crate) fn put_varint(bytes: &mut impl BufMut, mut number: u64) {
-    while number >= 0x80 {
-        // The mask leaves seven bits.
-        bytes.put_u8((number & 0x7f) as u8 | 0x80);
-        number >>= 7;
+    if number < 0x80 {
+        return bytes.put_u8(number as u8);
     }
-    bytes.put_u8(number as u8);
+    // One write is cheaper than one for each byte.
+    let (mut encoded, mut last) = ([0; VARINT_BYTES_MAX], 0);
+    while number >= 0x80 {
+        encoded[last] = number as u8 | 0x80;
+        (number, last) = (number >> 7, last + 1);
+    }
+    encoded[last] = number as u8;
+    bytes.put_slice(&encoded[..=last]);
 }
 
 pub(super) fn varint_len(number: u64) -> usize {

@@ -284,8 +284,14 @@ impl Object {
 
     /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or has expired.
     pub(super) fn winner(&self) -> Option<&Value> {
-        let winner = self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot));
-        winner.map(|(_, value)| value)
+        self.only_sibling()
+            .or_else(|| self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot)).map(|(_, value)| value))
+    }
+
+    /// Returns the value of an object that has one entry with one value, as most do.
+    fn only_sibling(&self) -> Option<&Value> {
+        let [Entry { values, .. }] = &self.entries[..] else { return None };
+        values.first().filter(|_| values.len() == 1)
     }
 
     /// Returns whether the winning value comes from a plain (non-transactional) write. Unlike the result of a transaction, such a

@@ -68,7 +68,9 @@ impl Object {
     /// hash can hide the string.
     #[must_use]
     pub fn visible(&self, now_ms: u64) -> Option<Visible<'_>> {
-        let string_timestamp = self.string_timestamp(now_ms);
+        // The `winner` is the sibling with the latest timestamp.
+        let winner = self.winner();
+        let string_timestamp = self.string_timestamp(winner, now_ms);
         // A plain object has no cells and no tallies.
         let (_, kind) = if self.is_plain() {
             (string_timestamp?, Kind::String)
@@ -85,16 +87,13 @@ impl Object {
             ];
             kinds.into_iter().filter_map(|(newest, kind)| newest.map(|newest| (newest, kind))).max()?
         };
-        // The `winner` is the sibling with the latest timestamp.
         let expires_at_ms = match kind {
-            Kind::String => {
-                self.winner().filter(|value| value.is_live_at(now_ms)).and_then(|value| value.expires_at_ms)
-            }
+            Kind::String => winner.filter(|value| value.is_live_at(now_ms)).and_then(|value| value.expires_at_ms),
             _ => self.collection_expiry.and_then(|collection_expiry| collection_expiry.at_ms),
         };
         // Up to here, `Kind::String` stands for any single value. Its type byte determines the type that clients see.
         let is_single_value = kind == Kind::String;
-        let kind = match (kind, self.winner()) {
+        let kind = match (kind, winner) {
             (Kind::String, Some(Value { payload: Payload::Bytes(bytes), .. })) => kind_of(bytes),
             _ => kind,
         };
@@ -102,9 +101,11 @@ impl Object {
     }
 
     /// Returns the timestamp of the last write or increment of the string, if a string is readable at `now_ms`.
-    fn string_timestamp(&self, now_ms: u64) -> Option<Hlc> {
-        let winner = self.winner();
+    fn string_timestamp(&self, winner: Option<&Value>, now_ms: u64) -> Option<Hlc> {
         let written = winner.filter(|value| value.is_live_at(now_ms)).map(|value| value.timestamp);
+        if self.tallies.is_empty() {
+            return written;
+        }
         // A value's increments expire with the value.
         let expired = winner.is_some_and(|value| value.has_expired_at(now_ms));
         // Increments from before `replaced_at`, the last overwrite of the whole key, do not count.

@@ -25,7 +25,7 @@
 //! optional  = 0 | 1 value
 //! ```
 
-use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, Record, patch};
+use super::{Answer, BallotNumber, BatchId, CommitCondition, Item, Items, Message, Proposal, Record, patch};
 use crate::object::{CodecError, Context, Reader, VERSION, put_actor, put_bytes, put_varint};
 use crate::token::SLOTS;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -221,7 +221,11 @@ impl CommitCondition {
 
 /// A message with patches has its own kind, which releases before 0.8.0 reject. They would otherwise store a patch as an object.
 fn conditional_accept_kind(proposal: &Proposal) -> u8 {
-    if proposal.items.iter().any(|item| patch::is_patch(&item.object)) { 5 } else { 4 }
+    if proposal.items.iter().chain(&proposal.previous_writes).any(|item| patch::is_patch(&item.object)) {
+        5
+    } else {
+        4
+    }
 }
 
 fn new_buffer(size_hint: usize) -> BytesMut {
@@ -348,8 +352,13 @@ fn put_items(out: &mut BytesMut, items: &[Item]) {
     }
 }
 
-fn read_items(reader: &mut Input) -> Result<Vec<Item>, CodecError> {
-    reader.read_vec(ITEM_BYTES_MIN, |reader| Ok(Item { key: reader.bytes()?, object: reader.bytes()? }))
+fn read_items(reader: &mut Input) -> Result<Items, CodecError> {
+    let count = reader.count(ITEM_BYTES_MIN)?;
+    let mut items = Items::with_capacity(count);
+    for _ in 0..count {
+        items.push(Item { key: reader.bytes()?, object: reader.bytes()? });
+    }
+    Ok(items)
 }
 
 fn put_optional<T>(out: &mut BytesMut, value: Option<&T>, put: impl FnOnce(&mut BytesMut, &T)) {

@@ -17,6 +17,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Objects up to this size are always sent whole.
 pub const WHOLE_BYTES_MAX: usize = 256;
+/// Stands for an object of [`previous_writes`](super::Proposal::previous_writes) that the recipient should have from the previous
+/// proposal. The recipient must refuse the proposal if it has not accepted that one.
+pub const OMITTED: &[u8] = &[MARKER];
 /// The first byte of a patch, with which no object starts.
 const MARKER: u8 = 0xff;
 /// LZ4 looks back at most 64 KiB, which must cover a block and its dictionary.

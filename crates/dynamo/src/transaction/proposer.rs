@@ -5,12 +5,14 @@
 //! acceptance by a quorum does not decide it: the transaction's home slot does. A *list* is a preference list of replicas. A slot
 //! normally has one list, but has two while its partition (a range of slots) moves to other nodes.
 
-use super::{AcceptQuorum, Answer, BallotNumber, BatchId, CommitCondition, Item, Message, Proposal, ReplicaLists};
+use super::{
+    AcceptQuorum, Answer, BallotNumber, BatchId, CommitCondition, Item, Items, Message, Proposal, ReplicaLists,
+};
 use crate::object::Object;
 use crate::preference::{MemberIndex, Members};
 use crate::quorum::{Outcome, Progress, ReadQuorum, WriteQuorum, sorted};
 use bytes::Bytes;
-use smallvec::smallvec;
+use smallvec::{SmallVec, smallvec};
 use std::cmp::Ordering;
 
 /// The value of `required_acks` that requires no more than the usual quorum.
@@ -29,9 +31,9 @@ pub struct LocalCopy {
 #[derive(Clone, Debug, Default)]
 pub struct NewBatch {
     /// See [`Proposal::items`].
-    pub items: Vec<Item>,
+    pub items: Items,
     /// The previous batch's [keys](Proposer::previous_keys), with their current objects if [needed](Proposer::needs_previous_objects).
-    pub previous_writes: Vec<Item>,
+    pub previous_writes: Items,
     /// See [`Proposal::receipts`].
     pub receipts: Bytes,
 }
@@ -50,7 +52,7 @@ pub enum Step {
     /// The leader may now accept its own batch: deliver this message locally.
     AcceptLocally(MemberIndex, Box<Message>),
     /// The batch is decided: merge it into the local data, and notify the other replicas.
-    Decided(BatchId, Vec<Item>),
+    Decided(BatchId, Items),
     /// A quorum has accepted the intent. The leader must [commit](Proposer::commit) it or abandon its ballot.
     Prepared(BatchId),
     /// The takeover found an intent. The leader must learn its outcome from the home slot, and [resolve](Proposer::resolve) it.
@@ -90,7 +92,7 @@ pub struct Proposer {
 #[derive(Clone, Debug)]
 struct DecidedBatch {
     id: BatchId,
-    keys: Vec<Bytes>,
+    keys: SmallVec<[Bytes; 1]>,
     acceptances: Acceptances,
 }
 
@@ -272,7 +274,7 @@ impl Proposer {
             // would apply the intent when they learn that the ID is decided.
             Some(false) => {
                 let Proposal { previous_batch, previous_writes, receipts, .. } = intent;
-                let empty = NewBatch { items: Vec::new(), previous_writes, receipts };
+                let empty = NewBatch { items: Items::new(), previous_writes, receipts };
                 Proposal { previous_batch, ..self.next_batch(empty) }
             }
             None => intent,

@@ -8,7 +8,7 @@
 //! A proposal's `previous_writes` let a lagging replica catch up. They are the keys of the previous decided batch, with their current
 //! objects if the replica may lack them. Before accepting, a replica adds the keys of a displaced batch whose outcome it does not know.
 
-use super::{BallotNumber, BatchId, CommitCondition, Item, Proposal, receipts};
+use super::{BallotNumber, BatchId, CommitCondition, Item, Items, Proposal, receipts};
 use bytes::Bytes;
 
 /// The reason why a batch was not accepted. Nothing was changed.
@@ -105,11 +105,11 @@ impl Record {
     ///
     /// # Errors
     /// Fails with a [`Rejection`] if a higher ballot was promised, or if the proposal lacks the keys of a displaced batch.
-    pub fn accept(&mut self, mut proposal: Proposal) -> Result<Vec<Item>, Rejection> {
+    pub fn accept(&mut self, mut proposal: Proposal) -> Result<Items, Rejection> {
         self.check_promise(proposal.ballot).map_err(Rejection::Promised)?;
         if self.accepted.as_ref().is_some_and(|accepted| accepted.rank() >= proposal.rank()) {
             // A duplicate or stale proposal.
-            return Ok(Vec::new());
+            return Ok(Items::new());
         }
         let missing = self.missing_keys(&proposal);
         if !missing.is_empty() {
@@ -125,7 +125,7 @@ impl Record {
         let has_previous_batch = self.has_previous_batch(&proposal);
         let with_objects = proposal.previous_writes.iter_mut().filter(|item| !item.object.is_empty());
         let received = with_objects.map(|item| std::mem::replace(item, item.without_object()));
-        let received: Vec<Item> = received.filter(|_| !has_previous_batch).collect();
+        let received: Items = received.filter(|_| !has_previous_batch).collect();
         // An object that came with the proposal supersedes this replica's item for the same key.
         to_merge.retain(|own| received.iter().all(|item| item.key != own.key));
         to_merge.extend(received);
@@ -137,9 +137,9 @@ impl Record {
 
     /// Marks a batch as decided, and returns the items to merge into the data. Returns nothing if the batch is not the last
     /// accepted one, or was already marked as decided.
-    pub fn decide(&mut self, id: BatchId) -> Vec<Item> {
+    pub fn decide(&mut self, id: BatchId) -> Items {
         let Some(accepted) = self.accepted.as_mut().filter(|accepted| accepted.id == id && !self.decided) else {
-            return Vec::new();
+            return Items::new();
         };
         self.decided = true;
         accepted.condition = None;

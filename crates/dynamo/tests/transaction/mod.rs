@@ -17,7 +17,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Condition, Expiry, ExpiryCondition, Object, WriteContext};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::DATA_LEVEL_MAX;
-use dynamo::transaction::{Answer, BallotNumber, BatchId, Message, Proposal, Proposer, Step};
+use dynamo::transaction::{Answer, BallotNumber, BatchId, Items, Message, Proposal, Proposer, Step};
 use world::{Bug, World};
 
 /// Number of steps in one history.
@@ -80,9 +80,9 @@ fn batch_known_to_be_decided_is_not_proposed_again() {
             number,
             placement_epoch,
             id,
-            items: vec![],
+            items: Items::new(),
             previous_batch: None,
-            previous_writes: vec![],
+            previous_writes: Items::new(),
             receipts: Bytes::new(),
             condition: None,
         })

@@ -19,7 +19,8 @@ use dynamo::object::{Actor, Object};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{Placement, Quorums, Ring};
 use dynamo::transaction::{
-    AcceptQuorum, Answer, BallotNumber, BatchId, Item, Message, Proposal, Proposer, Record, ReplicaLists, Step,
+    AcceptQuorum, Answer, BallotNumber, BatchId, Item, Items, Message, Proposal, Proposer, Record, ReplicaLists,
+    Step,
 };
 use replica::{accept_message, item, key_index, key_name, local_copy, with_write, write_ids};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -138,12 +139,13 @@ enum Activity {
 struct Proposed {
     actor: Actor,
     /// The keys that the transaction writes, with their objects.
-    written: Vec<Item>,
+    written: Items,
     /// The transaction's reads.
     reads: Reads,
 }
 
 #[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "most packets are requests")]
 enum Packet {
     Ask { epoch: usize, ballot: BallotNumber, round: u64, message: Message },
     Answer { ballot: BallotNumber, round: u64, answer: Answer },

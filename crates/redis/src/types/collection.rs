@@ -122,8 +122,10 @@ impl<'a> Collection<'a> {
         kind: Kind,
         found: &ReadResult,
     ) -> Result<Self, CommandError> {
-        let mut collection = Self::from_trees(store, key, kind, vec![Vec::new()]);
-        let Some(visible) = found.visible_as(kind)? else { return Ok(collection) };
+        let Some(visible) = found.visible_as(kind)? else {
+            return Ok(Self::from_trees(store, key, kind, vec![Vec::new()]));
+        };
+        let mut collection = Self::from_trees(store, key, kind, Vec::new());
         (collection.exists, collection.expires_at_ms) = (true, visible.expires_at_ms);
         collection.field_expiry = visible.field_expiry();
         (collection.trees, collection.head) = decode(visible)?;

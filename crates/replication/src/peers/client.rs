@@ -511,7 +511,6 @@ async fn send_frames<W: AsyncWrite + Unpin>(
     mut ring_wanted: mpsc::Receiver<()>,
 ) -> Result<(), StreamError> {
     let mut heartbeats = peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
-    let mut batch: Vec<Request> = Vec::new();
     loop {
         let mut frame = Frame::default();
         tokio::select! {
@@ -519,9 +518,10 @@ async fn send_frames<W: AsyncWrite + Unpin>(
             Some(()) = ring_wanted.recv() => frame = ring_frame(&peers.ring),
             request = queue_rx.recv() => {
                 let Some(request) = request else { return Err(StreamError::Ended) };
-                batch.push(request);
                 // Yield, so that other tasks on this thread can add requests. A larger batch costs less per request.
                 tokio::task::yield_now().await;
+                let mut batch = Vec::with_capacity(BATCH_REQUESTS_MAX.min(queue_rx.len() + 1));
+                batch.push(request);
                 let mut bytes = 0;
                 while batch.len() < BATCH_REQUESTS_MAX && bytes < BATCH_BYTES_MAX {
                     bytes += batch.last().map_or(0, request_bytes);
@@ -530,7 +530,7 @@ async fn send_frames<W: AsyncWrite + Unpin>(
                 }
                 // Drop requests that have already failed. That can happen if they were queued while the previous stream was closing.
                 peer.pending.retain_waiting(&mut batch);
-                frame.requests = std::mem::take(&mut batch);
+                frame.requests = batch;
                 peer.clock.stamp(&mut frame, peers.clock, peer.health.outstanding_since());
             }
             // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.

@@ -10,7 +10,7 @@ use super::{Replica, ReplicaError};
 use crate::fault_injection;
 use bytes::Bytes;
 use dynamo::token::SLOTS;
-use dynamo::transaction::{BatchId, Item, Record};
+use dynamo::transaction::{BatchId, Item, Items, Record};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(super) struct Capture {
     /// The writes that are known to be decided.
     decided: Vec<Item>,
     /// The batches that were undecided when the hold started, with their writes, by hash slot.
-    undecided: BTreeMap<u16, (BatchId, Vec<Item>)>,
+    undecided: BTreeMap<u16, (BatchId, Items)>,
     /// Whether `undecided` is complete. Until then, every batch that is applied is captured.
     is_closed: bool,
 }

@@ -2,20 +2,20 @@
 
 use super::{Replica, ReplicaError};
 use bytes::Bytes;
-use dynamo::transaction::{Item, patch};
+use dynamo::transaction::{Item, Items, patch};
 
 /// Maximum total size of the objects that the patches of one proposal yield. No leader proposes as much.
 const PATCHED_BYTES_MAX: usize = 64 << 20;
 
 impl Replica {
     /// Returns the items with a patch in place of each object for which that pays, or `None` if it pays for none.
-    pub(crate) fn create_patches(&self, items: &[Item]) -> Result<Option<Vec<Item>>, ReplicaError> {
+    pub(crate) fn create_patches(&self, items: &[Item]) -> Result<Option<Items>, ReplicaError> {
         let mut patched = None;
         for (index, Item { key, object }) in items.iter().enumerate() {
             if object.len() > patch::WHOLE_BYTES_MAX
                 && let Some(patch) = patch::create(&self.local_copy(key)?.item.object, object)
             {
-                patched.get_or_insert_with(|| items.to_vec())[index].object = patch;
+                patched.get_or_insert_with(|| Items::from(items))[index].object = patch;
             }
         }
         Ok(patched)
@@ -32,4 +32,10 @@ impl Replica {
         }
         Ok(true)
     }
+}
+
+/// Empties the objects that the leader has [omitted](patch::OMITTED). Returns whether there were any.
+pub(super) fn clear_omitted(items: &mut [Item]) -> bool {
+    let omitted = items.iter_mut().filter(|item| patch::is_patch(&item.object));
+    omitted.map(|item| item.object.clear()).count() > 0
 }

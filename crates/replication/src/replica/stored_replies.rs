@@ -6,7 +6,7 @@
 use super::Replica;
 use super::transaction::IDLE_RECEIPTS_BYTES_MAX;
 use crate::storage::Purpose;
-use dynamo::transaction::Record;
+use dynamo::transaction::{Items, Record};
 use std::time::Duration;
 
 impl Replica {
@@ -21,7 +21,7 @@ impl Replica {
                 if record.receipts_bytes() > IDLE_RECEIPTS_BYTES_MAX && !large.lock().contains_key(&slot) {
                     record.drop_replies();
                 }
-                Ok((Vec::new(), ()))
+                Ok((Items::new(), ()))
             };
             let (any_epoch, batch_bytes) = (None, 0);
             if self.update_record(slot, any_epoch, (Purpose::NewData, batch_bytes), drop_replies).await.is_err() {

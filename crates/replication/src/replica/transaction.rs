@@ -6,6 +6,7 @@
 //! are rolled back if it fails.
 
 use super::objects::RecordChange;
+use super::patches::clear_omitted;
 use super::storage_key::temporary_key;
 use super::{Objects, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
@@ -15,7 +16,7 @@ use dynamo::hlc::Hlc;
 use dynamo::object::{CodecError, Object};
 use dynamo::token::{SLOTS, Token, slot, slot_tokens};
 use dynamo::transaction::{
-    Answer, BallotNumber, BatchId, CommitCondition, Item, LocalCopy, Message, Proposal, Record, Rejection,
+    Answer, BallotNumber, BatchId, CommitCondition, Item, Items, LocalCopy, Message, Proposal, Record, Rejection,
 };
 use futures::future::try_join_all;
 use parking_lot::Mutex;
@@ -45,6 +46,15 @@ pub(super) struct Records {
     decided: Vec<Notify>,
     /// The slots whose receipts exceed [`IDLE_RECEIPTS_BYTES_MAX`], each with the time at which its record last changed.
     pub(super) large_receipts: Mutex<BTreeMap<u16, Instant>>,
+}
+
+/// What a replica must have in order to accept a proposal.
+#[derive(Default)]
+struct Conditions<'a> {
+    /// Keys, each with the hash that its local copy must have.
+    keys: &'a [(Bytes, u64)],
+    /// Whether the record must hold the previous batch, because the proposal omits that batch's objects.
+    needs_previous_batch: bool,
 }
 
 impl Records {
@@ -134,9 +144,9 @@ impl Replica {
                 let promise = |record: &mut Record| match record.promise(ballot) {
                     Ok(()) => {
                         let accepted = record.last_accepted(|key| Ok(self.local_copy(key)?.item.object));
-                        accepted.map(|accepted| (Vec::new(), Answer::Promised(accepted.map(Box::new))))
+                        accepted.map(|accepted| (Items::new(), Answer::Promised(accepted.map(Box::new))))
                     }
-                    Err(promised) => Ok((Vec::new(), Answer::Refused(promised))),
+                    Err(promised) => Ok((Items::new(), Answer::Refused(promised))),
                 };
                 let batch_bytes = 0;
                 self.update_record(slot, Some(placement_epoch), (Purpose::NewData, batch_bytes), promise).await
@@ -146,7 +156,7 @@ impl Replica {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
                 // `decided` is the last batch that the leader knows to be decided. Apply it first, so that the reads see its writes.
                 if let Some(id) = decided.filter(|_| self.records.may_be_undecided(slot)) {
-                    self.apply(slot, id, Vec::new()).await?;
+                    self.apply(slot, id, Items::new()).await?;
                 }
                 // Read under the record's lock, so that the writes of a higher ballot are ordered after all of these reads.
                 let answer = self.records.inspect(slot, |record| -> Result<Answer, ReplicaError> {
@@ -164,13 +174,13 @@ impl Replica {
                 });
                 Ok((answer??, None))
             }
-            // An unconditional accept has no keys to compare.
-            Message::Accept(proposal) => self.accept(slot, proposal, &[], placement_epoch).await,
+            Message::Accept(proposal) => self.accept(slot, proposal, Conditions::default(), placement_epoch).await,
             Message::AcceptIfCopiesMatch(mut proposal, keys) => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
+                let needs_previous_batch = clear_omitted(&mut proposal.previous_writes);
                 // Apply the previous batch first, because the leader's hashes include its writes.
                 let previous_writes = proposal.previous_writes.iter().filter(|item| !item.object.is_empty());
-                let mut previous_writes: Vec<Item> = previous_writes.cloned().collect();
+                let mut previous_writes: Items = previous_writes.cloned().collect();
                 // Skip the previous batch's objects if this node has accepted that batch, because the record already has them. If a
                 // failed commit rolls back that acceptance, `Record::accept` merges the objects from the proposal instead.
                 if !previous_writes.is_empty()
@@ -188,21 +198,22 @@ impl Replica {
                     self.admit(slot_token(slot), placement_epoch)?;
                     return Ok((Answer::CopiesDiffer, None));
                 }
-                self.accept(slot, proposal, &keys, placement_epoch).await
+                self.accept(slot, proposal, Conditions { keys: &keys, needs_previous_batch }, placement_epoch)
+                    .await
             }
             Message::Decided(id) => {
-                self.apply(slot, id, Vec::new()).await?;
+                self.apply(slot, id, Items::new()).await?;
                 Ok((Answer::Accepted, None))
             }
         }
     }
 
-    /// Accepts a batch, provided that the local copies of `keys` match the leader's hashes.
+    /// Accepts a batch, provided that the conditions hold.
     async fn accept(
         &self,
         slot: u16,
         proposal: Proposal,
-        keys: &[(Bytes, u64)],
+        Conditions { keys, needs_previous_batch }: Conditions<'_>,
         placement_epoch: u64,
     ) -> Result<(Answer, Option<Submitted>), ReplicaError> {
         let bytes: usize = proposal.items.iter().chain(&proposal.previous_writes).map(bytes_of).sum();
@@ -221,14 +232,17 @@ impl Replica {
             {
                 return Err(ReplicaError::Undecided);
             }
+            if needs_previous_batch && !record.has_previous_batch(&proposal) && !record.has_accepted(proposal.id) {
+                return Ok((Items::new(), Answer::CopiesDiffer));
+            }
             for (key, hash) in keys {
                 if self.local_copy(key)?.hash != *hash {
-                    return Ok((Vec::new(), Answer::CopiesDiffer));
+                    return Ok((Items::new(), Answer::CopiesDiffer));
                 }
             }
             match record.accept(proposal) {
                 Ok(decided) => Ok((decided, Answer::Accepted)),
-                Err(Rejection::Promised(promised)) => Ok((Vec::new(), Answer::Refused(promised))),
+                Err(Rejection::Promised(promised)) => Ok((Items::new(), Answer::Refused(promised))),
                 // Another batch was accepted after the [check](Replica::missing_keys) for missing objects.
                 Err(Rejection::MissingKeys(_)) => Err(ReplicaError::Undecided),
             }
@@ -256,7 +270,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError`]. Nothing is changed in that case.
-    pub async fn apply(&self, slot: u16, id: BatchId, mut items: Vec<Item>) -> Result<(), ReplicaError> {
+    pub async fn apply(&self, slot: u16, id: BatchId, mut items: Items) -> Result<(), ReplicaError> {
         self.defer_batch(slot, |record| !items.is_empty() && !record.has_accepted(id)).await;
         // A batch that was accepted here before the disk filled up is applied from its record, without reserving more space.
         if !self.committer().has_disk_space() && self.undecided_batch(slot)? == Some(id) {
@@ -281,7 +295,7 @@ impl Replica {
         slot: u16,
         placement_epoch: Option<u64>,
         (purpose, bytes): (Purpose, usize),
-        change: impl FnOnce(&mut Record) -> Result<(Vec<Item>, R), ReplicaError>,
+        change: impl FnOnce(&mut Record) -> Result<(Items, R), ReplicaError>,
     ) -> Result<(R, Option<Submitted>), ReplicaError> {
         // A change with `bytes == 0` is allowed even on a full disk. The node can therefore still make promises, which transactions
         // need in order to read. It can also still apply a batch that it has already accepted.

@@ -19,7 +19,7 @@ use dynamo::object::{Actor, Context, Object};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::to_json;
 use dynamo::token::slot;
-use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Message, Proposal};
+use dynamo::transaction::{BallotNumber, BatchId, CommitCondition, Items, Message, Proposal};
 use futures::FutureExt;
 use uuid::Uuid;
 
@@ -91,9 +91,9 @@ async fn commit_record_is_not_pruned_while_an_intent_refers_to_its_ballot() {
             number,
             placement_epoch: node.view.epoch(),
             id: BatchId { ballot, number },
-            items: Vec::new(),
+            items: Items::new(),
             previous_batch: None,
-            previous_writes: Vec::new(),
+            previous_writes: Items::new(),
             receipts: Bytes::new(),
             condition: Some(CommitCondition { home, ballot: BallotNumber { counter: 1, actor }, counter }),
         };

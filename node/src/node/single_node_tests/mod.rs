@@ -8,6 +8,7 @@ mod flush;
 mod in_flight;
 mod leaving;
 mod moved;
+mod omitted;
 mod read_leases;
 mod retries;
 mod scan;
@@ -30,7 +31,7 @@ use dynamo::object::{Actor, Object, Payload, Value};
 use dynamo::preference::MemberIndex;
 use dynamo::ring::{PendingReplicas, Phase, Quorums, RingView, to_json};
 use dynamo::token::{HashKey, slot};
-use dynamo::transaction::{BallotNumber, BatchId, Item, Message, Proposal};
+use dynamo::transaction::{BallotNumber, BatchId, Item, Items, Message, Proposal};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -262,7 +263,7 @@ impl TestNode {
             id,
             items: keys.iter().map(item).collect(),
             previous_batch: None,
-            previous_writes: Vec::new(),
+            previous_writes: Items::new(),
             receipts: Bytes::new(),
             condition: None,
         };

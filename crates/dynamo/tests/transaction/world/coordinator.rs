@@ -10,7 +10,9 @@ use crate::transaction::check::{KEYS, Reads, Transaction};
 use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::preference::MemberIndex;
-use dynamo::transaction::{Answer, BallotNumber, BatchId, Item, Message, NewBatch, Proposer, ReplicaLists, Step};
+use dynamo::transaction::{
+    Answer, BallotNumber, BatchId, Item, Items, Message, NewBatch, Proposer, ReplicaLists, Step,
+};
 
 impl World {
     /// Queues a random transaction, either at the slot's first replica or at `node`.
@@ -237,7 +239,7 @@ impl World {
     }
 
     /// Applies a decided batch locally, notifies the replicas, and replies to the client.
-    fn on_decided(&mut self, node: u16, id: BatchId, items: Vec<Item>) -> Result<(), String> {
+    fn on_decided(&mut self, node: u16, id: BatchId, items: Items) -> Result<(), String> {
         self.check.decided(id)?;
         let state = &mut self.nodes[usize::from(node)];
         state.merge(items);

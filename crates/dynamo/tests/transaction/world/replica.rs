@@ -13,7 +13,7 @@ use dynamo::anti_entropy::item_hash;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Change, Object, WriteContext};
 use dynamo::ring::DATA_LEVEL_MAX;
-use dynamo::transaction::{Answer, Item, LocalCopy, Message, Proposal, Rejection};
+use dynamo::transaction::{Answer, Item, Items, LocalCopy, Message, Proposal, Rejection};
 use std::collections::BTreeSet;
 
 impl Node {
@@ -22,7 +22,7 @@ impl Node {
         self.synced = (self.record.clone(), self.data.clone());
     }
 
-    pub(super) fn merge(&mut self, items: Vec<Item>) {
+    pub(super) fn merge(&mut self, items: Items) {
         for Item { key, object } in items.into_iter().filter(|item| !item.object.is_empty()) {
             let state = &mut self.data[key_index(&key)];
             *state = state.merge(&Object::decode(object).unwrap());
@@ -76,7 +76,7 @@ impl Node {
             }
             Message::Accept(proposal) => {
                 let applied_early =
-                    if bug == Some(Bug::AppliedTooEarly) { proposal.items.clone() } else { Vec::new() };
+                    if bug == Some(Bug::AppliedTooEarly) { proposal.items.clone() } else { Items::new() };
                 match self.record.accept(proposal) {
                     Ok(decided) => {
                         self.merge(decided);
@@ -140,7 +140,7 @@ pub(super) fn write_ids(object: &Object) -> BTreeSet<WriteId> {
 }
 
 /// Returns the items that a transaction writes, given the objects that it has read.
-pub(super) fn written(transaction: &Transaction, objects: &[(Bytes, Object)], actor: Actor) -> Vec<Item> {
+pub(super) fn written(transaction: &Transaction, objects: &[(Bytes, Object)], actor: Actor) -> Items {
     let written = objects.iter().filter(|(key, _)| transaction.writes.contains(&key_index(key)));
     let object = |object| with_write(object, actor, WriteId::Transaction(transaction.id)).encode();
     written.map(|(key, before)| Item { key: key.clone(), object: object(before) }).collect()

@@ -28,6 +28,7 @@ use dynamo::timestamping::TimestampMode;
 use dynamo::token::slot;
 use dynamo::transaction::{BallotNumber, Item};
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -142,7 +143,8 @@ impl Transactions {
         }
         let mut objects = std::mem::take(&mut *copies.objects.lock());
         let objects = written.iter().filter_map(|key| objects.remove_entry(key));
-        let (home_writes, other_writes): (Vec<_>, Vec<_>) = objects.partition(|(key, _)| slot(key) == copies.home);
+        let (home_writes, other_writes): (SmallVec<[_; 1]>, SmallVec<[_; 1]>) =
+            objects.partition(|(key, _)| slot(key) == copies.home);
         // Copy the key: the leader retains the keys of its last batch, and a slice would retain the whole request.
         let to_item =
             |(key, object): (Bytes, Object)| Item { key: Bytes::copy_from_slice(&key), object: object.encode() };
@@ -235,7 +237,10 @@ impl Transactions {
         let (wall, mark) = (&self.cluster.replica.wall, self.cluster.replica.wall.mark());
         let mut run = Run::new(self.cluster.replica.clone(), locks.home(), from);
         locks.read_bytes = 0;
-        run.read(leader, locks, batch.keys().cloned().collect()).await?;
+        // Unlike `collect`, this does not first sort the keys in a vector.
+        let mut keys = BTreeSet::new();
+        keys.extend(batch.keys().cloned());
+        run.read(leader, locks, keys).await?;
         // After a suspension, it is the connections for these reads that put the time in doubt.
         if wall.was_wrong(mark).await {
             return Err(AttemptError::Retry.into());

@@ -9,6 +9,7 @@
 
 use super::placement::SlotPlacement;
 use super::replicas::PastRounds;
+use super::round::Shortening;
 use super::{Transactions, unavailable};
 use crate::coordinator::attempt::BallotError;
 use crate::coordinator::get::decode_error;
@@ -21,7 +22,8 @@ use bytes::Bytes;
 use dynamo::object::{Actor, Object};
 use dynamo::ring::DATA_LEVEL_1;
 use dynamo::transaction::{
-    BallotNumber, BatchId, CommitCondition, Item, Message, NewBatch, Proposer, Receipts, Step, TransactionId,
+    BallotNumber, BatchId, CommitCondition, Item, Items, Message, NewBatch, Proposer, Receipts, Step,
+    TransactionId,
 };
 use futures::FutureExt;
 use parking_lot::MutexGuard;
@@ -264,24 +266,22 @@ impl<'a> Leader<'a> {
     /// `required_acks` is the number of replicas that must accept the batch, or 0 if a quorum is enough.
     pub(super) async fn decide(
         mut self,
-        items: Vec<Item>,
+        items: Items,
         replies: BTreeMap<TransactionId, Bytes>,
         local_hashes: Option<Vec<(Bytes, u64)>>,
         required_acks: usize,
     ) -> Result<(), BallotError> {
+        let presumed_current = self.leadership.past_rounds.report_late_acceptances(&mut self.proposer);
         let batch = self.new_batch(items, replies).await?;
-        let patched = match local_hashes.zip(self.placement.installed.me) {
+        let mut shortening = Shortening { patched: None, presumed_current };
+        match local_hashes.zip(self.placement.installed.me) {
             Some((keys, me)) => {
-                let patched = self.transactions.cluster.replica.create_patches(&batch.items)?;
-                self.proposer.propose_from_local(me, keys, batch);
-                patched
+                shortening.patched = self.transactions.cluster.replica.create_patches(&batch.items)?;
+                self.proposer.propose_from_local(me, keys, batch)
             }
-            None => {
-                self.proposer.propose(batch, required_acks);
-                None
-            }
+            None => self.proposer.propose(batch, required_acks),
         };
-        let step = self.run_proposer_with(patched.as_deref()).await?;
+        let step = self.run_proposer_with(Some(&shortening)).await?;
         self.finish(step).await
     }
 
@@ -289,10 +289,11 @@ impl<'a> Leader<'a> {
     /// for [`Self::decide`].
     pub(super) async fn prepare(
         mut self,
-        items: Vec<Item>,
+        items: Items,
         condition: CommitCondition,
         required_acks: usize,
     ) -> Result<Prepared, BallotError> {
+        self.leadership.past_rounds.report_late_acceptances(&mut self.proposer);
         let batch = self.new_batch(items, BTreeMap::new()).await?;
         self.proposer.prepare(batch, required_acks, condition);
         let Step::Prepared(intent) = self.run_proposer().await? else { return Err(unexpected_step()) };
@@ -332,10 +333,9 @@ impl<'a> Leader<'a> {
     /// Returns the content of the next proposal. The ballot must end unless it is decided, because the new receipts would be false.
     async fn new_batch(
         &mut self,
-        items: Vec<Item>,
+        items: Items,
         replies: BTreeMap<TransactionId, Bytes>,
     ) -> Result<NewBatch, BallotError> {
-        self.leadership.past_rounds.report_late_acceptances(&mut self.proposer);
         let previous_writes = self.previous_writes(&items).await?;
         let (mut receipts, now_ms) = (self.receipts(), self.transactions.now_ms());
         replies.into_iter().for_each(|(id, reply)| receipts.add(id, &reply, now_ms));
@@ -344,11 +344,11 @@ impl<'a> Leader<'a> {
 
     /// Returns the keys that the previous batch wrote, with their current objects if any replica may have missed that batch. Also
     /// prefetches the keys of `items`, the writes of the next batch.
-    async fn previous_writes(&self, items: &[Item]) -> Result<Vec<Item>, BallotError> {
+    async fn previous_writes(&self, items: &[Item]) -> Result<Items, BallotError> {
         let (replica, keys) = (&self.transactions.cluster.replica, self.proposer.previous_keys());
         let needs_objects = self.proposer.needs_previous_objects();
         replica.prefetch(items.iter().map(|item| &item.key).chain(keys.iter().filter(|_| needs_objects))).await;
-        let mut writes = Vec::with_capacity(keys.len());
+        let mut writes = Items::with_capacity(keys.len());
         for key in keys {
             let object = if needs_objects { replica.local_copy(key)?.item.object } else { Bytes::new() };
             writes.push(Item { key: key.clone(), object });
@@ -361,18 +361,21 @@ impl<'a> Leader<'a> {
         self.run_proposer_with(None)
     }
 
-    fn run_proposer_with(&mut self, patched: Option<&[Item]>) -> impl Future<Output = Result<Step, BallotError>> {
+    fn run_proposer_with(
+        &mut self,
+        shortening: Option<&Shortening>,
+    ) -> impl Future<Output = Result<Step, BallotError>> {
         self.transactions.run_proposer(
             self.placement,
             &mut self.leadership.past_rounds,
             &mut self.proposer,
-            patched,
+            shortening,
         )
     }
 
     /// Applies a decided batch, and notifies the other replicas so that they apply it too. Fails if it could not be applied
     /// locally.
-    async fn apply(&self, batch: BatchId, items: Vec<Item>) -> Result<(), ReplicaError> {
+    async fn apply(&self, batch: BatchId, items: Items) -> Result<(), ReplicaError> {
         let (cluster, placement) = (&self.transactions.cluster, self.placement);
         let mut applied = pin!(async {
             // The slot may have moved to other nodes since the batch was proposed.

@@ -29,7 +29,7 @@ use annulus_store::{RequestError, read_set_too_large};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::token::slot;
-use dynamo::transaction::{CommitCondition, Item};
+use dynamo::transaction::{CommitCondition, Item, Items};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -294,7 +294,7 @@ impl Participant<'_> {
 
     /// Has a quorum accept an intent in each locked slot, even if the attempt only reads the slot.
     async fn prepare(&mut self, Prepare { condition, items, required_acks }: Prepare) -> Result<(), Blocked> {
-        let mut by_slot: BTreeMap<u16, Vec<Item>> = BTreeMap::new();
+        let mut by_slot: BTreeMap<u16, Items> = BTreeMap::new();
         for KeyObject { key, object } in items {
             // Copy the key: the leader retains the keys of its last proposal, and a slice would retain the whole request.
             by_slot.entry(slot(&key)).or_default().push(Item { key: Bytes::copy_from_slice(&key), object });
@@ -412,7 +412,7 @@ impl HeldSlot<'_> {
     async fn prepare(
         &mut self,
         transactions: &Arc<Transactions>,
-        items: Vec<Item>,
+        items: Items,
         condition: CommitCondition,
         required_acks: Option<u8>,
     ) -> Result<(), BallotError> {

@@ -6,7 +6,7 @@
 
 use super::Transactions;
 use super::placement::SlotPlacement;
-use super::round::{Inbox, Round};
+use super::round::{Round, Shortening, Unanswered};
 use crate::coordinator::RequestError;
 use crate::coordinator::attempt::{AttemptError, BallotError};
 use crate::coordinator::get::encode_object;
@@ -16,6 +16,7 @@ use crate::replica::ReplicaError;
 use crate::storage::Submitted;
 use annulus_proto::v1::{Failure, failure, reply};
 use bytes::Bytes;
+use dynamo::preference::Members;
 use dynamo::transaction::{Answer, BallotNumber, Item, Message, Proposer, Step};
 use futures::future::BoxFuture;
 use std::pin::pin;
@@ -32,18 +33,21 @@ const MISMATCH_WAIT: Duration = Duration::from_millis(100);
 pub(super) struct PastRounds {
     /// The highest ballot seen.
     pub(super) highest_ballot: BallotNumber,
-    /// The ballot and round of the last proposal that a quorum has accepted, and the inbox for the responses of the other replicas.
-    last_proposal: Option<(BallotNumber, u64, Arc<Inbox>)>,
+    /// The ballot and round of the last proposal that a quorum has accepted, and its requests to the other replicas.
+    last_proposal: Option<(BallotNumber, u64, Unanswered)>,
 }
 
 impl PastRounds {
-    /// Tells the proposer which replicas have accepted its last proposal after the quorum.
-    pub(super) fn report_late_acceptances(&mut self, proposer: &mut Proposer) {
-        if let Some((_, round, inbox)) =
-            self.last_proposal.take().filter(|(ballot, ..)| *ballot == proposer.ballot())
-        {
-            inbox.late_acceptances().into_iter().for_each(|member| proposer.record_late_acceptance(round, member));
-        }
+    /// Tells the proposer which replicas have accepted its last proposal after the quorum. Returns those that are still expected to.
+    ///
+    /// A replica is expected to accept only if it was known to have the batch before. One that has fallen behind therefore gets the
+    /// previous objects with the next proposal but one, however late its refusals arrive.
+    pub(super) fn report_late_acceptances(&mut self, proposer: &mut Proposer) -> Members {
+        let last_proposal = self.last_proposal.take().filter(|(ballot, ..)| *ballot == proposer.ballot());
+        let Some((_, round, unanswered)) = last_proposal else { return Members::new() };
+        let (accepted, expected) = unanswered.acceptances();
+        accepted.into_iter().for_each(|member| proposer.record_late_acceptance(round, member));
+        expected
     }
 }
 
@@ -75,7 +79,7 @@ impl Transactions {
     /// Sends the proposer's messages to all replicas and passes their responses to it, until it has a result.
     ///
     /// If the leader computed a batch from its own copies of the keys, without a quorum read, it first sends `AcceptIfCopiesMatch`
-    /// to the other replicas, with the items `patched` if there are any. Once one of them accepts, the proposer returns
+    /// to the other replicas, shortened by `shortening`. Once one of them accepts, the proposer returns
     /// `AcceptLocally`, and then `Decided`.
     ///
     /// `DiskFull` is not returned if any replica may have accepted the batch without saying so (`is_uncertain`).
@@ -84,14 +88,14 @@ impl Transactions {
         placement: &SlotPlacement,
         past_rounds: &mut PastRounds,
         proposer: &mut Proposer,
-        patched: Option<&[Item]>,
+        shortening: Option<&Shortening>,
     ) -> Result<Step, BallotError> {
         let (mut newer_epoch, mut failures) = (None, Vec::new());
         loop {
             // Each round of messages gets its own timeout, because both the prepare and the accept phase may wait for slow disks.
             let mut timer = pin!(sleep(self.cluster.limits.replica_timeout * 2));
             let (round, mut requests) = (proposer.round(), Round::new(self, placement));
-            proposer.broadcasts().for_each(|(members, message)| requests.send(&members, message, patched));
+            proposer.broadcasts().for_each(|(members, message)| requests.send(&members, message, shortening));
             let (mut disk_full, mut is_uncertain, mut is_accepted) = (None, false, false);
             let step = loop {
                 let response = tokio::select! {
@@ -127,7 +131,7 @@ impl Transactions {
                     Step::Waiting => {}
                     // A `DiskFull` error must say whether any replica has accepted the batch, so wait for the remaining responses.
                     Step::Failed { .. } if disk_full.is_some() && !requests.is_complete() => {}
-                    Step::AcceptLocally(me, message) => requests.send(&[me], *message, None),
+                    Step::AcceptLocally(me, message) => requests.send(&[me], *message, shortening),
                     step => break step,
                 }
             };
@@ -136,8 +140,8 @@ impl Transactions {
                 Step::TookOver | Step::Read(_) | Step::InDoubt(_) => return Ok(step),
                 Step::Decided(..) | Step::Prepared(_) => {
                     // A takeover may decide a batch without proposing it. Its late responses may be large.
-                    let inbox = requests.finish().filter(|_| proposer.has_proposed());
-                    past_rounds.last_proposal = inbox.map(|inbox| (proposer.ballot(), round, inbox));
+                    let unanswered = requests.finish().filter(|_| proposer.has_proposed());
+                    past_rounds.last_proposal = unanswered.map(|requests| (proposer.ballot(), round, requests));
                     return Ok(step);
                 }
                 Step::Preempted(promised) => {

@@ -7,14 +7,14 @@ use crate::replica::ReplicaError;
 use annulus_proto::v1::{PaxosMessage, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::{MemberIndex, Members};
-use dynamo::transaction::{Answer, Item, Message, Proposal};
+use dynamo::transaction::{Answer, Item, Items, Message, Proposal, patch};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// A round in progress. Dropping it ends the resending of requests, but their responses still reach the [`Inbox`].
+/// A round in progress. Dropping it ends the resending of requests, but their responses still reach the inbox.
 pub(super) struct Round<'a> {
     transactions: &'a Arc<Transactions>,
     placement: &'a SlotPlacement,
@@ -29,11 +29,27 @@ struct Sent {
     member: MemberIndex,
     request: PaxosMessage,
     resends: usize,
+    /// Whether the request is a proposal, the replica was known to have the batch before it, and no response has been taken.
+    is_expected_to_accept: bool,
+}
+
+/// How a conditional proposal is shortened for the peers that support patches.
+pub(super) struct Shortening {
+    /// The proposal's items, if any of them is a patch.
+    pub(super) patched: Option<Items>,
+    /// The replicas whose acceptance of the previous batch is presumably in flight. They do not get that batch's large objects again.
+    pub(super) presumed_current: Members,
+}
+
+/// The requests of a finished round that had no response yet.
+pub(super) struct Unanswered {
+    inbox: Arc<Inbox>,
+    expected_to_accept: Members,
 }
 
 /// The responses that have arrived and have not been taken, and the task that waits for them.
 #[derive(Default)]
-pub(super) struct Inbox(Mutex<(Responses, Option<Waker>)>);
+struct Inbox(Mutex<(Responses, Option<Waker>)>);
 
 type Responses = SmallVec<[(MemberIndex, Response); 2]>;
 
@@ -64,13 +80,16 @@ impl Inbox {
         })
         .await
     }
+}
 
-    /// Returns the replicas whose acceptance of a proposal has arrived, but was not taken during the round.
-    pub(super) fn late_acceptances(&self) -> Members {
-        let (responses, _) = &*self.0.lock();
+impl Unanswered {
+    /// Returns the replicas that have accepted the round's proposal meanwhile, and those that are still expected to.
+    pub(super) fn acceptances(mut self) -> (Members, Members) {
+        let (responses, _) = &*self.inbox.0.lock();
+        self.expected_to_accept.retain(|member| responses.iter().all(|(responder, _)| responder != member));
         let accepted =
             responses.iter().filter(|(_, response)| matches!(response, Response::Answer(Answer::Accepted)));
-        accepted.map(|(member, _)| *member).collect()
+        (accepted.map(|(member, _)| *member).collect(), self.expected_to_accept)
     }
 }
 
@@ -91,36 +110,57 @@ impl<'a> Round<'a> {
         Self { transactions, placement, inbox: Arc::default(), sent: SmallVec::new(), outstanding: 0 }
     }
 
-    /// Sends a message to replicas, which may include this node. `patched` are the items of a conditional proposal, for the peers that
-    /// support patches.
-    pub(super) fn send(&mut self, members: &[MemberIndex], message: Message, patched: Option<&[Item]>) {
+    /// Sends a message to replicas, which may include this node.
+    pub(super) fn send(&mut self, members: &[MemberIndex], message: Message, shortening: Option<&Shortening>) {
         let (cluster, placement) = (&self.transactions.cluster, self.placement);
-        let (me, mut whole, mut with_patches) = (placement.installed.me, None, None);
+        let is_expected_to_accept = match &message {
+            Message::Accept(proposal) | Message::AcceptIfCopiesMatch(proposal, _) => {
+                proposal.previous_writes.iter().all(|item| item.object.is_empty())
+            }
+            _ => false,
+        };
+        // The whole message, the one with patches, and the one that also omits the previous batch.
+        let (me, mut encodings) = (placement.installed.me, [const { None }; 3]);
+        let patched = shortening.and_then(|how| how.patched.as_ref());
         self.outstanding += members.len();
         for &member in members.iter().filter(|&&member| me != Some(member)) {
-            let supports_patches =
-                || cluster.peers.by_index(member).is_some_and(|peer| peer.hello().supports_patches);
-            let request = match (&message, patched) {
-                (Message::AcceptIfCopiesMatch(proposal, keys), Some(items)) if supports_patches() => {
-                    with_patches.get_or_insert_with(|| self.encode_with_patches(proposal, keys, items))
+            let omits_previous = shortening.is_some_and(|how| how.presumed_current.contains(&member));
+            let request = match &message {
+                Message::AcceptIfCopiesMatch(proposal, keys)
+                    if (omits_previous || patched.is_some())
+                        && cluster.peers.by_index(member).is_some_and(|peer| peer.hello().supports_patches) =>
+                {
+                    let items = patched.unwrap_or(&proposal.items);
+                    encodings[1 + usize::from(omits_previous)]
+                        .get_or_insert_with(|| self.encode_shortened(proposal, keys, items, omits_previous))
                 }
-                _ => whole.get_or_insert_with(|| placement.paxos_message(&message, cluster.replica.now())),
+                _ => encodings[0].get_or_insert_with(|| placement.paxos_message(&message, cluster.replica.now())),
             };
             self.send_to_peer(member, request.clone());
-            self.sent.push(Sent { member, request: request.clone(), resends: 0 });
+            self.sent.push(Sent { member, request: request.clone(), resends: 0, is_expected_to_accept });
         }
         if let Some(me) = me.filter(|me| members.contains(me)) {
             self.answer_locally(me, message);
         }
     }
 
-    fn encode_with_patches(&self, proposal: &Proposal, keys: &[(Bytes, u64)], items: &[Item]) -> PaxosMessage {
+    fn encode_shortened(
+        &self,
+        proposal: &Proposal,
+        keys: &[(Bytes, u64)],
+        items: &[Item],
+        omits_previous: bool,
+    ) -> PaxosMessage {
         let bytes = |items: &[Item]| items.iter().map(|item| item.object.len() as u64).sum::<u64>();
-        let message =
-            Message::AcceptIfCopiesMatch(Proposal { items: items.to_vec(), ..proposal.clone() }, keys.to_vec());
-        let saved_bytes = bytes(&proposal.items).saturating_sub(bytes(items));
+        let mut shortened = Proposal { items: items.into(), ..proposal.clone() };
+        for item in &mut shortened.previous_writes {
+            if omits_previous && item.object.len() > patch::WHOLE_BYTES_MAX {
+                item.object = Bytes::from_static(patch::OMITTED);
+            }
+        }
+        let message = Message::AcceptIfCopiesMatch(shortened, keys.to_vec());
         PaxosMessage {
-            saved_bytes,
+            saved_bytes: bytes(&proposal.items).saturating_sub(bytes(items)),
             ..self.placement.paxos_message(&message, self.transactions.cluster.replica.now())
         }
     }
@@ -159,7 +199,8 @@ impl<'a> Round<'a> {
     pub(super) async fn next(&mut self) -> Option<(MemberIndex, Result<Answer, reply::Result>)> {
         while self.outstanding > 0 {
             let (member, response) = self.inbox.pop().await;
-            let sent = self.sent.iter_mut().find(|sent| sent.member == member);
+            let mut sent = self.sent.iter_mut().find(|sent| sent.member == member);
+            sent.iter_mut().for_each(|sent| sent.is_expected_to_accept = false);
             let is_resent = sent.as_ref().is_some_and(|sent| sent.resends > 0);
             let unknown = |error: &PeerError| failure_reply(failure::Code::Unknown, &error.to_string());
             let answer = match (response, sent) {
@@ -193,10 +234,11 @@ impl<'a> Round<'a> {
         self.outstanding == 0
     }
 
-    /// Ends the round. Returns the inbox if more responses may arrive in it.
-    pub(super) fn finish(self) -> Option<Arc<Inbox>> {
+    /// Ends the round. Returns `None` if all replicas have responded.
+    pub(super) fn finish(self) -> Option<Unanswered> {
         // The waker would keep the memory of its task allocated.
         self.inbox.0.lock().1 = None;
-        (self.outstanding > 0).then_some(self.inbox)
+        let expected = self.sent.iter().filter(|sent| sent.is_expected_to_accept).map(|sent| sent.member);
+        (self.outstanding > 0).then(|| Unanswered { inbox: self.inbox, expected_to_accept: expected.collect() })
     }
 }
