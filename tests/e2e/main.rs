@@ -17,6 +17,7 @@ mod following;
 mod from_redis;
 mod harness;
 mod hosts;
+mod hot_keys;
 mod life;
 mod lifecycle;
 mod losses;

@@ -18,6 +18,17 @@ def locate(page: Page, ring: LocalRing, key: str) -> None:
     expect(page.locator("#lists dd > span")).to_have_text(where["preference-list"] + where["fallbacks"])
 
 
+def test_hot_key_of_another_nodes_client(page: Page, ring: LocalRing, check_layout: Callable[[str], None]) -> None:
+    key = "<b>hot</b>" + "x" * 150
+    page.goto("/ui")
+    pipeline = ring.client(2).pipeline(transaction=False)
+    for _ in range(20_000):
+        pipeline.get(key)
+    pipeline.execute()
+    expect(page.locator("#top-keys tr").first.locator("td")).to_contain_text([key, ring.where(key)["preference-list"][0]])
+    check_layout("hot-key")
+
+
 def test_healthy_ring(page: Page, ring: LocalRing, check_layout: Callable[[str], None]) -> None:
     page.goto("/ui")
     expect(page.locator("#state")).to_have_text("Healthy")

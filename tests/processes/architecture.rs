@@ -133,6 +133,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
                 "collections",
                 "broker",
                 "json",
+                "hot_keys",
                 "store",
                 "protocol",
                 "catalogue",

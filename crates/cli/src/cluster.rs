@@ -51,6 +51,11 @@ impl Kubernetes {
         self.context.as_ref().map_or_else(|| text.to_owned(), |context| add_context(text, context))
     }
 
+    /// Returns the kubeconfig context in use, if there is one.
+    pub fn context(&self) -> Option<&str> {
+        self.context.as_deref()
+    }
+
     /// Returns the API server client.
     pub fn client(&self) -> &Client {
         &self.client
@@ -104,15 +109,15 @@ impl Kubernetes {
         Ok(sorted)
     }
 
-    /// Returns the connection URL of the default user, including its password.
-    pub async fn url(&self, name: &str) -> anyhow::Result<String> {
+    /// Returns an entry of the default user's Secret.
+    pub async fn default_user_entry(&self, name: &str, key: &str) -> anyhow::Result<String> {
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &self.namespace);
         let name = format!("{name}-user");
         let secret = api.get(&name).await.with_context(|| {
             format!("reading secret/{name}; a cluster whose users are declared in spec.auth has none")
         })?;
-        let url = secret.data.and_then(|mut data| data.remove("REDIS_URL")).context("it has no REDIS_URL")?;
-        Ok(String::from_utf8(url.0)?)
+        let entry = secret.data.and_then(|mut data| data.remove(key));
+        Ok(String::from_utf8(entry.with_context(|| format!("secret/{name} has no {key}"))?.0)?)
     }
 
     /// Reads the ring (the members, and the replicas of each partition) from the `ConfigMap` in which the operator publishes it.

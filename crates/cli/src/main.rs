@@ -10,6 +10,7 @@ mod listing;
 mod loss;
 mod report;
 mod show;
+mod top;
 
 use clap::{Parser, Subcommand};
 use cluster::Kubernetes;
@@ -72,6 +73,8 @@ enum Command {
         /// The key to locate.
         key: String,
     },
+    /// Show the keys with the most requests in the last ten seconds, and their nodes.
+    Top(top::Arguments),
     /// Take a backup now, and wait for it to complete.
     Backup {
         /// Name of the KeyValueCluster. Its spec.backup sets the destination.
@@ -123,7 +126,8 @@ async fn main() -> anyhow::Result<()> {
                     &events,
                 ))
             }
-            Command::Url { name } => kubernetes.url(name).await?,
+            Command::Url { name } => kubernetes.default_user_entry(name, "REDIS_URL").await?,
+            Command::Top(arguments) => top::top(&kubernetes, arguments).await?,
             Command::Report { name } => report::report(&kubernetes, name).await?,
             Command::Where { name, key } => {
                 show::key_placement(&kubernetes.resource(name).await?, kubernetes.ring(name).await?, key)?

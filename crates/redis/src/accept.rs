@@ -64,6 +64,7 @@ pub async fn serve<I, IO>(
         started_ms: store.now_ms(),
         acl,
         scripts: Scripts::default(),
+        hot_keys: store.hot_keys().clone(),
         slow_log: SlowLog::default(),
         monitors: Monitors::default(),
         errors: ErrorCounts::default(),

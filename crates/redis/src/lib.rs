@@ -17,6 +17,7 @@ mod execution;
 #[cfg(test)]
 mod fuzz;
 mod glob;
+pub mod hot_keys;
 mod json;
 mod keyspace;
 mod local_commands;

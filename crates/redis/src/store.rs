@@ -6,6 +6,7 @@ use crate::broker::events::KeyEvent;
 use crate::broker::{Broker, Message, NameFilter, Subscription};
 use crate::config::Limits;
 use crate::database::{Database, ScanFilter};
+use crate::hot_keys::HotKeys;
 use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -185,6 +186,9 @@ pub trait KeyValue: CommandStore {
 
     /// Returns the Pub/Sub broker, which holds the subscriptions of this node's clients.
     fn broker(&self) -> Arc<Broker>;
+
+    /// Returns this node's samples of requests.
+    fn hot_keys(&self) -> &Arc<HotKeys>;
 
     /// Returns the registry of watched keys, if the store garbage-collects tombstones.
     fn watchers(&self) -> Option<Arc<Watchers>> {

@@ -10,11 +10,13 @@ use crate::config::Limits;
 use crate::parts::NodeParts;
 use crate::services::{
     ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, Statistics, Tracking, WaitQueues,
+    connect_hot_keys,
 };
 use annulus_proto::v1::{NodeStatistics, PodLocation};
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
+use annulus_redis::hot_keys::HotKeys;
 use annulus_redis::store::{
     AwaitedKey, CommandStore, Consistency, Health, KeyValue, Overview, ProgramOutcome, ReadOutcome, RequestError,
     ScanPage, Snapshot, WaitPosition, Write, Written,
@@ -37,6 +39,7 @@ pub struct Dispatcher {
     pubsub: Arc<PubSub>,
     /// Collects `CLIENT LIST` from the other nodes.
     client_lists: ClientLists,
+    hot_keys: Arc<HotKeys>,
     pub(crate) keyspace_events: Arc<KeyspaceEvents>,
     /// Implements `CLIENT TRACKING` across nodes.
     pub(crate) tracking: Arc<Tracking>,
@@ -53,6 +56,7 @@ impl Dispatcher {
         Arc::new(Self {
             coordinator: parts.coordinator.clone(),
             client_lists: ClientLists::new(&parts),
+            hot_keys: Arc::new(connect_hot_keys(parts.peers.clone())),
             keyspace_events: Arc::new(KeyspaceEvents::new(&parts, pubsub.clone())),
             tracking: Arc::new(Tracking::new(&parts)),
             wait_queues: Arc::new(WaitQueues::new(&parts)),
@@ -189,6 +193,10 @@ impl KeyValue for Dispatcher {
 
     async fn clients_of_other_nodes(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {
         self.client_lists.list_peer_clients(filter, client).await
+    }
+
+    fn hot_keys(&self) -> &Arc<HotKeys> {
+        &self.hot_keys
     }
 
     fn broker(&self) -> Arc<Broker> {

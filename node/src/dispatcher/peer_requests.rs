@@ -2,6 +2,7 @@
 //! each operation. The reply `Stored` acknowledges a write, and also serves as the plain "OK" of operations without a result.
 
 use super::Dispatcher;
+use crate::services::handle_hot_keys;
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{Request, Stored, failure, reply, request::Operation};
 use annulus_replication::coordinator::Coordinator;
@@ -96,6 +97,7 @@ impl Dispatcher {
             Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
+            Some(Operation::HotKeys(request)) => handle_hot_keys(&self.hot_keys, request),
             Some(Operation::ReadClock(request)) => Ok(self.parts.peers.handle_read_clock(request)),
             Some(Operation::GetIdleTimes(request)) => Ok(self.parts.evictor.handle_idle_times(&request)),
             Some(Operation::DelayWrites(_)) => {

@@ -2,6 +2,7 @@
 //! must authenticate, so must visitors of the page.
 
 mod ring_page;
+mod top;
 mod walk;
 
 use super::auth;
@@ -28,6 +29,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use top::Top;
 use walk::Walk;
 
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -69,6 +71,7 @@ fn router(store: Arc<dyn ClusterStatistics>, acl: Arc<Acl>, metrics: Metrics) ->
     let ui_routes = Router::new()
         .route("/ui", get(async || ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], ring_page::html())))
         .route("/ui/ring.json", get(ring_json))
+        .route("/ui/top.json", get(top_json))
         .route("/ui/partition.json", get(partition_json))
         .route("/ui/key.json", post(key_json))
         .route_layer(middleware::from_fn_with_state((acl, metrics.clone()), require_login));
@@ -133,6 +136,14 @@ async fn ring_json(State(store): State<Arc<dyn ClusterStatistics>>) -> Response 
     let stats = store.node_statistics().await;
     let page = ring_page::describe(store.ring().as_deref(), &store.overview(), &stats, &store.pod_locations());
     axum::Json(page).into_response()
+}
+
+async fn top_json(
+    State(store): State<Arc<dyn ClusterStatistics>>,
+    Extension(user): Extension<Arc<User>>,
+) -> Response {
+    let busiest = store.hot_keys().busiest().await;
+    axum::Json(Top::new(&busiest, &user, store.ring().as_deref(), &store.overview())).into_response()
 }
 
 #[derive(serde::Deserialize)]

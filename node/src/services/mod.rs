@@ -8,6 +8,7 @@
 
 mod bulk;
 mod client_lists;
+mod hot_keys;
 mod key_counter;
 mod keyspace_events;
 mod metrics;
@@ -18,6 +19,7 @@ mod wait_queues;
 
 pub(crate) use bulk::BulkService;
 pub(crate) use client_lists::ClientLists;
+pub(crate) use hot_keys::{connect_hot_keys, handle_hot_keys};
 pub(crate) use key_counter::KeyCounter;
 pub(crate) use keyspace_events::KeyspaceEvents;
 pub(crate) use metrics::NodeMetrics;

@@ -40,6 +40,7 @@ mod flushed;
 mod garbage_collection;
 mod guarantees;
 mod hinted;
+mod hot_keys;
 mod joining;
 mod large;
 mod large_replies;

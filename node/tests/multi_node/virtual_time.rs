@@ -238,10 +238,15 @@ impl VirtualRing {
 
     /// Returns whether a node's readiness probe succeeds.
     pub async fn is_ready(&self, node: usize) -> bool {
+        self.http_get(node, "/readyz", "").await.split(' ').nth(1).unwrap() == "200"
+    }
+
+    /// Returns a node's whole HTTP response. Each of the `headers` ends in a line break.
+    pub async fn http_get(&self, node: usize, path: &str, headers: &str) -> String {
         let (mut socket, mut response) = (connect(&self.http_ports[node]).unwrap(), String::new());
-        socket.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
+        socket.write_all(format!("GET {path} HTTP/1.0\r\n{headers}\r\n").as_bytes()).await.unwrap();
         socket.read_to_string(&mut response).await.unwrap();
-        response.split(' ').nth(1).unwrap() == "200"
+        response
     }
 
     /// Opens a channel to a node's peer port for any service, outside the `Network`.

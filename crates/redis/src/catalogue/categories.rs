@@ -41,7 +41,8 @@ const ADMIN: &str = "lastsave monitor role acl|deluser acl|dryrun acl|getuser ac
                      cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslots cluster|forget \
                      cluster|meet cluster|replicas cluster|replicate cluster|reset cluster|saveconfig \
                      cluster|set-config-epoch cluster|setslot cluster|slaves config|get config|resetstat \
-                     config|rewrite config|set latency|doctor latency|graph latency|histogram latency|history \
+                     config|rewrite config|set hotkeys|get hotkeys|reset hotkeys|start hotkeys|stop \
+                     latency|doctor latency|graph latency|histogram latency|history \
                      latency|latest latency|reset module|list module|load module|loadex module|unload slowlog|get \
                      slowlog|len slowlog|reset";
 
@@ -65,6 +66,7 @@ pub(crate) fn audit_name(spec: &Spec, arguments: &[Bytes]) -> Option<String> {
         Id::Client => &["kill"],
         Id::Config => &["resetstat", "set"],
         Id::Function | Id::Script => &["flush"],
+        Id::Hotkeys => &["reset", "start", "stop"],
         Id::Latency | Id::Slowlog => &["reset"],
         _ => return None,
     };

@@ -6,7 +6,7 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 
 /// The help lines of each command: its subcommands and their descriptions.
-const TOPICS: [(&str, &[&str]); 13] = [
+const TOPICS: [(&str, &[&str]); 14] = [
     (
         "ACL",
         &[
@@ -114,6 +114,17 @@ const TOPICS: [(&str, &[&str]); 13] = [
         &[
             "STREAM <key> [FULL [COUNT <count>]], GROUPS <key>, CONSUMERS <key> <group>",
             "    Describe a stream, its consumer groups or their consumers.",
+        ],
+    ),
+    (
+        "HOTKEYS",
+        &[
+            "START METRICS <count> [CPU] [NET] [COUNT <k>] [DURATION <seconds>] [SAMPLE <ratio>]",
+            "    Track the keys with the most execution time or network traffic, on all nodes.",
+            "GET",
+            "    Return the results.",
+            "STOP, RESET",
+            "    Stop tracking, or discard the results.",
         ],
     ),
     (

@@ -40,6 +40,7 @@ static CONTAINERS: &[Container] = &[
         supported: "delete:3 dump:2 flush:-2 help:2 kill:2 list:-2 load:-3 restore:-3 stats:2",
         unsupported: "",
     },
+    Container { command: "hotkeys", supported: "get:2 help:2 reset:2 start:-2 stop:2", unsupported: "" },
     Container {
         command: "latency",
         supported: "help:2 histogram:-2 history:3 latest:2 reset:-2",

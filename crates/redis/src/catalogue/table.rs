@@ -307,6 +307,7 @@ macro_rules! for_commands {
     Hlen("hlen", 2, READ, [at(1, EXISTS)], "hash", "Counts the fields of a hash.") => hashes::hlen(store, &args[1]),
     Hmget("hmget", -3, READ, [at(1, ACCESS)], "hash", "Returns the values of fields.") => hashes::hmget(store, args),
     Hmset("hmset", -4, ATOMIC, [at(1, UPDATE)], "hash", "Sets fields of a hash.") => hashes::hset(store, "hmset", args).map_ok(|_| Reply::OK),
+    Hotkeys("hotkeys", -2, Attributes { access: Access::None, plan: Plan::PerKey, fast: false }, [], "server", "Tracks the keys that take the most time or network traffic."),
     Hpersist("hpersist", -5, ATOMIC, [at(1, UPDATE)], "hash", "Removes the expiry of hash fields.") => field_expiry::hpersist(store, args),
     Hpexpire("hpexpire", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the time to live of hash fields in milliseconds.") => field_expiry::hexpire(store, "hpexpire", args, Unit::Milliseconds, Origin::Now),
     Hpexpireat("hpexpireat", -6, ATOMIC, [at(1, UPDATE)], "hash", "Sets the expiry of hash fields as a Unix time in milliseconds.") => field_expiry::hexpire(store, "hpexpireat", args, Unit::Milliseconds, Origin::Epoch),

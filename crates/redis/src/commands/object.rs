@@ -1,4 +1,4 @@
-//! OBJECT: reports the encoding that Redis would use for a key.
+//! OBJECT: reports the encoding that Redis would use for a key, and how often the key is accessed.
 
 use crate::catalogue::help;
 use crate::collections::{Entry, name_of};
@@ -45,10 +45,7 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         (b"refcount", [key]) => Ok(store.read(key).await?.visible().map_or(Reply::Null, |_| Reply::Integer(1))),
         (b"freq", [key]) => match store.read(key).await?.visible() {
             None => Ok(Reply::Null),
-            Some(_) => Err(CommandError::Fixed(
-                "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
-                 switching between policies at runtime LRU and LFU data will take some time to adjust.",
-            )),
+            Some(_) => frequency(store, key).await,
         },
         (b"idletime", _) => Err(CommandError::Unsupported {
             command: String::from("object idletime"),
@@ -56,6 +53,19 @@ pub(crate) async fn object(store: &Store<'_>, arguments: &[Bytes]) -> Result<Rep
         }),
         _ => help::or_unknown("OBJECT", arguments),
     }
+}
+
+/// Returns a logarithmic counter of the key's recent requests, as `redis-cli --hotkeys` expects. It is zero unless the key is among the
+/// cluster's busiest.
+async fn frequency(store: &Store<'_>, key: &Bytes) -> Result<Reply, CommandError> {
+    const STEPS_PER_DOUBLING: f64 = 12.0;
+    let reason = "is not available in a transaction or a script";
+    let unsupported = || CommandError::Unsupported { command: String::from("object freq"), reason };
+    let busiest = store.inner.cluster().ok_or_else(unsupported)?.hot_keys().busiest().await;
+    let stored_key = store.stored_key(key);
+    let rate = busiest.keys.iter().find(|found| found.key == stored_key).map_or(0, |found| found.usage.requests());
+    // The conversion saturates at 255.
+    Ok(Reply::Integer((((1.0 + rate as f64).log2() * STEPS_PER_DOUBLING) as u8).into()))
 }
 
 /// Returns the encoding that Redis would choose for a string by default.

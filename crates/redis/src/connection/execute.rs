@@ -15,7 +15,7 @@ use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::{dispatch, keys};
 use crate::keyspace::{ReadResult, Store};
 use crate::local_commands::client::{append_remote_clients, lists_all_nodes};
-use crate::local_commands::config;
+use crate::local_commands::{config, hot_keys};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
@@ -127,6 +127,7 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
         Id::Script | Id::Function => {
             return Box::pin(scripts::execute(&server.scripts, &*server.store, arguments)).await;
         }
+        Id::Hotkeys => return Box::pin(hot_keys::answer(server, command.user.as_deref(), arguments)).await,
         Id::Config => return Box::pin(config::answer_cluster_wide(server, arguments)).await,
         _ if spec.access == Access::Write && server.broker.events.has_subscribers() => {
             return Box::pin(write_and_publish_events(server, command)).await;

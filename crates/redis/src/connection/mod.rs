@@ -334,6 +334,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
         let (duration, Command { spec, arguments, .. }) = (started.elapsed(), command);
         self.server.metrics.resp(spec).record(duration, reply.is_error());
         self.server.slow_log.record(spec, arguments, duration, || self.server.store.now_ms(), self.client);
+        self.server.hot_keys.record(|| command.observation(duration, reply));
         // A `Local` command does not access the store, so it is neither a hit nor a miss.
         if spec.access == Access::Read && command.plan != Plan::Local {
             let counter = if reply.is_null() { &self.server.metrics.misses } else { &self.server.metrics.hits };

@@ -55,7 +55,11 @@ pub(crate) fn answer(server: &Server, client: &Client, arguments: &[Bytes]) -> R
             let unknown = || CommandError::Other(format!("ERR Unknown node {}", excerpt(Some(id))));
             if is_member { Ok(Reply::Array(Vec::new())) } else { Err(unknown()) }
         }
-        (b"links" | b"slot-stats" | b"count-failure-reports", _) => Err(CommandError::Unsupported {
+        (b"slot-stats", _) => Err(CommandError::Unsupported {
+            command: String::from("cluster slot-stats"),
+            reason: "is not available: use HOTKEYS or kubectl annulus top to find the busiest keys",
+        }),
+        (b"links" | b"count-failure-reports", _) => Err(CommandError::Unsupported {
             command: format!("cluster {}", excerpt(arguments.get(1)).to_ascii_lowercase()),
             reason: "is not available: see /metrics and /ui for the ring and which nodes are reachable",
         }),

@@ -8,6 +8,7 @@ pub(crate) mod client_filter;
 pub(crate) mod cluster;
 pub(crate) mod command;
 pub(crate) mod config;
+pub(crate) mod hot_keys;
 pub(crate) mod info;
 pub(crate) mod latency;
 mod modules;

@@ -40,7 +40,7 @@ static FAMILIES: &[Family] = &[
     Family { names: "ft.", reason: "is not available: Annulus has no search indexes" },
     Family {
         names: "bgrewriteaof bgsave clusterscan commandlog debug failover migrate pfdebug pfselftest psync replconf replicaof \
-                save shutdown slaveof swapdb sync lolwut hotkeys trimslots",
+                save shutdown slaveof swapdb sync lolwut trimslots",
         reason: "administers a Redis server; Annulus is managed by its operator and reports its state in INFO, \
                  /metrics and /ui",
     },

@@ -2,9 +2,10 @@
 //!
 //! A *local* command (`Plan::Local`), such as `SELECT`, is answered by the connection without accessing the store.
 
-use crate::catalogue::categories::returns_data;
+use crate::catalogue::categories::{may_write, returns_data};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::database::Database;
+use crate::hot_keys::Observation;
 use crate::keyspace::Scope;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
@@ -16,6 +17,7 @@ use dynamo::token::slot;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A command that a client has sent.
 #[derive(Debug)]
@@ -144,6 +146,25 @@ impl Command {
             outcome: None,
             ..*self
         }
+    }
+
+    /// Describes the executed command for the samples of hot keys.
+    pub(crate) fn observation(&self, duration: Duration, reply: &Reply) -> Observation {
+        // A blocking command mostly waits.
+        let duration = if self.plan == Plan::Blocking { Duration::ZERO } else { duration };
+        let mut observation = Observation { keys: Vec::new(), bytes: reply.bytes(), duration };
+        let queued = self.transaction.iter().flat_map(|transaction| &transaction.commands);
+        for Self { spec, arguments, scope, plan, .. } in std::iter::once(self).chain(queued) {
+            observation.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
+            // `OBJECT FREQ` must not change what it reports.
+            if *plan != Plan::Local && spec.id != Id::Object {
+                let is_write = may_write(spec, arguments);
+                observation
+                    .keys
+                    .extend(spec.keys_of(arguments).map(|key| (scope.database.stored_key(key), is_write)));
+            }
+        }
+        observation
     }
 
     /// Takes the reply of an executed command.

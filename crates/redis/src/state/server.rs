@@ -12,6 +12,7 @@ use crate::clients::memory::Memory;
 use crate::clients::metrics::FrontEndMetrics;
 use crate::config::{CrossSlotTransactions, PipelineOrder};
 use crate::execution::legacy::across_slots::CrossSlotExecutor;
+use crate::hot_keys::HotKeys;
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts::Scripts;
 use crate::store::KeyValue;
@@ -36,6 +37,8 @@ pub(crate) struct Server {
     pub(crate) acl: Arc<Acl>,
     /// Scripts that clients can call by their digest.
     pub(crate) scripts: Scripts,
+    /// Samples of the requests.
+    pub(crate) hot_keys: Arc<HotKeys>,
     /// The slow log.
     pub(crate) slow_log: SlowLog,
     /// Connections that have sent MONITOR.

@@ -19,7 +19,6 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
 use bytes::Bytes;
-use dynamo::ring::DATA_LEVEL_MAX;
 use sha2::{Digest, Sha256};
 use std::sync::{Arc, LazyLock};
 
@@ -281,6 +280,13 @@ impl User {
         self.keys.iter().any(|key_pattern| key_pattern.read && glob::matches(&key_pattern.pattern, key))
     }
 
+    /// Whether the user may read a stored key, in its database.
+    #[must_use]
+    pub fn may_read_stored(&self, stored_key: &Bytes) -> bool {
+        let (database, key) = Database::decode_key(stored_key);
+        self.may_access_database(database) && self.may_read(&key)
+    }
+
     /// Whether the user may use a database.
     pub(crate) fn may_access_database(&self, database: Database) -> bool {
         self.databases.checked_shr(database.number().into()).is_some_and(|bits| bits & 1 == 1)
@@ -410,7 +416,7 @@ impl User {
         let mut fields = vec![
             (Reply::Word("flags"), Reply::Set(flags.into_iter().map(Reply::Word).collect())),
             (Reply::Word("passwords"), Reply::Array(passwords.collect())),
-            (Reply::Word("commands"), Reply::Text(self.command_rules(DATA_LEVEL_MAX))),
+            (Reply::Word("commands"), Reply::Text(self.command_rules(|_| true))),
             (Reply::Word("keys"), Reply::Text(keys.join(" "))),
             (Reply::Word("channels"), Reply::Text(channels.join(" "))),
             (Reply::Word("selectors"), Reply::Array(Vec::new())),
@@ -435,15 +441,14 @@ impl User {
         self.channels.iter().map(|pattern| format!("&{}", String::from_utf8_lossy(pattern)))
     }
 
-    /// Formats the user's command permissions as ACL rules, for the commands that are listed at a data level.
-    fn command_rules(&self, level: u32) -> String {
+    /// Formats the user's command permissions as ACL rules, for the commands that satisfy `is_listed`.
+    fn command_rules(&self, is_listed: impl Fn(&Spec) -> bool) -> String {
         let allowed_count = self.commands.iter().filter(|permission| permission.command).count();
         // Start from `+@all` or `-@all`, whichever needs fewer exceptions.
         let allowed_by_default = allowed_count > COMMANDS.len() / 2;
         let sign = |allowed: bool| if allowed { '+' } else { '-' };
         let mut words = vec![format!("{}@all", sign(allowed_by_default))];
-        for (spec, permission) in COMMANDS.iter().zip(&self.commands).filter(|(spec, _)| spec.is_listed_at(level))
-        {
+        for (spec, permission) in COMMANDS.iter().zip(&self.commands).filter(|(spec, _)| is_listed(spec)) {
             let command = permission.command;
             words.extend((command != allowed_by_default).then(|| format!("{}{}", sign(command), spec.name)));
             let subcommands = subcommands::all(spec.name).zip(&permission.subcommands);
@@ -455,11 +460,16 @@ impl User {
 
     /// Formats the user as a line of an ACL file.
     pub(crate) fn to_acl_line(&self) -> String {
-        self.to_acl_line_at(DATA_LEVEL_MAX)
+        self.format_line(|_| true)
     }
 
     /// Formats the user for another node at this data level. A node rejects the whole line if it names an unknown command.
+    /// Releases before 0.8.0 do not know `HOTKEYS`, which no script can call.
     pub(crate) fn to_acl_line_at(&self, level: u32) -> String {
+        self.format_line(|spec| spec.is_listed_at(level) && spec.id != Id::Hotkeys)
+    }
+
+    fn format_line(&self, is_listed: impl Fn(&Spec) -> bool) -> String {
         let mut words = vec![format!("user {}", self.name), String::from(if self.enabled { "on" } else { "off" })];
         if self.any_password {
             words.push(String::from("nopass"));
@@ -468,7 +478,7 @@ impl User {
         words.extend(self.keys.iter().map(KeyPattern::rule));
         words.extend(self.channel_rules());
         words.extend(self.database_rule());
-        words.push(self.command_rules(level));
+        words.push(self.command_rules(is_listed));
         words.join(" ")
     }
 }

@@ -9,6 +9,7 @@ use annulus_redis::clients::Endpoints;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::config::Limits;
 use annulus_redis::database::Database;
+use annulus_redis::hot_keys::HotKeys;
 use annulus_redis::store::{
     Causality, CommandStore, Consistency, KeyValue, ObjectBounds, Overview, ProgramOutcome, ProgramRunner,
     RequestError, ScanPage, Snapshot, Write, Written,
@@ -54,6 +55,7 @@ pub struct Shared {
     program_runner: Runner,
     front_metrics: Arc<FrontEndMetrics>,
     broker: Arc<Broker>,
+    hot_keys: Arc<HotKeys>,
     last_timestamp: AtomicU64,
     /// The time at which the wall clock is frozen, or zero if it runs.
     pub frozen_at_ms: AtomicU64,
@@ -128,6 +130,7 @@ impl MemoryStore {
             objects: Mutex::default(),
             view: Arc::new(RingView::new(ring).unwrap()),
             broker: Arc::default(),
+            hot_keys: Arc::default(),
             program_runner: Runner::new(Arc::new(limits.clone())).with_memory(front_metrics.memory.clone()),
             front_metrics,
             limits,
@@ -378,6 +381,10 @@ impl KeyValue for MemoryStore {
         tenant: Bytes,
     ) -> BTreeMap<Bytes, u64> {
         self.broker.subscribers(subscription, &names, &tenant).into_iter().collect()
+    }
+
+    fn hot_keys(&self) -> &Arc<HotKeys> {
+        &self.hot_keys
     }
 
     fn broker(&self) -> Arc<Broker> {

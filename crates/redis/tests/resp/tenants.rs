@@ -88,7 +88,15 @@ async fn commands_about_other_clients_are_refused() {
     let (_directory, config) = acl_file(USERS);
     let (server, _) = connect(config).await;
     let mut shop = login(&server, "shop").await;
-    for line in ["CLIENT LIST", "CLIENT KILL ID 1", "CLIENT UNBLOCK 1", "SLOWLOG GET", "ACL LIST", "ACL USERS"] {
+    for line in [
+        "CLIENT LIST",
+        "CLIENT KILL ID 1",
+        "CLIENT UNBLOCK 1",
+        "SLOWLOG GET",
+        "HOTKEYS GET",
+        "ACL LIST",
+        "ACL USERS",
+    ] {
         let words: Vec<&str> = line.split(' ').collect();
         assert_eq!(query::<Value>(&mut shop, &words).await.unwrap_err().code(), Some("NOPERM"), "{line}");
     }

@@ -74,6 +74,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_ranking: true,
         supports_patches: true,
         supports_has_subscribers: true,
+        supports_hot_keys: true,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }

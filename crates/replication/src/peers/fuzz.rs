@@ -173,6 +173,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_slow_heartbeats: rng.one_in(2),
             supports_patches: rng.one_in(2),
             supports_has_subscribers: rng.one_in(2),
+            supports_hot_keys: rng.one_in(2),
         }),
         requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),
         replies: (0..rng.below(4)).map(|_| random_reply(rng)).collect(),

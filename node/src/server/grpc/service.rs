@@ -15,6 +15,7 @@ use annulus_redis::clients::memory::MemoryReservation;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
 use annulus_redis::dataset::{PutError, read_chunked_string};
+use annulus_redis::hot_keys::Observation;
 use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
 use annulus_replication::replica::{split_storage_key, storage_key};
 use bytes::Bytes;
@@ -62,12 +63,23 @@ impl Service {
 
     async fn get(&self, caller: &Caller, request: GetRequest) -> Result<GetResponse, Status> {
         caller.authorize(&[GET, request.key.clone()])?;
+        let started = Instant::now();
         let options = consistency(request.quorum)?;
         let object =
             self.store.get(to_stored_key(&request.key), options).await.map_err(|error| to_status(&error))?;
         let mut response = get_response(&object, self.store.now_ms())?;
         response.siblings.extend(self.read_chunked(&request.key, &object).await?);
+        self.sample(&request.key, /* is_write */ false, response.encoded_len(), started);
         Ok(response)
+    }
+
+    /// Counts a successful operation in the samples of hot keys.
+    fn sample(&self, key: &Bytes, is_write: bool, value_bytes: usize, started: Instant) {
+        self.store.hot_keys().record(|| Observation {
+            keys: vec![(to_stored_key(key), is_write)],
+            bytes: key.len() + value_bytes,
+            duration: started.elapsed(),
+        });
     }
 
     fn is_chunked(&self, object: &Object) -> bool {
@@ -97,12 +109,13 @@ impl Service {
         }
         let options = consistency(request.quorum)?;
         let write = put_write(&request, self.store.now_ms())?;
-        let expires = write.expires_at_ms.is_some();
+        let (started, expires) = (Instant::now(), write.expires_at_ms.is_some());
         let written = self
             .store
             .put(to_stored_key(&request.key), write, options)
             .await
             .map_err(|error| to_status(&error))?;
+        self.sample(&request.key, /* is_write */ true, request.value.len(), started);
         self.publish_events(&request.key, if expires { &["set", "expire"] } else { &["set"] });
         // `context` is the key's version vector. If the write ran as a transaction, `written` has neither a context nor a
         // timestamp, so both must be read back from the store.
@@ -119,12 +132,13 @@ impl Service {
         caller.authorize(&[DEL, request.key.clone()])?;
         self.check_writable()?;
         let options = consistency(request.quorum)?;
-        let write = delete_write(&request)?;
+        let (started, write) = (Instant::now(), delete_write(&request)?);
         let written = self
             .store
             .put(to_stored_key(&request.key), write, options)
             .await
             .map_err(|error| to_status(&error))?;
+        self.sample(&request.key, /* is_write */ true, 0, started);
         if written.existed {
             self.publish_events(&request.key, &["del"]);
         }

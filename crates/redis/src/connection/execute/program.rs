@@ -124,7 +124,7 @@ pub(super) async fn run_commands(
     let is_deferred_publish =
         |command: &Command| !has_script && matches!(command.spec.id, Id::Publish | Id::Spublish);
     for command in commands.iter_mut().filter(|command| command.outcome.is_none()) {
-        if loads_code(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config) {
+        if loads_code(command) || matches!(command.spec.id, Id::Pubsub | Id::Cluster | Id::Config | Id::Hotkeys) {
             // These commands touch no key of the transaction, so `run_per_key` executes them outside it. They run before the
             // program, so that the program's commands can use a script that SCRIPT or FUNCTION loads.
             command.outcome = Some(run_per_key(server, command).await);

@@ -7,6 +7,7 @@ use super::*;
 use crate::broker::{self, Broker, NameFilter, Subscription};
 use crate::config::Limits;
 use crate::execution::runner::Runner;
+use crate::hot_keys::HotKeys;
 use crate::store::{
     CommandStore, Consistency, Objects, Overview, ProgramOutcome, ProgramRunner, ScanPage, Snapshot, Write,
     Written,
@@ -145,6 +146,10 @@ impl KeyValue for TransactionStore {
         _: Option<std::net::IpAddr>,
         _: Bytes,
     ) -> BTreeMap<Bytes, u64> {
+        unimplemented!()
+    }
+
+    fn hot_keys(&self) -> &Arc<HotKeys> {
         unimplemented!()
     }
 

@@ -376,4 +376,6 @@ fn line_for_older_nodes_omits_newer_commands() {
     let user = &parse("user app on nopass ~* +@all -@json -del").unwrap()["app"];
     assert!(user.to_acl_line_at(5).ends_with(" +@all -del"), "{}", user.to_acl_line_at(5));
     assert!(user.to_acl_line_at(6).contains(" -json.set"));
+    let user = &parse("user app on nopass +@all -@dangerous").unwrap()["app"];
+    assert!(user.to_acl_line().contains(" -hotkeys|get") && !user.to_acl_line_at(6).contains("hotkeys"));
 }

@@ -55,13 +55,14 @@ async function lookUp() {
 
 async function poll() {
   try {
-    /** @type {Ring} */
-    const ring = await request("/ui/ring.json");
+    /** @type {[Ring, BusiestKeys]} */
+    const [ring, busiest] = await Promise.all([request("/ui/ring.json"), request("/ui/top.json")]);
     view.ring = ring;
     recentSamples.add(ring);
     if (ring.epoch && view.walk?.epoch !== ring.epoch) await lookUp();
     drawHeadline(summarize(ring, recentSamples));
     drawFacts(ring);
+    drawTop(busiest);
     draw();
     select("main").classList.remove("stale");
   } catch (error) {

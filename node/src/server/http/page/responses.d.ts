@@ -1,4 +1,4 @@
-// The node's JSON responses. ring_page.rs and walk.rs describe the fields. Members are referred to by their position in `members`.
+// The node's JSON responses. ring_page.rs, walk.rs and top.rs describe the fields. Members are referred to by their position in `members`.
 
 interface Ring {
   node: string;
@@ -53,4 +53,11 @@ interface Step {
   partition: number;
   member: number;
   outcome: "replica" | "same-node" | "same-host" | "same-zone" | "list-complete";
+}
+
+interface BusiestKeys {
+  reporting: number;
+  members: number;
+  requests: number;
+  keys: { key: string; database: number; reads: number; writes: number; bytes: number; node: string | null }[];
 }

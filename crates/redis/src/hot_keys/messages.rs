@@ -1,0 +1,110 @@
+//! What nodes ask each other about hot keys, in Protobuf.
+
+use bytes::Bytes;
+
+/// The requests for a key, or for all keys.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Usage {
+    /// Number of requests that do not write.
+    #[prost(uint64, tag = "1")]
+    pub reads: u64,
+    /// Number of requests that may write.
+    #[prost(uint64, tag = "2")]
+    pub writes: u64,
+    /// The approximate size of the requests and their replies.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// How long they took to execute.
+    #[prost(uint64, tag = "4")]
+    pub micros: u64,
+}
+
+impl Usage {
+    /// Returns the number of reads and writes.
+    #[must_use]
+    pub fn requests(&self) -> u64 {
+        self.reads.saturating_add(self.writes)
+    }
+
+    pub(super) fn add(&mut self, more: Self) {
+        self.reads = self.reads.saturating_add(more.reads);
+        self.writes = self.writes.saturating_add(more.writes);
+        self.bytes = self.bytes.saturating_add(more.bytes);
+        self.micros = self.micros.saturating_add(more.micros);
+    }
+
+    pub(super) fn map(self, change: impl Fn(u64) -> u64) -> Self {
+        let [reads, writes, bytes, micros] = [self.reads, self.writes, self.bytes, self.micros].map(change);
+        Self { reads, writes, bytes, micros }
+    }
+}
+
+/// A key and its requests.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct KeyUsage {
+    /// The stored key, which includes the database.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    /// Its requests.
+    #[prost(message, required, tag = "2")]
+    pub usage: Usage,
+}
+
+/// The arguments of `HOTKEYS START`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct Settings {
+    /// The time of the command, which identifies the session.
+    #[prost(uint64, tag = "1")]
+    pub(crate) started_ms: u64,
+    #[prost(bool, tag = "2")]
+    pub(crate) tracks_time: bool,
+    #[prost(bool, tag = "3")]
+    pub(crate) tracks_bytes: bool,
+    /// Number of keys to list.
+    #[prost(uint64, tag = "4")]
+    pub(crate) count: u64,
+    #[prost(uint64, optional, tag = "5")]
+    pub(crate) duration_seconds: Option<u64>,
+    /// One in this many requests is sampled.
+    #[prost(uint64, tag = "6")]
+    pub(crate) sample_ratio: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Request {
+    #[prost(enumeration = "Action", tag = "1")]
+    pub(super) action: i32,
+    /// For `Start`.
+    #[prost(message, optional, tag = "2")]
+    pub(super) settings: Option<Settings>,
+}
+
+/// What a node is asked to do. Except for `Recent`, it then reports its session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub(super) enum Action {
+    /// Report the samples of the last seconds.
+    Recent = 0,
+    Get = 1,
+    Start = 2,
+    Stop = 3,
+    Reset = 4,
+}
+
+/// The samples of a period.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Report {
+    #[prost(uint64, tag = "1")]
+    pub(crate) period_ms: u64,
+    #[prost(message, required, tag = "2")]
+    pub(crate) total: Usage,
+    /// The recent keys by their number of requests, or the keys of a session by time.
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) keys: Vec<KeyUsage>,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) keys_by_bytes: Vec<KeyUsage>,
+    /// The settings of the session, if there is one.
+    #[prost(message, optional, tag = "5")]
+    pub(crate) settings: Option<Settings>,
+    #[prost(bool, tag = "6")]
+    pub(crate) is_active: bool,
+}

@@ -1,0 +1,17 @@
+// Draws the table of the busiest keys.
+
+const TOP_COLUMNS = ["database", "share of requests", "reads/s", "writes/s", "traffic"];
+
+/** @param {BusiestKeys} busiest */
+function drawTop({ reporting, members, requests, keys }) {
+  const coverage = reporting < members ? ` Only ${reporting} of ${members} nodes have reported.` : "";
+  select("#top-note").textContent = (keys.length ? "Estimated from samples of the last 10 seconds." : "No key stands out.") + coverage;
+  select("#top table").hidden = !keys.length;
+  update(select("#top-columns"), [html("th", {}, "key"), html("th", {}, "node"), ...TOP_COLUMNS.map(label => html("th", { class: "number" }, label))]);
+  update(select("#top-keys"), keys.map(({ key, node, database, reads, writes, bytes }) => {
+    const share = `${((reads + writes) * 100 / Math.max(1, requests)).toFixed(1)}%`;
+    const figures = [String(database), share, formatNumber(reads), formatNumber(writes), `${formatBytes(bytes)}/s`];
+    const cells = figures.map((figure, index) => html("td", { class: "number", "data-label": TOP_COLUMNS[index] }, figure));
+    return html("tr", {}, html("td", {}, key), html("td", { "data-label": "node" }, node ?? "–"), ...cells);
+  }));
+}
