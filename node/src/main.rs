@@ -97,9 +97,6 @@ const MEMORY_BYTES_PER_THREAD: u64 = 64 << 20;
 
 /// Builds a single-threaded runtime if only one thread is wanted, and a multi-threaded runtime otherwise. `TOKIO_WORKER_THREADS` says
 /// how many threads are wanted. If it is not set, `threads` does. The default is one for each CPU, limited by the available memory.
-///
-/// That number only selects the kind of runtime. Tokio sizes a multi-threaded runtime itself, from `TOKIO_WORKER_THREADS` or else the
-/// number of CPUs.
 fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runtime> {
     let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
     let threads = configured.or(threads).unwrap_or_else(|| {
@@ -109,7 +106,15 @@ fn build_runtime(threads: Option<usize>) -> std::io::Result<tokio::runtime::Runt
     if threads == 1 {
         return tokio::runtime::Builder::new_current_thread().enable_all().build();
     }
-    tokio::runtime::Builder::new_multi_thread().enable_all().build()
+    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+}
+
+#[test]
+fn runtime_has_the_chosen_number_of_threads() -> std::io::Result<()> {
+    // Tokio's own default is one thread for each CPU.
+    let threads = std::thread::available_parallelism()?.get() + 1;
+    assert_eq!(build_runtime(Some(threads))?.metrics().num_workers(), threads);
+    Ok(())
 }
 
 #[test]
