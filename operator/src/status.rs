@@ -96,6 +96,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
         volume_size: input.volume_size.map(|size| size.0.clone()).or(previous.volume_size),
         ring,
         data_level: input.ring.and_then(|ring| i32::try_from(ring.level).ok()).or(previous.data_level),
+        default_memory: build::default_memory(input.cluster),
         operator_version: Some(annulus_version::full().to_owned()),
         node_versions: node_versions(observed, &previous.node_versions),
         rebalance,

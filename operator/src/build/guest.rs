@@ -1,23 +1,21 @@
 //! Builds the pods of backups and restores. These pods are *guests*: they use the protocol between nodes, but are not members of
 //! the ring. In this file, a *node* is an Annulus server pod, and a *location* is where the backups are, such as a bucket or a PVC.
 
+use super::resources::job_resources;
 use super::stateful_set::{
-    CREDENTIALS_DIRECTORY, base_container, container_port, credentials_volume, default_resources, env_from_field,
-    mount, pod_spec,
+    CREDENTIALS_DIRECTORY, base_container, container_port, credentials_volume, env_from_field, mount, pod_spec,
 };
 use super::{
     CLUSTER_UID_LABEL, Defaults, PEER_PORT, guest_secret_name, is_awaiting_restore, node_address, selector,
 };
 use crate::crd::{Continuous, KeyValueCluster, PodTemplate};
 use crate::location::{CLAIM_DIRECTORY, Location};
-use crate::quantity;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
     Affinity, Container, EmptyDirVolumeSource, EnvFromSource, EnvVar, HTTPGetAction,
-    PersistentVolumeClaimVolumeSource, PodSpec, PodTemplateSpec, Probe, ResourceRequirements, SecretEnvSource,
-    Toleration, Volume, VolumeMount,
+    PersistentVolumeClaimVolumeSource, PodSpec, PodTemplateSpec, Probe, SecretEnvSource, Toleration, Volume,
+    VolumeMount,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use k8s_openapi::jiff::Timestamp;
@@ -316,7 +314,7 @@ fn container(
         env: Some(env),
         env_from: credentials.map(|credentials| vec![credentials]),
         ports: Some(vec![container_port(("http", PROGRESS_PORT.into()))]),
-        resources: Some(resources(cluster)),
+        resources: Some(job_resources(cluster)),
         volume_mounts: Some(mounts),
         ..base_container(cluster, defaults, template)
     }
@@ -339,21 +337,6 @@ fn has_variable(job: &Job, name: &str) -> bool {
     let mut env =
         pod.into_iter().flat_map(|pod| &pod.containers).flat_map(|container| container.env.iter().flatten());
     env.any(|variable| variable.name == name)
-}
-
-/// Returns a guest's resources. Its limits are those of the cluster's nodes, because some namespaces require limits. Its requests are
-/// a node's default requests, capped at those limits.
-fn resources(cluster: &KeyValueCluster) -> ResourceRequirements {
-    let limits = cluster.spec.resources.as_ref().and_then(|resources| resources.limits.clone());
-    let mut desired = default_resources();
-    for (resource, request) in desired.requests.iter_mut().flatten() {
-        let limit = limits.as_ref().and_then(|limits| limits.get(resource));
-        let thousandths = |amount: &Quantity| quantity::thousandths(&amount.0).unwrap_or(u128::MAX);
-        if let Some(limit) = limit.filter(|limit| thousandths(limit) < thousandths(request)) {
-            *request = limit.clone();
-        }
-    }
-    ResourceRequirements { limits, ..desired }
 }
 
 fn arguments(cluster: &KeyValueCluster, task: &Task, location: &Location) -> Vec<String> {

@@ -8,6 +8,7 @@ mod guest;
 mod jobs;
 mod network_policy;
 mod pdb;
+mod resources;
 mod ring_config_map;
 mod secret_template;
 mod services;
@@ -33,6 +34,7 @@ pub use jobs::{
 };
 pub use network_policy::{jobs_network_policy, jobs_network_policy_name, network_policy};
 pub use pdb::{allowed_evictions, pod_disruption_budget};
+pub use resources::default_memory;
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
 pub use secret_template::{apply_template, template_problem};
 pub use services::{

@@ -2,6 +2,7 @@
 //!
 //! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`). The planner decides when each pod may restart.
 
+use super::resources::node_resources;
 use super::{
     CLUSTER_UID_LABEL, Defaults, HOST_LABEL, client_certificate_secret, client_tls, label_selector, labels,
     metadata, peers_secret_name, promoted_standby, ring_config_map_name, selector,
@@ -15,8 +16,8 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{
     Capabilities, ConfigMapVolumeSource, Container, ContainerPort, EnvVar, EnvVarSource, HTTPGetAction, KeyToPath,
     ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodSecurityContext, PodSpec,
-    PodTemplateSpec, Probe, ResourceRequirements, SeccompProfile, SecretVolumeSource, SecurityContext,
-    TopologySpreadConstraint, Volume, VolumeMount, VolumeResourceRequirements,
+    PodTemplateSpec, Probe, SeccompProfile, SecretVolumeSource, SecurityContext, TopologySpreadConstraint, Volume,
+    VolumeMount, VolumeResourceRequirements,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -314,7 +315,7 @@ fn node_container(cluster: &KeyValueCluster, defaults: &Defaults, template: &Pod
         args: Some(node_arguments(cluster)),
         env: Some(env),
         ports: Some([("resp", 6379), ("grpc", 7379), ("peer", 7400), ("http", 9090)].map(container_port).to_vec()),
-        resources: Some(cluster.spec.resources.clone().unwrap_or_else(default_resources)),
+        resources: Some(node_resources(cluster)),
         // A node without a checkpoint of its counters scans all its data before it responds, which may take hours. Allow a week.
         startup_probe: Some(Probe {
             timeout_seconds: Some(3),
@@ -363,14 +364,6 @@ pub(super) fn mount(name: &str, path: &str, read_only: bool) -> VolumeMount {
         read_only: read_only.then_some(true),
         ..VolumeMount::default()
     }
-}
-
-/// Returns the default resource requests of a node. Without requests, the node would get CPU time only when the host's other pods are
-/// idle, and would be killed first under memory pressure.
-pub(super) fn default_resources() -> ResourceRequirements {
-    let requests = [("cpu", "100m"), ("memory", "256Mi")];
-    let requests = requests.map(|(resource, amount)| (resource.to_owned(), Quantity(amount.to_owned())));
-    ResourceRequirements { requests: Some(BTreeMap::from(requests)), ..ResourceRequirements::default() }
 }
 
 fn node_arguments(cluster: &KeyValueCluster) -> Vec<String> {

@@ -113,8 +113,8 @@ pub struct KeyValueClusterSpec {
             .message("spec.replaceAfter must be a duration of at least 10s, such as 30m or 1h30m")
     )]
     pub replace_after: Option<String>,
-    /// Compute resources of the node container. Default: requests of 100m CPU and 256Mi memory, and no limits. An empty object
-    /// sets neither requests nor limits.
+    /// Compute resources of the node container. Default: a request of 100m CPU, and `status.defaultMemory` as the memory request and
+    /// limit. An empty object sets neither requests nor limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[x_kube(
         validation = Rule::new("!has(self.limits) || !('memory' in self.limits) || !isQuantity(string(self.limits['memory'])) || quantity(string(self.limits['memory'])).compareTo(quantity('256Mi')) >= 0")

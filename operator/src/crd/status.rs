@@ -64,6 +64,10 @@ pub struct KeyValueClusterStatus {
     /// The current data level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_level: Option<i32>,
+    /// The memory request and limit of a node if `spec.resources` is unset. A cluster that was created before version 0.8.0 has none: its
+    /// nodes then request 256Mi, and have no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_memory: Option<String>,
     /// Version and commit of the operator that wrote this status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator_version: Option<String>,

@@ -25,6 +25,7 @@ mod objects;
 mod ownership;
 mod pairs;
 mod rbac;
+mod resources;
 mod service_accounts;
 mod sick;
 mod skipped_keys;
