@@ -16,6 +16,7 @@ use crate::observe::{ObservedJob, ObservedJobs};
 use crate::schedule;
 use annulus_planner::Reason;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::LimitRange;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -72,6 +73,15 @@ impl DesiredJobs {
     /// Builds the desired Jobs of a cluster.
     #[must_use]
     pub fn of(cluster: &KeyValueCluster, defaults: &Defaults) -> Self {
+        Self::within(cluster, defaults, &[])
+    }
+
+    /// Like [`Self::of`], with default resources that satisfy the namespace's `limit_ranges`.
+    #[must_use]
+    pub fn within(cluster: &KeyValueCluster, defaults: &Defaults, limit_ranges: &[LimitRange]) -> Self {
+        let mut cluster = cluster.clone();
+        cluster.spec.job_resources = Some(build::job_resources(&cluster, limit_ranges));
+        let cluster = &cluster;
         let (jobs, request_error) = build::jobs(cluster, defaults);
         let network_policy = build::jobs_network_policy(cluster, defaults);
         Self { cron_job: build::cron_job(cluster, defaults), network_policy, jobs, request_error }
@@ -85,6 +95,19 @@ impl DesiredJobs {
 
     fn name(&self, purpose: JobPurpose) -> Option<String> {
         self.jobs.get(&purpose).map(ResourceExt::name_any)
+    }
+
+    /// Returns whether a Job's pod is refused, and would now get other resources. Such a Job is replaced, because its pod template
+    /// cannot change. A scheduled one would otherwise block later backups.
+    fn supersedes(&self, observed: &ObservedJob) -> bool {
+        let scheduled = || self.cron_job.as_ref()?.spec.as_ref()?.job_template.spec.as_ref();
+        let successor = match self.jobs.values().find(|job| job.name_any() == observed.name) {
+            Some(job) => job.spec.as_ref(),
+            None => scheduled().filter(|_| observed.task == "backup"),
+        };
+        observed.refused.is_some()
+            && successor.is_some()
+            && !build::have_same_resources(observed.spec.as_ref(), successor)
     }
 }
 
@@ -115,19 +138,22 @@ pub fn plan(
             status.request.as_ref().map(|request| &request.id) != id.as_ref()
         }
     };
-    let exists = |job: &Job| observed.jobs.iter().any(|observed| observed.name == job.name_any());
-    let create = desired.jobs.iter().filter(|(purpose, job)| is_due(purpose) && !exists(job));
+    let should_create = |(purpose, job): &(&JobPurpose, &Job)| {
+        let found = observed.jobs.iter().find(|observed| observed.name == job.name_any());
+        found.map_or_else(|| is_due(purpose), |found| desired.supersedes(found))
+    };
+    let create = desired.jobs.iter().filter(should_create);
     let is_desired = |observed: &ObservedJob| desired.jobs.values().any(|job| job.name_any() == observed.name);
     // `is_from_spec` marks the Jobs for `spec.backup.now` and `spec.restore`. Once such a Job is no longer in the spec, a backup is
     // allowed to finish, but a restore must stop.
     let is_obsolete = |observed: &ObservedJob| {
         observed.is_from_spec
             && !is_desired(observed)
-            && (observed.status.phase.is_final() || observed.task == "restore")
+            && (observed.status.phase.is_final() || observed.task == "restore" || observed.refused.is_some())
     };
     let should_delete = |job: &&ObservedJob| match job.task.as_str() {
         "archive" => !is_desired(job) || archive::needs_restart(job, observed.at),
-        _ => is_obsolete(job) || abort_reason(cluster, job).is_some(),
+        _ => is_obsolete(job) || desired.supersedes(job) || abort_reason(cluster, job).is_some(),
     };
     let fingerprint =
         desired.cron_job.as_ref().map(|cron_job| cron_job.annotations().get(FINGERPRINT_ANNOTATION).cloned());
@@ -255,6 +281,14 @@ impl JobReport {
         };
         Some(Reason::Restoring { from, progress })
     }
+}
+
+/// Returns a reason for each Job whose pod Kubernetes refuses to create.
+#[must_use]
+pub fn refusals(observed: &ObservedJobs) -> Vec<Reason> {
+    let refusal =
+        |job: &ObservedJob| Some(Reason::JobRefused { job: job.name.clone(), why: job.refused.clone()? });
+    observed.jobs.iter().filter_map(refusal).collect()
 }
 
 /// Computes the report at the end of a reconciliation. `observed` must include the Jobs that were just created.

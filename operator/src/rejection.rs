@@ -157,11 +157,17 @@ const STATEFUL_SET_PATHS: [(&str, &str); 12] = [
     ("spec.volumeClaimTemplates[0].spec.", "spec.storage."),
 ];
 const SERVICE_PATHS: [(&str, &str); 2] = [("metadata.", "spec.service."), ("spec.", "spec.service.")];
-const CRON_JOB_PATHS: [(&str, &str); 2] =
-    [("spec.schedule", "spec.backup.schedule"), ("spec.jobTemplate.spec.template.spec.", "spec.podTemplate.")];
+const CRON_JOB_PATHS: [(&str, &str); 3] = [
+    ("spec.schedule", "spec.backup.schedule"),
+    ("spec.jobTemplate.spec.template.spec.containers[0].resources", "spec.jobResources"),
+    ("spec.jobTemplate.spec.template.spec.", "spec.podTemplate."),
+];
 const SECRET_PATHS: [(&str, &str); 2] =
     [("metadata.", "spec.auth.secretTemplate."), ("data", "spec.auth.secretTemplate.data")];
-const JOB_PATHS: [(&str, &str); 1] = [("spec.template.spec.", "spec.podTemplate.")];
+const JOB_PATHS: [(&str, &str); 2] = [
+    ("spec.template.spec.containers[0].resources", "spec.jobResources"),
+    ("spec.template.spec.", "spec.podTemplate."),
+];
 const NETWORK_POLICY_PATHS: [(&str, &str); 1] = [("spec.ingress[0].from", "spec.networkPolicyPeers")];
 const VOLUME_CLAIM_PATHS: [(&str, &str); 1] = [("spec", "spec.storage.size")];
 

@@ -35,6 +35,11 @@ pub fn manifest(name: &str, spec: &str) -> String {
 /// Creates a cluster of `replicas` nodes in a fresh namespace named after the test, and waits until it is ready.
 pub async fn cluster(test: &str, replicas: i32, extra_spec: &str) -> anyhow::Result<Kvc> {
     fresh_namespace(test).await?;
+    cluster_in(test, replicas, extra_spec).await
+}
+
+/// Like [`cluster`], in a namespace that exists.
+pub async fn cluster_in(test: &str, replicas: i32, extra_spec: &str) -> anyhow::Result<Kvc> {
     let kvc = Kvc::new(kube::Client::try_default().await?, test, "kv");
     let spec = format!("replicas: {replicas}\npartitions: 256\nstorage: {{size: 1Gi}}\n{extra_spec}");
     kvc.apply(&manifest("kv", &spec)).await?;
@@ -56,6 +61,28 @@ pub async fn wait_for_condition(kvc: &Kvc, kind: &str, expected: &str) -> anyhow
     .await?;
     println!("{kind}: {text}");
     Ok(())
+}
+
+/// Waits until the cluster has an Event with this reason.
+pub async fn wait_for_event(kvc: &Kvc, reason: &str) -> anyhow::Result<()> {
+    let selector = format!("--field-selector=reason={reason},involvedObject.kind=KeyValueCluster");
+    eventually(async || {
+        let events = kubectl_ok(&["-n", &kvc.namespace, "get", "events", &selector, "-o", "name"], "").await?;
+        ensure!(!events.is_empty(), "there is no Event {reason}");
+        Ok(())
+    })
+    .await
+}
+
+/// Repeats `check` until it succeeds or `WAIT_TIMEOUT` has passed.
+pub async fn eventually(mut check: impl AsyncFnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let started = std::time::Instant::now();
+    loop {
+        match check().await {
+            Err(_) if started.elapsed() < WAIT_TIMEOUT => tokio::time::sleep(Duration::from_secs(1)).await,
+            outcome => return outcome,
+        }
+    }
 }
 
 /// Creates an empty namespace, after deleting the namespace of that name if an earlier run has left it.
@@ -143,6 +170,15 @@ pub async fn verify(addresses: &[String], workload: Workload, failures: Failures
     if matches!(failures, Failures::None) {
         ensure!(read(&counters.failed) == 0, "{} requests failed: {last_error:?}", read(&counters.failed));
     }
+    Ok(())
+}
+
+/// Like [`verify`], and also checks that no reply was an error, even one after which a retry succeeded.
+pub async fn verify_without_errors(addresses: &[String], workload: Workload) -> anyhow::Result<()> {
+    let counters = workload.counters.clone();
+    verify(addresses, workload, Failures::None).await?;
+    let errors = counters.error_replies.lock().map(|errors| errors.clone()).unwrap_or_default();
+    ensure!(errors.is_empty(), "error replies: {errors:#?}");
     Ok(())
 }
 

@@ -23,6 +23,7 @@ mod lifecycle;
 mod losses;
 mod operations;
 mod platform;
+mod quotas;
 mod rejections;
 mod replacement;
 mod restarts;

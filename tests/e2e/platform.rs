@@ -7,7 +7,7 @@
 
 use crate::backups::{execute, run_plugin};
 use crate::following::{CLAIM, has_condition, has_phase};
-use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, connect_once, fresh_namespace, manifest};
+use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, connect_once, eventually, fresh_namespace, manifest};
 use annulus_operator::crd::{KeyValueCluster, NodeDisk};
 use annulus_tests::capacity::Filler;
 use annulus_tests::kvc::{Kvc, kubectl, kubectl_ok};
@@ -15,7 +15,6 @@ use annulus_tests::workload::connect;
 use anyhow::{Context, ensure};
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, ResourceExt};
-use std::time::{Duration, Instant};
 
 /// A `KeyValueUser` that may access databases 1 and 2, and the Secret with its password.
 const USER_MANIFESTS: &str = "apiVersion: v1
@@ -43,17 +42,6 @@ spec:
   podSelector: {}
   ingress: [{ports: [{port: 6379}]}]
 ";
-
-/// Repeats `check` until it succeeds or `WAIT_TIMEOUT` has passed.
-async fn eventually(mut check: impl AsyncFnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let started = Instant::now();
-    loop {
-        match check().await {
-            Err(_) if started.elapsed() < WAIT_TIMEOUT => tokio::time::sleep(Duration::from_secs(1)).await,
-            outcome => return outcome,
-        }
-    }
-}
 
 /// Sends a command on a new connection, and returns the result in `Debug` format: `Ok(…)` or `Err(…)`.
 async fn send_command(endpoint: &str, line: &str) -> String {

@@ -70,6 +70,10 @@ rules:
   - apiGroups: [batch]
     resources: [jobs]
     verbs: [list, create, delete]
+  # The default requests of Jobs satisfy them.
+  - apiGroups: [""]
+    resources: [limitranges]
+    verbs: [list]
   # Written; and read for what keeps a pod from starting.
   - apiGroups: [events.k8s.io]
     resources: [events]

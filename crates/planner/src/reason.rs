@@ -39,6 +39,13 @@ pub enum Reason {
         /// The message from Kubernetes.
         why: String,
     },
+    /// Kubernetes refuses to create the pod of a Job. This reason is added outside the planner.
+    JobRefused {
+        /// The Job.
+        job: String,
+        /// The message from Kubernetes.
+        why: String,
+    },
     /// The failure domain of a joining node is unknown.
     ZoneUnknown {
         /// The pod.
@@ -322,6 +329,7 @@ impl Reason {
             Self::NoAnswer { .. } => "NodeSilent",
             Self::JoinerSilent { .. } => "JoinerSilent",
             Self::PodsRefused { .. } => "PodsRefused",
+            Self::JobRefused { .. } => "JobRefused",
             Self::ZoneUnknown { .. } => "ZoneUnknown",
             Self::ForeignData { .. } => "ForeignData",
             Self::VolumeDamaged { .. } => "VolumeDamaged",
@@ -391,6 +399,7 @@ impl Reason {
             Self::ForeignData { .. }
                 | Self::ZoneUnknown { .. }
                 | Self::PodsRefused { .. }
+                | Self::JobRefused { .. }
                 | Self::VolumeDamaged { .. }
                 | Self::NodeUnable { .. }
                 | Self::VolumesMissing { .. }

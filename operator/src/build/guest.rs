@@ -314,7 +314,7 @@ fn container(
         env: Some(env),
         env_from: credentials.map(|credentials| vec![credentials]),
         ports: Some(vec![container_port(("http", PROGRESS_PORT.into()))]),
-        resources: Some(job_resources(cluster)),
+        resources: Some(job_resources(cluster, &[])),
         volume_mounts: Some(mounts),
         ..base_container(cluster, defaults, template)
     }

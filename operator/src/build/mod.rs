@@ -34,7 +34,7 @@ pub use jobs::{
 };
 pub use network_policy::{jobs_network_policy, jobs_network_policy_name, network_policy};
 pub use pdb::{allowed_evictions, pod_disruption_budget};
-pub use resources::default_memory;
+pub use resources::{default_memory, have_same_resources, job_resources};
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
 pub use secret_template::{apply_template, template_problem};
 pub use services::{

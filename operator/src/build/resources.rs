@@ -2,7 +2,8 @@
 
 use crate::crd::KeyValueCluster;
 use crate::quantity;
-use k8s_openapi::api::core::v1::ResourceRequirements;
+use k8s_openapi::api::batch::v1::JobSpec;
+use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use std::collections::BTreeMap;
 
@@ -33,20 +34,57 @@ pub(super) fn node_resources(cluster: &KeyValueCluster) -> ResourceRequirements 
     })
 }
 
-/// Returns a Job's resources. Its limits are those of the nodes, because some namespaces require limits. Its requests are small,
-/// and capped at those limits.
-pub(super) fn job_resources(cluster: &KeyValueCluster) -> ResourceRequirements {
+/// Returns a Job's resources, unless the spec sets them. Its limits are those of the nodes, because some namespaces require limits.
+/// Its requests are small, but as large as the namespace's `limit_ranges` demand, and capped at the limits.
+#[must_use]
+pub fn job_resources(cluster: &KeyValueCluster, limit_ranges: &[LimitRange]) -> ResourceRequirements {
+    if let Some(resources) = &cluster.spec.job_resources {
+        return resources.clone();
+    }
+    let rules = limit_ranges.iter().filter_map(|range| range.spec.as_ref()).flat_map(|spec| &spec.limits);
+    let rules: Vec<&LimitRangeItem> = rules.filter(|rule| ["Container", "Pod"].contains(&&*rule.type_)).collect();
     let (limits, mut requests) = (node_resources(cluster).limits, base_requests());
     for (resource, request) in &mut requests {
-        let limit = limits.as_ref().and_then(|limits| limits.get(resource));
-        let thousandths = |amount: &Quantity| quantity::thousandths(&amount.0).unwrap_or(u128::MAX);
-        if let Some(limit) = limit.filter(|limit| thousandths(limit) < thousandths(request)) {
-            *request = limit.clone();
-        }
+        let of = |amounts: &Option<BTreeMap<String, Quantity>>| amounts.as_ref()?.get(resource).cloned();
+        let limit = of(&limits).or_else(|| rules.iter().find_map(|rule| of(&rule.default)));
+        let minimums = rules.iter().filter_map(|rule| of(&rule.min));
+        let by_ratio =
+            |rule: &&LimitRangeItem| divide(resource, limit.as_ref()?, &of(&rule.max_limit_request_ratio)?);
+        // Among equal amounts, `max_by_key` returns the last, and `min_by_key` the first.
+        let demanded =
+            minimums.chain(rules.iter().filter_map(by_ratio)).chain([request.clone()]).max_by_key(thousandths);
+        *request = demanded.into_iter().chain(limit).min_by_key(thousandths).unwrap_or_default();
     }
     ResourceRequirements { requests: Some(requests), limits, claims: None }
 }
 
+/// Divides an amount of CPU or memory by a ratio, and rounds up to a millicore or a mebibyte.
+fn divide(resource: &str, amount: &Quantity, ratio: &Quantity) -> Option<Quantity> {
+    let (amount, ratio) = (quantity::thousandths(&amount.0)?, quantity::thousandths(&ratio.0)?.max(1));
+    Some(Quantity(match resource {
+        "cpu" => format!("{}m", amount.checked_mul(1000)?.div_ceil(ratio)),
+        _ => format!("{}Mi", amount.div_ceil(ratio).div_ceil(1 << 20)),
+    }))
+}
+
+fn thousandths(amount: &Quantity) -> u128 {
+    quantity::thousandths(&amount.0).unwrap_or(u128::MAX)
+}
+
 fn base_requests() -> BTreeMap<String, Quantity> {
     BASE_REQUESTS.map(|(resource, amount)| (resource.to_owned(), Quantity(amount.to_owned()))).into()
+}
+
+/// Returns whether two Jobs have the same resources. The API server rewrites quantities in their canonical form.
+#[must_use]
+pub fn have_same_resources(first: Option<&JobSpec>, second: Option<&JobSpec>) -> bool {
+    let amounts = |job: Option<&JobSpec>| {
+        let resources = job?.template.spec.as_ref()?.containers.first()?.resources.clone()?;
+        let parse = |(resource, amount): (String, Quantity)| (resource, thousandths(&amount));
+        Some(
+            [resources.requests, resources.limits]
+                .map(|amounts| amounts.into_iter().flatten().map(parse).collect::<Vec<_>>()),
+        )
+    };
+    amounts(first) == amounts(second)
 }

@@ -7,6 +7,7 @@ use crate::jobs::{self, DesiredJobs, JobReport};
 use crate::observe::{self, ObservedJob};
 use crate::validate::{SpecError, check_backups};
 use crate::{build, credentials, events};
+use annulus_planner::Reason;
 use k8s_openapi::jiff::Timestamp;
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,8 @@ const CONTINUOUS_POLL_INTERVALS: u32 = 8;
 pub(super) struct JobsOutcome {
     /// The Jobs' part of the status.
     pub report: JobReport,
+    /// The Jobs whose pods Kubernetes refuses to create.
+    pub refusals: Vec<Reason>,
     /// The validation error of the backup or restore settings, if any.
     pub invalid: Option<SpecError>,
     /// A failed request to the API server, which the next reconciliation retries.
@@ -40,7 +43,7 @@ pub(super) async fn reconcile_jobs(
         return JobsOutcome { report: previous, ..JobsOutcome::default() };
     }
     let invalid = check_backups(cluster).err();
-    let mut outcome = JobsOutcome { report: previous, invalid, error: None };
+    let mut outcome = JobsOutcome { report: previous, invalid, ..JobsOutcome::default() };
     let is_spec_valid = is_spec_valid && outcome.invalid.is_none();
     if let Err(error) = try_reconcile_jobs(operator, executor, may_write, is_spec_valid, &mut outcome).await {
         outcome.error = Some(error);
@@ -78,11 +81,15 @@ async fn try_reconcile_jobs(
     outcome: &mut JobsOutcome,
 ) -> Result<(), ApplyError> {
     let cluster = executor.cluster;
-    let observed = observe::jobs(executor.client, cluster, operator.node_timeout).await;
-    let mut observed =
+    let observed = tokio::try_join!(
+        observe::jobs(executor.client, cluster, operator.node_timeout),
+        observe::limit_ranges(executor.client, cluster),
+    );
+    let (mut observed, limit_ranges) =
         observed.map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
     operator.with_cache(cluster, |cache| cache.stalls.update(&mut observed.jobs, Timestamp::now()));
-    let desired = DesiredJobs::of(cluster, &operator.defaults);
+    let desired = DesiredJobs::within(cluster, &operator.defaults, &limit_ranges);
+    outcome.refusals = jobs::refusals(&observed);
     if may_write {
         // Backup and restore pods are *guests*: they connect to the nodes with their own credentials, but are not ring members.
         // Once per `resync_interval`, check those credentials and reapply the `CronJob`.

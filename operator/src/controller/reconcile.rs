@@ -108,9 +108,9 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     let rejection_error = record_rejections(operator, &executor, [&applied, &repaired]);
     let may_write = applied.is_ok() && !cluster.spec.paused;
     // The backup and restore Jobs.
-    let JobsOutcome { report: jobs, invalid: jobs_spec_error, error: api_error } =
+    let JobsOutcome { report: jobs, refusals, invalid: jobs_spec_error, error: api_error } =
         jobs::reconcile_jobs(operator, &executor, may_write, desired.is_ok()).await;
-    plan.waiting.extend(jobs.waiting(cluster));
+    plan.waiting.extend(refusals.into_iter().chain(jobs.waiting(cluster)));
     // Update the PVCs' owner references even if the planned action failed. They implement `spec.storage.onDelete`, and the user may
     // delete the cluster at any time.
     let api_error = api_error.or(executor.update_claim_owners(desired_unless_paused).await.err());

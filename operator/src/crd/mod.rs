@@ -79,7 +79,7 @@ pub fn definition() -> Value {
     let built_in = BUILT_IN_TEMPLATE_FIELDS
         .map(|field| format!("{template}/{field}"))
         .into_iter()
-        .chain(["resources", "networkPolicyPeers"].map(|field| format!("{spec}/{field}")));
+        .chain(["resources", "jobResources", "networkPolicyPeers"].map(|field| format!("{spec}/{field}")));
     for field in built_in {
         let Some(schema) = definition.pointer_mut(&field) else {
             continue;

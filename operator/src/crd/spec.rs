@@ -121,6 +121,10 @@ pub struct KeyValueClusterSpec {
             .message("spec.resources.limits.memory must be at least 256Mi, the minimum for a node; raise the limit, or remove it")
     )]
     pub resources: Option<ResourceRequirements>,
+    /// Compute resources of the archiver, and of backup and restore Jobs. Default: the limits of the nodes, and requests of 100m CPU
+    /// and 256Mi memory, or as much more as a LimitRange of the namespace demands.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job_resources: Option<ResourceRequirements>,
     /// Settings of the client Service. By default, it is reachable only from inside Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ClientService>,

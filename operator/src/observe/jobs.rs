@@ -2,7 +2,7 @@
 
 mod state;
 
-use super::{ObserveError, read_error};
+use super::{ObserveError, read_error, warnings};
 use crate::build::{
     self, CLUSTER_LABEL, CLUSTER_UID_LABEL, FINGERPRINT_ANNOTATION, GUEST_OF_LABEL, PROGRESS_PORT, TASK_LABEL,
 };
@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{LimitRange, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
@@ -58,6 +58,8 @@ pub struct ObservedJob {
     pub is_stalled: bool,
     /// Whether its pod reported its progress in this reconcile. `None` if no pod is running.
     pub is_reachable: Option<bool>,
+    /// Why Kubernetes refuses to create its pod, if it does.
+    pub refused: Option<String>,
     /// The Job's spec, from which an archiver can be restarted.
     pub spec: Option<JobSpec>,
 }
@@ -146,32 +148,8 @@ pub async fn jobs(
     let (jobs, foreign_jobs): (Vec<Job>, Vec<Job>) = jobs.items.into_iter().partition(is_own);
     let leftover = foreign_jobs.iter().filter(|job| ownership::is_leftover(cluster, &job.metadata));
     let leftover = leftover.map(|job| (job.name_any(), job.uid().unwrap_or_default())).collect();
-    let observed = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none()).map(|job| {
-        let pod = newest_pod(job, &pods.items);
-        let now = Timestamp::now();
-        async move {
-            let reported = match pod.and_then(running_ip) {
-                Some(ip) => tokio::time::timeout(timeout, fetch_progress(ip)).await.ok().flatten(),
-                None => None,
-            };
-            // Scheduled Jobs are controlled by the `CronJob`, and Jobs for `kubectl annulus` commands have a TTL.
-            let is_from_spec = ownership::controls(cluster, &job.metadata)
-                && job.spec.as_ref().is_some_and(|spec| spec.ttl_seconds_after_finished.is_none());
-            ObservedJob {
-                name: job.name_any(),
-                uid: job.uid().unwrap_or_default(),
-                task: job.labels().get(TASK_LABEL).cloned().unwrap_or_default(),
-                is_from_spec,
-                marks_data_loss: build::marks_data_loss(job),
-                is_reachable: pod.and_then(running_ip).map(|_| reported.is_some()),
-                status: state::status(job, pod, reported, now),
-                is_lost: pod.is_some_and(|pod| state::is_lost(pod, now)),
-                is_terminating: pod.is_some_and(|pod| pod.metadata.deletion_timestamp.is_some()),
-                is_stalled: false,
-                spec: job.spec.clone(),
-            }
-        }
-    });
+    let observed = jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none());
+    let observed = observed.map(|job| observe_job(client, cluster, job, newest_pod(job, &pods.items), timeout));
     let restoring = pods.items.iter().filter(|pod| {
         pod.labels().get(TASK_LABEL).is_some_and(|task| task == "restore") && !state::has_ended(pod)
     });
@@ -191,6 +169,61 @@ pub async fn jobs(
         jobs_of_earlier_cluster: leftover,
         at: Timestamp::now(),
     })
+}
+
+async fn observe_job(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    job: &Job,
+    pod: Option<&Pod>,
+    timeout: Duration,
+) -> ObservedJob {
+    let now = Timestamp::now();
+    let reported = match pod.and_then(running_ip) {
+        Some(ip) => tokio::time::timeout(timeout, fetch_progress(ip)).await.ok().flatten(),
+        None => None,
+    };
+    let is_reachable = pod.and_then(running_ip).map(|_| reported.is_some());
+    let mut status = state::status(job, pod, reported, now);
+    let mut refused = None;
+    if !status.phase.is_final() && pod.is_none_or(state::has_ended) {
+        let last_created = pod.and_then(ResourceExt::creation_timestamp).map(|time| time.0);
+        match warnings::pod_creation_error(client, job, last_created).await {
+            Ok(why) => refused = why,
+            Err(error) => tracing::warn!(%error, "cannot read why a Job has no pod"),
+        }
+    }
+    if let Some(why) = &refused {
+        status.message = Some(format!("Kubernetes refuses to create its pod: {why}"));
+    }
+    ObservedJob {
+        name: job.name_any(),
+        uid: job.uid().unwrap_or_default(),
+        task: job.labels().get(TASK_LABEL).cloned().unwrap_or_default(),
+        // Scheduled Jobs are controlled by the `CronJob`, and Jobs for `kubectl annulus` commands have a TTL.
+        is_from_spec: ownership::controls(cluster, &job.metadata)
+            && job.spec.as_ref().is_some_and(|spec| spec.ttl_seconds_after_finished.is_none()),
+        marks_data_loss: build::marks_data_loss(job),
+        is_reachable,
+        status,
+        is_lost: pod.is_some_and(|pod| state::is_lost(pod, now)),
+        is_terminating: pod.is_some_and(|pod| pod.metadata.deletion_timestamp.is_some()),
+        is_stalled: false,
+        refused,
+        spec: job.spec.clone(),
+    }
+}
+
+/// Lists the `LimitRanges` of a cluster's namespace. The list is empty if the operator has no permission to read them.
+///
+/// # Errors
+/// Fails with [`ObserveError`] if the API server request fails for another reason.
+pub async fn limit_ranges(client: &Client, cluster: &KeyValueCluster) -> Result<Vec<LimitRange>, ObserveError> {
+    let api: Api<LimitRange> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
+    match api.list(&ListParams::default()).await.map_err(read_error("LimitRanges")) {
+        Err(error) if error.is_forbidden() => Ok(Vec::new()),
+        listed => Ok(listed?.items),
+    }
 }
 
 fn newest_pod<'a>(job: &Job, pods: &'a [Pod]) -> Option<&'a Pod> {

@@ -12,7 +12,7 @@ mod stranded;
 mod unlabelled;
 mod warnings;
 
-pub use jobs::{ObservedJob, ObservedJobs, StallDetector, jobs};
+pub use jobs::{ObservedJob, ObservedJobs, StallDetector, jobs, limit_ranges};
 pub use node_status::{SilentSince, query_node};
 pub use released::{LeftoverVolumes, unclaimed};
 pub use stable::StableObjects;
@@ -249,7 +249,7 @@ async fn workload(
     let found = found?;
     let mut workload = objects::workload(found, now);
     if pod_count < workload.replicas as usize {
-        match warnings::pod_creation_error(client, found).await {
+        match warnings::pod_creation_error(client, found, None).await {
             Ok(refused) => workload.refused = refused,
             Err(error) => tracing::warn!(%error, "cannot read why pods are missing"),
         }

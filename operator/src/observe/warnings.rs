@@ -4,7 +4,6 @@
 use super::{ObserveError, read_error};
 use annulus_planner::{Observation, Pod};
 use futures::future::try_join_all;
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
@@ -42,24 +41,33 @@ pub(super) async fn append_warnings(
     try_join_all(lookups).await.map(drop)
 }
 
-/// Returns why Kubernetes refuses to create pods for a `StatefulSet`, if it does.
+/// Returns why Kubernetes refuses to create pods for a `StatefulSet` or a Job, if it does. Ignores Events up to the time `after`.
 pub(super) async fn pod_creation_error(
     client: &Client,
-    stateful_set: &StatefulSet,
+    owner: &impl ResourceExt,
+    after: Option<Timestamp>,
 ) -> Result<Option<String>, ObserveError> {
-    let events: Api<Event> = Api::namespaced(client.clone(), &stateful_set.namespace().unwrap_or_default());
-    let fields =
-        format!("type=Warning,reason=FailedCreate,regarding.uid={}", stateful_set.uid().unwrap_or_default());
+    let events: Api<Event> = Api::namespaced(client.clone(), &owner.namespace().unwrap_or_default());
+    let fields = format!("type=Warning,reason=FailedCreate,regarding.uid={}", owner.uid().unwrap_or_default());
     let list = events.list(&ListParams::default().fields(&fields).limit(EVENTS_MAX)).await;
-    Ok(latest_message(&list.map_err(read_error("Events"))?.items).and_then(|warning| rejection_message(&warning)))
+    let mut events = list.map_err(read_error("Events"))?.items;
+    events.retain(|event| after.is_none() || event_time(event) > after);
+    Ok(latest_message(&events).and_then(|warning| rejection_message(&warning)))
 }
 
-/// Extracts a quota or admission rejection from a warning of the `StatefulSet` controller. Other failures are transient, and are
-/// ignored.
+/// Extracts a rejection by a quota, validation or admission from a warning of the `StatefulSet` or Job controller. Other failures are
+/// transient, and are ignored.
 fn rejection_message(warning: &str) -> Option<String> {
-    let message = warning.split_once("error: ").map_or(warning, |(_, message)| message);
-    let is_rejection = message.contains(" is forbidden: ") || message.contains(" denied the request");
-    is_rejection.then(|| message.to_owned())
+    const REFUSALS: [&str; 2] = [" is forbidden: ", " is invalid: "];
+    let message = match warning.split_once("Error creating: ") {
+        // Omit the name of a Job's pod, which changes with each attempt.
+        Some((_, message)) => {
+            REFUSALS.iter().find_map(|text| message.split_once(text)).map_or(message, |(_, why)| why)
+        }
+        None => warning.split_once("error: ").map_or(warning, |(_, message)| message),
+    };
+    let mut signs = REFUSALS.iter().chain(&[" denied the request", "failed calling webhook"]);
+    signs.any(|text| warning.contains(text)).then(|| message.to_owned())
 }
 
 /// Returns the UID of the object whose warnings explain why a pod is not running. Returns `None` if the pod is running or
@@ -132,6 +140,20 @@ mod tests {
             rejection_message("create Pod demo-2 in StatefulSet demo failed error: object is being deleted"),
             None
         );
+    }
+
+    #[test]
+    fn invalid_pods_and_failing_webhooks_are_reported_for_nodes_and_jobs() {
+        let invalid = r#"Pod "demo-2" is invalid: spec.containers[0].resources.requests: too large"#;
+        let webhook = r#"Internal error occurred: failed calling webhook "mesh": connection refused"#;
+        for (prefix, error, expected) in [
+            ("create Pod demo-2 in StatefulSet demo failed error: ", invalid, invalid),
+            ("create Pod demo-2 in StatefulSet demo failed error: ", webhook, webhook),
+            ("Error creating: ", r#"pods "demo-backup-x7k2p" is forbidden: exceeded quota"#, "exceeded quota"),
+            ("(combined from similar events): Error creating: ", webhook, webhook),
+        ] {
+            assert_eq!(rejection_message(&format!("{prefix}{error}")).as_deref(), Some(expected));
+        }
     }
 
     #[test]

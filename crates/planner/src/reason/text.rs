@@ -231,6 +231,10 @@ impl Reason {
                 // message does not suggest removing `spec.restore`.
                 if *has_followed { Ok(()) } else { write!(f, ", or remove spec.restore{effect_of_removal}") }
             }
+            Self::JobRefused { job, why } => write!(
+                f,
+                "Kubernetes refuses to create the pod of Job {job}: {why}; raise that limit, or set spec.jobResources to fit. Creation is retried automatically"
+            ),
             Self::Restoring { from, progress } => {
                 write!(f, "clients are blocked until {from} is restored: {progress}")
             }

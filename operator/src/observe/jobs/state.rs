@@ -133,7 +133,8 @@ fn exit_message(pod: &Pod, termination: &ContainerStateTerminated) -> String {
     let disrupted = status.and_then(|status| status.conditions.iter().flatten().find(is_disrupted));
     let evicted = status.and_then(|status: &PodStatus| status.message.clone());
     if termination.reason.as_deref() == Some("OOMKilled") {
-        return "its pod was killed because it exceeded its memory limit".to_owned();
+        return "its pod was killed because it exceeded its memory limit; raise it in spec.jobResources"
+            .to_owned();
     }
     if let Some(cause) = disrupted.and_then(|disrupted| disrupted.message.clone()).or(evicted) {
         return format!("its pod was terminated: {cause}");
@@ -230,7 +231,7 @@ mod tests {
             (json!({"exitCode": 137, "message": log}), "its pod was killed (signal 9)"),
             (
                 json!({"exitCode": 137, "reason": "OOMKilled", "message": log}),
-                "its pod was killed because it exceeded its memory limit",
+                "its pod was killed because it exceeded its memory limit; raise it in spec.jobResources",
             ),
             (json!({"exitCode": 1, "message": log}), "its process exited with code 1"),
             (
