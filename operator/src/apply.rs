@@ -137,6 +137,7 @@ impl ActionExecutor<'_> {
                         self.adopt_claims(*replicas).await?;
                         None
                     }
+                    Scaling::Hibernate => None,
                     Scaling::Shrink { proofs, resource_version } => {
                         // A *proof* is a leaving node's report that it has handed off all its data.
                         self.recheck_proofs(proofs).await?;

@@ -23,6 +23,9 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
         Action::ScaleWorkload { replicas, why, .. } => vec![match why {
             Scaling::Grow => normal("Scaling", format!("scaling the StatefulSet to {replicas} pods")),
             Scaling::PutBack { found } => scaling_reverted(cluster, *found, *replicas),
+            Scaling::Hibernate => {
+                normal("Hibernating", "stopping all pods; their volumes are retained".to_owned())
+            }
             Scaling::Shrink { proofs, .. } => {
                 // There is one proof for each ring member that is removed. It shows that the member stores no data any more.
                 let pods: Vec<&str> = proofs.iter().map(annulus_planner::Proof::pod).collect();

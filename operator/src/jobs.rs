@@ -125,6 +125,8 @@ pub fn plan(
 ) -> JobPlan {
     let status = cluster.status.clone().unwrap_or_default();
     let is_due = |purpose: &JobPurpose| match purpose {
+        // A request that needs nodes has already failed.
+        JobPurpose::Archive | JobPurpose::BackupNow | JobPurpose::Restore if cluster.spec.hibernate => false,
         JobPurpose::Archive => has_ring,
         JobPurpose::BackupNow => {
             let last_started = status.backup.as_ref().and_then(|backup| backup.now.as_ref());
@@ -140,7 +142,7 @@ pub fn plan(
     };
     let should_create = |(purpose, job): &(&JobPurpose, &Job)| {
         let found = observed.jobs.iter().find(|observed| observed.name == job.name_any());
-        found.map_or_else(|| is_due(purpose), |found| desired.supersedes(found))
+        found.map_or_else(|| is_due(purpose), |found| desired.supersedes(found) && !cluster.spec.hibernate)
     };
     let create = desired.jobs.iter().filter(should_create);
     let is_desired = |observed: &ObservedJob| desired.jobs.values().any(|job| job.name_any() == observed.name);
@@ -152,6 +154,7 @@ pub fn plan(
             && (observed.status.phase.is_final() || observed.task == "restore" || observed.refused.is_some())
     };
     let should_delete = |job: &&ObservedJob| match job.task.as_str() {
+        _ if stops_for_hibernation(cluster, job) => true,
         "archive" => !is_desired(job) || archive::needs_restart(job, observed.at),
         _ => is_obsolete(job) || desired.supersedes(job) || abort_reason(cluster, job).is_some(),
     };
@@ -173,6 +176,13 @@ pub fn plan(
 /// Plans for a cluster whose spec is invalid. Nothing changes, except that a failed archiver restarts with its previous settings.
 #[must_use]
 pub fn plan_for_invalid_spec(cluster: &KeyValueCluster, observed: &ObservedJobs) -> JobPlan {
+    if cluster.spec.hibernate {
+        let stopped = observed.jobs.iter().filter(|job| stops_for_hibernation(cluster, job));
+        return JobPlan {
+            delete: stopped.map(|job| (job.name.clone(), job.uid.clone())).collect(),
+            ..JobPlan::default()
+        };
+    }
     let Some(newest) = archive::current(observed, None) else { return JobPlan::default() };
     let is_due = build::wants_archive(cluster) && archive::needs_restart(newest, observed.at);
     let copy = newest.spec.clone().filter(|_| is_due).map(|spec| build::archiver_copy(cluster, &newest.uid, spec));
@@ -180,6 +190,11 @@ pub fn plan_for_invalid_spec(cluster: &KeyValueCluster, observed: &ObservedJobs)
     let replaced = archive::all(observed).filter(|job| job.uid != newest.uid);
     let delete = replaced.map(|job| (job.name.clone(), job.uid.clone())).collect();
     JobPlan { create: copy.into_iter().collect(), delete, ..JobPlan::default() }
+}
+
+/// Returns whether a Job needs the nodes of a hibernated cluster. The archiver and the restore in the spec start again when it resumes.
+fn stops_for_hibernation(cluster: &KeyValueCluster, job: &ObservedJob) -> bool {
+    cluster.spec.hibernate && job.task != "backups" && (job.task == "archive" || !job.status.phase.is_final())
 }
 
 /// Returns the name of a restore Job, other than the desired one, that may still write to the cluster: its pod is running or has yet
@@ -243,6 +258,9 @@ impl JobReport {
     /// Returns the reasons why clients are blocked, or why the restore in the spec has not completed.
     #[must_use]
     pub fn waiting(&self, cluster: &KeyValueCluster) -> Vec<Reason> {
+        if cluster.spec.hibernate {
+            return Vec::new();
+        }
         // A cluster blocks clients once its standby has been promoted to replace it.
         let taken_over = build::promoted_standby(cluster).map(|by| Reason::TakenOver { by: by.clone() });
         taken_over.into_iter().chain(self.restore_reason(cluster)).collect()
@@ -333,9 +351,9 @@ fn backup_status(
         ended.max_by_key(|job| job.finished_at.as_ref().map(|time| time.0))
     };
     let last_success = last_in_phase(JobPhase::Succeeded, previous.last_success);
-    // The schedule is suspended while clients wait for a restore. `since` is when backups were enabled, and is reset when the
+    // The schedule is suspended while clients wait for a restore, and during hibernation. `since` is when backups were enabled, and is reset when the
     // schedule resumes.
-    let is_suspended = build::is_awaiting_restore(cluster);
+    let is_suspended = build::is_awaiting_restore(cluster) || cluster.spec.hibernate;
     let since = previous.since.filter(|_| !is_suspended).unwrap_or(Time(now));
     let due_after =
         last_success.as_ref().and_then(|job| job.started_at.as_ref()).map_or(since.0, |at| at.0.max(since.0));
@@ -390,7 +408,8 @@ fn fence(previous: Option<Fence>, jobs: &[&JobStatus], now: Timestamp) -> Option
 /// Returns the status of the restore in the spec before its Job exists.
 fn initial_restore_status(cluster: &KeyValueCluster) -> Option<RestoreStatus> {
     let from = cluster.spec.restore.as_ref()?.from.clone();
-    let message = Some("it starts once the cluster has a ring".to_owned());
+    let awaited = if cluster.spec.hibernate { "resumes" } else { "has a ring" };
+    let message = Some(format!("it starts once the cluster {awaited}"));
     let job = JobStatus { message, ..JobStatus::default() };
     Some(RestoreStatus {
         from,
@@ -407,6 +426,9 @@ fn abort_reason(cluster: &KeyValueCluster, job: &ObservedJob) -> Option<&'static
     let is_restore = job.task == "restore";
     if job.status.phase.is_final() || is_restore && job.is_from_spec {
         return None;
+    }
+    if stops_for_hibernation(cluster, job) {
+        return Some("the cluster was hibernated while it ran");
     }
     if job.is_stalled {
         return Some("it made no progress for 24 hours, so its Job is deleted");

@@ -1,6 +1,6 @@
 //! The operator's metrics, in the Prometheus text format.
 
-use crate::crd::{BackupStatus, JobPhase, JobStatus, KeyValueClusterStatus, WorstFailure};
+use crate::crd::{BackupStatus, HIBERNATED, JobPhase, JobStatus, KeyValueClusterStatus, WorstFailure};
 use annulus_planner::{Domain, Reason};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -152,6 +152,9 @@ impl Metrics {
             Some(up_to) => _ = self.restore_up_to.get_or_create(cluster).set(up_to.0.as_second()),
             None => _ = self.restore_up_to.remove(cluster),
         }
+        if status.conditions.iter().any(|condition| condition.reason == HIBERNATED) {
+            self.remove_activity(cluster);
+        }
         let mut counts: BTreeMap<WaitLabels, i64> = BTreeMap::new();
         for reason in waiting {
             let ClusterLabels { namespace, name } = cluster.clone();
@@ -241,17 +244,22 @@ impl Metrics {
         }
     }
 
+    /// Removes the series that describe a running cluster, so that no alert expects it to serve or to make progress.
+    fn remove_activity(&self, cluster: &ClusterLabels) {
+        self.record_failures(cluster, &[]);
+        let no_backups = None;
+        self.record_backups(cluster, no_backups);
+        for family in [&self.restore_up_to, &self.available, &self.partitions_left] {
+            family.remove(cluster);
+        }
+    }
+
     /// Removes the series of a deleted cluster.
     pub fn remove_cluster(&self, cluster: &ClusterLabels) {
         self.reconciles.remove(cluster);
         self.reconcile_errors.remove(cluster);
-        self.record_failures(cluster, &[]);
-        let no_backups = None;
-        self.record_backups(cluster, no_backups);
-        self.restore_up_to.remove(cluster);
-        for family in
-            [&self.ring_epoch, &self.ready_replicas, &self.available, &self.partitions_left, &self.bytes_moved]
-        {
+        self.remove_activity(cluster);
+        for family in [&self.ring_epoch, &self.ready_replicas, &self.bytes_moved] {
             family.remove(cluster);
         }
         let mut exported = self.exported_wait_labels.lock().unwrap_or_else(PoisonError::into_inner);

@@ -58,6 +58,12 @@ pub struct StatusInput<'a> {
 }
 
 impl StatusInput<'_> {
+    /// Returns whether the operator has stopped all pods on purpose, or is stopping them.
+    fn is_hibernating(&self) -> bool {
+        self.cluster.spec.hibernate
+            && self.observed.workload.as_ref().is_some_and(|workload| workload.replicas == 0)
+    }
+
     /// Returns whether the reconciliation changes anything. Reapplying unchanged objects does not count.
     fn makes_changes(&self) -> bool {
         match &self.plan.action {
@@ -77,7 +83,8 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
     // If the ring is missing, keep its previous status, which shows that the cluster has had a ring.
     let ring = input.ring.map(ring_status).or(previous.ring.clone());
     let (rebalance, last_rebalance) = rebalance::rebalance(input, &previous);
-    let health = input.ring.map(|ring| health(observed, ring, restarts_max(input.cluster))).unwrap_or_default();
+    let running_ring = input.ring.filter(|_| !input.is_hibernating());
+    let health = running_ring.map(|ring| health(observed, ring, restarts_max(input.cluster))).unwrap_or_default();
     let disks = disks::disks(observed, previous.disks);
     let lost_data = input.plan.loss(observed).map(|loss| lost_data(loss, input.cluster));
     let backup_before_loss = lost_data.as_ref().and_then(|lost| lost.last_backup.as_ref()?.name.clone());
@@ -204,6 +211,8 @@ fn phase(input: &StatusInput<'_>, health: &Health) -> &'static str {
     let rebalancing = input.ring.is_some_and(is_rebalancing);
     match input.ring {
         _ if input.cluster.spec.paused => "Paused",
+        _ if input.is_hibernating() && input.observed.pods.is_empty() => "Hibernated",
+        _ if input.is_hibernating() => "Hibernating",
         None if input.invalid.is_some() || input.observed.workload.is_none() => "Pending",
         None if input.cluster.status.as_ref().is_some_and(|status| status.ring.is_some()) => "Degraded",
         None => "Creating",

@@ -259,6 +259,7 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         // Data loss is recorded in the status, and reported until an administrator confirms it.
         records_losses: true,
         paused: spec.paused,
+        hibernate: spec.hibernate,
     })
 }
 

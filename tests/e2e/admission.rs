@@ -150,7 +150,7 @@ fn invalid_clusters() -> Vec<(String, Value, &'static str)> {
     let specs = [
         (json!({"replicas": 2}), "raise replicas"),
         (json!({"replicas": 3, "replicationFactor": 5}), "raise replicas"),
-        (json!({"replicas": 0}), "replicas"),
+        (json!({"replicas": 0}), "set spec.hibernate"),
         (json!({"replicas": "three"}), "replicas"),
         (json!({"replicationFactor": 0}), "replicationFactor"),
         (json!({"consistency": {"read": 0}}), "read"),

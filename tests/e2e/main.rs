@@ -16,6 +16,7 @@ mod faults;
 mod following;
 mod from_redis;
 mod harness;
+mod hibernation;
 mod hosts;
 mod hot_keys;
 mod life;

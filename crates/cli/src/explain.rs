@@ -43,6 +43,7 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterE
         let is_omitted = match kind {
             // `Ready` is never shown, because it only repeats the phase and `Progressing`.
             "Ready" => true,
+            _ if condition["reason"] == "Hibernated" => true,
             // Show these warnings, even though `Valid` is true.
             "Valid" => {
                 is_true && !matches!(condition["reason"].as_str(), Some("FieldDeprecated" | "BackupsOnDemand"))
@@ -85,6 +86,8 @@ fn describe_phase(phase: &str) -> &'static str {
             "a node is unreachable or sick, part of the spec was rejected, or manual action is needed; reads and writes continue for keys with enough reachable replicas"
         }
         "Paused" => "spec.paused is set: the operator observes the cluster but changes nothing",
+        "Hibernating" => "spec.hibernate is set, and its pods are stopping",
+        "Hibernated" => "its pods are stopped and its volumes are retained; remove spec.hibernate to resume it",
         _ => "the operator has not reconciled it yet",
     }
 }

@@ -46,7 +46,7 @@ pub fn status(resource: &DynamicObject) -> String {
     text.push_str(&sick_nodes(status));
     for condition in status["conditions"].as_array().into_iter().flatten() {
         let label = match (condition["type"].as_str(), condition["status"] == "True") {
-            _ if condition["reason"] == "NoRing" => continue,
+            _ if matches!(condition["reason"].as_str(), Some("NoRing" | "Hibernated")) => continue,
             (Some("AuthRequired"), false) => "open",
             (Some("FaultTolerant"), true) => "fault tolerant",
             (Some("FaultTolerant"), false) => "not fault tolerant",

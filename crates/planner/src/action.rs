@@ -113,6 +113,8 @@ pub enum Scaling {
         /// The count that was found.
         found: u32,
     },
+    /// All pods stop. Their members stay in the ring.
+    Hibernate,
     /// The pods with the highest ordinals can be removed.
     Shrink {
         /// Removal proofs for those pods that are ring members. They must be verified again just before scaling.
@@ -144,6 +146,7 @@ impl Action {
             Self::ScaleWorkload { why: Scaling::Grow, .. } => "ScaleWorkload/Grow",
             Self::ScaleWorkload { why: Scaling::PutBack { .. }, .. } => "ScaleWorkload/PutBack",
             Self::ScaleWorkload { why: Scaling::Shrink { .. }, .. } => "ScaleWorkload/Shrink",
+            Self::ScaleWorkload { why: Scaling::Hibernate, .. } => "ScaleWorkload/Hibernate",
             Self::RetryPods => "RetryPods",
             Self::KeepClaims { .. } => "KeepClaims",
             Self::DeleteWorkload { .. } => "DeleteWorkload",

@@ -50,6 +50,8 @@ pub struct Desired {
     pub records_losses: bool,
     /// Whether the user has paused all actions.
     pub paused: bool,
+    /// Whether all pods should be stopped, while their volumes are retained.
+    pub hibernate: bool,
 }
 
 /// The observed state. It is read anew for each plan, except that `objects` and the pods' zones may come from a short-lived cache.

@@ -8,7 +8,7 @@
 //! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable volumes, and `loss`
 //! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes. `hosts` keeps replicas on different
 //! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly. `sickness` interprets
-//! the faults that nodes report.
+//! the faults that nodes report, and `hibernation` stops all pods.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -17,6 +17,7 @@ mod capacity;
 mod deleted_claims;
 mod desired_ring;
 mod evictions;
+mod hibernation;
 mod hosts;
 mod inputs;
 mod loss;
@@ -121,7 +122,7 @@ fn decide_repair(
     failed: Option<&Action>,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
-    let workload = observed.workload.as_ref()?;
+    let workload = observed.workload.as_ref().filter(|_| !hibernation::is_due(desired, observed))?;
     // A failed write may have been applied, so the observed ring may be outdated.
     if failed.is_some_and(Action::writes_ring) {
         return None;
@@ -171,6 +172,9 @@ fn decide(
     // The `StatefulSet` and the Services ignore a pod that has lost the cluster's labels.
     if let Some((name, uid)) = observed.unlabelled.first().cloned() {
         return Some(Action::LabelPod { name, uid });
+    }
+    if hibernation::is_due(desired, observed) {
+        return hibernation::decide(observed, waiting);
     }
     let no_gone_members = BTreeSet::new();
     let workload = match (&observed.workload, observed.objects) {

@@ -73,6 +73,7 @@ impl Desired {
             // Data loss is not recorded for an administrator to confirm.
             records_losses: false,
             paused: false,
+            hibernate: false,
         }
     }
 }

@@ -111,6 +111,9 @@ pub enum RequestError {
     /// Neither the request nor the spec names a location.
     #[error("the cluster has no spec.backup; set it, or specify a backup location")]
     NoLocation,
+    /// The request needs running nodes.
+    #[error("the cluster is hibernated; remove spec.hibernate, and repeat the command")]
+    Hibernated,
     /// The location is invalid.
     #[error(transparent)]
     Location(#[from] LocationError),
@@ -157,7 +160,7 @@ pub fn cron_job(cluster: &KeyValueCluster, defaults: &Defaults) -> Option<CronJo
         spec: Some(CronJobSpec {
             schedule,
             // Suspended during the initial restore. Otherwise a backup of partly restored data would become the latest one.
-            suspend: is_awaiting_restore(cluster).then_some(true),
+            suspend: (is_awaiting_restore(cluster) || cluster.spec.hibernate).then_some(true),
             time_zone: Some("Etc/UTC".to_owned()),
             concurrency_policy: Some("Forbid".to_owned()),
             starting_deadline_seconds: Some(STARTING_DEADLINE_SECONDS),
@@ -302,6 +305,9 @@ fn job_for_request(
     command: Command,
     id: &str,
 ) -> Result<Job, RequestError> {
+    if cluster.spec.hibernate && !matches!(command, Command::Backups { .. }) {
+        return Err(RequestError::Hibernated);
+    }
     let backup = cluster.spec.backup.as_ref();
     // Returns the location and the Secret of `spec.backup`. `secret_name`, if given, overrides the Secret.
     let default_location = |secret_name: Option<String>| {

@@ -60,6 +60,11 @@ pub(super) fn requeue_delay_max(operator: &Operator, cluster: &KeyValueCluster, 
     let is_restored = report.restore.as_ref().is_some_and(|restore| restore.job.phase == JobPhase::Succeeded);
     let is_fenced = report.backup.as_ref().is_some_and(|backup| backup.fence.is_some());
     match report.is_busy() {
+        _ if cluster.spec.hibernate
+            && report.request.as_ref().is_none_or(|request| request.job.phase.is_final()) =>
+        {
+            operator.resync_interval
+        }
         // The fence has just changed. The next reconciliation applies it.
         _ if is_fenced != build::promoted_standby(cluster).is_some() => operator.requeue_interval,
         // The restore has just succeeded. Reconcile again soon, to open the Service to clients.

@@ -27,8 +27,8 @@ pub use spec::{
     KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Storage, Tls, VolumePolicy,
 };
 pub use status::{
-    DATA_LOST, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume, RebalanceStatus,
-    RingStatus, SickNode,
+    DATA_LOST, HIBERNATED, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume,
+    RebalanceStatus, RingStatus, SickNode,
 };
 pub use user::{
     ClusterReference, KeyValueUser, KeyValueUserSpec, KeyValueUserStatus, PasswordSource, SecretTemplate,

@@ -49,7 +49,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    validation = Rule::new("self.replicas >= self.replicationFactor")
+    validation = Rule::new("self.replicas != 0")
+        .message("spec.replicas must not be 0; to stop all pods and keep their volumes, set spec.hibernate to true"),
+    validation = Rule::new("self.replicas == 0 || self.replicas >= self.replicationFactor")
         .message("spec.replicas must be at least spec.replicationFactor, because each key is stored on that many distinct nodes; raise replicas, or lower replicationFactor in the same change"),
     validation = Rule::new("!has(self.consistency) || !has(self.consistency.read) || self.consistency.read <= self.replicationFactor")
         .message("spec.consistency.read must be at most spec.replicationFactor; lower it, or raise replicationFactor"),
@@ -142,6 +144,10 @@ pub struct KeyValueClusterSpec {
     /// certificates. Changes to KeyValueUsers, including deletions, are not applied until the cluster is resumed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
+    /// Stops all pods, including those of backups and restores, and retains the volumes. Remove this field to resume the cluster
+    /// with its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hibernate: bool,
     /// Rate limits for rebalancing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<Rebalance>,

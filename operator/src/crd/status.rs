@@ -14,13 +14,15 @@ use uuid::Uuid;
 
 /// Type of the condition that reports the loss of all replicas of some data.
 pub const DATA_LOST: &str = "DataLost";
+/// The reason of the conditions that do not apply while all pods are stopped on purpose.
+pub const HIBERNATED: &str = "Hibernated";
 
 /// Observed state of the cluster.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyValueClusterStatus {
     /// Summary of the cluster's state: Pending, Creating, Restoring, Following (a standby), Running (matches the spec), Updating,
-    /// Rebalancing, Degraded or Paused.
+    /// Rebalancing, Degraded, Paused, Hibernating or Hibernated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
     /// Conditions: Ready, Available, Progressing, Degraded, Rebalancing, DataLost, VolumesLeft, Valid, AuthRequired,

@@ -40,7 +40,10 @@ pub(super) fn status(
     let (since, mut progress) =
         previous.map_or((Time(now), ArchiveProgress::default()), |previous| (previous.since, previous.progress));
     let Some(ObservedJob { name, status: report, is_reachable, .. }) = archiver else {
-        let message = Some("the archiver has not started; see the conditions Valid and Ready".to_owned());
+        let message = Some(String::from(match cluster.spec.hibernate {
+            true => "the archiver is stopped until the cluster resumes",
+            false => "the archiver has not started; see the conditions Valid and Ready",
+        }));
         return Some(ArchiveStatus { location, since, job: None, message, progress });
     };
     if let Some(reported) = report.archive.clone() {

@@ -7,7 +7,7 @@ mod placement;
 
 use super::{Health, StatusInput, responding};
 use crate::build;
-use crate::crd::{AuthMode, DATA_LOST, RebalanceStatus};
+use crate::crd::{AuthMode, DATA_LOST, HIBERNATED, RebalanceStatus};
 use crate::users::tenants::{self, TenantProblem};
 use crate::validate::{has_only_manual_backups, ineffective_fields, quorums};
 use annulus_planner::{Reason, rebind_command};
@@ -15,6 +15,9 @@ use annulus_proto::v1::NodeStatus;
 use dynamo::ring::DATA_LEVEL_ATOMIC;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
+
+const HIBERNATION_MESSAGE: &str =
+    "all pods are stopped, and their volumes are retained; remove spec.hibernate to resume";
 
 /// A condition without its timestamp and generation.
 struct ConditionValue {
@@ -71,6 +74,9 @@ fn ready(input: &StatusInput<'_>, health: &Health, phase: &'static str) -> Condi
         (None, "Running") => {
             (true, phase, format!("{} nodes are serving and match the spec", responding(input.observed)))
         }
+        (None, "Hibernated") if progressing(input).reason == "Settled" => {
+            (true, phase, HIBERNATION_MESSAGE.to_owned())
+        }
         (None, "Following") => (true, phase, standby_message(input)),
         (None, "Restoring") if let Some(reason) = clients_blocked_reason(input) => {
             (false, reason.code(), reason.to_string())
@@ -108,6 +114,7 @@ fn clients_blocked_reason<'a>(input: &'a StatusInput<'_>) -> Option<&'a Reason> 
 /// The `Available` condition: clients can read and write all keys.
 fn available(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
     let (is_true, reason, message) = match input.ring {
+        _ if input.is_hibernating() => (false, HIBERNATED, HIBERNATION_MESSAGE.to_owned()),
         None if are_enough_pods_ready(input) => {
             let message =
                 "nodes are serving with their installed ring, but the operator cannot use the ring's ConfigMap";
@@ -172,6 +179,7 @@ fn degraded(input: &StatusInput<'_>, health: &Health, phase: &str) -> ConditionV
     let (is_true, reason, message) = match (health.unresponsive.as_slice(), health.restarting.as_slice()) {
         ([], _) if let Some(reason) = manual_action_reason => (true, reason.code(), reason.to_string()),
         ([], _) if let Some(invalid) = input.invalid => (true, "SpecRefused", invalid.to_string()),
+        _ if input.is_hibernating() => (false, HIBERNATED, HIBERNATION_MESSAGE.to_owned()),
         ([], _) if !health.impairments.is_empty() => (true, "NodesSick", health.impairments.join("; ")),
         ([], _) if phase == "Degraded" => (true, "NoRing", "there is no usable ring".to_owned()),
         ([], []) => (false, "AllAnswer", format!("{} nodes are reachable", responding(input.observed))),

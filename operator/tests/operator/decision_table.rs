@@ -103,6 +103,7 @@ fn with_desired(world: &World, change: impl FnOnce(&mut Desired)) -> Situation {
 fn first_ring_rows() -> Vec<(&'static str, Situation)> {
     vec![
         ("`spec.paused`", with_desired(&converged(3), |desired| desired.paused = true)),
+        ("`spec.hibernate`", with_desired(&converged(3), |desired| desired.hibernate = true)),
         ("objects are missing, or were built from another spec", situation(&World::new(3, SEED))),
         ("no ring; every node reports that it has none", situation(&without_ring(3))),
         (

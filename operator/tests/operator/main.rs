@@ -18,6 +18,7 @@ mod decision_table;
 mod fake_api;
 mod fuzz;
 mod guests;
+mod hibernation;
 mod hosts;
 mod ineffective;
 mod losses;

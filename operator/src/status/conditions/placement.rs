@@ -1,7 +1,8 @@
 //! The conditions that follow from where the replicas are: which failures the cluster survives, and whether all pods add capacity.
 
-use super::ConditionValue;
+use super::{ConditionValue, HIBERNATION_MESSAGE};
 use crate::build::{HOST_LABEL, ZONE_LABEL};
+use crate::crd::HIBERNATED;
 use crate::status::{Health, StatusInput};
 use annulus_planner::{
     Domain, Failure, HOST_SETTLING_SECONDS, Outage, Reason, is_spread_over_hosts, spreads_over_hosts,
@@ -14,6 +15,9 @@ use std::collections::BTreeSet;
 /// The `FaultTolerant` condition: every partition keeps its quorums without any one pod, host or zone.
 pub(super) fn fault_tolerant(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
     let condition = |is_true, reason, message| ConditionValue { type_: "FaultTolerant", is_true, reason, message };
+    if input.is_hibernating() {
+        return condition(false, HIBERNATED, HIBERNATION_MESSAGE.to_owned());
+    }
     let Some(ring) = input.ring else { return condition(false, "NoRing", "there is no usable ring".to_owned()) };
     let Some(failure) = health.worst_failures.iter().find(|failure| failure.partitions > 0) else {
         let domains = match health.worst_failures.last().map(|failure| failure.domain) {

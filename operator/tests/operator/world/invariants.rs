@@ -40,6 +40,10 @@ impl World {
                 );
                 assert_eq!(ring.partitions, newest.partitions);
             }
+            Action::ScaleWorkload { why: Scaling::Hibernate, .. } => {
+                let would_lose_volume = |ordinal| self.volumes[ordinal].deleted;
+                assert!(self.desired.hibernate && !self.pods.keys().any(would_lose_volume));
+            }
             Action::ScaleWorkload { replicas, why, .. } => {
                 let current_replicas = self.workload.as_ref().unwrap().replicas;
                 if matches!(why, Scaling::Grow) {
