@@ -1,6 +1,8 @@
 //! Two teams have a namespace each, and a `KeyValueCluster` allows users from only one of these namespaces. Each team declares a
 //! `KeyValueUser`, and its application connects with the Secret that the operator creates for that user.
 
+mod newcomers;
+
 use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, connect_once, fresh_namespace};
 use annulus_tests::kvc::{kubectl, kubectl_ok};
 use anyhow::{Context, ensure};

@@ -46,6 +46,11 @@ pub enum Reason {
         /// The message from Kubernetes.
         why: String,
     },
+    /// A tenant does not get its keys because of another tenant. This reason is added outside the planner.
+    TenantRefused {
+        /// The conflict, and how to resolve it.
+        why: String,
+    },
     /// The failure domain of a joining node is unknown.
     ZoneUnknown {
         /// The pod.
@@ -330,6 +335,7 @@ impl Reason {
             Self::JoinerSilent { .. } => "JoinerSilent",
             Self::PodsRefused { .. } => "PodsRefused",
             Self::JobRefused { .. } => "JobRefused",
+            Self::TenantRefused { .. } => "TenantRefused",
             Self::ZoneUnknown { .. } => "ZoneUnknown",
             Self::ForeignData { .. } => "ForeignData",
             Self::VolumeDamaged { .. } => "VolumeDamaged",
@@ -400,6 +406,7 @@ impl Reason {
                 | Self::ZoneUnknown { .. }
                 | Self::PodsRefused { .. }
                 | Self::JobRefused { .. }
+                | Self::TenantRefused { .. }
                 | Self::VolumeDamaged { .. }
                 | Self::NodeUnable { .. }
                 | Self::VolumesMissing { .. }

@@ -11,6 +11,7 @@ use crate::nodes::Credentials;
 use crate::observe::{SilentSince, Snapshot, StableObjects, StallDetector, StrandedSince};
 use crate::rejection::Rejections;
 use crate::users::LoadedUsers;
+use crate::users::tenants::handover::PublishedUsers;
 use annulus_planner::ObjectsState;
 use kube::ResourceExt;
 use std::sync::{Arc, PoisonError};
@@ -36,6 +37,8 @@ pub(super) struct ClusterCache {
     credentials_in_use: Option<String>,
     /// Which ACL users the nodes report having loaded.
     loaded_users: LoadedUsers,
+    /// The users file that was last written for the nodes.
+    pub published_users: Option<PublishedUsers>,
     /// When each volume was first seen to be permanently unreachable.
     stranded_since: StrandedSince,
     silent_since: SilentSince,
@@ -81,6 +84,14 @@ impl Operator {
     /// Records which users the nodes of a cluster report having loaded.
     pub fn record_loaded_users(&self, cluster: &KeyValueCluster, loaded: LoadedUsers) {
         self.with_cache(cluster, |cache| cache.loaded_users = loaded);
+    }
+
+    pub(super) fn record_published_users(&self, cluster: &KeyValueCluster, published: Option<PublishedUsers>) {
+        // Create no entry, because the cluster may have been deleted since it was listed.
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = cache.get_mut(&cluster.uid().unwrap_or_default()) {
+            known.published_users = published;
+        }
     }
 
     /// Returns the nodes' last report of the users that they have loaded.

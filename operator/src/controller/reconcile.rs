@@ -16,6 +16,7 @@ use crate::crd::KeyValueCluster;
 use crate::nodes::NodeClient;
 use crate::observe::{ObserveError, Snapshot, observe};
 use crate::ownership::template_editor;
+use crate::users::tenants;
 use crate::validate::{SpecError, check_eviction, check_pods, validate};
 use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing};
 use dynamo::token::HashKey;
@@ -121,7 +122,8 @@ async fn reconcile_cluster(operator: &Operator, cluster: &KeyValueCluster) -> Re
     report_status(operator, cluster, &snapshot, &plan, spec_error.as_ref(), &applied, &jobs).await?;
     applied?;
     // Do not requeue quickly if an invalid spec prevents creating the StatefulSet (`workload`), because only a spec change can help.
-    let is_busy = is_busy && (spec_error.is_none() || snapshot.observed.workload.is_some());
+    let is_busy = (is_busy || tenants::is_handing_over(cluster))
+        && (spec_error.is_none() || snapshot.observed.workload.is_some());
     let delay =
         requeue_delay(operator.requeue_interval, operator.resync_interval, is_busy, cached_stable.is_some());
     Ok(Action::requeue(delay.min(jobs::requeue_delay_max(operator, cluster, &jobs))))

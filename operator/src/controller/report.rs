@@ -8,6 +8,7 @@ use crate::events;
 use crate::jobs::JobReport;
 use crate::observe::Snapshot;
 use crate::status::{StatusInput, status};
+use crate::users::tenants::{self, TenantProblem, handover};
 use crate::validate::SpecError;
 use annulus_planner::{Evictions, Plan, Reason};
 use k8s_openapi::jiff::Timestamp;
@@ -82,8 +83,9 @@ pub(super) async fn report_status(
 ) -> Result<(), ReconcileError> {
     let apply_error = applied.as_ref().err();
     let published_ring = applied.as_ref().ok().and_then(|applied| applied.ring.as_deref());
+    let with_tenants = with_next_tenants(operator, cluster, snapshot);
     let new_status = status(&StatusInput {
-        cluster,
+        cluster: &with_tenants,
         observed: &snapshot.observed,
         invalid: spec_error,
         plan,
@@ -100,8 +102,12 @@ pub(super) async fn report_status(
         now: Timestamp::now(),
     });
     let new_status = jobs.merged_into(new_status);
-    operator.metrics.record_status(&labels(cluster), &new_status, &plan.waiting);
-    for event in new_warnings(cluster, plan, spec_error, apply_error) {
+    // A conflict between tenants causes an alert and a warning, but does not degrade the cluster.
+    let conflict = tenants::problem(&with_tenants, None).filter(TenantProblem::is_conflict);
+    let conflict = conflict.map(|problem| Reason::TenantRefused { why: problem.to_string() });
+    let reasons: Vec<Reason> = plan.waiting.iter().cloned().chain(conflict).collect();
+    operator.metrics.record_status(&labels(cluster), &new_status, &reasons);
+    for event in new_warnings(cluster, &reasons, spec_error, apply_error) {
         operator.publish_event(&operator.recorder, cluster, &event).await;
     }
     let reported = operator.with_cache(cluster, |cache| cache.sick_nodes.replace(new_status.sick_nodes.clone()));
@@ -115,10 +121,19 @@ pub(super) async fn report_status(
     write_status(operator, cluster, &new_status).await.map_err(ReconcileError::Status)
 }
 
+/// Returns the cluster with the next `status.tenants`, from which the condition `TenantsIsolated` is then computed.
+fn with_next_tenants(operator: &Operator, cluster: &KeyValueCluster, snapshot: &Snapshot) -> KeyValueCluster {
+    let users = operator.with_cache(cluster, |cache| cache.published_users.clone());
+    let mut next = cluster.clone();
+    next.status.get_or_insert_default().tenants =
+        handover::next_record(cluster, &snapshot.observed, users.as_ref());
+    next
+}
+
 /// Returns warnings for problems that need manual action, unless the previous status already reports them.
 fn new_warnings(
     cluster: &KeyValueCluster,
-    plan: &Plan,
+    reasons: &[Reason],
     spec_error: Option<&SpecError>,
     apply_error: Option<&ApplyError>,
 ) -> Vec<Event> {
@@ -134,12 +149,12 @@ fn new_warnings(
     let apply_warning = apply_error.map(|error| (error.code(), error.to_string()));
     let is_reported = |note: &str| previous.conditions.iter().any(|condition| condition.message == note);
     let errors = spec_warning.into_iter().chain(apply_warning).filter(|(_, note)| !is_reported(note));
-    // `plan.waiting` lists why the operator cannot proceed, and `needs_help` selects the reasons that need manual action. A failed
+    // `reasons` lists why the operator cannot proceed, and `needs_help` selects those that need manual action. A failed
     // restore is skipped, because it has its own Event.
     let needs_warning = |reason: &&Reason| reason.needs_help() && !matches!(reason, Reason::RestoreFailed { .. });
-    let blocked = plan.waiting.iter().filter(needs_warning);
+    let blocked = reasons.iter().filter(needs_warning);
     let blocked = blocked.map(|reason| (reason.code(), reason.to_string()));
-    let blocked = blocked.filter(|(_, note)| !previous.waiting.contains(note));
+    let blocked = blocked.filter(|(_, note)| !previous.waiting.contains(note) && !is_reported(note));
     errors.chain(blocked).map(|(code, note)| events::warning(code, note)).collect()
 }
 

@@ -9,7 +9,7 @@ use crate::apply::apply_status;
 use crate::crd::{KeyValueCluster, KeyValueUser};
 use crate::events;
 use crate::users::reconcile::{UserReconciler, UsersOutcome};
-use crate::users::{UserNotReady, status};
+use crate::users::{UserNotReady, status, tenants};
 use futures::stream::{self, StreamExt, select_all};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -89,7 +89,7 @@ pub async fn reconcile_users(operator: &Operator) -> bool {
             now: Timestamp::now(),
         };
         reconciles.push(async move {
-            reconciler.reconcile(users.unwrap_or_default()).await.unwrap_or_else(|error| {
+            let outcome = reconciler.reconcile(users.unwrap_or_default()).await.unwrap_or_else(|error| {
                 let cluster = cluster.name_any();
                 tracing::warn!(
                     error = describe_error(&error),
@@ -97,11 +97,13 @@ pub async fn reconcile_users(operator: &Operator) -> bool {
                     "cannot send the users to the nodes; will retry"
                 );
                 UsersOutcome { is_pending: true, ..UsersOutcome::default() }
-            })
+            });
+            operator.record_published_users(cluster, outcome.published.clone());
+            outcome
         });
     }
     let mut outcomes = stream::iter(reconciles).buffer_unordered(CLUSTER_CONCURRENCY);
-    let mut is_pending = false;
+    let mut is_pending = clusters.iter().any(tenants::is_handing_over);
     while let Some(outcome) = outcomes.next().await {
         is_pending |= outcome.is_pending;
         for (user, readiness) in outcome.readiness {
@@ -124,9 +126,9 @@ async fn report_status(operator: &Operator, user: &KeyValueUser, not_ready: Opti
     }
     let previous_messages =
         user.status.iter().flat_map(|status| &status.conditions).map(|condition| &condition.message);
-    if let Some(not_ready) = not_ready.filter(|not_ready| {
-        !matches!(not_ready, UserNotReady::Pending | UserNotReady::Paused | UserNotReady::Terminating)
-    }) && previous_messages.into_iter().all(|message| *message != not_ready.to_string())
+    if let Some(not_ready) =
+        not_ready.filter(|not_ready| !matches!(not_ready.code(), "Pending" | "Paused" | "Terminating"))
+        && previous_messages.into_iter().all(|message| *message != not_ready.to_string())
     {
         operator.publish_separate_event(user, &events::warning(not_ready.code(), not_ready.to_string())).await;
     }

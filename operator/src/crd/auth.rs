@@ -68,6 +68,28 @@ pub struct UserNamespace {
     pub unrestricted: bool,
 }
 
+/// What a restricted entry of `spec.auth.namespaces` has been granted. No other tenant gets these keys.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct TenantStatus {
+    /// Name of the namespace.
+    pub name: String,
+    /// Its tenant.
+    pub tenant: String,
+    /// Its key prefix.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub key_prefix: String,
+    /// Its databases.
+    #[serde(default)]
+    pub databases: Vec<i32>,
+    /// The databases that another tenant has requested, but that are in use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_use: Vec<i32>,
+    /// The empty databases that are being revoked, before another tenant gets them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub releasing: Vec<i32>,
+}
+
 /// Whether clients must authenticate.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AuthMode {

@@ -15,7 +15,7 @@ mod status;
 mod user;
 
 pub use archive::{ArchiveProgress, ArchiveStatus, BaseProgress, Continuous};
-pub use auth::{Auth, AuthMode, UserNamespace};
+pub use auth::{Auth, AuthMode, TenantStatus, UserNamespace};
 pub use backup::{
     Backup, BackupStatus, DatabasePlan, Fence, JobPhase, JobStatus, RequestStatus, Restore, RestoreStatus,
 };

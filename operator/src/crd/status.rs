@@ -3,7 +3,10 @@
 //! If all replicas of some data are lost, an administrator *confirms* the loss by listing the lost incarnations in the annotation
 //! `annulus.dev/give-up`.
 
-use super::{BackupStatus, JobStatus, KeyValueCluster, NodeLocation, RequestStatus, RestoreStatus, WorstFailure};
+use super::{
+    BackupStatus, JobStatus, KeyValueCluster, NodeLocation, RequestStatus, RestoreStatus, TenantStatus,
+    WorstFailure,
+};
 use annulus_planner::GIVE_UP_ANNOTATION;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
@@ -94,6 +97,9 @@ pub struct KeyValueClusterStatus {
     /// PersistentVolumes that hold data of an earlier cluster with this name, and that this cluster did not adopt.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_volumes: Vec<String>,
+    /// The keys that each tenant has been granted. A new or changed entry of `spec.auth.namespaces` cannot take them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tenants: Vec<TenantStatus>,
     /// What the operator is currently waiting for, with one message per reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<String>,

@@ -310,6 +310,8 @@ fn tenants_isolated(input: &StatusInput<'_>) -> ConditionValue {
         None => "Isolated",
         Some(TenantProblem::Empty { .. }) => "EmptyRestriction",
         Some(TenantProblem::Overlap { .. }) => "TenantsOverlap",
+        Some(TenantProblem::Assigned { .. } | TenantProblem::InUse { .. }) => "TenantRefused",
+        Some(TenantProblem::Pending { .. }) => "TenantPending",
         Some(TenantProblem::Unrestricted(_)) => "UnrestrictedNamespace",
         Some(TenantProblem::Open) => "Open",
         Some(TenantProblem::OutdatedNode(_)) => "NodesOutdated",

@@ -58,6 +58,12 @@ pub fn first_database(rules: &str) -> i32 {
         .unwrap_or(0)
 }
 
+/// Returns the databases that a user names in `db=` rules, each with the user's namespace.
+pub(super) fn named_databases(user: &KeyValueUser) -> impl Iterator<Item = (String, i32)> {
+    let rules = user.spec.rules.split_whitespace().filter(|rule| !rule.eq_ignore_ascii_case("alldbs"));
+    rules.filter_map(databases_of).flatten().map(|database| (user.namespace().unwrap_or_default(), database))
+}
+
 /// The rules that are appended for users with this grant.
 fn appended_rules(grant: &Grant<'_>) -> Option<&'static str> {
     match grant.key_prefix {

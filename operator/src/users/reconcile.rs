@@ -5,11 +5,12 @@
 //! minutes.
 
 use super::acl::{
-    acl_line, first_database, has_same_access, is_permitted, namespace_of, rules, rules_of, with_rules,
-    without_previous_password,
+    acl_line, first_database, has_same_access, is_permitted, named_databases, namespace_of, rules, rules_of,
+    with_rules, without_previous_password,
 };
 use super::quota::{UserFile, quota_bytes};
 use super::status::had_secret;
+use super::tenants::handover::PublishedUsers;
 use super::tenants::namespace_lines;
 use super::{LoadedUsers, UserNotReady};
 use crate::api_server::describe_error;
@@ -46,6 +47,8 @@ pub(crate) struct UsersOutcome {
     pub readiness: Vec<(KeyValueUser, Result<(), UserNotReady>)>,
     /// Whether some nodes have not loaded the current file yet.
     pub is_pending: bool,
+    /// The file that the nodes' Secret now has, if that is known.
+    pub published: Option<PublishedUsers>,
 }
 
 impl UserReconciler<'_> {
@@ -57,7 +60,7 @@ impl UserReconciler<'_> {
                 (user, Err(not_ready))
             };
             let changed = users.into_iter().filter(|user| !has_current_status(user));
-            return Ok(UsersOutcome { readiness: changed.map(paused).collect(), is_pending: false });
+            return Ok(UsersOutcome { readiness: changed.map(paused).collect(), ..UsersOutcome::default() });
         }
         let api = self.secrets(self.cluster);
         let nodes_secret = api.get_opt(&build::peers_secret_name(&self.cluster.name_any())).await?;
@@ -69,6 +72,7 @@ impl UserReconciler<'_> {
             return Ok(UsersOutcome {
                 readiness: users.into_iter().map(|user| (user, Err(UserNotReady::Pending))).collect(),
                 is_pending,
+                published: None,
             });
         };
         let (ca_certificates, old_file) =
@@ -79,9 +83,15 @@ impl UserReconciler<'_> {
             .filter(|line| line.starts_with("user "))
             .map(|line| (login_of(line), line.to_owned()))
             .collect();
+        let named_databases = users.iter().flat_map(named_databases).collect();
         let (file, results) = self.build_file(users, &ca_certificates, &old_lines).await;
         let file_hash = build::sha256(&file);
         let is_pending = !file.is_empty() && self.loaded.file_hash.as_ref() != Some(&file_hash);
+        let published = Some(PublishedUsers {
+            file_hash: (!file.is_empty()).then(|| file_hash.clone()),
+            tenants: self.cluster.status.as_ref().map(|status| status.tenants.clone()).unwrap_or_default(),
+            named_databases,
+        });
         if file != entry_text(&nodes_secret, build::USERS_KEY) {
             nodes_secret
                 .data
@@ -100,7 +110,7 @@ impl UserReconciler<'_> {
             };
             Some((user, readiness))
         };
-        Ok(UsersOutcome { readiness: results.into_iter().filter_map(readiness).collect(), is_pending })
+        Ok(UsersOutcome { readiness: results.into_iter().filter_map(readiness).collect(), is_pending, published })
     }
 
     /// Builds the users file. `old_lines` holds its current lines, by login. Also returns a tuple for each user: the user,

@@ -40,7 +40,7 @@ pub enum UserNotReady {
     )]
     DatabaseSyntax(String),
     /// The cluster's spec leaves the namespace without its default database.
-    #[error("the cluster's owner must correct the cluster: {0}")]
+    #[error("{}{}", if .0.is_transient() { "" } else { "the cluster's owner must correct the cluster: " }, .0)]
     Tenant(TenantProblem),
     /// `spec.secretTemplate` has an unknown placeholder. The user can still log in.
     #[error("spec.{0}")]
@@ -133,6 +133,7 @@ impl UserNotReady {
         match self {
             Self::NoCluster(_) => "NoCluster",
             Self::NotAllowed { .. } => "NotAllowed",
+            Self::Tenant(problem) if problem.is_transient() => "Pending",
             Self::Tenant(_) => "NamespaceRefused",
             Self::Template(_) => "UnknownPlaceholder",
             Self::UnsupportedRule | Self::DatabaseSyntax(_) | Self::Prefix { .. } | Self::Databases { .. } => {

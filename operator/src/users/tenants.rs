@@ -3,9 +3,16 @@
 //! A *tenant* consists of the restricted entries with the same tenant name. An entry *claims* its `databases`, or database 0 if it has
 //! only a prefix. Two entries of different tenants *compete* if some key matches both their prefixes. An entry may not use the databases
 //! that a competitor claims. If both claim a database, neither gets it, because it may already hold the keys of either.
+//!
+//! These rules apply among entries of equal *seniority*. An entry that `status.tenants` records for a database *holds* it, and keeps
+//! it against a competitor that is new or has changed. A new entry *waits* until it can get all that it claims, and affects nobody
+//! meanwhile. [`handover`] updates that record, and releases the databases that a holder neither claims nor uses.
 
-use crate::crd::{AuthMode, KeyValueCluster, UserNamespace};
+pub mod handover;
+
+use crate::crd::{AuthMode, KeyValueCluster, TenantStatus, UserNamespace};
 use kube::ResourceExt;
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -33,6 +40,42 @@ pub enum TenantProblem {
         /// A database that both claim.
         database: i32,
     },
+    /// A new or changed entry claims keys that are assigned to an existing tenant.
+    #[error(
+        "{namespace} in spec.auth.namespaces waits for database {database}, in which {holder} already has the same keys; give {namespace} other databases or another prefix, or the same tenant to share the keys"
+    )]
+    Assigned {
+        /// Name of the entry.
+        namespace: String,
+        /// Name of the entry that keeps the database.
+        holder: String,
+        /// The database.
+        database: i32,
+    },
+    /// A new or changed entry claims a database that an existing tenant does not claim, but may have written to.
+    #[error(
+        "{namespace} in spec.auth.namespaces waits for database {database}, which {holder} may be using: it has keys, a KeyValueUser names it, or a node before version 0.8.0 cannot tell; give {namespace} another database, empty this one, or list the databases of {holder} without it"
+    )]
+    InUse {
+        /// Name of the entry.
+        namespace: String,
+        /// Name of the entry that keeps the database.
+        holder: String,
+        /// The database.
+        database: i32,
+    },
+    /// A new or changed entry gets a database once the nodes have confirmed that it is empty, and have revoked it from its holder.
+    #[error(
+        "{namespace} in spec.auth.namespaces gets database {database} once all nodes have confirmed that it is empty, and have revoked it from {holder}"
+    )]
+    Pending {
+        /// Name of the entry.
+        namespace: String,
+        /// Name of the entry that still has the database.
+        holder: String,
+        /// The database.
+        database: i32,
+    },
     /// An entry has no restrictions, and does not confirm that.
     #[error(
         "{0} in spec.auth.namespaces has neither keyPrefix nor databases, so its users can access the data of all tenants; restrict it, or set unrestricted: true"
@@ -48,6 +91,20 @@ pub enum TenantProblem {
         "{0} runs version 0.6.0 or earlier, which separates the keys of tenants, but not all their channels; upgrade the nodes"
     )]
     OutdatedNode(String),
+}
+
+impl TenantProblem {
+    /// Returns whether the problem ends without manual action.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Pending { .. })
+    }
+
+    /// Returns whether a tenant is refused keys because of another tenant, until the spec is corrected.
+    #[must_use]
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, Self::Overlap { .. } | Self::Assigned { .. } | Self::InUse { .. })
+    }
 }
 
 /// What the users of a namespace may be granted.
@@ -73,18 +130,34 @@ pub(super) fn grant<'a>(cluster: &'a KeyValueCluster, namespace: &str) -> Option
             problem: None,
         });
     };
-    let competitors: Vec<&UserNamespace> = competitors(cluster, entry).collect();
-    let is_usable = |database: &i32| {
-        entry.databases.as_ref().is_none_or(|listed| listed.contains(database))
-            && !competitors.iter().any(|other| withholds(other, entry, *database))
-    };
-    let empty = empty_restriction(entry);
+    let wait = wait(cluster, entry);
+    let is_waiting = wait.is_some() && record(cluster, entry).is_none();
+    let mut databases = if is_waiting { BTreeSet::new() } else { assigned_databases(cluster, entry) };
+    databases.retain(|database| record(cluster, entry).is_none_or(|record| !record.releasing.contains(database)));
+    let lowest = claims(entry).iter().min().filter(|lowest| !databases.contains(lowest));
+    let problem = lowest.and_then(|&lowest| wait.or_else(|| overlap(cluster, entry, lowest)));
     Some(Grant {
         key_prefix: prefix(entry),
         lists_databases: entry.databases.is_some(),
-        databases: DATABASES.filter(|database| empty.is_none() && is_usable(database)).collect(),
-        problem: empty.or_else(|| overlap(cluster, entry, *claims(entry).iter().min()?)),
+        databases,
+        problem: empty_restriction(entry).or(problem),
     })
+}
+
+/// Returns the databases that no competitor withholds from an entry, including those that it is releasing.
+fn assigned_databases(cluster: &KeyValueCluster, entry: &UserNamespace) -> BTreeSet<i32> {
+    let competitors: Vec<&UserNamespace> =
+        competitors(cluster, entry).filter(|other| !is_waiting(cluster, other)).collect();
+    let is_withheld = |database: i32| {
+        competitors.iter().any(|other| {
+            match seniority(cluster, other, database).cmp(&seniority(cluster, entry, database)) {
+                Ordering::Greater => true,
+                Ordering::Equal => withholds(other, entry, database),
+                Ordering::Less => false,
+            }
+        })
+    };
+    DATABASES.filter(|&database| wants(entry, database) && !is_withheld(database)).collect()
 }
 
 /// Returns the most serious problem of a cluster's tenants. `outdated_pod` is a node of version 0.6.0 or earlier, if there is one.
@@ -102,8 +175,10 @@ pub fn problem(cluster: &KeyValueCluster, outdated_pod: Option<&str>) -> Option<
         entries(cluster).find(|entry| !is_restricted(entry) && !entry.unrestricted && !is_own(entry));
     let first_overlap = |entry| claims(entry).iter().find_map(|&database| overlap(cluster, entry, database));
     let has_competitors = || restricted(cluster).any(|entry| competitors(cluster, entry).next().is_some());
-    unconfirmed
-        .map(|entry| TenantProblem::Unrestricted(entry.name.clone()))
+    let waits = restricted(cluster).filter_map(|entry| wait(cluster, entry));
+    waits
+        .min_by_key(TenantProblem::is_transient)
+        .or_else(|| unconfirmed.map(|entry| TenantProblem::Unrestricted(entry.name.clone())))
         .or_else(|| restricted(cluster).find_map(empty_restriction))
         .or_else(|| restricted(cluster).find_map(first_overlap))
         .or_else(|| {
@@ -111,10 +186,17 @@ pub fn problem(cluster: &KeyValueCluster, outdated_pod: Option<&str>) -> Option<
         })
 }
 
+/// Returns whether a database is on its way to another tenant, which takes several reconciliations.
+#[must_use]
+pub fn is_handing_over(cluster: &KeyValueCluster) -> bool {
+    let mut waits = restricted(cluster).filter_map(|entry| wait(cluster, entry));
+    !cluster.spec.paused && !cluster.spec.hibernate && waits.any(|wait| wait.is_transient())
+}
+
 /// Returns the lines of the users file from which nodes learn the tenants, in the form `namespace NAME TENANT [PREFIX]`.
 #[must_use]
 pub fn namespace_lines(cluster: &KeyValueCluster) -> String {
-    let lines = restricted(cluster).map(|entry| ["namespace", &entry.name, tenant(entry), prefix(entry)]);
+    let lines = admitted(cluster).map(|entry| ["namespace", &entry.name, tenant(entry), prefix(entry)]);
     // An entry with whitespace in its name or prefix cannot have users with keys or channels.
     let lines = lines.filter(|words| !words.iter().any(|word| word.contains(char::is_whitespace)));
     lines.map(|words| words.join(" ").trim_end().to_owned() + "\n").collect()
@@ -126,6 +208,11 @@ fn entries(cluster: &KeyValueCluster) -> impl Iterator<Item = &UserNamespace> {
 
 fn restricted(cluster: &KeyValueCluster) -> impl Iterator<Item = &UserNamespace> {
     entries(cluster).filter(|entry| is_restricted(entry))
+}
+
+/// Returns the restricted entries that do not wait.
+fn admitted(cluster: &KeyValueCluster) -> impl Iterator<Item = &UserNamespace> {
+    restricted(cluster).filter(|entry| !is_waiting(cluster, entry))
 }
 
 fn is_restricted(entry: &UserNamespace) -> bool {
@@ -142,6 +229,66 @@ fn prefix(entry: &UserNamespace) -> &str {
 
 fn claims(entry: &UserNamespace) -> &[i32] {
     entry.databases.as_deref().unwrap_or(&[0])
+}
+
+/// Whether an entry would get a database if it had no competitors.
+fn wants(entry: &UserNamespace, database: i32) -> bool {
+    empty_restriction(entry).is_none() && entry.databases.as_ref().is_none_or(|listed| listed.contains(&database))
+}
+
+fn record<'a>(cluster: &'a KeyValueCluster, entry: &UserNamespace) -> Option<&'a TenantStatus> {
+    cluster.status.as_ref()?.tenants.iter().find(|record| record.name == entry.name)
+}
+
+/// How strong an entry's right to a database is.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Seniority {
+    /// It does not hold the database.
+    None,
+    /// It holds the database, but now has a wider prefix or another tenant.
+    Changed,
+    Unchanged,
+}
+
+fn seniority(cluster: &KeyValueCluster, entry: &UserNamespace, database: i32) -> Seniority {
+    match record(cluster, entry).filter(|record| record.databases.contains(&database) && wants(entry, database)) {
+        None => Seniority::None,
+        Some(record) if record.tenant == tenant(entry) && prefix(entry).starts_with(&record.key_prefix) => {
+            Seniority::Unchanged
+        }
+        Some(_) => Seniority::Changed,
+    }
+}
+
+/// Returns the databases that an entry claims and that a senior competitor holds, each with that competitor.
+fn held_claims<'a>(
+    cluster: &'a KeyValueCluster,
+    entry: &'a UserNamespace,
+) -> impl Iterator<Item = (i32, &'a UserNamespace)> {
+    let pairs =
+        competitors(cluster, entry).flat_map(|other| claims(entry).iter().map(move |&database| (database, other)));
+    pairs.filter(|&(database, other)| {
+        wants(entry, database) && seniority(cluster, other, database) > seniority(cluster, entry, database)
+    })
+}
+
+/// Returns why an entry does not get all that it claims yet. Reasons that need manual action come first.
+fn wait(cluster: &KeyValueCluster, entry: &UserNamespace) -> Option<TenantProblem> {
+    let problems = held_claims(cluster, entry).map(|(database, other)| {
+        let (namespace, holder) = (entry.name.clone(), other.name.clone());
+        if claims(other).contains(&database) {
+            TenantProblem::Assigned { namespace, holder, database }
+        } else if record(cluster, other).is_some_and(|record| record.in_use.contains(&database)) {
+            TenantProblem::InUse { namespace, holder, database }
+        } else {
+            TenantProblem::Pending { namespace, holder, database }
+        }
+    });
+    problems.min_by_key(TenantProblem::is_transient)
+}
+
+fn is_waiting(cluster: &KeyValueCluster, entry: &UserNamespace) -> bool {
+    record(cluster, entry).is_none() && held_claims(cluster, entry).next().is_some()
 }
 
 /// Whether a competitor keeps an entry out of a database.
@@ -166,7 +313,10 @@ fn competitors<'a>(
 }
 
 fn overlap(cluster: &KeyValueCluster, entry: &UserNamespace, database: i32) -> Option<TenantProblem> {
-    let other = competitors(cluster, entry).find(|other| withholds(other, entry, database))?;
+    let is_equal =
+        |other: &UserNamespace| seniority(cluster, other, database) == seniority(cluster, entry, database);
+    let other = competitors(cluster, entry)
+        .find(|other| withholds(other, entry, database) && is_equal(other) && !is_waiting(cluster, other))?;
     Some(TenantProblem::Overlap { namespaces: [entry.name.clone(), other.name.clone()], database })
 }
 

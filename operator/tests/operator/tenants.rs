@@ -1,6 +1,8 @@
 //! Tests what the entries of `spec.auth.namespaces` grant, and how their problems are reported. `tests/processes/tenants.rs` tests the
 //! resulting rules on real nodes.
 
+mod newcomers;
+
 use crate::status::compute_status;
 use crate::users::{Fixture, long_rules};
 use crate::world::World;

@@ -50,6 +50,7 @@ impl fmt::Display for Reason {
                 f,
                 "the ring's ConfigMap is corrupt ({why}) and no node has a ring; delete the ConfigMap so that a new ring is created"
             ),
+            Self::TenantRefused { why } => f.write_str(why),
             Self::Pacing => write!(f, "the last ring was published less than a second ago"),
             Self::TooFewForFactor { members, n } => {
                 write!(f, "replicationFactor {n} needs {n} members; there are {members}")
