@@ -6,6 +6,7 @@
 
 mod error;
 mod jobs;
+mod migration;
 mod ring;
 mod status;
 
@@ -28,6 +29,7 @@ use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use futures::try_join;
 use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -117,18 +119,7 @@ impl ActionExecutor<'_> {
     async fn perform(&self, action: &Action) -> Result<Applied, ApplyError> {
         match action {
             Action::ApplyObjects { replicas, decommissioned } => {
-                self.check_name_conflicts().await?;
-                self.adopt_claims(*replicas).await?;
-                let mut applied = Applied::default();
-                // Revert manual edits first, so that no pod is recreated from the edited template.
-                let reverted_editor = self.revert_template_edits().await;
-                applied.reverted_editor = record_rejection(reverted_editor, &mut applied.rejections)?.flatten();
-                self.apply_objects(*replicas, decommissioned, &mut applied).await?;
-                // Request the certificate last. An error does not fail the action, because nodes can fall back to the certificate
-                // that the operator generates.
-                applied.certificate_error = self.request_certificate().await.err();
-                applied.rejections.extend(applied.certificate_error.as_ref().and_then(ApplyError::rejection));
-                return Ok(applied);
+                return self.apply_all(*replicas, decommissioned).await;
             }
             Action::ScaleWorkload { replicas, decommissioned, why } => {
                 let resource_version = match why {
@@ -159,6 +150,9 @@ impl ActionExecutor<'_> {
                 self.patch::<StatefulSet>(&self.cluster.name_any(), &patch, "PVC retention policy").await?;
             }
             Action::DeleteWorkload { uid } => self.delete::<StatefulSet>(&self.cluster.name_any(), uid).await?,
+            Action::RecreateWorkload { uid } => self.delete_stateful_set_only(uid).await?,
+            Action::StartVolumeCheck => self.start_volume_check().await?,
+            Action::EndVolumeCheck { name, uid } => self.delete::<Job>(name, uid).await?,
             Action::CreateRing(ring)
             | Action::RestoreRing { ring, .. }
             | Action::AdoptRing { ring, .. }
@@ -184,6 +178,22 @@ impl ActionExecutor<'_> {
             }
         }
         Ok(Applied::default())
+    }
+
+    /// Writes everything that is built from the spec alone.
+    async fn apply_all(&self, replicas: u32, decommissioned: &BTreeSet<Uuid>) -> Result<Applied, ApplyError> {
+        self.check_name_conflicts().await?;
+        self.adopt_claims(replicas).await?;
+        let mut applied = Applied::default();
+        // Revert manual edits first, so that no pod is recreated from the edited template.
+        let reverted_editor = self.revert_template_edits().await;
+        applied.reverted_editor = record_rejection(reverted_editor, &mut applied.rejections)?.flatten();
+        self.apply_objects(replicas, decommissioned, &mut applied).await?;
+        // Request the certificate last. An error does not fail the action, because nodes can fall back to the certificate that the
+        // operator generates.
+        applied.certificate_error = self.request_certificate().await.err();
+        applied.rejections.extend(applied.certificate_error.as_ref().and_then(ApplyError::rejection));
+        Ok(applied)
     }
 
     /// Verifies, before anything is written, that each object to be written either does not exist yet or belongs to the cluster.
@@ -451,8 +461,17 @@ impl ActionExecutor<'_> {
     /// Deletes the object with this UID, and succeeds if it is already gone. The deletion cascades, because a Job's pods would
     /// otherwise remain.
     async fn delete<T: NamespacedResource>(&self, name: &str, uid: &str) -> Result<(), ApplyError> {
-        let preconditions = Preconditions { uid: Some(uid.to_owned()), resource_version: None };
-        let parameters = DeleteParams { preconditions: Some(preconditions), ..DeleteParams::background() };
+        self.delete_with::<T>(name, uid, DeleteParams::background()).await
+    }
+
+    async fn delete_with<T: NamespacedResource>(
+        &self,
+        name: &str,
+        uid: &str,
+        parameters: DeleteParams,
+    ) -> Result<(), ApplyError> {
+        let parameters =
+            parameters.preconditions(Preconditions { uid: Some(uid.to_owned()), resource_version: None });
         match self.api::<T>().delete(name, &parameters).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),

@@ -112,6 +112,7 @@ pub fn status(input: &StatusInput<'_>) -> KeyValueClusterStatus {
         backup_before_loss: backup_before_loss.or(previous.backup_before_loss),
         volumes: volumes(input, previous.volumes),
         left_volumes: if input.ring.is_some() { input.left_volumes.to_vec() } else { Vec::new() },
+        storage: previous.storage,
         tenants: previous.tenants,
         waiting: input.plan.waiting.iter().map(ToString::to_string).collect(),
         // The caller later overwrites these three fields with the current state of the backup and restore Jobs.

@@ -13,8 +13,8 @@ pub use backups::{check_backups, has_only_manual_backups};
 use self::backups::{INTERVAL_SECONDS_MAX, ineffective_archive};
 use crate::build;
 use crate::crd::{
-    CrossSlotTransactions, EvictionPolicy, FailureDomain, KeyValueCluster, NAME_LENGTH_MAX, ServiceType,
-    VolumePolicy,
+    CrossSlotTransactions, EvictionPolicy, FailureDomain, HostChangePolicy, KeyValueCluster, NAME_LENGTH_MAX,
+    ServiceType, VolumePolicy,
 };
 use crate::location::LocationError;
 use crate::quantity;
@@ -256,6 +256,7 @@ pub fn validate(cluster: &KeyValueCluster, default_image: Option<&str>) -> Resul
         delete_on_scale_in: spec.storage.on_scale_in == VolumePolicy::Delete,
         volume_bytes,
         volume_bytes_max,
+        moves_volumes: spec.storage.on_host_change == Some(HostChangePolicy::Replace),
         // Data loss is recorded in the status, and reported until an administrator confirms it.
         records_losses: true,
         paused: spec.paused,

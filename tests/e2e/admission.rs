@@ -199,12 +199,12 @@ fn spec_updates() -> Vec<(Value, Value, Value, &'static str)> {
     let with_class = |class: &str| json!({"storage": {"storageClassName": class}});
     vec![
         (empty.clone(), empty.clone(), json!({"partitions": 512}), "spec.partitions may only be raised"),
-        (with_class("a"), empty.clone(), with_class("b"), "class is immutable"),
-        (empty.clone(), empty.clone(), with_class("b"), "class is immutable"),
-        (with_class("a"), empty.clone(), empty.clone(), "class is immutable"),
-        // The size may be lowered again if the volumes have not grown, for example because the storage class cannot expand them.
+        (with_class("a"), empty.clone(), with_class("b"), ""),
+        (empty.clone(), empty.clone(), with_class("b"), ""),
+        (with_class("a"), empty.clone(), empty.clone(), ""),
         (with_size("2Gi"), status_1gi.clone(), with_size("1Gi"), ""),
-        (with_size("2Gi"), status_1gi, with_size("1000Mi"), "must not be less than the current volume size"),
+        (with_size("2Gi"), status_1gi, with_size("1000Mi"), ""),
+        (with_size("2Gi"), empty.clone(), with_size("500Mi"), "at least 512Mi"),
         (with_size("1Gi"), empty.clone(), with_size("1024Mi"), ""),
         (with_size("1Gi"), empty.clone(), with_size("2Gi"), ""),
         (empty.clone(), empty.clone(), json!({"replicas": 5}), ""),

@@ -22,6 +22,7 @@ mod hot_keys;
 mod life;
 mod lifecycle;
 mod losses;
+mod migration;
 mod operations;
 mod platform;
 mod quotas;

@@ -63,7 +63,7 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, patch, delete]
-  # Backups and restores, where the spec asks for them.
+  # Backups and restores, where the spec asks for them, and the check before a volume is replaced.
   - apiGroups: [batch]
     resources: [cronjobs]
     verbs: [get, create, patch, delete]
@@ -113,10 +113,10 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
     verbs: [get, list]
-  # Whether volumes can grow to spec.storage.maxSize.
+  # Whether volumes can grow to spec.storage.maxSize, and how their replacements are provisioned.
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses]
-    verbs: [get]
+    verbs: [get, list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

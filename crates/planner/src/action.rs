@@ -41,6 +41,20 @@ pub enum Action {
         /// UID of the `StatefulSet`.
         uid: String,
     },
+    /// Delete the `StatefulSet` without its pods, so that it is recreated with another volume claim template, which is immutable.
+    RecreateWorkload {
+        /// UID of the `StatefulSet`.
+        uid: String,
+    },
+    /// Create a Job that mounts a temporary volume, to check that a new volume can be provisioned.
+    StartVolumeCheck,
+    /// Delete such a Job, and with it the temporary volume.
+    EndVolumeCheck {
+        /// Name of the Job.
+        name: String,
+        /// UID of the Job.
+        uid: String,
+    },
     /// Create the ring's `ConfigMap` with the first ring document.
     CreateRing(Box<Ring>),
     /// Restore a missing, corrupt or outdated `ConfigMap` from the ring document that a node holds.
@@ -71,7 +85,7 @@ pub enum Action {
         /// UID of the claim, so that a claim recreated with the same name is not deleted.
         uid: String,
     },
-    /// Delete a permanently unreachable or corrupt volume and its pod, so that both are recreated.
+    /// Delete a permanently unreachable, corrupt or outdated volume and its pod, so that both are recreated.
     ReplaceVolume {
         /// Name of the claim.
         volume: String,
@@ -150,6 +164,9 @@ impl Action {
             Self::RetryPods => "RetryPods",
             Self::KeepClaims { .. } => "KeepClaims",
             Self::DeleteWorkload { .. } => "DeleteWorkload",
+            Self::RecreateWorkload { .. } => "RecreateWorkload",
+            Self::StartVolumeCheck => "StartVolumeCheck",
+            Self::EndVolumeCheck { .. } => "EndVolumeCheck",
             Self::CreateRing(_) => "CreateRing",
             Self::RestoreRing { .. } => "RestoreRing",
             Self::AdoptRing { .. } => "AdoptRing",

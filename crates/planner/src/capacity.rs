@@ -7,6 +7,15 @@ use dynamo::ring::{Member, MemberState, Ring};
 
 /// A tenth of each disk is reserved for compaction and for writes that arrive during the move.
 const RESERVE_DIVISOR: u64 = 10;
+/// A node rejects writes in order to keep about this much space free. On a small volume, that happens below `NEARLY_FULL_PERCENT`.
+const NODE_RESERVE_BYTES: u64 = 256 << 20;
+/// A volume is nearly full when a node has used this percentage of it.
+const NEARLY_FULL_PERCENT: u64 = 75;
+
+/// Returns the size of a volume that this much data nearly fills.
+pub(super) fn volume_bytes_for(data_bytes: u64) -> u64 {
+    data_bytes.saturating_add(NODE_RESERVE_BYTES).saturating_mul(100) / NEARLY_FULL_PERCENT
+}
 
 /// Returns a reason for each member whose disk is too small for the data that it would receive if `step` were taken.
 /// The estimate is based on the sizes that the nodes currently report. A member that does not respond is skipped, unless a

@@ -2,13 +2,11 @@
 //! data is then lost.
 //!
 //! The affected nodes therefore move to new volumes, one at a time. A node gives up its volume only when the other nodes are certain
-//! to have all its data. With replication factor n = 1, the node is first *drained*: it leaves the ring, which transfers its data
-//! to the other nodes. A single-node cluster temporarily gets a second node for this.
+//! to have all its data. With replication factor n = 1, the node is first [drained](super::drain).
 
 use super::replace::{replace_volume, unmet_precondition};
 use super::{Action, Desired, Observed, Pod, Reason, Volume, prove_removable};
 use dynamo::ring::Ring;
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -29,14 +27,6 @@ pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option
     affected_pods(desired, observed)
         .find(|(_, pod)| is_unreplicated && pod.serving().is_some())
         .map(|(volume, _)| volume.ordinal)
-}
-
-/// Returns the desired state, with a second node added while the only node has to be drained.
-pub(super) fn with_temporary_node<'a>(desired: &'a Desired, observed: &Observed) -> Cow<'a, Desired> {
-    match desired.replicas == 1 && observed.ring().is_some() && ordinal_to_drain(desired, observed).is_some() {
-        true => Cow::Owned(Desired { replicas: 2, ..desired.clone() }),
-        false => Cow::Borrowed(desired),
-    }
 }
 
 /// Returns the action that replaces the volume of the first node that can safely lose it. Adds a reason to `waiting` for each of the
@@ -70,7 +60,7 @@ pub(super) fn replace_next(
 
 /// Returns `None` if this pod can safely lose its volume. Otherwise returns the condition to wait for, as a clause for the status
 /// message, such as "the rebalance is done".
-fn condition_to_await(
+pub(super) fn condition_to_await(
     observed: &Observed,
     ring: &Ring,
     gone: &BTreeSet<Uuid>,

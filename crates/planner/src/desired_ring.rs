@@ -4,7 +4,7 @@
 //! use its data. `Desired` is the cluster's spec. Functions append to `waiting` the reasons why the cluster cannot reach that spec
 //! yet.
 
-use super::{Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, Workload, deleted_claims};
+use super::{Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, Workload, drain};
 use annulus_proto::v1::quarantine;
 use dynamo::moves::{DesiredMember, DesiredRing, Reports};
 use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, Member, MemberState, Ring};
@@ -106,8 +106,7 @@ pub(super) fn compute(
     let mut members = Vec::new();
     let mut joiners = Vec::new();
     let mut all_joiners_ready = true;
-    // With n = 1, a node whose PVC was deleted leaves the ring, so that its data moves to other nodes.
-    let draining = deleted_claims::ordinal_to_drain(desired, observed);
+    let draining = drain::ordinal(desired, observed);
     for ordinal in (0..desired.replicas).filter(|ordinal| draining != Some(*ordinal)) {
         match candidate_at(desired, observed, ring, ordinal, awaited, waiting) {
             Candidate::Member(wanted) => members.push(wanted),
@@ -117,6 +116,12 @@ pub(super) fn compute(
     }
     if all_joiners_ready {
         members.append(&mut joiners);
+    }
+    // A node is drained only once enough others can take its data.
+    if let Some(ordinal) = draining.filter(|_| members.len() < usize::from(desired.quorums.n))
+        && let Candidate::Member(wanted) = candidate_at(desired, observed, ring, ordinal, awaited, waiting)
+    {
+        members.push(wanted);
     }
     let mut quorums = desired.quorums;
     if members.len() < usize::from(quorums.n) && quorums.n > ring.quorums.n {

@@ -46,6 +46,8 @@ pub struct Desired {
     pub volume_bytes: u128,
     /// The size up to which volumes grow automatically as they fill, in bytes. 0 disables automatic growth.
     pub volume_bytes_max: u128,
+    /// Whether a [misplaced](Migration::misplaced) volume is replaced, so that its pod can move to another host.
+    pub moves_volumes: bool,
     /// Whether data loss is recorded in the status before the ring changes, and reported until an administrator confirms it.
     pub records_losses: bool,
     /// Whether the user has paused all actions.
@@ -89,6 +91,8 @@ pub struct Observed {
     pub last_backup: Option<LastBackup>,
     /// Names of the `PersistentVolumes` that were retained when their claims were deleted, by the ordinal of the pod that used each.
     pub released: BTreeMap<u32, String>,
+    /// The volumes that no longer match the spec, and what is known about their replacements.
+    pub migration: Migration,
 }
 
 /// State of the objects that are built from the spec alone.
@@ -106,6 +110,8 @@ pub enum ObjectsState {
 /// The `StatefulSet`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Workload {
+    /// Its UID.
+    pub uid: String,
     /// The current `.spec.replicas`.
     pub replicas: u32,
     /// The replica count that the operator last wrote. If `replicas` differs, it was changed outside the operator.
@@ -237,6 +243,37 @@ pub struct Volume {
     pub actual_bytes: u128,
     /// Why no host can ever reach the volume again, for example because it is local to a deleted host. `None` for other volumes.
     pub stranded: Option<String>,
+}
+
+/// The intact volumes that no longer match the spec, and what is known about their replacements. Empty for most clusters.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Migration {
+    /// The volumes whose storage class or size an edit of the spec has changed, by ordinal, each with a description of the change.
+    pub outdated: BTreeMap<u32, String>,
+    /// The local volumes whose hosts the pod template no longer allows, by ordinal, each with its host.
+    pub misplaced: BTreeMap<u32, String>,
+    /// Size of a new volume, in bytes.
+    pub bytes: u128,
+    /// Whether the `StatefulSet` would create volumes of the wrong class or size.
+    pub is_template_outdated: bool,
+    /// Whether the next new volume can be provisioned.
+    pub check: VolumeCheck,
+    /// Name and UID of the Job of an earlier check. It must be deleted, because its volume takes up capacity.
+    pub obsolete_check: Option<(String, String)>,
+}
+
+/// The state of the check that a new volume can be provisioned and mounted. Each replacement has its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum VolumeCheck {
+    /// It has not started.
+    #[default]
+    NotStarted,
+    /// It is running.
+    Running,
+    /// It has succeeded.
+    Passed,
+    /// It has not succeeded, for this reason. It passes once the cause is corrected.
+    Failing(String),
 }
 
 /// The ring's `ConfigMap`.

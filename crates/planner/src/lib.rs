@@ -8,7 +8,7 @@
 //! `adopt` reuses the volumes of a deleted cluster, `recover` finds the current ring, `replace` replaces unusable volumes, and `loss`
 //! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes. `hosts` keeps replicas on different
 //! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly. `sickness` interprets
-//! the faults that nodes report, and `hibernation` stops all pods.
+//! the faults that nodes report, and `hibernation` stops all pods. `migration` replaces volumes that no longer match the spec.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -16,11 +16,13 @@ mod adopt;
 mod capacity;
 mod deleted_claims;
 mod desired_ring;
+mod drain;
 mod evictions;
 mod hibernation;
 mod hosts;
 mod inputs;
 mod loss;
+mod migration;
 mod processes;
 mod proof;
 mod reason;
@@ -36,8 +38,8 @@ pub use action::{Action, Scaling};
 pub use evictions::Evictions;
 pub use hosts::{HOST_SETTLING_SECONDS, Location, is_spread_over_hosts, spreads_over_hosts};
 pub use inputs::{
-    Desired, DiskUse, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, Quarantine, ServedTotals,
-    ServingNode, StoredRing, Volume, Workload,
+    Desired, DiskUse, Migration, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, Quarantine,
+    ServedTotals, ServingNode, StoredRing, Volume, VolumeCheck, Workload,
 };
 pub use loss::{LastBackup, Loss};
 pub use processes::{Process, Processes};
@@ -83,8 +85,7 @@ fn plan_with(
     observed: &Observed,
     decide: impl FnOnce(&Desired, &mut Vec<Reason>) -> Option<Action>,
 ) -> Plan {
-    // If the PVC of the only node was deleted, a second node is added temporarily to receive its data.
-    let desired = &*deleted_claims::with_temporary_node(desired, observed);
+    let desired = &*drain::with_temporary_node(desired, observed);
     let mut waiting = Vec::new();
     let action = match desired.paused {
         true => {
@@ -127,7 +128,16 @@ fn decide_repair(
     if failed.is_some_and(Action::writes_ring) {
         return None;
     }
+    // Replacing an intact volume repairs nothing, and the `StatefulSet` may lack the spec's pod template.
+    let is_migration = |name: &String| {
+        let mut volumes = observed.volumes.iter().filter(|volume| volume.name == *name && !volume.terminating);
+        let is_intact = |volume: &Volume| {
+            volume.stranded.is_none() && observed.pod(volume.ordinal).is_none_or(|pod| pod.quarantine().is_none())
+        };
+        volumes.any(|volume| is_intact(volume) && migration::cause(desired, observed, volume).is_some())
+    };
     let is_repair = |action: &Action| match (action, failed) {
+        (Action::ReplaceVolume { volume, .. }, _) if is_migration(volume) => false,
         (Action::ReplaceVolume { pod, .. }, Some(Action::ReplaceVolume { pod: failed, .. })) => pod != failed,
         (Action::GrowVolume { .. }, Some(Action::GrowVolume { .. })) => false,
         // A new volume may have to grow before it can hold its predecessor's data.
@@ -173,6 +183,9 @@ fn decide(
     if let Some((name, uid)) = observed.unlabelled.first().cloned() {
         return Some(Action::LabelPod { name, uid });
     }
+    if let Some((name, uid)) = observed.migration.obsolete_check.clone() {
+        return Some(Action::EndVolumeCheck { name, uid });
+    }
     if hibernation::is_due(desired, observed) {
         return hibernation::decide(observed, waiting);
     }
@@ -191,7 +204,8 @@ fn decide(
         // The current ring is not certain yet, so only add pods, and repair broken volumes and pods.
         Recovery::Wait(newest_ring) => workload::scale_out(desired, workload, newest_ring, &no_gone_members)
             .or_else(|| replace::replace_abandoned(observed))
-            .or_else(|| rollout::restart_broken(observed, workload)),
+            .or_else(|| rollout::restart_broken(observed, workload))
+            .or_else(|| migration::prepare(desired, observed, workload, waiting)),
     };
     let retry = workload::retry_refused_pods(observed, workload, waiting);
     // The periodic reapply comes last, so that it does not delay a requested change.
@@ -213,6 +227,7 @@ fn decide_with_ring(
     let awaited = loss::members_to_await(desired, observed, ring, &gone, waiting);
     gone.retain(|incarnation| !awaited.contains(incarnation));
     let claim_replacement = deleted_claims::replace_next(desired, observed, ring, &gone, waiting);
+    let migration_step = migration::next_step(desired, observed, workload, ring, &gone, waiting);
     if let Some(action) = workload::scale_out(desired, workload, Some(ring), &gone).filter(is_possible) {
         return Some(action);
     }
@@ -246,6 +261,7 @@ fn decide_with_ring(
         .or(claim_replacement)
         .or_else(|| rollout::restart_broken(observed, workload))
         .or_else(|| rollout::restart_next(desired, observed, workload, ring, is_ring_settled, waiting))
+        .or(migration_step)
         .filter(is_possible)
         .or_else(|| volumes::expand(desired, observed))
 }

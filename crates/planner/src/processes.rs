@@ -70,6 +70,7 @@ impl Desired {
             volume_bytes: VOLUME_BYTES,
             // Zero disables automatic volume growth.
             volume_bytes_max: 0,
+            moves_volumes: false,
             // Data loss is not recorded for an administrator to confirm.
             records_losses: false,
             paused: false,
@@ -136,6 +137,9 @@ impl Processes {
             Action::RetryPods
             | Action::KeepClaims { .. }
             | Action::DeleteWorkload { .. }
+            | Action::RecreateWorkload { .. }
+            | Action::StartVolumeCheck
+            | Action::EndVolumeCheck { .. }
             | Action::DeleteVolume { .. }
             | Action::ReplaceVolume { .. }
             | Action::GrowVolume { .. }

@@ -294,6 +294,32 @@ pub enum Reason {
         /// The member that the volume belongs to.
         incarnation: Uuid,
     },
+    /// Volumes that no longer match the spec are being replaced.
+    ReplacingVolumes {
+        /// Number of volumes whose replacement has not started.
+        left: usize,
+        /// What the next replacement is waiting for.
+        why: String,
+    },
+    /// No further volume is replaced, because a new one cannot be provisioned.
+    NoNewVolume {
+        /// The cause.
+        why: String,
+    },
+    /// No further volume is replaced, because a node's data would not fit on the new one.
+    VolumeTooSmall {
+        /// The pod.
+        pod: String,
+        /// A size that would be enough.
+        needed_mebibytes: u64,
+    },
+    /// A pod cannot start with the current pod template, which does not allow the host of its local volume.
+    VolumeOnWrongHost {
+        /// The pod.
+        pod: String,
+        /// The host.
+        host: String,
+    },
     /// A rolling restart is waiting for a precondition.
     RolloutNeeds {
         /// The unmet precondition.
@@ -373,6 +399,10 @@ impl Reason {
             Self::DiskTooSmall { .. } => "DiskTooSmall",
             Self::VolumeStranded { .. } => "VolumeStranded",
             Self::LastCopy { .. } => "LastCopy",
+            Self::ReplacingVolumes { .. } => "ReplacingVolumes",
+            Self::NoNewVolume { .. } => "NoNewVolume",
+            Self::VolumeTooSmall { .. } => "VolumeTooSmall",
+            Self::VolumeOnWrongHost { .. } => "VolumeOnWrongHost",
             Self::RolloutNeeds { .. } => "RolloutWaits",
             Self::OutOfMemory { .. } => "OutOfMemory",
             Self::DiskFull { .. } => "DiskFull",
@@ -383,9 +413,10 @@ impl Reason {
     /// If this reason explains why a pod is not responding, returns that pod.
     pub(super) fn explained_pod(&self) -> Option<&String> {
         match self {
-            Self::VolumeStranded { pod, .. } | Self::LastCopy { pod, .. } | Self::VolumeDamaged { pod, .. } => {
-                Some(pod)
-            }
+            Self::VolumeStranded { pod, .. }
+            | Self::LastCopy { pod, .. }
+            | Self::VolumeDamaged { pod, .. }
+            | Self::VolumeOnWrongHost { pod, .. } => Some(pod),
             _ => None,
         }
     }
@@ -394,7 +425,10 @@ impl Reason {
     /// need to poll frequently.
     #[must_use]
     pub fn is_persistent(&self) -> bool {
-        matches!(self, Self::Paused | Self::DataLost { .. } | Self::VolumesReleased { .. })
+        matches!(
+            self,
+            Self::Paused | Self::DataLost { .. } | Self::VolumesReleased { .. } | Self::VolumeOnWrongHost { .. }
+        )
     }
 
     /// Whether the reason requires manual action, because waiting will not resolve it.
@@ -423,6 +457,9 @@ impl Reason {
                 | Self::Unplannable { .. }
                 | Self::DiskTooSmall { .. }
                 | Self::LastCopy { .. }
+                | Self::NoNewVolume { .. }
+                | Self::VolumeTooSmall { .. }
+                | Self::VolumeOnWrongHost { .. }
                 | Self::OutOfMemory { .. }
                 | Self::DiskFull { .. }
         )

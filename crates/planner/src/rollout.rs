@@ -36,10 +36,7 @@ pub(super) fn restart_next(
     wait_reasons: &mut Vec<Reason>,
 ) -> Option<Action> {
     let outdated = || observed.pods.iter().rev().filter(|pod| is_outdated(observed, pod, workload));
-    let blocker_of = |pod: &Pod| {
-        conflicting_operation(desired, observed, workload, is_ring_settled, pod)
-            .or_else(|| unhealthy_pod(desired, observed, workload, ring, pod))
-    };
+    let blocker_of = |pod: &Pod| blocker(desired, observed, workload, ring, is_ring_settled, pod);
     let unhealthy =
         || outdated().filter(|pod| !pod.ready).chain(outdated().filter(|pod| !pod.symptoms().is_empty()));
     // Both ends of a cut link are sick, but the ring may be able to spare only one of them.
@@ -58,14 +55,29 @@ pub(super) fn restart_next(
     }
 }
 
+/// Returns why `pod` may not stop now, if there is a reason.
+pub(super) fn blocker(
+    desired: &Desired,
+    observed: &Observed,
+    workload: &Workload,
+    ring: &Ring,
+    is_ring_settled: bool,
+    pod: &Pod,
+) -> Option<String> {
+    conflicting_operation(desired, observed, workload, is_ring_settled, pod)
+        .or_else(|| unhealthy_pod(desired, observed, workload, ring, pod))
+}
+
 fn is_down(pod: &Pod) -> bool {
     !pod.running && pod.serving().is_none()
 }
 
 /// Whether a pod must be restarted with the current template. This excludes a pod whose PVC was deleted, because it
-/// would lose its volume. [`super::deleted_claims`] handles such pods.
-fn is_outdated(observed: &Observed, pod: &Pod, workload: &Workload) -> bool {
-    let may_restart = !pod.terminating && !observed.will_lose_volume(pod);
+/// would lose its volume, and a pod that could not return to its local volume. [`super::deleted_claims`] and [`super::migration`]
+/// handle such pods.
+pub(super) fn is_outdated(observed: &Observed, pod: &Pod, workload: &Workload) -> bool {
+    let is_misplaced = observed.migration.misplaced.contains_key(&pod.ordinal);
+    let may_restart = !pod.terminating && !observed.will_lose_volume(pod) && !is_misplaced;
     may_restart && !workload.revision.is_empty() && pod.revision != workload.revision
 }
 

@@ -1,14 +1,9 @@
-//! Deletes and expands volumes. A volume is never shrunk. It is deleted only if the spec says so, and only after a scale-in has
+//! Deletes and expands volumes. A volume is deleted only if the spec says so, and only after a scale-in has
 //! *decommissioned* its member: the node proved that it holds no data, and its pod was then removed.
 
-use super::{Action, Desired, Observed, Reason, Volume, Workload};
+use super::{Action, Desired, Observed, Reason, Volume, Workload, capacity, migration};
 use dynamo::ring::{MemberState, Ring};
 
-/// Bytes that are added to a node's disk use before it is compared with the growth threshold. A node rejects writes in order to
-/// keep some space free. Without this addition, a node with a small volume could reject writes before it reached the threshold.
-const RESERVE_BYTES: u64 = 256 << 20;
-/// Volumes grow by half when a node has used this percentage of its volume.
-const GROWTH_THRESHOLD_PERCENT: u64 = 75;
 /// Storage providers allocate whole gibibytes.
 const GROWTH_UNIT_BYTES: u128 = 1 << 30;
 
@@ -59,6 +54,7 @@ pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
         .volumes
         .iter()
         .filter(|volume| volume.ordinal < desired.replicas && volume.bound && !volume.terminating)
+        .filter(|volume| migration::cause(desired, observed, volume).is_none())
         .find(|volume| {
             volume.bytes < target
                 || (volume.actual_bytes > 0 && volume.actual_bytes < target && target < volume.bytes)
@@ -72,9 +68,8 @@ pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
 fn target_bytes(desired: &Desired, observed: &Observed) -> u128 {
     let needed = |volume: &Volume| {
         let disk = observed.pod(volume.ordinal).and_then(|pod| observed.disk_use(pod));
-        let is_nearly_full = disk.is_some_and(|disk| {
-            disk.used_bytes + RESERVE_BYTES >= disk.capacity_bytes / 100 * GROWTH_THRESHOLD_PERCENT
-        });
+        let is_nearly_full =
+            disk.is_some_and(|disk| capacity::volume_bytes_for(disk.used_bytes) >= disk.capacity_bytes);
         // If the file system is much smaller than its volume, it has not been resized since the last expansion.
         let is_resized = disk.is_some_and(|disk| u128::from(disk.capacity_bytes) >= volume.bytes / 4 * 3);
         match is_nearly_full && is_resized && volume.actual_bytes >= volume.bytes {

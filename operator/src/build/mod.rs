@@ -2,6 +2,7 @@
 //!
 //! `jobs` builds the Jobs for backups and restores, and `guest` builds their pods.
 
+mod claim_template;
 mod client_certificate;
 mod credentials;
 mod guest;
@@ -14,7 +15,9 @@ mod secret_template;
 mod services;
 mod stateful_set;
 mod user_secret;
+mod volume_check;
 
+pub use claim_template::{claim_template, claim_template_of, requested_size};
 pub use client_certificate::{
     Certificate, CertificateSpec, PrivateKey, certificate, client_certificate_secret, client_tls,
     obsolete_certificate,
@@ -46,6 +49,7 @@ pub use user_secret::{
     PASSWORD_SINCE_ANNOTATION, key_value_user_secret, key_value_user_secret_name, login_name, sha256, user_secret,
     user_secret_name, user_secret_owners, users,
 };
+pub use volume_check::{VOLUME_CHECK_LABEL, volume_check, volume_check_name};
 
 use crate::crd::KeyValueCluster;
 use annulus_planner::Evictions;
@@ -156,6 +160,17 @@ impl DesiredObjects {
         spec.template = kept.template.clone();
         let fingerprint = existing.annotations().get(FINGERPRINT_ANNOTATION).cloned().unwrap_or_default();
         self.stateful_set.annotations_mut().insert(FINGERPRINT_ANNOTATION.to_owned(), fingerprint);
+    }
+
+    /// Keeps the storage class in the existing claim template, which is immutable. The planner recreates the `StatefulSet` to change it.
+    pub fn keep_storage_class(&mut self, existing: &StatefulSet) {
+        let kept = claim_template_of(existing).and_then(|claim| claim.spec.as_ref());
+        let templates = self.stateful_set.spec.as_mut().and_then(|spec| spec.volume_claim_templates.as_mut());
+        if let (Some(spec), Some(kept)) =
+            (templates.and_then(|templates| templates.first_mut()?.spec.as_mut()), kept)
+        {
+            spec.storage_class_name.clone_from(&kept.storage_class_name);
+        }
     }
 
     /// Returns the desired spec of an object, or `None` for kinds that are not checked for manual edits.

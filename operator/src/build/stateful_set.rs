@@ -2,10 +2,11 @@
 //!
 //! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`). The planner decides when each pod may restart.
 
+use super::claim_template::claim_template;
 use super::resources::node_resources;
 use super::{
-    CLUSTER_UID_LABEL, Defaults, HOST_LABEL, client_certificate_secret, client_tls, label_selector, labels,
-    metadata, peers_secret_name, promoted_standby, ring_config_map_name, selector,
+    Defaults, HOST_LABEL, client_certificate_secret, client_tls, label_selector, labels, metadata,
+    peers_secret_name, promoted_standby, ring_config_map_name,
 };
 use crate::crd::{AuthMode, ClientTls, CrossSlotTransactions, KeyValueCluster, PipelineOrder, PodTemplate};
 use crate::validate::NODE_CONTAINER;
@@ -15,16 +16,15 @@ use k8s_openapi::api::apps::v1::{
 };
 use k8s_openapi::api::core::v1::{
     Capabilities, ConfigMapVolumeSource, Container, ContainerPort, EnvVar, EnvVarSource, HTTPGetAction, KeyToPath,
-    ObjectFieldSelector, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodSecurityContext, PodSpec,
-    PodTemplateSpec, Probe, SeccompProfile, SecretVolumeSource, SecurityContext, TopologySpreadConstraint, Volume,
-    VolumeMount, VolumeResourceRequirements,
+    ObjectFieldSelector, PodSecurityContext, PodSpec, PodTemplateSpec, Probe, SeccompProfile, SecretVolumeSource,
+    SecurityContext, TopologySpreadConstraint, Volume, VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use uuid::Uuid;
 
 /// The annotation with the replica count that the operator last wrote.
@@ -443,25 +443,5 @@ fn http_probe(path: &str) -> Probe {
             ..HTTPGetAction::default()
         }),
         ..Probe::default()
-    }
-}
-
-fn claim_template(cluster: &KeyValueCluster, claim_size: Option<&Quantity>) -> PersistentVolumeClaim {
-    let storage = &cluster.spec.storage;
-    let size = claim_size.cloned().unwrap_or_else(|| Quantity(storage.size.clone()));
-    let mut labels = selector(&cluster.name_any());
-    labels.insert(CLUSTER_UID_LABEL.to_owned(), cluster.uid().unwrap_or_default());
-    PersistentVolumeClaim {
-        metadata: ObjectMeta { name: Some("data".to_owned()), labels: Some(labels), ..ObjectMeta::default() },
-        spec: Some(PersistentVolumeClaimSpec {
-            access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
-            storage_class_name: storage.storage_class_name.clone(),
-            resources: Some(VolumeResourceRequirements {
-                requests: Some(BTreeMap::from([("storage".to_owned(), size)])),
-                limits: None,
-            }),
-            ..PersistentVolumeClaimSpec::default()
-        }),
-        ..PersistentVolumeClaim::default()
     }
 }

@@ -18,7 +18,7 @@ use crate::observe::{ObserveError, Snapshot, observe};
 use crate::ownership::template_editor;
 use crate::users::tenants;
 use crate::validate::{SpecError, check_eviction, check_pods, validate};
-use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing};
+use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing, VolumeCheck};
 use dynamo::token::HashKey;
 use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
@@ -216,10 +216,12 @@ fn compare_objects(
         cache.rejections.retain(cluster, desired_objects, Instant::now());
         (cache.rejections.clone(), cache.checked_generation, cache.crd_lacks_lost_data)
     });
-    if let Some(existing) = &snapshot.stateful_set
-        && (pods_error.is_some() || rejections.contains("StatefulSet", &cluster.name_any()))
-    {
-        desired_objects.keep_pod_template(existing);
+    if let Some(existing) = &snapshot.stateful_set {
+        desired_objects.keep_storage_class(existing);
+        if pods_error.is_some() || rejections.contains("StatefulSet", &cluster.name_any()) {
+            desired_objects.keep_pod_template(existing);
+            snapshot.observed.migration.check = VolumeCheck::Failing("the spec of the pods is invalid".to_owned());
+        }
     }
     if let Ok(desired) = desired {
         // An old CRD has no `status.lostData`, so data loss cannot be recorded.

@@ -83,9 +83,9 @@ pub(super) async fn report_status(
 ) -> Result<(), ReconcileError> {
     let apply_error = applied.as_ref().err();
     let published_ring = applied.as_ref().ok().and_then(|applied| applied.ring.as_deref());
-    let with_tenants = with_next_tenants(operator, cluster, snapshot);
+    let recorded = with_next_records(operator, cluster, snapshot);
     let new_status = status(&StatusInput {
-        cluster: &with_tenants,
+        cluster: &recorded,
         observed: &snapshot.observed,
         invalid: spec_error,
         plan,
@@ -103,7 +103,7 @@ pub(super) async fn report_status(
     });
     let new_status = jobs.merged_into(new_status);
     // A conflict between tenants causes an alert and a warning, but does not degrade the cluster.
-    let conflict = tenants::problem(&with_tenants, None).filter(TenantProblem::is_conflict);
+    let conflict = tenants::problem(&recorded, None).filter(TenantProblem::is_conflict);
     let conflict = conflict.map(|problem| Reason::TenantRefused { why: problem.to_string() });
     let reasons: Vec<Reason> = plan.waiting.iter().cloned().chain(conflict).collect();
     operator.metrics.record_status(&labels(cluster), &new_status, &reasons);
@@ -121,12 +121,13 @@ pub(super) async fn report_status(
     write_status(operator, cluster, &new_status).await.map_err(ReconcileError::Status)
 }
 
-/// Returns the cluster with the next `status.tenants`, from which the condition `TenantsIsolated` is then computed.
-fn with_next_tenants(operator: &Operator, cluster: &KeyValueCluster, snapshot: &Snapshot) -> KeyValueCluster {
+/// Returns the cluster with the next `status.storage` and `status.tenants`, from which the rest of the status is then computed.
+fn with_next_records(operator: &Operator, cluster: &KeyValueCluster, snapshot: &Snapshot) -> KeyValueCluster {
     let users = operator.with_cache(cluster, |cache| cache.published_users.clone());
     let mut next = cluster.clone();
-    next.status.get_or_insert_default().tenants =
-        handover::next_record(cluster, &snapshot.observed, users.as_ref());
+    let status = next.status.get_or_insert_default();
+    status.storage = Some(snapshot.storage.clone());
+    status.tenants = handover::next_record(cluster, &snapshot.observed, users.as_ref());
     next
 }
 

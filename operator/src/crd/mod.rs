@@ -12,6 +12,7 @@ mod pod_template;
 mod service;
 mod spec;
 mod status;
+mod storage;
 mod user;
 
 pub use archive::{ArchiveProgress, ArchiveStatus, BaseProgress, Continuous};
@@ -24,12 +25,13 @@ pub use pod_template::PodTemplate;
 pub use service::{ClientService, ExternalTrafficPolicy, ServiceType};
 pub use spec::{
     ClientTls, Consistency, CrossSlotTransactions, Eviction, EvictionPolicy, ImagePullPolicy, IssuerRef,
-    KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Storage, Tls, VolumePolicy,
+    KeyValueCluster, KeyValueClusterSpec, PipelineOrder, Rebalance, Redis, Tls,
 };
 pub use status::{
     DATA_LOST, HIBERNATED, KeyValueClusterStatus, LastRebalance, LostData, NodeDisk, NodeVersion, NodeVolume,
     RebalanceStatus, RingStatus, SickNode,
 };
+pub use storage::{HostChangePolicy, Storage, StorageStatus, VolumePolicy};
 pub use user::{
     ClusterReference, KeyValueUser, KeyValueUserSpec, KeyValueUserStatus, PasswordSource, SecretTemplate,
 };

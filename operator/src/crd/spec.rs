@@ -1,14 +1,14 @@
 //! The spec of a `KeyValueCluster`.
 
 use super::{
-    Auth, Backup, ClientService, FailureDomain, KeyValueClusterStatus, PodTemplate, Restore, RollingRestart, Zones,
+    Auth, Backup, ClientService, FailureDomain, KeyValueClusterStatus, PodTemplate, Restore, RollingRestart,
+    Storage, Zones,
 };
 use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 /// Desired state of a cluster: a number of nodes, with each key stored on `replicationFactor` of them.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -43,9 +43,7 @@ use serde::{Deserialize, Deserializer, Serialize};
     validation = Rule::new("size(self.metadata.name) <= 40")
         .message("metadata.name must have at most 40 characters, because it is used in pod names and labels; choose a shorter name"),
     validation = Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')")
-        .message("metadata.name must start with a letter and contain only lowercase letters, digits and '-', because Services are named after it"),
-    validation = Rule::new("string(self.spec.storage.size) == string(oldSelf.spec.storage.size) || !has(oldSelf.status) || !has(oldSelf.status.volumeSize) || !isQuantity(string(self.spec.storage.size)) || quantity(string(self.spec.storage.size)).compareTo(quantity(oldSelf.status.volumeSize)) >= 0")
-        .message("spec.storage.size must not be less than the current volume size, because volumes cannot shrink; keep the size, or create another cluster and copy the data")
+        .message("metadata.name must start with a letter and contain only lowercase letters, digits and '-', because Services are named after it")
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -204,47 +202,6 @@ pub struct Consistency {
     pub read_leases: Option<bool>,
 }
 
-/// Settings of each node's persistent volume.
-#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[serde(rename_all = "camelCase")]
-#[x_kube(
-    validation = Rule::new("has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)")
-        .message("spec.storage.storageClassName may not be changed, because a volume's class is immutable; create another cluster with the new class and copy the data"),
-    validation = Rule::new("!has(self.maxSize) || !isQuantity(string(self.size)) || !isQuantity(string(self.maxSize)) || quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0")
-        .message("spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or remove it")
-)]
-pub struct Storage {
-    /// Size of each volume, such as `10Gi`. The minimum is 512Mi. Can be increased if the storage class allows volume expansion.
-    /// Cannot be decreased.
-    #[serde(default = "default_size", deserialize_with = "deserialize_quantity")]
-    #[schemars(with = "Quantity")]
-    #[x_kube(
-        validation = Rule::new("isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('512Mi')) >= 0")
-            .message("spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node reserves some space for internal use")
-    )]
-    pub size: String,
-    /// Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
-    /// must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[x_kube(
-        validation = Rule::new("isQuantity(string(self))")
-            .message("spec.storage.maxSize must be a Kubernetes quantity, such as 10Gi or 10G; correct the unit, which is case-sensitive, has no B, and cannot be a percentage")
-    )]
-    pub max_size: Option<Quantity>,
-    /// Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
-    /// volumes without a class. Cannot be changed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 253))]
-    pub storage_class_name: Option<String>,
-    /// Whether to retain or delete the volume of a node that is removed by scaling in. A volume is deleted only after its node
-    /// has confirmed that it has handed off all its data.
-    #[serde(default)]
-    pub on_scale_in: VolumePolicy,
-    /// Whether to retain or delete the volumes when the cluster is deleted.
-    #[serde(default)]
-    pub on_delete: VolumePolicy,
-}
-
 /// Which keys are evicted, and when.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
@@ -272,16 +229,6 @@ pub enum EvictionPolicy {
     VolatileLfu,
     AllkeysLfu,
     Noeviction,
-}
-
-/// Whether to retain or delete a volume that is no longer used.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum VolumePolicy {
-    /// The volume is retained.
-    #[default]
-    Retain,
-    /// The volume is deleted.
-    Delete,
 }
 
 /// Image pull policy.
@@ -409,23 +356,6 @@ pub struct Rebalance {
     pub parallel_moves: Option<i32>,
 }
 
-impl Default for Storage {
-    fn default() -> Self {
-        Self {
-            size: default_size(),
-            max_size: None,
-            storage_class_name: None,
-            on_scale_in: VolumePolicy::Retain,
-            on_delete: VolumePolicy::Retain,
-        }
-    }
-}
-
-/// Deserializes a quantity from a string or a plain number, as Kubernetes does.
-fn deserialize_quantity<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    Quantity::deserialize(deserializer).map(|quantity| quantity.0)
-}
-
 fn default_true() -> bool {
     true
 }
@@ -444,8 +374,4 @@ fn default_issuer_kind() -> String {
 
 fn default_issuer_group() -> String {
     "cert-manager.io".to_owned()
-}
-
-fn default_size() -> String {
-    "10Gi".to_owned()
 }

@@ -4,8 +4,8 @@
 //! `annulus.dev/give-up`.
 
 use super::{
-    BackupStatus, JobStatus, KeyValueCluster, NodeLocation, RequestStatus, RestoreStatus, TenantStatus,
-    WorstFailure,
+    BackupStatus, JobStatus, KeyValueCluster, NodeLocation, RequestStatus, RestoreStatus, StorageStatus,
+    TenantStatus, WorstFailure,
 };
 use annulus_planner::GIVE_UP_ANNOTATION;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -44,9 +44,12 @@ pub struct KeyValueClusterStatus {
     /// Number of ready pods.
     #[serde(default)]
     pub ready_replicas: i32,
-    /// Size of the largest volume. `spec.storage.size` cannot be set below it.
+    /// Size of the largest volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_size: Option<String>,
+    /// The storage settings that the operator has seen last, and whether it is replacing volumes to match them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<StorageStatus>,
     /// Disk use of the fullest volume, such as `43%`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_use: Option<String>,

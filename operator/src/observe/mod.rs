@@ -2,8 +2,11 @@
 //! from the API server, not from watch caches. Only the *stable objects*, which rarely change (Services, for example), may be reused
 //! for a few seconds.
 
+mod affinity;
 mod jobs;
 mod locations;
+mod migration;
+mod misplaced;
 mod node_status;
 mod objects;
 mod released;
@@ -20,11 +23,11 @@ pub use stranded::StrandedSince;
 
 use crate::api_server::describe_error;
 use crate::build::{self, DesiredObjects, FINGERPRINT_ANNOTATION};
-use crate::crd::{JobStatus, KeyValueCluster, LostData};
+use crate::crd::{JobStatus, KeyValueCluster, LostData, StorageStatus};
 use crate::nodes::NodeClient;
-use crate::ownership;
 use crate::rejection::Rejections;
-use annulus_planner::{LastBackup, Loss, ObjectsState, Observed, Reason, StoredRing, Volume, Workload};
+use crate::{ownership, quantity};
+use annulus_planner::{LastBackup, Loss, Migration, ObjectsState, Observed, Reason, StoredRing, Volume, Workload};
 use annulus_proto::v1::SignedRing;
 use dynamo::ring;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -68,6 +71,8 @@ pub struct Snapshot {
     pub problems: Vec<Reason>,
     /// Size of the largest volume.
     pub volume_size: Option<Quantity>,
+    /// The next `status.storage`.
+    pub storage: StorageStatus,
     /// Whether the check for stranded (permanently unreachable) volumes could be completed, regardless of what it found.
     pub volumes_checked: bool,
     /// The `PersistentVolume` of each responding node, by incarnation.
@@ -85,17 +90,25 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the size in the `StatefulSet`'s claim template, which is immutable.
+    /// Returns the size in the `StatefulSet`'s claim template, which is immutable. If the `StatefulSet` is recreated in order to replace
+    /// volumes, returns the size of the new ones.
     ///
     /// Before the `StatefulSet` exists, returns `None`, unless a `PersistentVolume` that is reserved for a future PVC is smaller than
     /// the spec's size. In that case, returns the size of the smallest reserved volume. The template must request that size, because
     /// Kubernetes does not bind a volume to a PVC that requests more. The volumes are expanded later.
     #[must_use]
     pub fn claim_size(&self) -> Option<Quantity> {
-        let Some(stateful_set) = &self.stateful_set else { return self.leftover.reserved_size.clone() };
-        let templates = stateful_set.spec.as_ref()?.volume_claim_templates.as_ref()?;
-        let requests = templates.first()?.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-        requests.get("storage").cloned()
+        match &self.stateful_set {
+            Some(stateful_set) => build::requested_size(build::claim_template_of(stateful_set)?).cloned(),
+            None => self.leftover.reserved_size.clone().or_else(|| self.new_volume_size()),
+        }
+    }
+
+    /// Returns the size of new volumes, while volumes are being replaced.
+    #[must_use]
+    pub fn new_volume_size(&self) -> Option<Quantity> {
+        let bytes = self.observed.migration.bytes;
+        (bytes > 0).then(|| Quantity(quantity::format_bytes(bytes)))
     }
 
     /// Compares the observed objects with the desired ones by fingerprint, and sets `observed.objects` and `edited`. Objects that the
@@ -130,14 +143,12 @@ pub async fn observe(
     cluster: &KeyValueCluster,
     cached: Option<&StableObjects>,
 ) -> Result<Snapshot, ObserveError> {
-    let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
-    let known_epoch = known_epoch(cluster);
+    let (namespace, known_epoch) = (cluster.namespace().unwrap_or_default(), known_epoch(cluster));
     let ((stateful_set, config_map, mut pods, claims), mut stable) =
         tokio::try_join!(read_objects(client, cluster), StableObjects::read(client, cluster, cached))?;
     let uid = cluster.uid().unwrap_or_default();
-    let belongs_to_other_cluster =
-        |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
-    let predecessors = pods.extract_if(.., belongs_to_other_cluster).map(|pod| pod.name_any()).collect();
+    let is_foreign = |pod: &mut Pod| ownership::pod_cluster_uid(pod).is_some_and(|other| *other != uid);
+    let predecessors = pods.extract_if(.., is_foreign).map(|pod| pod.name_any()).collect();
     stable.add_hosts(client, cluster, &pods).await?;
     if cached.is_none() && cluster.spec.storage.max_size.is_some() {
         stable.check_storage_class(client, &claims).await;
@@ -158,10 +169,8 @@ pub async fn observe(
         tracing::warn!(%error, "cannot read all reasons why pods do not start");
     }
     let workload = workload(client, stateful_set.as_ref(), observed_pods.len(), now).await;
-    let mut problems = objects::pod_problems(&pods, &observed_pods, now);
-    let size_max = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
-    problems.extend(claims.iter().filter_map(|claim| objects::expansion_reason(claim, size_max)));
-    let (volumes, volumes_checked) = volumes(client, &name, &claims, &observed_pods).await;
+    let problems = problems(cluster, &pods, &observed_pods, &claims, now);
+    let (volumes, volumes_checked) = volumes(client, &cluster.name_any(), &claims, &observed_pods).await;
     // Retained `PersistentVolumes` whose PVCs were deleted.
     let released = released::released(client, cluster, &stored, &observed_pods, &claims).await?;
     let is_being_created = is_being_created(&stored, known_epoch, stateful_set.is_some(), &observed_pods);
@@ -169,7 +178,7 @@ pub async fn observe(
     let leftover = released::leftover(client, cluster, is_being_created, cached.is_none()).await?;
     let volumes_in_use = released::in_use(&pods, &observed_pods, &claims);
     // `objects` and `published_recently` are placeholders, which are set later in the reconciliation.
-    let observed = Observed {
+    let mut observed = Observed {
         objects: ObjectsState::Outdated,
         workload,
         pods: observed_pods,
@@ -186,7 +195,11 @@ pub async fn observe(
         last_backup: last_backup(cluster),
         abandoned: cluster.abandoned_incarnations(),
         released,
+        migration: Migration::default(),
     };
+    let storage;
+    (observed.migration, storage) =
+        migration::observe(client, cluster, &observed, stateful_set.as_ref(), &claims, &stable).await?;
     let has_user_secret_owners =
         stable.user_secret_owners() == Some(&build::user_secret_owners(cluster, &observed.volumes));
     Ok(Snapshot {
@@ -196,6 +209,7 @@ pub async fn observe(
         volume_size: objects::volume_size(&claims),
         claims,
         problems,
+        storage,
         volumes_checked,
         volumes_in_use,
         leftover,
@@ -237,6 +251,20 @@ fn planner_pods(
     let mut pods: Vec<_> = pods.iter().filter_map(convert).collect();
     pods.sort_by_key(|pod| pod.ordinal);
     pods
+}
+
+/// Returns the problems of pods and volumes that the planner does not act on.
+fn problems(
+    cluster: &KeyValueCluster,
+    pods: &[Pod],
+    observed_pods: &[annulus_planner::Pod],
+    claims: &[PersistentVolumeClaim],
+    now: Timestamp,
+) -> Vec<Reason> {
+    let mut problems = objects::pod_problems(pods, observed_pods, now);
+    let size_max = cluster.spec.storage.max_size.as_ref().map_or(&cluster.spec.storage.size, |size| &size.0);
+    problems.extend(claims.iter().filter_map(|claim| objects::expansion_reason(claim, size_max)));
+    problems
 }
 
 /// Converts the `StatefulSet` for the planner. If pods are missing, adds the reason why Kubernetes refuses to create them.

@@ -36,6 +36,7 @@ pub(super) fn workload(stateful_set: &StatefulSet, now: Timestamp) -> Workload {
     // The annotation lists the data directory IDs of the nodes whose pods were removed after handing off their data.
     let decommissioned = annotations.get(PROVEN_ANNOTATION).map(String::as_str).unwrap_or_default();
     Workload {
+        uid: stateful_set.uid().unwrap_or_default(),
         replicas: u32::try_from(replicas).unwrap_or(0),
         // The count that the operator last wrote. It differs from `replicas` if someone else has scaled the `StatefulSet`.
         replicas_written: annotations.get(REPLICAS_ANNOTATION).and_then(|text| text.parse().ok()),

@@ -3,12 +3,11 @@
 //!
 //! A zonal or regional disk outlives its hosts. Even if no current host can mount it, it is not stranded: a new host may be added.
 
+use super::affinity::{can_mount, local_host};
 use super::{ObserveError, read_error};
 use annulus_planner::{Observed, Pod};
 use futures::future::try_join_all;
-use k8s_openapi::api::core::v1::{
-    Node, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim,
-};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
@@ -74,9 +73,6 @@ impl StrandedSince {
     }
 }
 
-/// Names of labels, without their domain prefix, whose value identifies a single host.
-const HOST_LABELS: [&str; 4] = ["hostname", "node", "nodename", "nodeid"];
-
 /// Returns why the PVC's volume is permanently unreachable, if it is. A PVC that was never bound is not stranded, because it can
 /// still be bound anywhere.
 fn stranded_reason(
@@ -88,60 +84,9 @@ fn stranded_reason(
     let Some(volume) = volume else {
         return Some(format!("PersistentVolume {name} no longer exists"));
     };
-    let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
-    let terms = &affinity.node_selector_terms;
-    let host = only_host(terms)?;
-    let can_mount = |node: &PartialObjectMeta<Node>| terms.iter().any(|term| matches_term(term, node));
-    (!nodes.iter().any(can_mount))
+    let host = local_host(volume)?;
+    (!nodes.iter().any(|node| can_mount(volume, &node.name_any(), node.labels())))
         .then(|| format!("PersistentVolume {name} can only be used on {host}, which no longer exists"))
-}
-
-/// Returns the single host to which a volume is local, or `None` if other hosts, including future ones, could mount it.
-fn only_host(terms: &[NodeSelectorTerm]) -> Option<&str> {
-    let mut hosts = terms.iter().map(required_host);
-    let first = hosts.next()??;
-    hosts.all(|host| host == Some(first)).then_some(first)
-}
-
-/// Returns the single host that a selector term requires, if there is one.
-fn required_host(term: &NodeSelectorTerm) -> Option<&str> {
-    let by_label = term.match_expressions.iter().flatten().filter(|expression| {
-        let name = expression.key.rsplit('/').next().unwrap_or_default();
-        HOST_LABELS.contains(&name)
-    });
-    let by_name = term.match_fields.iter().flatten().filter(|expression| expression.key == "metadata.name");
-    by_label.chain(by_name).find_map(|requirement| match requirement.values.as_deref() {
-        Some([host]) if requirement.operator == "In" => Some(host.as_str()),
-        _ => None,
-    })
-}
-
-/// Returns whether a Node matches a selector term. Unknown operators and fields count as matching, so that they never cause a
-/// volume to be abandoned.
-fn matches_term(term: &NodeSelectorTerm, node: &PartialObjectMeta<Node>) -> bool {
-    let labels_match = term
-        .match_expressions
-        .iter()
-        .flatten()
-        .all(|expression| is_satisfied(expression, node.labels().get(&expression.key)));
-    let name = node.name_any();
-    labels_match
-        && term
-            .match_fields
-            .iter()
-            .flatten()
-            .all(|expression| expression.key != "metadata.name" || is_satisfied(expression, Some(&name)))
-}
-
-fn is_satisfied(requirement: &NodeSelectorRequirement, value: Option<&String>) -> bool {
-    let is_listed = || value.is_some_and(|value| requirement.values.iter().flatten().any(|v| v == value));
-    match requirement.operator.as_str() {
-        "In" => is_listed(),
-        "NotIn" => !is_listed(),
-        "Exists" => value.is_some(),
-        "DoesNotExist" => value.is_none(),
-        _ => true,
-    }
 }
 
 #[cfg(test)]

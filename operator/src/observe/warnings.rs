@@ -41,6 +41,32 @@ pub(super) async fn append_warnings(
     try_join_all(lookups).await.map(drop)
 }
 
+/// Explains why a pod with an ephemeral volume does not start. A provisioner that does not respond causes no warning, so the PVC's
+/// Event that names the provisioner is the last resort.
+pub(super) async fn ephemeral_volume_error(
+    client: &Client,
+    namespace: &str,
+    pod: &str,
+) -> Result<Option<String>, ObserveError> {
+    let events: Api<Event> = Api::namespaced(client.clone(), namespace);
+    for fields in [
+        format!("type=Warning,regarding.name={pod}-data"),
+        format!("type=Warning,regarding.name={pod}"),
+        format!("reason=ExternalProvisioning,regarding.name={pod}-data"),
+    ] {
+        let list = events.list(&ListParams::default().fields(&fields).limit(EVENTS_MAX)).await;
+        let mut list = list.map_err(read_error("Events"))?.items;
+        // The scheduler warns about this while the PVC is being created. If that fails, another warning has the cause.
+        list.retain(|event| {
+            !event.note.as_ref().is_some_and(|note| note.contains("waiting for ephemeral volume"))
+        });
+        if let Some(message) = latest_message(&list) {
+            return Ok(Some(message));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns why Kubernetes refuses to create pods for a `StatefulSet` or a Job, if it does. Ignores Events up to the time `after`.
 pub(super) async fn pod_creation_error(
     client: &Client,

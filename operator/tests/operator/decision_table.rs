@@ -7,7 +7,8 @@
 
 use crate::world::World;
 use annulus_planner::{
-    Desired, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, Quarantine, ServingNode, StoredRing, plan,
+    Desired, ObjectsState, Observation, Observed, OrphanedWorkload, Pod, Quarantine, ServingNode, StoredRing,
+    VolumeCheck, plan,
 };
 use annulus_proto::v1::quarantine;
 use dynamo::ring::Quorums;
@@ -605,6 +606,52 @@ fn restart_rows() -> Vec<(&'static str, Situation)> {
     ]
 }
 
+fn migration_rows() -> Vec<(&'static str, Situation)> {
+    let world = converged(3);
+    let outdated = |check: VolumeCheck, change: fn(&mut Observed)| {
+        with_observed(&world, |observed| {
+            observed.migration.outdated = (0..3).map(|ordinal| (ordinal, "another class".to_owned())).collect();
+            observed.migration.check = check;
+            change(observed);
+        })
+    };
+    vec![
+        ("the storage class or size was changed", outdated(VolumeCheck::NotStarted, |_| {})),
+        ("a new volume cannot be provisioned", outdated(VolumeCheck::Failing("no space".to_owned()), |_| {})),
+        (
+            "it can, and the claim template is outdated",
+            outdated(VolumeCheck::Passed, |observed| observed.migration.is_template_outdated = true),
+        ),
+        ("it can, and the cluster is healthy", outdated(VolumeCheck::Passed, |_| {})),
+        (
+            "it can, but a node does not respond",
+            outdated(VolumeCheck::Passed, |observed| make_unresponsive(observed, 2)),
+        ),
+        (
+            "it can, but the data would not fit",
+            outdated(VolumeCheck::Passed, |observed| serving_node(observed, 1).status.disk_bytes_total = 1 << 30),
+        ),
+        (
+            "an outdated claim has no volume yet, and a node does not respond",
+            outdated(VolumeCheck::NotStarted, |observed| {
+                observed.volumes[2].bound = false;
+                make_unresponsive(observed, 2);
+            }),
+        ),
+        (
+            "the Job of an earlier check exists",
+            with_observed(&world, |observed| observed.migration.obsolete_check = Some(Default::default())),
+        ),
+        (
+            "the new pod template excludes the host of a local volume",
+            with_observed(&world, |observed| {
+                observed.migration.misplaced.insert(1, "host".to_owned());
+                pod(observed, 1).revision = "old".to_owned();
+            }),
+        ),
+    ]
+}
+
 fn volume_rows() -> Vec<(&'static str, Situation)> {
     let world = converged(3);
     vec![
@@ -687,6 +734,7 @@ fn table() -> String {
         ("Scale in", scale_in_rows()),
         ("Lost data", data_loss_rows()),
         ("Restarts and volumes", restart_rows().into_iter().chain(volume_rows()).collect()),
+        ("Volumes that no longer match the spec", migration_rows()),
     ];
     let mut table = String::new();
     for (title, rows) in sections {

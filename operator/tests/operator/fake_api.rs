@@ -16,7 +16,8 @@ const CHART_RBAC: &str = include_str!("../../../charts/annulus/templates/rbac.ya
 
 /// Collections that return an empty list instead of 404 if no list is stored at their path. The server does not build lists from
 /// individual objects.
-const LIST_PATH_SUFFIXES: [&str; 13] = [
+const LIST_PATH_SUFFIXES: [&str; 14] = [
+    "/storageclasses",
     "/limitranges",
     "/pods",
     "/persistentvolumeclaims",

@@ -22,6 +22,7 @@ mod hibernation;
 mod hosts;
 mod ineffective;
 mod losses;
+mod migration;
 mod objects;
 mod ownership;
 mod pairs;

@@ -246,6 +246,7 @@ async fn chart_grants_exactly_the_permissions_in_use() {
         Action::DeleteVolume { name: name.clone(), uid: uid.clone() },
         Action::LabelPod { name: name.clone(), uid: uid.clone() },
         Action::RestartPods(vec![(name, uid.clone())]),
+        Action::RecreateWorkload { uid: uid.clone() },
         Action::RetryPods,
         Action::KeepClaims { uid: uid.clone() },
         Action::DeleteWorkload { uid },
@@ -261,6 +262,8 @@ async fn chart_grants_exactly_the_permissions_in_use() {
     server.put(policy, "demo", &owner("KeyValueCluster", UID));
     apply_action(&server, json!({"networkPolicy": false}), Action::ApplyObjects { replicas: 3, decommissioned })
         .await;
+    // The claim template has no class, so this spec changes it.
+    apply_action(&server, json!({"storage": {"storageClassName": "fast"}}), Action::StartVolumeCheck).await;
     // List the volumes that have no PVC.
     unclaimed(&server.client(), &cluster(json!({}))).await.unwrap();
     publish_event_twice(&server).await;

@@ -147,6 +147,28 @@ impl Reason {
             Self::VolumeGrowing { volume, size, desired_size, why } => {
                 write!(f, "PVC {volume} is waiting to expand from {size} to {desired_size}: {why}")
             }
+            _ => self.fmt_migration_reason(f),
+        }
+    }
+
+    /// Formats the reasons that concern volumes that no longer match the spec.
+    fn fmt_migration_reason(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ReplacingVolumes { left, why } => {
+                write!(f, "volumes are replaced one at a time, {left} left: {why}")
+            }
+            Self::NoNewVolume { why } => write!(
+                f,
+                "the remaining volumes are kept, because a new one cannot be provisioned: {why}; correct that, or revert the change to spec.storage or spec.podTemplate"
+            ),
+            Self::VolumeTooSmall { pod, needed_mebibytes } => write!(
+                f,
+                "the remaining volumes are kept, because the data of {pod} would not fit on a new one; set spec.storage.size to {needed_mebibytes}Mi or more, add nodes, or delete keys"
+            ),
+            Self::VolumeOnWrongHost { pod, host } => write!(
+                f,
+                "{pod} cannot start with the nodeSelector or affinity of spec.podTemplate, because its volume is local to {host}; to move the nodes to new volumes one at a time, set spec.storage.onHostChange to Replace, or else revert the change"
+            ),
             _ => self.fmt_loss_reason(f),
         }
     }

@@ -5,7 +5,7 @@
 //! has declared its data lost. A node's `stored_parts` are the key ranges for which it has every acknowledged write.
 
 use super::{World, node};
-use annulus_planner::{Action, Scaling};
+use annulus_planner::{Action, Scaling, VolumeCheck};
 use dynamo::ring::{Member, MemberState, Ring};
 use uuid::Uuid;
 
@@ -58,30 +58,53 @@ impl World {
                 assert!(*replicas >= current_replicas, "applying the objects scales the workload in");
             }
             Action::RestartPods(pods) => pods.iter().for_each(|(name, _)| self.check_restart(name)),
-            Action::ReplaceVolume { pod, .. } => {
-                let ordinal = self.desired.ordinal(pod).unwrap();
-                let node = &self.volumes[&ordinal].node;
-                if node.corrupt || self.abandoned_incarnations.contains(&node.incarnation) {
-                    return;
-                }
-                // `deleted` means that the PVC was deleted, so the volume disappears with its pod.
-                if self.volumes[&ordinal].deleted {
-                    return self.check_other_replicas_exist(node.incarnation);
-                }
-                assert!(self.volumes[&ordinal].stranded, "a reachable volume is replaced");
-                let unscheduled_seconds = self.pods[&ordinal].unscheduled.unwrap();
-                assert!(
-                    unscheduled_seconds >= self.desired.replace_after_seconds,
-                    "a volume is replaced too early"
-                );
-            }
+            Action::ReplaceVolume { pod, .. } => self.check_replacement(self.desired.ordinal(pod).unwrap()),
+            Action::RecreateWorkload { .. } => assert_eq!(self.migration.check, VolumeCheck::Passed),
             Action::RetryPods
             | Action::KeepClaims { .. }
             | Action::DeleteWorkload { .. }
+            | Action::StartVolumeCheck
+            | Action::EndVolumeCheck { .. }
             | Action::DeleteVolume { .. }
             | Action::LabelPod { .. }
             | Action::GrowVolume { .. } => {}
         }
+    }
+
+    fn check_replacement(&self, ordinal: u32) {
+        let node = &self.volumes[&ordinal].node;
+        if node.corrupt || self.abandoned_incarnations.contains(&node.incarnation) {
+            return;
+        }
+        // `deleted` means that the PVC was deleted, so the volume disappears with its pod.
+        if self.volumes[&ordinal].deleted {
+            return self.check_other_replicas_exist(node.incarnation);
+        }
+        if self.is_migrating(ordinal) {
+            return self.check_migration(ordinal);
+        }
+        assert!(self.volumes[&ordinal].stranded, "a reachable volume is replaced");
+        let unscheduled_seconds = self.pods[&ordinal].unscheduled.unwrap();
+        assert!(unscheduled_seconds >= self.desired.replace_after_seconds, "a volume is replaced too early");
+    }
+
+    /// Checks that an intact volume may be replaced: a new one is available, and every partition keeps all its other replicas.
+    fn check_migration(&self, ordinal: u32) {
+        let (ring, incarnation) = (self.ring().unwrap(), self.volumes[&ordinal].node.incarnation);
+        assert!(!self.migration.is_template_outdated, "the new volume would be like the old one");
+        let Some(member) = ring.member_by_incarnation(incarnation) else { return };
+        assert_eq!(self.migration.check, VolumeCheck::Passed);
+        if ring.assigned_partitions(member.index) > 0 {
+            assert!(ring.quorums.w > 1 && ring.target.is_none() && !ring.has_lost_replicas());
+            let is_up = |(other, pod): (&u32, &super::FakePod)| {
+                *other == ordinal || !pod.silent && pod.terminates_in.is_none()
+            };
+            assert!(
+                self.pods.len() == self.desired.replicas as usize && self.pods.iter().all(is_up),
+                "two nodes are down"
+            );
+        }
+        self.check_other_replicas_exist(incarnation);
     }
 
     /// Checks that each partition of the member `incarnation` is also stored on another node, whose pod is not terminating.

@@ -7,7 +7,9 @@ mod invariants;
 pub mod node;
 mod operator;
 
-use annulus_planner::{Desired, Evictions, LastBackup, Location, Loss, Observed, Plan, Reason, Workload, plan};
+use annulus_planner::{
+    Desired, Evictions, LastBackup, Location, Loss, Migration, Observed, Plan, Reason, VolumeCheck, Workload, plan,
+};
 use dynamo::ring::{COPY_BYTES_PER_SECOND, MemberState, Quorums, Ring};
 use dynamo::token::{HashKey, PartitionCount};
 use node::FakeNode;
@@ -78,6 +80,10 @@ pub struct World {
     pub last_backup: Option<LastBackup>,
     /// Volumes that were retained after their PVCs were deleted.
     pub released: BTreeMap<u32, FakeVolume>,
+    /// The volumes that no longer match the spec. A new volume matches it, unless the claim template is outdated.
+    pub migration: Migration,
+    /// The result of the next check of a new volume.
+    pub check_result: VolumeCheck,
     /// Size of every disk. Zero means that nodes do not report it.
     pub disk_bytes: u64,
     pub rng: StdRng,
@@ -108,6 +114,8 @@ impl World {
             loss: None,
             last_backup: None,
             released: BTreeMap::new(),
+            migration: Migration::default(),
+            check_result: VolumeCheck::Passed,
             disk_bytes: 0,
             rng: StdRng::seed_from_u64(seed),
             actions: Vec::new(),
@@ -188,6 +196,12 @@ impl World {
             let (uid, volume_uid) = (self.next_uid(), self.next_uid());
             let incarnation = Uuid::from_u128(self.rng.random());
             let (bytes, cluster) = (self.desired.volume_bytes, self.desired.cluster);
+            if !self.volumes.contains_key(&ordinal) {
+                self.migration.misplaced.remove(&ordinal);
+                self.migration
+                    .outdated
+                    .retain(|other, _| *other != ordinal || self.migration.is_template_outdated);
+            }
             self.volumes.entry(ordinal).or_insert_with(|| FakeVolume {
                 uid: volume_uid,
                 cluster,
@@ -196,7 +210,7 @@ impl World {
                 stranded: false,
                 deleted: false,
             });
-            let stranded = self.volumes[&ordinal].stranded;
+            let stranded = self.volumes[&ordinal].stranded || self.migration.misplaced.contains_key(&ordinal);
             let unscheduled = stranded.then_some(0);
             let revision = workload.revision.clone();
             let pod =

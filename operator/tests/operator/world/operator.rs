@@ -7,7 +7,9 @@
 //! stores no data.
 
 use super::{FakePod, World};
-use annulus_planner::{Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, Workload};
+use annulus_planner::{
+    Action, ObjectsState, Observation, Observed, Plan, Pod, StoredRing, Volume, VolumeCheck, Workload,
+};
 use rand::Rng;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -69,6 +71,7 @@ impl World {
                 .filter(|loss| !loss.incarnations.iter().all(|lost| self.abandoned_incarnations.contains(lost))),
             last_backup: self.last_backup.clone(),
             released: self.released.keys().map(|&ordinal| (ordinal, format!("volume-{ordinal}"))).collect(),
+            migration: self.migration.clone(),
         }
     }
 
@@ -133,6 +136,11 @@ impl World {
                 panic!("the world has no objects of an earlier cluster")
             }
             Action::LabelPod { .. } | Action::RetryPods => {}
+            Action::RecreateWorkload { .. } => {
+                (self.workload, self.migration.is_template_outdated) = (None, false)
+            }
+            Action::StartVolumeCheck => self.migration.check = self.check_result.clone(),
+            Action::EndVolumeCheck { .. } => self.migration.obsolete_check = None,
             Action::CreateRing(ring) => {
                 self.volumes.values_mut().for_each(|volume| volume.node.init_first_ring(&ring));
                 self.config_map = Some(Ok(*ring));
@@ -155,6 +163,10 @@ impl World {
             }
             Action::ReplaceVolume { pod, .. } => {
                 let ordinal = self.desired.ordinal(&pod).unwrap();
+                if self.is_migrating(ordinal) {
+                    self.volumes.get_mut(&ordinal).unwrap().deleted = true;
+                    self.migration.check = VolumeCheck::NotStarted;
+                }
                 if self.volumes[&ordinal].deleted {
                     // The PVC is already being deleted. Delete the pod, which takes three simulation steps to terminate.
                     self.pods.get_mut(&ordinal).unwrap().terminates_in = Some(3);
@@ -170,6 +182,12 @@ impl World {
             }
             Action::RestartPods(pods) => self.pods.retain(|_, pod| pods.iter().all(|(_, uid)| *uid != pod.uid)),
         }
+    }
+
+    /// Whether a volume is intact, but no longer matches the spec.
+    pub(super) fn is_migrating(&self, ordinal: u32) -> bool {
+        let is_misplaced = self.desired.moves_volumes && self.migration.misplaced.contains_key(&ordinal);
+        !self.volumes[&ordinal].stranded && (is_misplaced || self.migration.outdated.contains_key(&ordinal))
     }
 
     fn write_workload(&mut self, replicas: u32, decommissioned: BTreeSet<Uuid>) {

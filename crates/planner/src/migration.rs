@@ -1,0 +1,207 @@
+//! Replaces intact volumes that no longer match the spec: their storage class or size was changed, or they are local to a host on which
+//! the pods may no longer run.
+//!
+//! One volume is replaced at a time, as if its PVC had been [deleted](super::deleted_claims). Before that, the data must fit, the
+//! cluster must be healthy, and a [check](VolumeCheck) must have provisioned a volume like the new one. Each step follows from the
+//! current spec, so reverting the edit replaces the new volumes in the same way.
+
+use super::deleted_claims::condition_to_await;
+use super::replace::{replace_volume, unmet_precondition};
+use super::{Action, Desired, Observed, Pod, Reason, Volume, VolumeCheck, Workload, capacity, rollout};
+use dynamo::ring::{Member, MemberState, Ring};
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// Returns why a volume is to be replaced, if it is.
+pub(super) fn cause(desired: &Desired, observed: &Observed, volume: &Volume) -> Option<String> {
+    let host = observed.migration.misplaced.get(&volume.ordinal).filter(|_| desired.moves_volumes);
+    let misplaced = host.map(|host| format!("its pod may no longer run on {host}"));
+    observed.migration.outdated.get(&volume.ordinal).cloned().or(misplaced)
+}
+
+/// Returns the volumes to replace. Omits those that are replaced or removed anyway.
+fn volumes<'a>(desired: &'a Desired, observed: &'a Observed) -> impl Iterator<Item = &'a Volume> {
+    observed.volumes.iter().filter(|volume| {
+        let is_usable = volume.ordinal < desired.replicas && !volume.terminating && volume.stranded.is_none();
+        is_usable && desired.owns(observed.ring(), volume) && cause(desired, observed, volume).is_some()
+    })
+}
+
+/// Returns the volume to replace next, with its pod. A node that is being drained or that cannot start goes first.
+fn next_volume<'a>(desired: &'a Desired, observed: &'a Observed, ring: &Ring) -> Option<(&'a Volume, &'a Pod)> {
+    let with_pods = volumes(desired, observed).filter_map(|volume| Some((volume, observed.pod(volume.ordinal)?)));
+    with_pods.min_by_key(|(_, pod)| (!is_leaving(ring, pod), !is_locked_out(observed, pod)))
+}
+
+fn is_leaving(ring: &Ring, pod: &Pod) -> bool {
+    let member = pod.serving().and_then(|node| ring.member_by_incarnation(node.incarnation));
+    member.is_some_and(|member| member.state == MemberState::Leaving)
+}
+
+/// Whether a pod cannot start, because it may not run on the host of its volume.
+fn is_locked_out(observed: &Observed, pod: &Pod) -> bool {
+    pod.unscheduled_seconds.is_some() && observed.migration.misplaced.contains_key(&pod.ordinal)
+}
+
+/// Whether nodes are [drained](super::drain) first: with w = 1, a node may have the only copy of a write.
+fn needs_drain(ring: &Ring) -> bool {
+    ring.quorums.w < 2 || ring.quorums.tolerated_failures() == 0
+}
+
+/// Returns the ordinal of the node to drain, if any.
+pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
+    let ring = observed.ring().filter(|ring| needs_drain(ring) && !observed.migration.is_template_outdated)?;
+    let (volume, pod) = next_volume(desired, observed, ring)?;
+    let has_started = is_leaving(ring, pod) || observed.migration.check == VolumeCheck::Passed;
+    (has_started && pod.serving().is_some() && too_small(desired, observed).is_none()).then_some(volume.ordinal)
+}
+
+/// Returns the next step, and reports the progress in `waiting`. `gone` lists the members whose data no longer exists.
+pub(super) fn next_step(
+    desired: &Desired,
+    observed: &Observed,
+    workload: &Workload,
+    ring: &Ring,
+    gone: &BTreeSet<Uuid>,
+    waiting: &mut Vec<Reason>,
+) -> Option<Action> {
+    waiting.extend(observed.pods.iter().filter_map(|pod| wrong_host(desired, observed, workload, pod)));
+    if let Some(reason) = too_small(desired, observed) {
+        waiting.push(reason);
+        return None;
+    }
+    let preparation = prepare(desired, observed, workload, waiting);
+    if preparation.is_some() || observed.migration.is_template_outdated {
+        return preparation;
+    }
+    let (volume, pod) = next_volume(desired, observed, ring)?;
+    match blocker(desired, observed, workload, ring, gone, pod) {
+        Some(why) => {
+            waiting.push(progress(desired, observed, why));
+            None
+        }
+        None => after_check(desired, observed, replace(desired, observed, volume, pod), waiting),
+    }
+}
+
+/// Returns the steps that concern no data, and so need neither a ring nor a healthy cluster: the `StatefulSet` gets its new claim
+/// template, and claims without data are replaced. The template changes only after the check, so that a mistake in the spec does not
+/// prevent the replacement of a lost volume.
+pub(super) fn prepare(
+    desired: &Desired,
+    observed: &Observed,
+    workload: &Workload,
+    waiting: &mut Vec<Reason>,
+) -> Option<Action> {
+    if observed.migration.is_template_outdated {
+        return after_check(desired, observed, Action::RecreateWorkload { uid: workload.uid.clone() }, waiting);
+    }
+    // A scale-in has retained this volume, and every member is elsewhere.
+    let is_spare = |pod: &Pod| {
+        let is_elsewhere =
+            |member: &Member| member.name != pod.name && observed.serving_node(member.incarnation).is_some();
+        is_locked_out(observed, pod) && observed.ring().is_some_and(|ring| ring.members.iter().all(is_elsewhere))
+    };
+    let may_replace =
+        !workload.revision.is_empty() && !matches!(observed.migration.check, VolumeCheck::Failing(_));
+    volumes(desired, observed).filter(|_| may_replace).find_map(|volume| {
+        let pod = observed.pod(volume.ordinal).filter(|pod| !volume.bound || is_spare(pod))?;
+        Some(replace(desired, observed, volume, pod))
+    })
+}
+
+fn replace(desired: &Desired, observed: &Observed, volume: &Volume, pod: &Pod) -> Action {
+    replace_volume(volume, pod, cause(desired, observed, volume).unwrap_or_default())
+}
+
+/// Returns `action` if the check has passed. Otherwise starts the check, or reports its state.
+fn after_check(
+    desired: &Desired,
+    observed: &Observed,
+    action: Action,
+    waiting: &mut Vec<Reason>,
+) -> Option<Action> {
+    let checking = || progress(desired, observed, "checking that a new volume can be provisioned".to_owned());
+    let (action, reason) = match &observed.migration.check {
+        VolumeCheck::Passed => return Some(action),
+        VolumeCheck::NotStarted => (Some(Action::StartVolumeCheck), checking()),
+        VolumeCheck::Running => (None, checking()),
+        VolumeCheck::Failing(why) => (None, Reason::NoNewVolume { why: why.clone() }),
+    };
+    waiting.push(reason);
+    action
+}
+
+fn progress(desired: &Desired, observed: &Observed, why: String) -> Reason {
+    Reason::ReplacingVolumes { left: volumes(desired, observed).count(), why }
+}
+
+/// Returns why a pod may not give up its volume now, if there is a reason.
+fn blocker(
+    desired: &Desired,
+    observed: &Observed,
+    workload: &Workload,
+    ring: &Ring,
+    gone: &BTreeSet<Uuid>,
+    pod: &Pod,
+) -> Option<String> {
+    let waiting_until = |condition: String| format!("waiting until {condition}");
+    if let Some(volume) = observed.volumes.iter().find(|volume| volume.terminating) {
+        return Some(format!("PVC {} is being replaced", volume.name));
+    }
+    if ordinal_to_drain(desired, observed) == Some(pod.ordinal) {
+        return condition_to_await(observed, ring, gone, pod, true)
+            .map(|_| format!("{} is handing off its data", pod.name));
+    }
+    // A template whose pods fail to start must show that while they still have their data.
+    if workload.revision.is_empty()
+        || observed.pods.iter().any(|pod| rollout::is_outdated(observed, pod, workload))
+    {
+        return Some("a rolling restart is in progress".to_owned());
+    }
+    let is_active = |member: &Member| member.state == MemberState::Active && !gone.contains(&member.incarnation);
+    let is_ring_settled = ring.target.is_none() && ring.members.iter().all(is_active);
+    if let Some(why) = rollout::blocker(desired, observed, workload, ring, is_ring_settled, pod) {
+        return Some(why);
+    }
+    match (is_locked_out(observed, pod), pod.serving()) {
+        (true, _) if ring.quorums.w < 2 => Some(format!(
+            "{} may have the only copy of some writes, and cannot start; allow its host in spec.podTemplate until it runs again",
+            pod.name
+        )),
+        (true, _) => {
+            let mut members = ring.members.iter().filter(|member| member.name == pod.name);
+            members.find_map(|member| unmet_precondition(observed, ring, gone, member)).map(waiting_until)
+        }
+        // The check comes first, and then the drain.
+        (false, Some(_)) if needs_drain(ring) && observed.migration.check != VolumeCheck::Passed => None,
+        (false, _) => condition_to_await(observed, ring, gone, pod, needs_drain(ring)).map(waiting_until),
+    }
+}
+
+/// Returns a reason if a node would get a smaller volume than it has, and its data would nearly fill it. All nodes are checked before
+/// the first volume is replaced.
+fn too_small(desired: &Desired, observed: &Observed) -> Option<Reason> {
+    let bytes = u64::try_from(observed.migration.bytes).unwrap_or(u64::MAX);
+    let disks = volumes(desired, observed).filter_map(|volume| {
+        let pod = observed.pod(volume.ordinal)?;
+        Some((pod, observed.disk_use(pod).filter(|disk| disk.capacity_bytes > bytes)?))
+    });
+    let (pod, fullest) = disks.max_by_key(|(_, disk)| disk.live_bytes)?;
+    let needed_bytes = capacity::volume_bytes_for(fullest.live_bytes).min(fullest.capacity_bytes);
+    // The size is rounded up generously, so that the message does not change with each write.
+    let unit = (needed_bytes.next_power_of_two() / 16).max(1 << 20);
+    let needed_mebibytes = needed_bytes.next_multiple_of(unit) >> 20;
+    (needed_bytes > bytes).then(|| Reason::VolumeTooSmall { pod: pod.name.clone(), needed_mebibytes })
+}
+
+/// Returns a reason if a pod has to start again, but could not, and its volume is not to be replaced.
+fn wrong_host(desired: &Desired, observed: &Observed, workload: &Workload, pod: &Pod) -> Option<Reason> {
+    let host = observed.migration.misplaced.get(&pod.ordinal)?;
+    let is_replaced = volumes(desired, observed).any(|volume| volume.ordinal == pod.ordinal);
+    let has_to_start =
+        pod.unscheduled_seconds.is_some() || (!workload.revision.is_empty() && pod.revision != workload.revision);
+    let stays = pod.ordinal < desired.replicas && !observed.will_lose_volume(pod);
+    (has_to_start && stays && !is_replaced)
+        .then(|| Reason::VolumeOnWrongHost { pod: pod.name.clone(), host: host.clone() })
+}

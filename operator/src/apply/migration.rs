@@ -1,0 +1,46 @@
+//! The actions that prepare the replacement of volumes.
+
+use super::{ActionExecutor, ApplyError, create_or_replace};
+use crate::crd::HostChangePolicy;
+use crate::{build, observe};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::ResourceExt;
+use kube::api::{DeleteParams, PostParams};
+
+impl ActionExecutor<'_> {
+    /// Creates the Job that checks whether a new volume can be provisioned.
+    pub(super) async fn start_volume_check(&self) -> Result<(), ApplyError> {
+        let Some(name) = self.snapshot.storage.check_job.clone() else { return Ok(()) };
+        let limit_ranges = observe::limit_ranges(self.client, self.cluster).await;
+        let limit_ranges = limit_ranges
+            .map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
+        let is_moving = self.cluster.spec.storage.on_host_change == Some(HostChangePolicy::Replace)
+            && !self.snapshot.observed.migration.misplaced.is_empty();
+        let (target, size) = (format!("Job {name}"), self.snapshot.new_volume_size());
+        let job = build::volume_check(
+            self.cluster,
+            &self.desired_objects.stateful_set,
+            name,
+            size.as_ref(),
+            is_moving,
+            &limit_ranges,
+        );
+        create_or_replace(&self.api(), &job).await.map_err(|source| ApplyError::Write { target, source })
+    }
+
+    /// Deletes the `StatefulSet`, and leaves its pods running. The next reconciliation creates one with the new claim template, which
+    /// adopts them. Nothing is deleted if the API server would reject that one.
+    pub(super) async fn delete_stateful_set_only(&self, uid: &str) -> Result<(), ApplyError> {
+        let (name, mut next) = (self.cluster.name_any(), self.desired_objects.stateful_set.clone());
+        let template = build::claim_template(self.cluster, self.snapshot.new_volume_size().as_ref());
+        next.spec.get_or_insert_default().volume_claim_templates = Some(vec![template]);
+        match self.api::<StatefulSet>().create(&PostParams { dry_run: true, ..PostParams::default() }, &next).await
+        {
+            // The name is checked after validation and admission.
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            Err(source) => return Err(ApplyError::Write { target: format!("StatefulSet {name}"), source }),
+            Ok(_) => {}
+        }
+        self.delete_with::<StatefulSet>(&name, uid, DeleteParams::orphan()).await
+    }
+}

@@ -1,0 +1,107 @@
+//! The parts of the spec and the status that concern the nodes' volumes.
+
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::KubeSchema;
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// Settings of each node's persistent volume.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+#[x_kube(
+    validation = Rule::new("!has(self.maxSize) || !isQuantity(string(self.size)) || !isQuantity(string(self.maxSize)) || quantity(string(self.maxSize)).compareTo(quantity(string(self.size))) >= 0")
+        .message("spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or remove it")
+)]
+pub struct Storage {
+    /// Size of each volume, such as `10Gi`. The minimum is 512Mi. Increasing it expands the volumes, if the storage class allows that.
+    /// Decreasing it replaces them one at a time, if the data fits and `maxSize` is lower than their size too.
+    #[serde(default = "default_size", deserialize_with = "deserialize_quantity")]
+    #[schemars(with = "Quantity")]
+    #[x_kube(
+        validation = Rule::new("isQuantity(string(self)) && quantity(string(self)).compareTo(quantity('512Mi')) >= 0")
+            .message("spec.storage.size must be a size of at least 512Mi, such as 10Gi: a node reserves some space for internal use")
+    )]
+    pub size: String,
+    /// Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
+    /// must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(
+        validation = Rule::new("isQuantity(string(self))")
+            .message("spec.storage.maxSize must be a Kubernetes quantity, such as 10Gi or 10G; correct the unit, which is case-sensitive, has no B, and cannot be a percentage")
+    )]
+    pub max_size: Option<Quantity>,
+    /// Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
+    /// volumes without a class. A change replaces the volumes one at a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253))]
+    pub storage_class_name: Option<String>,
+    /// Whether to retain or delete the volume of a node that is removed by scaling in. A volume is deleted only after its node
+    /// has confirmed that it has handed off all its data.
+    #[serde(default)]
+    pub on_scale_in: VolumePolicy,
+    /// Whether to retain or delete the volumes when the cluster is deleted.
+    #[serde(default)]
+    pub on_delete: VolumePolicy,
+    /// What happens if the `nodeSelector` or node affinity of `spec.podTemplate` no longer allows the host of a local volume. With
+    /// `Wait`, its pod is not restarted. `Replace` moves the nodes to new volumes, one at a time. Default: `Wait`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_host_change: Option<HostChangePolicy>,
+}
+
+/// Whether to retain or delete a volume that is no longer used.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum VolumePolicy {
+    /// The volume is retained.
+    #[default]
+    Retain,
+    /// The volume is deleted.
+    Delete,
+}
+
+/// Whether a local volume is replaced so that its pod can move to another host.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum HostChangePolicy {
+    Wait,
+    Replace,
+}
+
+/// The storage settings that the operator has seen last. It replaces volumes only after an edit.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct StorageStatus {
+    /// The value of `spec.storage.size`.
+    pub size: String,
+    /// The value of `spec.storage.storageClassName`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class_name: Option<String>,
+    /// Time of the edit for which volumes are being replaced. Unset once all volumes match the spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changing_since: Option<Time>,
+    /// Name of the Job that checks whether a new volume can be provisioned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check_job: Option<String>,
+}
+
+impl Default for Storage {
+    fn default() -> Self {
+        Self {
+            size: default_size(),
+            max_size: None,
+            storage_class_name: None,
+            on_scale_in: VolumePolicy::Retain,
+            on_delete: VolumePolicy::Retain,
+            on_host_change: None,
+        }
+    }
+}
+
+/// Deserializes a quantity from a string or a plain number, as Kubernetes does.
+fn deserialize_quantity<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Quantity::deserialize(deserializer).map(|quantity| quantity.0)
+}
+
+fn default_size() -> String {
+    "10Gi".to_owned()
+}

@@ -1,0 +1,171 @@
+//! Finds the volumes that are to be replaced because of the spec, and whether their replacements can be provisioned.
+//!
+//! Only an edit starts a change of the class or size. Without one, volumes may differ from the spec for good reasons: they were adopted,
+//! or expanded manually or automatically. `status.storage` records the settings in order to detect edits.
+
+mod check;
+
+use super::stable::StableObjects;
+use super::{ObserveError, misplaced, read_error};
+use crate::crd::{HostChangePolicy, KeyValueCluster, StorageStatus};
+use crate::{build, quantity};
+use annulus_planner::{Migration, Observed, Volume};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
+
+/// Returns the planner's view of the migration, and the next `status.storage`.
+pub(super) async fn observe(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    observed: &Observed,
+    stateful_set: Option<&StatefulSet>,
+    claims: &[PersistentVolumeClaim],
+    stable: &StableObjects,
+) -> Result<(Migration, StorageStatus), ObserveError> {
+    let misplaced = misplaced::misplaced(client, cluster, observed, claims, stable).await?;
+    let mut migration = Migration { misplaced, ..Migration::default() };
+    let template = stateful_set.and_then(build::claim_template_of);
+    let mut status = record_edit(cluster, template, Timestamp::now());
+    let is_moving =
+        cluster.spec.storage.on_host_change == Some(HostChangePolicy::Replace) && !migration.misplaced.is_empty();
+    if status.changing_since.is_none() && !is_moving && status.check_job.is_none() {
+        return Ok((migration, status));
+    }
+    // An invalid size is reported by `validate`.
+    let Some(sizes) = Sizes::of(cluster) else { return Ok((migration, status)) };
+    let classes = Api::<StorageClass>::all(client.clone()).list(&ListParams::default()).await;
+    let class = match classes.map_err(read_error("StorageClasses")) {
+        Err(error) if error.is_forbidden() => Err(error.to_string()),
+        classes => Ok(TargetClass::of(cluster, classes?.items)),
+    };
+    migration.bytes = sizes.new;
+    migration.is_template_outdated = (status.changing_since.is_some() || is_moving)
+        && template.is_some_and(|template| {
+            let bytes = build::requested_size(template).and_then(|size| quantity::bytes(&size.0)).unwrap_or(0);
+            class_of(template) != cluster.spec.storage.storage_class_name.as_ref()
+                || !(sizes.new..=sizes.max).contains(&bytes)
+        });
+    if let (Some(since), Ok(class)) = (&status.changing_since, &class) {
+        // A claim that was created from the new template is never replaced again, even if a webhook has changed it.
+        let template_since =
+            stateful_set.and_then(ResourceExt::creation_timestamp).map_or(since.0, |at| at.0.max(since.0));
+        let is_new =
+            |claim: &PersistentVolumeClaim| claim.creation_timestamp().is_some_and(|at| at.0 > template_since);
+        for volume in
+            observed.volumes.iter().filter(|volume| volume.ordinal < cluster.spec.replicas.unsigned_abs())
+        {
+            let claim = claims.iter().find(|claim| claim.name_any() == volume.name);
+            let claim = claim.filter(|claim| migration.is_template_outdated || !is_new(claim));
+            let difference = claim.and_then(|claim| difference(claim, volume, &class.name, &sizes));
+            migration.outdated.extend(difference.map(|difference| (volume.ordinal, difference)));
+        }
+    }
+    let is_unfinished = class.is_err() || migration.is_template_outdated || !migration.outdated.is_empty();
+    status.changing_since = status.changing_since.filter(|_| is_unfinished);
+    let is_needed = (is_unfinished || is_moving) && !cluster.spec.hibernate;
+    status.check_job =
+        check::observe(client, cluster, observed, class.as_ref(), is_needed, &mut migration).await?;
+    Ok((migration, status))
+}
+
+/// Returns the status with the spec's current settings. A change starts if the class was edited, or the size was lowered below that of
+/// the volumes. Any further edit restarts it.
+fn record_edit(
+    cluster: &KeyValueCluster,
+    template: Option<&PersistentVolumeClaim>,
+    now: Timestamp,
+) -> StorageStatus {
+    let (size, class) = (&cluster.spec.storage.size, &cluster.spec.storage.storage_class_name);
+    let status = cluster.status.as_ref();
+    let previous = status.and_then(|status| status.storage.clone()).unwrap_or_else(|| StorageStatus {
+        size: size.clone(),
+        storage_class_name: template.map_or(class.as_ref(), class_of).cloned(),
+        ..StorageStatus::default()
+    });
+    let is_below = |other: &String| quantity::bytes(size) < quantity::bytes(other);
+    let shrinks =
+        is_below(&previous.size) && status.and_then(|status| status.volume_size.as_ref()).is_some_and(is_below);
+    let is_edited = previous.storage_class_name != *class
+        || shrinks
+        || (previous.changing_since.is_some() && previous.size != *size);
+    // The status stores whole seconds.
+    let now = Time(Timestamp::from_second(now.as_second()).unwrap_or(now));
+    let has_other_class = template.is_some_and(|template| class_of(template) != class.as_ref());
+    let changing_since =
+        previous.changing_since.filter(|_| !is_edited).or((is_edited || has_other_class).then_some(now));
+    StorageStatus {
+        size: size.clone(),
+        storage_class_name: class.clone(),
+        changing_since,
+        check_job: previous.check_job,
+    }
+}
+
+fn class_of(claim: &PersistentVolumeClaim) -> Option<&String> {
+    claim.spec.as_ref()?.storage_class_name.as_ref()
+}
+
+/// Describes how a volume differs from the spec, if it does.
+fn difference(claim: &PersistentVolumeClaim, volume: &Volume, class: &str, sizes: &Sizes) -> Option<String> {
+    // A claim that names a volume but is still pending may be about to get its data back.
+    if !volume.bound && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some()) {
+        return None;
+    }
+    if class_of(claim).map_or("", String::as_str) != class {
+        return Some(format!("its storage class is not {class:?}"));
+    }
+    let actual_bytes = if volume.actual_bytes > 0 { volume.actual_bytes } else { volume.bytes };
+    (!sizes.allow(volume.bytes, actual_bytes))
+        .then(|| format!("its size is not {}", quantity::format_bytes(sizes.new)))
+}
+
+/// The sizes that the spec allows, in bytes.
+struct Sizes {
+    min: u128,
+    max: u128,
+    /// The size of a new volume. It keeps the automatic growth so far, up to the maximum.
+    new: u128,
+}
+
+impl Sizes {
+    fn of(cluster: &KeyValueCluster) -> Option<Self> {
+        let min = quantity::bytes(&cluster.spec.storage.size)?;
+        let max =
+            cluster.spec.storage.max_size.as_ref().map_or(Some(min), |size| quantity::bytes(&size.0))?.max(min);
+        let current = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
+        Some(Self { min, max, new: current.unwrap_or(min).clamp(min, max) })
+    }
+
+    /// Providers round sizes up, and an expansion may be pending or have failed, so either size may be the one that matches.
+    fn allow(&self, requested_bytes: u128, actual_bytes: u128) -> bool {
+        requested_bytes.max(actual_bytes) >= self.min && requested_bytes.min(actual_bytes) <= self.max
+    }
+}
+
+/// The storage class that new volumes get.
+struct TargetClass {
+    /// Empty for volumes without a class.
+    name: String,
+    /// `None` if there is no such `StorageClass`.
+    object: Option<StorageClass>,
+}
+
+impl TargetClass {
+    /// If the spec names no class, Kubernetes uses the newest default class.
+    fn of(cluster: &KeyValueCluster, classes: Vec<StorageClass>) -> Self {
+        let named = cluster.spec.storage.storage_class_name.as_ref();
+        let is_target = |class: &StorageClass| match named {
+            Some(name) => class.name_any() == *name,
+            None => class.annotations().get(DEFAULT_CLASS_ANNOTATION).is_some_and(|value| value == "true"),
+        };
+        let object = classes.into_iter().filter(is_target).max_by_key(ResourceExt::creation_timestamp);
+        Self { name: named.cloned().or(object.as_ref().map(ResourceExt::name_any)).unwrap_or_default(), object }
+    }
+}

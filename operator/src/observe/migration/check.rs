@@ -1,0 +1,135 @@
+//! Observes whether a new volume can be provisioned.
+//!
+//! With a provisioner, a Job mounts a temporary volume. Without one, the Job would use up one of the volumes that an administrator has
+//! prepared, so an available `PersistentVolume` is enough.
+
+use super::TargetClass;
+use crate::build::{self, CLUSTER_UID_LABEL, VOLUME_CHECK_LABEL};
+use crate::crd::KeyValueCluster;
+use crate::observe::affinity::{can_mount, is_allowed};
+use crate::observe::{ObserveError, read_error, warnings};
+use crate::quantity;
+use annulus_planner::{Migration, Observed, Volume, VolumeCheck};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+
+/// Time that a provisioner and an autoscaler get before the check is reported as failing.
+const FAILING_AFTER: SignedDuration = SignedDuration::from_mins(2);
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+
+/// Sets the state of the check in `migration`. Returns the name of the check's Job, as long as one is needed or exists. `class` is an
+/// error if the classes cannot be read.
+pub(super) async fn observe(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    observed: &Observed,
+    class: Result<&TargetClass, &String>,
+    is_needed: bool,
+    migration: &mut Migration,
+) -> Result<Option<String>, ObserveError> {
+    let (old, new) = partition(&observed.volumes, migration);
+    // Each replacement and each edit gets a check of its own.
+    let name = is_needed.then(|| build::volume_check_name(cluster, old.iter().map(|volume| &volume.uid)));
+    let jobs: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
+    let selector = format!("{VOLUME_CHECK_LABEL},{CLUSTER_UID_LABEL}={}", cluster.uid().unwrap_or_default());
+    let jobs = jobs.list(&ListParams::default().labels(&selector)).await.map_err(read_error("Jobs"))?;
+    let (current, obsolete): (Vec<Job>, Vec<Job>) = jobs
+        .into_iter()
+        .filter(|job| job.metadata.deletion_timestamp.is_none())
+        .partition(|job| job.metadata.name == name);
+    migration.obsolete_check = obsolete.first().map(|job| (job.name_any(), job.uid().unwrap_or_default()));
+    if !is_needed {
+        return Ok(obsolete.first().map(ResourceExt::name_any));
+    }
+    let has_new_volume = new.iter().any(|volume| volume.ordinal < cluster.spec.replicas.unsigned_abs());
+    migration.check = match class
+        .map(|class| (class, class.object.as_ref().filter(|class| class.provisioner != NO_PROVISIONER)))
+    {
+        Err(why) => VolumeCheck::Failing(why.clone()),
+        Ok((class, None)) => find_available(client, cluster, class, migration.bytes).await?,
+        // Each check would leave a volume of this class behind, so only the first replacement gets one.
+        Ok((_, Some(class))) if has_new_volume && class.reclaim_policy.as_deref() == Some("Retain") => {
+            VolumeCheck::Passed
+        }
+        Ok(_) => match current.first() {
+            Some(job) => job_state(client, job).await?,
+            None => VolumeCheck::NotStarted,
+        },
+    };
+    Ok(name)
+}
+
+/// Splits the volumes in use into those to replace and the others.
+fn partition<'a>(volumes: &'a [Volume], migration: &Migration) -> (Vec<&'a Volume>, Vec<&'a Volume>) {
+    volumes.iter().filter(|volume| volume.bound && !volume.terminating).partition(|volume| {
+        migration.outdated.contains_key(&volume.ordinal) || migration.misplaced.contains_key(&volume.ordinal)
+    })
+}
+
+/// Looks for a volume that a new claim could bind, and that a pod could use.
+async fn find_available(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    class: &TargetClass,
+    bytes: u128,
+) -> Result<VolumeCheck, ObserveError> {
+    let (volumes, nodes) = (Api::<PersistentVolume>::all(client.clone()), Api::<Node>::all(client.clone()));
+    let all = ListParams::default();
+    let listed = tokio::try_join!(volumes.list(&all), nodes.list_metadata(&all));
+    let (volumes, mut nodes) = match listed.map_err(read_error("Nodes and PersistentVolumes")) {
+        Err(error) if error.is_forbidden() => return Ok(VolumeCheck::Failing(error.to_string())),
+        listed => listed?,
+    };
+    nodes.items.retain(|node| is_allowed(cluster, &node.name_any(), node.labels()));
+    let is_suitable = |volume: &PersistentVolume| {
+        let spec = volume.spec.clone().unwrap_or_default();
+        let size = spec.capacity.and_then(|capacity| quantity::bytes(&capacity.get("storage")?.0));
+        volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Available")
+            && spec.claim_ref.is_none()
+            && spec.storage_class_name.unwrap_or_default() == class.name
+            && spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOnce")
+            && spec.volume_mode.as_deref() != Some("Block")
+            && size >= Some(bytes)
+            && nodes.iter().any(|node| can_mount(volume, &node.name_any(), node.labels()))
+    };
+    if volumes.iter().any(is_suitable) {
+        return Ok(VolumeCheck::Passed);
+    }
+    let (name, size) = (&class.name, quantity::format_bytes(bytes));
+    let cause = if class.object.is_some() { "has no provisioner" } else { "does not exist" };
+    Ok(VolumeCheck::Failing(format!(
+        "StorageClass {name:?} {cause}, and no PersistentVolume with that class and at least {size} is available on an allowed host"
+    )))
+}
+
+async fn job_state(client: &Client, job: &Job) -> Result<VolumeCheck, ObserveError> {
+    let namespace = job.namespace().unwrap_or_default();
+    let selector = format!("batch.kubernetes.io/controller-uid={}", job.uid().unwrap_or_default());
+    let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
+    let pods = pods.list(&ListParams::default().labels(&selector)).await.map_err(read_error("pods"))?;
+    let pod = pods.into_iter().max_by_key(ResourceExt::creation_timestamp);
+    if pod.as_ref().is_some_and(has_succeeded) || job.status.as_ref().and_then(|status| status.succeeded) > Some(0)
+    {
+        return Ok(VolumeCheck::Passed);
+    }
+    if job.creation_timestamp().is_some_and(|at| Timestamp::now().duration_since(at.0) < FAILING_AFTER) {
+        return Ok(VolumeCheck::Running);
+    }
+    let why = match pod.map(|pod| pod.name_any()) {
+        None => warnings::pod_creation_error(client, job, None).await?,
+        Some(pod) => warnings::ephemeral_volume_error(client, &namespace, &pod).await?,
+    };
+    let why = why.map(|why| format!(": {}", why.trim_end_matches('.'))).unwrap_or_default();
+    Ok(VolumeCheck::Failing(format!("Job {} has not mounted one{why}", job.name_any())))
+}
+
+/// Whether a container of the pod has succeeded. An injected sidecar may keep the Job from completing.
+fn has_succeeded(pod: &Pod) -> bool {
+    let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    containers
+        .filter_map(|container| container.state.as_ref()?.terminated.as_ref())
+        .any(|exit| exit.exit_code == 0)
+}

@@ -1,0 +1,155 @@
+//! Tests which volumes the operator finds outdated or misplaced, with a fake API server.
+
+use crate::fake_api::{ApiServer, UID, owner};
+use crate::rbac::{cluster, defaults};
+use annulus_operator::build::stateful_set;
+use annulus_operator::crd::KeyValueCluster;
+use annulus_operator::nodes::NodeClient;
+use annulus_operator::observe::{Snapshot, observe};
+use annulus_planner::VolumeCheck;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+fn list(items: Value) -> Value {
+    json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items})
+}
+
+/// A cluster with one pod, whose claim has this class, request and capacity.
+struct Fixture {
+    server: ApiServer,
+    cluster: KeyValueCluster,
+}
+
+impl Fixture {
+    fn new(storage: &Value, [class, requested, capacity]: [&str; 3]) -> Self {
+        let (server, mut cluster) = (ApiServer::default(), cluster(json!({"storage": storage})));
+        cluster.status = serde_json::from_value(json!({"volumeSize": capacity})).unwrap();
+        let mut set = json!(stateful_set(&cluster, &defaults(), None));
+        set["metadata"]["ownerReferences"] = json!([owner("KeyValueCluster", UID)]);
+        server.insert("/apis/apps/v1/namespaces/default/statefulsets/demo", set);
+        let claim = json!({
+            "metadata": {"name": "data-demo-0", "uid": "0"},
+            "spec": {"storageClassName": class, "volumeName": "volume", "resources": {"requests": {"storage": requested}}},
+            "status": {"phase": "Bound", "capacity": {"storage": capacity}},
+        });
+        server.insert("/api/v1/namespaces/default/persistentvolumeclaims", list(json!([claim])));
+        let is_default = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+        let classes = json!([
+            {"metadata": {"name": "slow", "annotations": is_default}, "provisioner": "csi"},
+            {"metadata": {"name": "fast"}, "provisioner": "csi"},
+        ]);
+        server.insert("/apis/storage.k8s.io/v1/storageclasses", list(classes));
+        Self { server, cluster }
+    }
+
+    async fn reconcile(&mut self) -> Snapshot {
+        let nodes = NodeClient { timeout: Duration::from_millis(100), credentials: None };
+        let snapshot = observe(&self.server.client(), &nodes, &self.cluster, None).await.unwrap();
+        self.cluster.status.get_or_insert_default().storage = Some(snapshot.storage.clone());
+        snapshot
+    }
+
+    async fn edit(&mut self, storage: Value) -> Snapshot {
+        self.reconcile().await;
+        self.cluster.spec.storage = serde_json::from_value(storage).unwrap();
+        self.reconcile().await;
+        self.reconcile().await
+    }
+}
+
+#[tokio::test]
+async fn only_an_edit_of_the_class_or_a_lower_size_replaces_volumes() {
+    let (size, class) = (|size: &str| json!({"size": size}), |class: &str| json!({"storageClassName": class}));
+    let growing = |size: &str, max: &str| json!({"size": size, "maxSize": max});
+    let (plain, grown) = (["slow", "10Gi", "10Gi"], ["slow", "50Gi", "50Gi"]);
+    // The last value is the size of the new volume in GiB, if the old one is replaced.
+    for (before, claim, after, expected) in [
+        (class("fast"), grown, class("fast"), None),
+        (growing("10Gi", "99Gi"), grown, size("10Gi"), None),
+        (size("10Gi"), grown, size("20Gi"), None),
+        (size("20Gi"), ["slow", "20Gi", "10Gi"], size("10Gi"), None),
+        (size("30Gi"), plain, size("20Gi"), None),
+        (size("20Gi"), ["slow", "10Gi", "64Gi"], size("10Gi"), None),
+        (growing("20Gi", "99Gi"), grown, growing("10Gi", "99Gi"), None),
+        (json!({}), plain, class("slow"), None),
+        (class("slow"), plain, json!({}), None),
+        (json!({}), plain, class("fast"), Some(10)),
+        (class("fast"), ["fast", "10Gi", "10Gi"], json!({}), Some(10)),
+        (size("10Gi"), plain, size("5Gi"), Some(5)),
+        (growing("20Gi", "99Gi"), grown, growing("10Gi", "30Gi"), Some(30)),
+        (growing("10Gi", "99Gi"), grown, json!({"maxSize": "99Gi", "storageClassName": "fast"}), Some(50)),
+    ] {
+        let migration = Fixture::new(&before, claim).edit(after.clone()).await.observed.migration;
+        let found = migration.outdated.contains_key(&0).then_some(migration.bytes >> 30);
+        assert_eq!(found, expected, "{before} to {after} with {claim:?}");
+        assert!(expected.is_none() || migration.is_template_outdated, "{before} to {after}");
+    }
+}
+
+#[tokio::test]
+async fn reverted_edit_ends_the_change_and_its_check() {
+    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+    let name = fixture.edit(json!({"storageClassName": "fast"})).await.storage.check_job.unwrap();
+    let job = json!({"metadata": {"name": name, "uid": "7"}, "status": {"succeeded": 1}});
+    fixture.server.insert("/apis/batch/v1/namespaces/default/jobs", list(json!([job])));
+    assert_eq!(fixture.reconcile().await.observed.migration.check, VolumeCheck::Passed);
+    let reverted = fixture.edit(json!({})).await;
+    assert_eq!(reverted.observed.migration.obsolete_check, Some((name, "7".to_owned())));
+    assert!(reverted.storage.changing_since.is_none() && reverted.observed.migration.outdated.is_empty());
+    fixture.server.insert("/apis/batch/v1/namespaces/default/jobs", list(json!([])));
+    assert_eq!(fixture.reconcile().await.storage.check_job, None);
+}
+
+#[tokio::test]
+async fn class_without_a_provisioner_needs_an_available_volume() {
+    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+    fixture.edit(json!({"storageClassName": "manual"})).await;
+    fixture.server.insert("/api/v1/nodes", list(json!([{"metadata": {"name": "host"}}])));
+    for (class, size, phase, passes) in [
+        ("manual", "10Gi", "Available", true),
+        ("manual", "9Gi", "Available", false),
+        ("manual", "10Gi", "Released", false),
+        ("slow", "10Gi", "Available", false),
+    ] {
+        let spec =
+            json!({"storageClassName": class, "capacity": {"storage": size}, "accessModes": ["ReadWriteOnce"]});
+        let volume = json!({"metadata": {"name": "v"}, "spec": spec, "status": {"phase": phase}});
+        fixture.server.insert("/api/v1/persistentvolumes", list(json!([volume])));
+        match fixture.reconcile().await.observed.migration.check {
+            VolumeCheck::Failing(why) => assert!(!passes && why.contains("does not exist"), "{why}"),
+            check => assert!(passes && check == VolumeCheck::Passed, "{volume}: {check:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_a_local_volume_on_an_excluded_host_is_misplaced() {
+    let host = json!({"metadata": {"name": "host", "labels": {"pool": "old", "kubernetes.io/hostname": "host", "zone": "a"}}});
+    let unscheduled =
+        json!([{"type": "PodScheduled", "status": "False", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+    let pods = [
+        json!({"metadata": {"name": "demo-0"}, "spec": {"containers": [], "nodeName": "host"}}),
+        json!({"metadata": {"name": "demo-0"}, "status": {"conditions": unscheduled}}),
+    ];
+    let terms = |key: &str, value: &str| json!({"nodeSelectorTerms": [{"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}]});
+    let affinity =
+        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms("pool", "new")}});
+    for (template, volume, is_misplaced) in [
+        (json!({"nodeSelector": {"pool": "new"}}), terms("kubernetes.io/hostname", "host"), true),
+        (json!({"affinity": affinity}), terms("kubernetes.io/hostname", "host"), true),
+        (json!({"nodeSelector": {"pool": "old"}}), terms("kubernetes.io/hostname", "host"), false),
+        (json!({"nodeSelector": {"pool": "new"}}), terms("zone", "a"), false),
+    ] {
+        for pod in &pods {
+            let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+            fixture.cluster.spec.pod_template = serde_json::from_value(template.clone()).unwrap();
+            fixture.server.insert("/api/v1/namespaces/default/pods", list(json!([pod])));
+            fixture.server.insert("/api/v1/nodes", list(json!([host])));
+            fixture.server.insert("/api/v1/nodes/host", host.clone());
+            let volume = json!({"metadata": {}, "spec": {"nodeAffinity": {"required": volume}}});
+            fixture.server.insert("/api/v1/persistentvolumes/volume", volume);
+            let misplaced = fixture.reconcile().await.observed.migration.misplaced;
+            assert_eq!(misplaced.get(&0).map(String::as_str), is_misplaced.then_some("host"), "{template} {pod}");
+        }
+    }
+}
