@@ -375,6 +375,11 @@ spec:
                 - null
                 nullable: true
                 type: string
+              hibernate:
+                description: |-
+                  Stops all pods, including those of backups and restores, and retains the volumes. Remove this field to resume the cluster
+                  with its data.
+                type: boolean
               image:
                 description: "Container image of the nodes. Default: the node image that the operator is configured with. A change causes a rolling restart."
                 maxLength: 512
@@ -390,6 +395,36 @@ spec:
                 - null
                 nullable: true
                 type: string
+              jobResources:
+                description: |-
+                  Compute resources of the archiver, and of backup and restore Jobs. Default: the limits of the nodes, and requests of 100m CPU
+                  and 256Mi memory, or as much more as a LimitRange of the namespace demands.
+                nullable: true
+                properties:
+                  claims:
+                    items:
+                      properties:
+                        name:
+                          type: string
+                        request:
+                          type: string
+                      required:
+                      - name
+                      type: object
+                    type: array
+                  limits:
+                    additionalProperties:
+                      pattern: >-
+                        ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
+                      x-kubernetes-int-or-string: true
+                    type: object
+                  requests:
+                    additionalProperties:
+                      pattern: >-
+                        ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
+                      x-kubernetes-int-or-string: true
+                    type: object
+                type: object
               networkPolicy:
                 default: true
                 description: |-
@@ -3415,8 +3450,8 @@ spec:
                 type: integer
               resources:
                 description: |-
-                  Compute resources of the node container. Default: requests of 100m CPU and 256Mi memory, and no limits. An empty object
-                  sets neither requests nor limits.
+                  Compute resources of the node container. Default: a request of 100m CPU, and `status.defaultMemory` as the memory request and
+                  limit. An empty object sets neither requests nor limits.
                 nullable: true
                 properties:
                   claims:
@@ -3629,6 +3664,16 @@ spec:
                     - Retain
                     - Delete
                     type: string
+                  onHostChange:
+                    description: |-
+                      What happens if the `nodeSelector` or node affinity of `spec.podTemplate` no longer allows the host of a local volume. With
+                      `Wait`, its pod is not restarted. `Replace` moves the nodes to new volumes, one at a time. Default: `Wait`.
+                    enum:
+                    - Wait
+                    - Replace
+                    - null
+                    nullable: true
+                    type: string
                   onScaleIn:
                     default: Retain
                     description: |-
@@ -3641,8 +3686,8 @@ spec:
                   size:
                     default: 10Gi
                     description: |-
-                      Size of each volume, such as `10Gi`. The minimum is 512Mi. Can be increased if the storage class allows volume expansion.
-                      Cannot be decreased.
+                      Size of each volume, such as `10Gi`. The minimum is 512Mi. Increasing it expands the volumes, if the storage class allows that.
+                      Decreasing it replaces them one at a time, if the data fits and `maxSize` is lower than their size too.
                     nullable: true
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
@@ -3653,18 +3698,12 @@ spec:
                   storageClassName:
                     description: |-
                       Storage class of the volumes. If unset, the default class is used. Set it to an empty string to use manually provisioned
-                      volumes without a class. Cannot be changed.
+                      volumes without a class. A change replaces the volumes one at a time.
                     maxLength: 253
                     nullable: true
                     type: string
                 type: object
                 x-kubernetes-validations:
-                - message: >-
-                    spec.storage.storageClassName may not be changed, because a volume's class is
-                    immutable; create another cluster with the new class and copy the data
-                  rule: >-
-                    has(self.storageClassName) == has(oldSelf.storageClassName) &&
-                    (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                 - message: >-
                     spec.storage.maxSize must be a size of at least spec.storage.size; raise it, or
                     remove it
@@ -3773,10 +3812,14 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: >-
+                spec.replicas must not be 0; to stop all pods and keep their volumes, set
+                spec.hibernate to true
+              rule: self.replicas != 0
+            - message: >-
                 spec.replicas must be at least spec.replicationFactor, because each key is
                 stored on that many distinct nodes; raise replicas, or lower replicationFactor in the
                 same change
-              rule: self.replicas >= self.replicationFactor
+              rule: self.replicas == 0 || self.replicas >= self.replicationFactor
             - message: >-
                 spec.consistency.read must be at most spec.replicationFactor; lower it, or
                 raise replicationFactor
@@ -4317,6 +4360,12 @@ spec:
                 format: int32
                 nullable: true
                 type: integer
+              defaultMemory:
+                description: |-
+                  The memory request and limit of a node if `spec.resources` is unset. A cluster that was created before version 0.8.0 has none: its
+                  nodes then request 256Mi, and have no limit.
+                nullable: true
+                type: string
               diskUse:
                 description: Disk use of the fullest volume, such as `43%`.
                 nullable: true
@@ -4600,7 +4649,7 @@ spec:
               phase:
                 description: |-
                   Summary of the cluster's state: Pending, Creating, Restoring, Following (a standby), Running (matches the spec), Updating,
-                  Rebalancing, Degraded or Paused.
+                  Rebalancing, Degraded, Paused, Hibernating or Hibernated.
                 nullable: true
                 type: string
               readyReplicas:
@@ -5009,8 +5058,77 @@ spec:
                   - reason
                   type: object
                 type: array
+              storage:
+                description: >-
+                  The storage settings that the operator has seen last, and whether it is
+                  replacing volumes to match them.
+                nullable: true
+                properties:
+                  changingSince:
+                    description: >-
+                      Time of the edit for which volumes are being replaced. Unset once all volumes
+                      match the spec.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  checkJob:
+                    description: Name of the Job that checks whether a new volume can be provisioned.
+                    nullable: true
+                    type: string
+                  size:
+                    description: The value of `spec.storage.size`.
+                    type: string
+                  storageClassName:
+                    description: The value of `spec.storage.storageClassName`.
+                    nullable: true
+                    type: string
+                required:
+                - size
+                type: object
+              tenants:
+                description: >-
+                  The keys that each tenant has been granted. A new or changed entry of
+                  `spec.auth.namespaces` cannot take them.
+                items:
+                  description: >-
+                    What a restricted entry of `spec.auth.namespaces` has been granted. No other
+                    tenant gets these keys.
+                  properties:
+                    databases:
+                      default: []
+                      description: Its databases.
+                      items:
+                        format: int32
+                        type: integer
+                      type: array
+                    inUse:
+                      description: The databases that another tenant has requested, but that are in use.
+                      items:
+                        format: int32
+                        type: integer
+                      type: array
+                    keyPrefix:
+                      description: Its key prefix.
+                      type: string
+                    name:
+                      description: Name of the namespace.
+                      type: string
+                    releasing:
+                      description: The empty databases that are being revoked, before another tenant gets them.
+                      items:
+                        format: int32
+                        type: integer
+                      type: array
+                    tenant:
+                      description: Its tenant.
+                      type: string
+                  required:
+                  - name
+                  - tenant
+                  type: object
+                type: array
               volumeSize:
-                description: Size of the largest volume. `spec.storage.size` cannot be set below it.
+                description: Size of the largest volume.
                 nullable: true
                 type: string
               volumes:
@@ -5073,14 +5191,6 @@ spec:
             metadata.name must start with a letter and contain only lowercase letters,
             digits and '-', because Services are named after it
           rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-        - message: >-
-            spec.storage.size must not be less than the current volume size, because
-            volumes cannot shrink; keep the size, or create another cluster and copy the data
-          rule: >-
-            string(self.spec.storage.size) == string(oldSelf.spec.storage.size) ||
-            !has(oldSelf.status) || !has(oldSelf.status.volumeSize) ||
-            !isQuantity(string(self.spec.storage.size)) ||
-            quantity(string(self.spec.storage.size)).compareTo(quantity(oldSelf.status.volumeSize)) >= 0
     served: true
     storage: true
     subresources:
