@@ -34,8 +34,10 @@ impl Replica {
     }
 }
 
-/// Empties the objects that the leader has [omitted](patch::OMITTED). Returns whether there were any.
-pub(super) fn clear_omitted(items: &mut [Item]) -> bool {
-    let omitted = items.iter_mut().filter(|item| patch::is_patch(&item.object));
-    omitted.map(|item| item.object.clear()).count() > 0
+/// Returns whether the leader has [omitted](patch::OMITTED) any object of the previous batch. If so, empties all of them, so that
+/// the replica does not apply a part of that batch.
+pub(super) fn clear_if_omitted(previous_writes: &mut [Item]) -> bool {
+    let has_omitted = previous_writes.iter().any(|item| patch::is_patch(&item.object));
+    previous_writes.iter_mut().filter(|_| has_omitted).for_each(|item| item.object.clear());
+    has_omitted
 }

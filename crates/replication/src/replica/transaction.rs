@@ -6,7 +6,7 @@
 //! are rolled back if it fails.
 
 use super::objects::RecordChange;
-use super::patches::clear_omitted;
+use super::patches::clear_if_omitted;
 use super::storage_key::temporary_key;
 use super::{Objects, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
@@ -177,7 +177,7 @@ impl Replica {
             Message::Accept(proposal) => self.accept(slot, proposal, Conditions::default(), placement_epoch).await,
             Message::AcceptIfCopiesMatch(mut proposal, keys) => {
                 self.announced_flushes().wait(keys.iter().map(key_of)).await;
-                let needs_previous_batch = clear_omitted(&mut proposal.previous_writes);
+                let needs_previous_batch = clear_if_omitted(&mut proposal.previous_writes);
                 // Apply the previous batch first, because the leader's hashes include its writes.
                 let previous_writes = proposal.previous_writes.iter().filter(|item| !item.object.is_empty());
                 let mut previous_writes: Items = previous_writes.cloned().collect();

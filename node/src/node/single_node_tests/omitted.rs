@@ -18,13 +18,19 @@ async fn only_a_replica_with_the_previous_batch_accepts() {
         id: BatchId { ballot, number: 2 },
         items: [item("{a}second", object(&["two"]))].into(),
         previous_batch: Some(BatchId { ballot, number: 1 }),
-        previous_writes: [item("{a}first", Bytes::from_static(patch::OMITTED))].into(),
+        previous_writes: vec![
+            item("{a}first", Bytes::from_static(patch::OMITTED)),
+            item("{a}small", object(&["one"])),
+        ]
+        .into(),
         receipts: Bytes::new(),
         condition: None,
     };
     let second = paxos_request("a", &Message::AcceptIfCopiesMatch(second, Vec::new()));
     assert_eq!(node.request(second.clone()).await, reply::Result::PaxosAnswer(Answer::CopiesDiffer.encode()));
-    node.accept(&["{a}first"], &["one"]).await;
+    let small = node.parts.replica.local_copy(&"{a}small".into()).unwrap();
+    assert_eq!(small.item.object, "", "a part of the previous batch was applied");
+    node.accept(&["{a}first", "{a}small"], &["one"]).await;
     for copy in ["original", "duplicate"] {
         assert!(is_stored(&node.request(second.clone()).await), "{copy}");
     }

@@ -10,6 +10,7 @@ use dynamo::preference::{MemberIndex, Members};
 use dynamo::transaction::{Answer, Item, Items, Message, Proposal, patch};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
+use std::collections::HashSet;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -37,7 +38,8 @@ struct Sent {
 pub(super) struct Shortening {
     /// The proposal's items, if any of them is a patch.
     pub(super) patched: Option<Items>,
-    /// The replicas whose acceptance of the previous batch is presumably in flight. They do not get that batch's large objects again.
+    /// The replicas whose acceptance of the previous batch is presumably in flight. They do not get the large objects again that
+    /// both batches write.
     pub(super) presumed_current: Members,
 }
 
@@ -153,8 +155,10 @@ impl<'a> Round<'a> {
     ) -> PaxosMessage {
         let bytes = |items: &[Item]| items.iter().map(|item| item.object.len() as u64).sum::<u64>();
         let mut shortened = Proposal { items: items.into(), ..proposal.clone() };
+        let written: HashSet<_> = items.iter().filter(|_| omits_previous).map(|item| &item.key).collect();
         for item in &mut shortened.previous_writes {
-            if omits_previous && item.object.len() > patch::WHOLE_BYTES_MAX {
+            // If the replica refuses, the next proposal repairs only the keys that this one writes.
+            if item.object.len() > patch::WHOLE_BYTES_MAX && written.contains(&item.key) {
                 item.object = Bytes::from_static(patch::OMITTED);
             }
         }
