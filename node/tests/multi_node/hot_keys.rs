@@ -104,7 +104,8 @@ async fn a_session_covers_all_nodes_and_ends_after_its_duration() {
 #[tokio::test(start_paused = true)]
 async fn users_see_only_keys_that_they_may_read() {
     let users = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&users, "user admin on >secret ~* +@all\nuser shop on >secret ~shop:* %W~log:* db=0 +@all\n")
+    let rules = [("admin", "~* +@all"), ("shop", "~shop:* %W~log:* db=0 +@all"), ("sessions", "~* +get")];
+    std::fs::write(&users, rules.map(|(name, rules)| format!("user {name} on >secret {rules}\n")).concat())
         .unwrap();
     let mut ring = VirtualRing::with_size(3, 16);
     ring.limits.redis.acl_file = Some(users.path().into());
@@ -120,6 +121,22 @@ async fn users_see_only_keys_that_they_may_read() {
     assert_eq!(keys_of(&session(&mut admin).await["by-net-bytes"]).len(), 4);
     assert_eq!(keys_of(&session(&mut shop).await["by-net-bytes"]), ["shop:own"]);
     assert_eq!(top(&ring, 2, "admin:secret").await["keys"].as_array().unwrap().len(), 4);
+    assert_eq!(top(&ring, 2, "sessions:secret").await["keys"], json!([]), "the user may not list keys");
     let keys = top(&ring, 2, "shop:secret").await["keys"].take();
     assert_eq!(json!([keys[0]["key"], keys[1]]), json!(["shop:own", null]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_starts_leave_one_session_on_all_nodes() {
+    let mut ring = VirtualRing::with_size(3, 16);
+    ring.start().await;
+    let [mut first, mut second] = [ring.client(0).await, ring.client(1).await];
+    ring.network.latency_ms.store(20, std::sync::atomic::Ordering::Relaxed);
+    tokio::join!(
+        query::<()>(&mut first, "HOTKEYS START METRICS 1 NET COUNT 5"),
+        query::<()>(&mut second, "HOTKEYS START METRICS 1 NET COUNT 6"),
+    );
+    query::<()>(&mut first, "GET longer").await;
+    query::<()>(&mut second, "GET short").await;
+    assert_eq!(keys_of(&session(&mut first).await["by-net-bytes"]), ["longer", "short"]);
 }

@@ -50,10 +50,10 @@ pub struct KeyUsage {
     pub usage: Usage,
 }
 
-/// The arguments of `HOTKEYS START`.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+/// The arguments of `HOTKEYS START`. Of two sessions, the one with the greater settings wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub(crate) struct Settings {
-    /// The time of the command, which identifies the session.
+    /// The time of the command. It must be the first field, so that the later session wins.
     #[prost(uint64, tag = "1")]
     pub(crate) started_ms: u64,
     #[prost(bool, tag = "2")]

@@ -128,7 +128,7 @@ impl HotKeys {
         session::combine(self.ask_all(Action::Get, None).await)
     }
 
-    /// Starts a session on all nodes, in place of any other.
+    /// Starts a session on all nodes, in place of any earlier one.
     pub(crate) async fn start_session(&self, settings: Settings) {
         self.ask_all(Action::Start, Some(settings)).await;
     }
@@ -162,6 +162,8 @@ impl HotKeys {
         }
         let mut session = self.session.lock();
         match action {
+            Action::Start
+                if session.as_ref().is_some_and(|own| own.is_active(now) && Some(own.settings) > settings) => {}
             Action::Start => *session = settings.map(|settings| Session::new(settings, now)),
             Action::Stop => session.iter_mut().for_each(|session| session.stop(now)),
             Action::Reset => *session = None,

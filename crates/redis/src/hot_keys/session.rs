@@ -11,7 +11,7 @@ const BY_BYTES: fn(&Usage) -> u64 = |usage| usage.bytes;
 
 #[derive(Debug)]
 pub(super) struct Session {
-    settings: Settings,
+    pub(super) settings: Settings,
     started: Instant,
     /// When the session has ended or will end, if that is known.
     ends: Option<Instant>,
@@ -65,8 +65,7 @@ impl Session {
 
 /// Combines the reports of the latest session. A node that was unreachable at its start may report an earlier one.
 pub(super) fn combine(mut reports: Vec<Report>) -> Option<Report> {
-    let settings =
-        reports.iter().filter_map(|report| report.settings).max_by_key(|settings| settings.started_ms)?;
+    let settings = reports.iter().filter_map(|report| report.settings).max()?;
     reports.retain(|report| report.settings == Some(settings));
     let mut total = Usage::default();
     reports.iter().for_each(|report| total.add(report.total));

@@ -30,8 +30,12 @@ pub(crate) async fn answer(
             hot_keys.start_session(settings).await;
         }
         (b"get", []) => return Ok(hot_keys.session().await.map_or(Reply::Null, |report| describe(&report, user))),
-        (b"stop", []) if is_active().await => hot_keys.stop_session().await,
-        (b"stop", []) => return Ok(Reply::Null),
+        (b"stop", []) => {
+            // A node that has missed commands may still have an earlier session, so stop in any case.
+            let was_active = is_active().await;
+            hot_keys.stop_session().await;
+            return Ok(if was_active { Reply::OK } else { Reply::Null });
+        }
         (b"reset", []) if is_active().await => {
             return Err(CommandError::Fixed("ERR hotkey tracking session in progress, stop tracking first"));
         }

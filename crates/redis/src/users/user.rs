@@ -280,9 +280,14 @@ impl User {
         self.keys.iter().any(|key_pattern| key_pattern.read && glob::matches(&key_pattern.pattern, key))
     }
 
-    /// Whether the user may read a stored key, in its database.
+    /// Whether the user may find a stored key with `SCAN`, and read it.
     #[must_use]
-    pub fn may_read_stored(&self, stored_key: &Bytes) -> bool {
+    pub fn may_list_stored(&self, stored_key: &Bytes) -> bool {
+        self.commands[Id::Scan as usize].command && self.may_read_stored(stored_key)
+    }
+
+    /// Whether the user may read a stored key, in its database.
+    pub(crate) fn may_read_stored(&self, stored_key: &Bytes) -> bool {
         let (database, key) = Database::decode_key(stored_key);
         self.may_access_database(database) && self.may_read(&key)
     }

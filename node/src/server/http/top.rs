@@ -34,14 +34,14 @@ struct Row {
 }
 
 impl Top {
-    /// Lists the busiest keys that the user may read.
+    /// Lists the busiest keys that the user may list and read.
     pub(super) fn new(busiest: &Busiest, user: &User, view: Option<&RingView>, overview: &Overview) -> Self {
         let row = |KeyUsage { key: stored_key, usage: Usage { reads, writes, bytes, .. } }: KeyUsage| {
             let (database, key) = Database::decode_key(&stored_key);
             let node = view.and_then(|view| first_replica(view, overview, &stored_key));
             Row { key: printable(&key), database: database.number(), reads, writes, bytes, node }
         };
-        let readable = busiest.keys.iter().filter(|found| user.may_read_stored(&found.key));
+        let readable = busiest.keys.iter().filter(|found| user.may_list_stored(&found.key));
         Self {
             reporting: busiest.nodes,
             members: view.map_or(0, |view| view.ring().members.len()),

@@ -55,14 +55,15 @@ async function lookUp() {
 
 async function poll() {
   try {
-    /** @type {[Ring, BusiestKeys]} */
-    const [ring, busiest] = await Promise.all([request("/ui/ring.json"), request("/ui/top.json")]);
+    // During an upgrade, the request may reach a node that does not sample requests.
+    /** @type {[Ring, BusiestKeys | null]} */
+    const [ring, busiest] = await Promise.all([request("/ui/ring.json"), request("/ui/top.json").catch(() => null)]);
     view.ring = ring;
     recentSamples.add(ring);
     if (ring.epoch && view.walk?.epoch !== ring.epoch) await lookUp();
     drawHeadline(summarize(ring, recentSamples));
     drawFacts(ring);
-    drawTop(busiest);
+    if (busiest) drawTop(busiest);
     draw();
     select("main").classList.remove("stale");
   } catch (error) {
