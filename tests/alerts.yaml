@@ -42,6 +42,9 @@ tests:
         values: "0x95 90 80 70 60 stale"
       - series: 'annulus_operator_rebalance_partitions_left{namespace="shop",name="other",pod="two"}'
         values: "_x100 60x20 0x100"
+      # A cluster hibernates during a rebalance, which removes its series.
+      - series: 'annulus_operator_rebalance_partitions_left{namespace="shop",name="hibernated",pod="one"}'
+        values: "0x69 50x20 stale"
     alert_rule_test:
       - eval_time: 40m
         alertname: AnnulusRebalanceStuck

@@ -126,8 +126,8 @@ pub fn plan(
     let status = cluster.status.clone().unwrap_or_default();
     let is_due = |purpose: &JobPurpose| match purpose {
         // A request that needs nodes has already failed.
-        JobPurpose::Archive | JobPurpose::BackupNow | JobPurpose::Restore if cluster.spec.hibernate => false,
-        JobPurpose::Archive => has_ring,
+        JobPurpose::BackupNow | JobPurpose::Restore if cluster.spec.hibernate => false,
+        JobPurpose::Archive => has_ring && !is_hibernated(cluster, observed),
         JobPurpose::BackupNow => {
             let last_started = status.backup.as_ref().and_then(|backup| backup.now.as_ref());
             last_started != cluster.spec.backup.as_ref().and_then(|backup| backup.now.as_ref())
@@ -154,7 +154,7 @@ pub fn plan(
             && (observed.status.phase.is_final() || observed.task == "restore" || observed.refused.is_some())
     };
     let should_delete = |job: &&ObservedJob| match job.task.as_str() {
-        _ if stops_for_hibernation(cluster, job) => true,
+        _ if stops_for_hibernation(cluster, observed, job) => true,
         "archive" => !is_desired(job) || archive::needs_restart(job, observed.at),
         _ => is_obsolete(job) || desired.supersedes(job) || abort_reason(cluster, job).is_some(),
     };
@@ -176,12 +176,10 @@ pub fn plan(
 /// Plans for a cluster whose spec is invalid. Nothing changes, except that a failed archiver restarts with its previous settings.
 #[must_use]
 pub fn plan_for_invalid_spec(cluster: &KeyValueCluster, observed: &ObservedJobs) -> JobPlan {
-    if cluster.spec.hibernate {
-        let stopped = observed.jobs.iter().filter(|job| stops_for_hibernation(cluster, job));
-        return JobPlan {
-            delete: stopped.map(|job| (job.name.clone(), job.uid.clone())).collect(),
-            ..JobPlan::default()
-        };
+    let stopped = observed.jobs.iter().filter(|job| stops_for_hibernation(cluster, observed, job));
+    let delete: Vec<_> = stopped.map(|job| (job.name.clone(), job.uid.clone())).collect();
+    if is_hibernated(cluster, observed) || !delete.is_empty() {
+        return JobPlan { delete, ..JobPlan::default() };
     }
     let Some(newest) = archive::current(observed, None) else { return JobPlan::default() };
     let is_due = build::wants_archive(cluster) && archive::needs_restart(newest, observed.at);
@@ -193,8 +191,18 @@ pub fn plan_for_invalid_spec(cluster: &KeyValueCluster, observed: &ObservedJobs)
 }
 
 /// Returns whether a Job needs the nodes of a hibernated cluster. The archiver and the restore in the spec start again when it resumes.
-fn stops_for_hibernation(cluster: &KeyValueCluster, job: &ObservedJob) -> bool {
-    cluster.spec.hibernate && job.task != "backups" && (job.task == "archive" || !job.status.phase.is_final())
+fn stops_for_hibernation(cluster: &KeyValueCluster, observed: &ObservedJobs, job: &ObservedJob) -> bool {
+    (job.task == "archive" && is_hibernated(cluster, observed)) || fails_for_hibernation(cluster, job)
+}
+
+/// Returns whether a Job is an unfinished backup or restore of a cluster that is to hibernate.
+fn fails_for_hibernation(cluster: &KeyValueCluster, job: &ObservedJob) -> bool {
+    cluster.spec.hibernate && !matches!(job.task.as_str(), "archive" | "backups") && !job.status.phase.is_final()
+}
+
+/// Returns whether hibernation has taken effect. Until then, the nodes accept writes, which must be archived.
+fn is_hibernated(cluster: &KeyValueCluster, observed: &ObservedJobs) -> bool {
+    cluster.spec.hibernate && !observed.are_nodes_running
 }
 
 /// Returns the name of a restore Job, other than the desired one, that may still write to the cluster: its pod is running or has yet
@@ -427,7 +435,7 @@ fn abort_reason(cluster: &KeyValueCluster, job: &ObservedJob) -> Option<&'static
     if job.status.phase.is_final() || is_restore && job.is_from_spec {
         return None;
     }
-    if stops_for_hibernation(cluster, job) {
+    if fails_for_hibernation(cluster, job) {
         return Some("the cluster was hibernated while it ran");
     }
     if job.is_stalled {

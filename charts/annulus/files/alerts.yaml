@@ -104,6 +104,7 @@ alerts:
       max by (namespace, name) (max_over_time(annulus_operator_rebalance_partitions_left[30m]))
         == min by (namespace, name) (min_over_time(annulus_operator_rebalance_partitions_left[30m]))
         and max by (namespace, name) (annulus_operator_rebalance_partitions_left offset 30m) > 0
+        and max by (namespace, name) (annulus_operator_rebalance_partitions_left)
     for: 5m
     severity: warning
     summary: "{{ $labels.namespace }}/{{ $labels.name }}: no partition has moved for half an hour"

@@ -3649,7 +3649,7 @@ spec:
                   maxSize:
                     description: |-
                       Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
-                      must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
+                      must allow expansion. `size` is not changed. Lowering it below the size of the volumes replaces them. Default: volumes grow only with `size`.
                     nullable: true
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:
@@ -5064,6 +5064,31 @@ spec:
                   replacing volumes to match them.
                 nullable: true
                 properties:
+                  changingFrom:
+                    description: >-
+                      The settings before the change in progress. If the spec returns to them, the
+                      volumes from that time are kept.
+                    nullable: true
+                    properties:
+                      maxSize:
+                        description: The value of `spec.storage.maxSize`.
+                        nullable: true
+                        type: string
+                      size:
+                        description: The value of `spec.storage.size`.
+                        type: string
+                      storageClassName:
+                        description: The value of `spec.storage.storageClassName`.
+                        nullable: true
+                        type: string
+                      until:
+                        description: Time of the first edit.
+                        format: date-time
+                        type: string
+                    required:
+                    - size
+                    - until
+                    type: object
                   changingSince:
                     description: >-
                       Time of the edit for which volumes are being replaced. Unset once all volumes
@@ -5073,6 +5098,10 @@ spec:
                     type: string
                   checkJob:
                     description: Name of the Job that checks whether a new volume can be provisioned.
+                    nullable: true
+                    type: string
+                  maxSize:
+                    description: The value of `spec.storage.maxSize`.
                     nullable: true
                     type: string
                   size:

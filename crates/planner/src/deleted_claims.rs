@@ -5,7 +5,7 @@
 //! to have all its data. With replication factor n = 1, the node is first [drained](super::drain).
 
 use super::replace::{replace_volume, unmet_precondition};
-use super::{Action, Desired, Observed, Pod, Reason, Volume, prove_removable};
+use super::{Action, Desired, Observed, Pod, Reason, Volume, drain, prove_removable};
 use dynamo::ring::Ring;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -22,10 +22,15 @@ fn affected_pods<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator
 }
 
 /// Returns the ordinal of the node to drain, if any. With n = 1, an affected node has the only copy of its data.
+///
+/// A drain that has started always continues. The operator may have deleted the claim of a drained node, and failed before it deleted
+/// the pod. That node must not accept writes again.
 pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
     let is_unreplicated = desired.quorums.n == 1;
+    let is_leaving = |pod: &Pod| observed.ring().is_some_and(|ring| drain::is_leaving(ring, pod));
     affected_pods(desired, observed)
-        .find(|(_, pod)| is_unreplicated && pod.serving().is_some())
+        .filter(|(_, pod)| is_leaving(pod) || (is_unreplicated && pod.serving().is_some()))
+        .min_by_key(|(_, pod)| !is_leaving(pod))
         .map(|(volume, _)| volume.ordinal)
 }
 

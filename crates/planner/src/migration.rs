@@ -6,6 +6,7 @@
 //! current spec, so reverting the edit replaces the new volumes in the same way.
 
 use super::deleted_claims::condition_to_await;
+use super::drain::is_leaving;
 use super::replace::{replace_volume, unmet_precondition};
 use super::{Action, Desired, Observed, Pod, Reason, Volume, VolumeCheck, Workload, capacity, rollout};
 use dynamo::ring::{Member, MemberState, Ring};
@@ -33,11 +34,6 @@ fn next_volume<'a>(desired: &'a Desired, observed: &'a Observed, ring: &Ring) ->
     with_pods.min_by_key(|(_, pod)| (!is_leaving(ring, pod), !is_locked_out(observed, pod)))
 }
 
-fn is_leaving(ring: &Ring, pod: &Pod) -> bool {
-    let member = pod.serving().and_then(|node| ring.member_by_incarnation(node.incarnation));
-    member.is_some_and(|member| member.state == MemberState::Leaving)
-}
-
 /// Whether a pod cannot start, because it may not run on the host of its volume.
 fn is_locked_out(observed: &Observed, pod: &Pod) -> bool {
     pod.unscheduled_seconds.is_some() && observed.migration.misplaced.contains_key(&pod.ordinal)
@@ -52,8 +48,28 @@ fn needs_drain(ring: &Ring) -> bool {
 pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
     let ring = observed.ring().filter(|ring| needs_drain(ring) && !observed.migration.is_template_outdated)?;
     let (volume, pod) = next_volume(desired, observed, ring)?;
-    let has_started = is_leaving(ring, pod) || observed.migration.check == VolumeCheck::Passed;
-    (has_started && pod.serving().is_some() && too_small(desired, observed).is_none()).then_some(volume.ordinal)
+    let may_start = || {
+        observed.migration.check == VolumeCheck::Passed
+            && is_steady(desired, observed, ring)
+            && too_small(desired, observed).is_none()
+    };
+    // A drain itself unsettles the ring and fills the other nodes, so the conditions apply only to its start.
+    (is_leaving(ring, pod) || may_start()).then_some(volume.ordinal)
+}
+
+/// Whether the ring is settled, and every pod is serving, is up to date and keeps its volume. Adding the temporary node of a drain
+/// must not change the result, or that node would be removed again.
+fn is_steady(desired: &Desired, observed: &Observed, ring: &Ring) -> bool {
+    let Some(workload) = &observed.workload else { return false };
+    let is_healthy = |pod: &Pod| {
+        let stays = !pod.terminating && !observed.will_lose_volume(pod);
+        stays && pod.serving().is_some() && !rollout::is_outdated(observed, pod, workload)
+    };
+    // The revision is unknown for a moment after each change to the `StatefulSet`, which includes adding the temporary node.
+    (!workload.revision.is_empty() || workload.replicas > desired.replicas)
+        && ring.target.is_none()
+        && ring.members.iter().all(|member| member.state == MemberState::Active && !member.gone)
+        && (0..desired.replicas).all(|ordinal| observed.pod(ordinal).is_some_and(is_healthy))
 }
 
 /// Returns the next step, and reports the progress in `waiting`. `gone` lists the members whose data no longer exists.
@@ -65,9 +81,15 @@ pub(super) fn next_step(
     gone: &BTreeSet<Uuid>,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
-    waiting.extend(observed.pods.iter().filter_map(|pod| wrong_host(desired, observed, workload, pod)));
-    if let Some(reason) = too_small(desired, observed) {
-        waiting.push(reason);
+    waiting.extend(observed.pods.iter().filter_map(|pod| wrong_host(desired, observed, workload, ring, pod)));
+    if let Some(reason) = too_small(desired, observed).filter(|_| ordinal_to_drain(desired, observed).is_none()) {
+        // Until a drained node is back, the others also store its share of the data.
+        waiting.push(match needs_drain(ring) && !is_steady(desired, observed, ring) {
+            true => {
+                progress(desired, observed, "waiting until all nodes serve their share of the data".to_owned())
+            }
+            false => reason,
+        });
         return None;
     }
     let preparation = prepare(desired, observed, workload, waiting);
@@ -195,13 +217,27 @@ fn too_small(desired: &Desired, observed: &Observed) -> Option<Reason> {
     (needed_bytes > bytes).then(|| Reason::VolumeTooSmall { pod: pod.name.clone(), needed_mebibytes })
 }
 
-/// Returns a reason if a pod has to start again, but could not, and its volume is not to be replaced.
-fn wrong_host(desired: &Desired, observed: &Observed, workload: &Workload, pod: &Pod) -> Option<Reason> {
+/// Returns a reason if a pod has to start again, but could not, and its volume will not be replaced.
+fn wrong_host(
+    desired: &Desired,
+    observed: &Observed,
+    workload: &Workload,
+    ring: &Ring,
+    pod: &Pod,
+) -> Option<Reason> {
     let host = observed.migration.misplaced.get(&pod.ordinal)?;
-    let is_replaced = volumes(desired, observed).any(|volume| volume.ordinal == pod.ordinal);
+    let is_member_down =
+        |pod: &Pod| is_locked_out(observed, pod) && ring.members.iter().any(|member| member.name == pod.name);
+    // A member that is down is rebuilt only if all others are up, and have all its writes.
+    let needs_host = is_member_down(pod)
+        && (ring.quorums.w < 2 || observed.pods.iter().filter(|pod| is_member_down(pod)).count() > 1);
+    let is_replaced = !needs_host && volumes(desired, observed).any(|volume| volume.ordinal == pod.ordinal);
     let has_to_start =
         pod.unscheduled_seconds.is_some() || (!workload.revision.is_empty() && pod.revision != workload.revision);
     let stays = pod.ordinal < desired.replicas && !observed.will_lose_volume(pod);
-    (has_to_start && stays && !is_replaced)
-        .then(|| Reason::VolumeOnWrongHost { pod: pod.name.clone(), host: host.clone() })
+    (has_to_start && stays && !is_replaced).then(|| Reason::VolumeOnWrongHost {
+        pod: pod.name.clone(),
+        host: host.clone(),
+        needs_host,
+    })
 }

@@ -319,6 +319,8 @@ pub enum Reason {
         pod: String,
         /// The host.
         host: String,
+        /// Whether the pod must run on that host again before its volume can be replaced.
+        needs_host: bool,
     },
     /// A rolling restart is waiting for a precondition.
     RolloutNeeds {

@@ -54,12 +54,18 @@ pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
         .volumes
         .iter()
         .filter(|volume| volume.ordinal < desired.replicas && volume.bound && !volume.terminating)
-        .filter(|volume| migration::cause(desired, observed, volume).is_none())
+        // A volume that is to be replaced grows only if it has to, because its replacement may be blocked for a long time.
+        .filter(|volume| migration::cause(desired, observed, volume).is_none() || is_nearly_full(observed, volume))
         .find(|volume| {
             volume.bytes < target
                 || (volume.actual_bytes > 0 && volume.actual_bytes < target && target < volume.bytes)
         })
         .map(|volume| Action::GrowVolume { name: volume.name.clone(), bytes: target })
+}
+
+fn is_nearly_full(observed: &Observed, volume: &Volume) -> bool {
+    let disk = observed.pod(volume.ordinal).and_then(|pod| observed.disk_use(pod));
+    disk.is_some_and(|disk| capacity::volume_bytes_for(disk.used_bytes) >= disk.capacity_bytes)
 }
 
 /// Returns the size that all volumes should have. With automatic expansion (`volume_bytes_max > 0`), that is the largest size that
@@ -68,11 +74,9 @@ pub(super) fn expand(desired: &Desired, observed: &Observed) -> Option<Action> {
 fn target_bytes(desired: &Desired, observed: &Observed) -> u128 {
     let needed = |volume: &Volume| {
         let disk = observed.pod(volume.ordinal).and_then(|pod| observed.disk_use(pod));
-        let is_nearly_full =
-            disk.is_some_and(|disk| capacity::volume_bytes_for(disk.used_bytes) >= disk.capacity_bytes);
         // If the file system is much smaller than its volume, it has not been resized since the last expansion.
         let is_resized = disk.is_some_and(|disk| u128::from(disk.capacity_bytes) >= volume.bytes / 4 * 3);
-        match is_nearly_full && is_resized && volume.actual_bytes >= volume.bytes {
+        match is_nearly_full(observed, volume) && is_resized && volume.actual_bytes >= volume.bytes {
             true => (volume.actual_bytes / 2 * 3).next_multiple_of(GROWTH_UNIT_BYTES),
             false => volume.bytes,
         }

@@ -93,6 +93,8 @@ async fn try_reconcile_jobs(
     let (mut observed, limit_ranges) =
         observed.map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
     operator.with_cache(cluster, |cache| cache.stalls.update(&mut observed.jobs, Timestamp::now()));
+    observed.are_nodes_running =
+        executor.snapshot.observed.workload.as_ref().is_some_and(|workload| workload.replicas > 0);
     let desired = DesiredJobs::within(cluster, &operator.defaults, &limit_ranges);
     outcome.refusals = jobs::refusals(&observed);
     if may_write {

@@ -24,7 +24,7 @@ pub struct Storage {
     )]
     pub size: String,
     /// Lets the operator enlarge all volumes up to this size, by 50% whenever one is about three quarters full. The storage class
-    /// must allow expansion. `size` is not changed. Default: volumes grow only with `size`.
+    /// must allow expansion. `size` is not changed. Lowering it below the size of the volumes replaces them. Default: volumes grow only with `size`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[x_kube(
         validation = Rule::new("isQuantity(string(self))")
@@ -67,15 +67,41 @@ pub enum HostChangePolicy {
     Replace,
 }
 
+/// The settings whose edits can replace volumes.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeSettings {
+    /// The value of `spec.storage.size`.
+    pub size: String,
+    /// The value of `spec.storage.maxSize`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_size: Option<String>,
+    /// The value of `spec.storage.storageClassName`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class_name: Option<String>,
+}
+
+/// The start of a change of the volumes.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct StorageOrigin {
+    /// The settings before the first edit.
+    #[serde(flatten)]
+    pub settings: VolumeSettings,
+    /// Time of the first edit.
+    pub until: Time,
+}
+
 /// The storage settings that the operator has seen last. It replaces volumes only after an edit.
 #[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct StorageStatus {
-    /// The value of `spec.storage.size`.
-    pub size: String,
-    /// The value of `spec.storage.storageClassName`.
+    /// The current settings.
+    #[serde(flatten)]
+    pub settings: VolumeSettings,
+    /// The settings before the change in progress. If the spec returns to them, the volumes from that time are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub storage_class_name: Option<String>,
+    pub changing_from: Option<StorageOrigin>,
     /// Time of the edit for which volumes are being replaced. Unset once all volumes match the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changing_since: Option<Time>,

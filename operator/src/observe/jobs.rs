@@ -87,6 +87,8 @@ pub struct ObservedJobs {
     pub cron_job_fingerprint: Option<Option<String>>,
     /// Jobs that an earlier cluster with the same name left behind, by name and UID.
     pub jobs_of_earlier_cluster: Vec<(String, String)>,
+    /// Whether the `StatefulSet` is scaled above zero. The caller of [`jobs`] sets it.
+    pub are_nodes_running: bool,
     /// Time of the observation.
     pub at: Timestamp,
 }
@@ -167,6 +169,7 @@ pub async fn jobs(
         restores_with_live_pods: restoring,
         cron_job_fingerprint: cron_job,
         jobs_of_earlier_cluster: leftover,
+        are_nodes_running: false,
         at: Timestamp::now(),
     })
 }

@@ -7,7 +7,7 @@ mod check;
 
 use super::stable::StableObjects;
 use super::{ObserveError, misplaced, read_error};
-use crate::crd::{HostChangePolicy, KeyValueCluster, StorageStatus};
+use crate::crd::{HostChangePolicy, KeyValueCluster, StorageOrigin, StorageStatus, VolumeSettings};
 use crate::{build, quantity};
 use annulus_planner::{Migration, Observed, Volume};
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -52,60 +52,92 @@ pub(super) async fn observe(
             class_of(template) != cluster.spec.storage.storage_class_name.as_ref()
                 || !(sizes.new..=sizes.max).contains(&bytes)
         });
+    let mut has_new_volume = false;
     if let (Some(since), Ok(class)) = (&status.changing_since, &class) {
         // A claim that was created from the new template is never replaced again, even if a webhook has changed it.
         let template_since =
             stateful_set.and_then(ResourceExt::creation_timestamp).map_or(since.0, |at| at.0.max(since.0));
         let is_new =
             |claim: &PersistentVolumeClaim| claim.creation_timestamp().is_some_and(|at| at.0 > template_since);
+        // If the edit was reverted, the volumes from before it stay, even if they differ from the spec.
+        let reverted = status.changing_from.as_ref().filter(|origin| !starts_change(cluster, &origin.settings));
+        let is_original = |claim: &PersistentVolumeClaim| {
+            reverted.is_some_and(|origin| claim.creation_timestamp().is_none_or(|at| at.0 < origin.until.0))
+        };
         for volume in
             observed.volumes.iter().filter(|volume| volume.ordinal < cluster.spec.replicas.unsigned_abs())
         {
             let claim = claims.iter().find(|claim| claim.name_any() == volume.name);
-            let claim = claim.filter(|claim| migration.is_template_outdated || !is_new(claim));
+            if !migration.is_template_outdated && claim.is_some_and(is_new) {
+                let is_misplaced = migration.misplaced.contains_key(&volume.ordinal);
+                has_new_volume |= volume.bound && !volume.terminating && !is_misplaced;
+                continue;
+            }
+            let claim = claim.filter(|claim| !is_original(claim));
             let difference = claim.and_then(|claim| difference(claim, volume, &class.name, &sizes));
             migration.outdated.extend(difference.map(|difference| (volume.ordinal, difference)));
         }
     }
     let is_unfinished = class.is_err() || migration.is_template_outdated || !migration.outdated.is_empty();
     status.changing_since = status.changing_since.filter(|_| is_unfinished);
+    status.changing_from = status.changing_from.filter(|_| is_unfinished);
     let is_needed = (is_unfinished || is_moving) && !cluster.spec.hibernate;
     status.check_job =
-        check::observe(client, cluster, observed, class.as_ref(), is_needed, &mut migration).await?;
+        check::observe(client, cluster, observed, class.as_ref(), is_needed, has_new_volume, &mut migration)
+            .await?;
     Ok((migration, status))
 }
 
-/// Returns the status with the spec's current settings. A change starts if the class was edited, or the size was lowered below that of
-/// the volumes. Any further edit restarts it.
+/// Returns the status with the spec's current settings. An edit may [start](starts_change) a change, and any further edit restarts it.
 fn record_edit(
     cluster: &KeyValueCluster,
     template: Option<&PersistentVolumeClaim>,
     now: Timestamp,
 ) -> StorageStatus {
-    let (size, class) = (&cluster.spec.storage.size, &cluster.spec.storage.storage_class_name);
-    let status = cluster.status.as_ref();
-    let previous = status.and_then(|status| status.storage.clone()).unwrap_or_else(|| StorageStatus {
-        size: size.clone(),
-        storage_class_name: template.map_or(class.as_ref(), class_of).cloned(),
-        ..StorageStatus::default()
-    });
-    let is_below = |other: &String| quantity::bytes(size) < quantity::bytes(other);
-    let shrinks =
-        is_below(&previous.size) && status.and_then(|status| status.volume_size.as_ref()).is_some_and(is_below);
-    let is_edited = previous.storage_class_name != *class
-        || shrinks
-        || (previous.changing_since.is_some() && previous.size != *size);
+    let storage = &cluster.spec.storage;
+    let settings = VolumeSettings {
+        size: storage.size.clone(),
+        max_size: storage.max_size.clone().map(|size| size.0),
+        storage_class_name: storage.storage_class_name.clone(),
+    };
+    let recorded = cluster.status.as_ref().and_then(|status| status.storage.clone());
+    let mut previous =
+        recorded.unwrap_or_else(|| StorageStatus { settings: settings.clone(), ..StorageStatus::default() });
+    // The template reveals an edit that the status has missed. If the spec names no class, a webhook may have set the template's.
+    if let (Some(template), Some(_), None) = (template, &settings.storage_class_name, &previous.changing_since)
+        && previous.settings.storage_class_name == settings.storage_class_name
+    {
+        previous.settings.storage_class_name = class_of(template).cloned();
+    }
+    let is_edited = match previous.changing_since {
+        Some(_) => previous.settings != settings,
+        None => starts_change(cluster, &previous.settings),
+    };
+    if !is_edited {
+        return StorageStatus { settings, ..previous };
+    }
     // The status stores whole seconds.
     let now = Time(Timestamp::from_second(now.as_second()).unwrap_or(now));
-    let has_other_class = template.is_some_and(|template| class_of(template) != class.as_ref());
-    let changing_since =
-        previous.changing_since.filter(|_| !is_edited).or((is_edited || has_other_class).then_some(now));
+    let origin = StorageOrigin { settings: previous.settings, until: now.clone() };
     StorageStatus {
-        size: size.clone(),
-        storage_class_name: class.clone(),
-        changing_since,
+        settings,
+        changing_from: previous.changing_from.or(Some(origin)),
+        changing_since: Some(now),
         check_job: previous.check_job,
     }
+}
+
+/// Whether the spec has another class than `before`, or has lowered a size below that of the volumes.
+fn starts_change(cluster: &KeyValueCluster, before: &VolumeSettings) -> bool {
+    let storage = &cluster.spec.storage;
+    let volume_size = cluster.status.as_ref().and_then(|status| status.volume_size.as_ref());
+    let shrinks = |size: &String, earlier: Option<&String>| {
+        let is_below = |other: &String| quantity::bytes(size) < quantity::bytes(other);
+        earlier.is_some_and(is_below) && volume_size.is_some_and(is_below)
+    };
+    before.storage_class_name != storage.storage_class_name
+        || shrinks(&storage.size, Some(&before.size))
+        || storage.max_size.as_ref().is_some_and(|max| shrinks(&max.0, before.max_size.as_ref()))
 }
 
 fn class_of(claim: &PersistentVolumeClaim) -> Option<&String> {

@@ -16,9 +16,6 @@ use dynamo::ring::DATA_LEVEL_ATOMIC;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 
-const HIBERNATION_MESSAGE: &str =
-    "all pods are stopped, and their volumes are retained; remove spec.hibernate to resume";
-
 /// A condition without its timestamp and generation.
 struct ConditionValue {
     type_: &'static str,
@@ -75,7 +72,7 @@ fn ready(input: &StatusInput<'_>, health: &Health, phase: &'static str) -> Condi
             (true, phase, format!("{} nodes are serving and match the spec", responding(input.observed)))
         }
         (None, "Hibernated") if progressing(input).reason == "Settled" => {
-            (true, phase, HIBERNATION_MESSAGE.to_owned())
+            (hibernation_problem(input).is_none(), phase, hibernation_message(input))
         }
         (None, "Following") => (true, phase, standby_message(input)),
         (None, "Restoring") if let Some(reason) = clients_blocked_reason(input) => {
@@ -87,6 +84,29 @@ fn ready(input: &StatusInput<'_>, health: &Health, phase: &'static str) -> Condi
         (None, _) => (false, phase, progressing(input).message),
     };
     ConditionValue { type_: "Ready", is_true, reason, message }
+}
+
+fn hibernation_message(input: &StatusInput<'_>) -> String {
+    let volumes = hibernation_problem(input)
+        .map_or_else(|| "and their volumes are retained".to_owned(), |problem| format!("but {problem}"));
+    format!("all pods are stopped, {volumes}; remove spec.hibernate to resume")
+}
+
+/// Describes how the volumes of a hibernated cluster differ from its spec, if they do.
+fn hibernation_problem(input: &StatusInput<'_>) -> Option<String> {
+    let (name, observed) = (input.cluster.name_any(), input.observed);
+    let has_volume = |pod: &str| {
+        observed.volumes.iter().any(|volume| !volume.terminating && format!("{name}-{}", volume.ordinal) == pod)
+    };
+    let members = input.ring.iter().flat_map(|ring| {
+        ring.members.iter().filter(|member| !member.gone && ring.assigned_partitions(member.index) > 0)
+    });
+    let missing: Vec<&str> = members.map(|member| member.name.as_str()).filter(|pod| !has_volume(pod)).collect();
+    if !missing.is_empty() {
+        return Some(format!("the PVC of {} was deleted", missing.join(", ")));
+    }
+    (observed.migration.is_template_outdated || !observed.migration.outdated.is_empty())
+        .then(|| "the change to spec.storage is applied only while they run".to_owned())
 }
 
 fn standby_message(input: &StatusInput<'_>) -> String {
@@ -114,7 +134,7 @@ fn clients_blocked_reason<'a>(input: &'a StatusInput<'_>) -> Option<&'a Reason> 
 /// The `Available` condition: clients can read and write all keys.
 fn available(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
     let (is_true, reason, message) = match input.ring {
-        _ if input.is_hibernating() => (false, HIBERNATED, HIBERNATION_MESSAGE.to_owned()),
+        _ if input.is_hibernating() => (false, HIBERNATED, hibernation_message(input)),
         None if are_enough_pods_ready(input) => {
             let message =
                 "nodes are serving with their installed ring, but the operator cannot use the ring's ConfigMap";
@@ -179,7 +199,7 @@ fn degraded(input: &StatusInput<'_>, health: &Health, phase: &str) -> ConditionV
     let (is_true, reason, message) = match (health.unresponsive.as_slice(), health.restarting.as_slice()) {
         ([], _) if let Some(reason) = manual_action_reason => (true, reason.code(), reason.to_string()),
         ([], _) if let Some(invalid) = input.invalid => (true, "SpecRefused", invalid.to_string()),
-        _ if input.is_hibernating() => (false, HIBERNATED, HIBERNATION_MESSAGE.to_owned()),
+        _ if input.is_hibernating() => (false, HIBERNATED, hibernation_message(input)),
         ([], _) if !health.impairments.is_empty() => (true, "NodesSick", health.impairments.join("; ")),
         ([], _) if phase == "Degraded" => (true, "NoRing", "there is no usable ring".to_owned()),
         ([], []) => (false, "AllAnswer", format!("{} nodes are reachable", responding(input.observed))),

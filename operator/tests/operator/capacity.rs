@@ -6,7 +6,7 @@ use crate::backups::cluster as resource_with_spec;
 use crate::status::compute_status;
 use crate::world::World;
 use annulus_operator::validate::{SpecError, check_eviction, validate};
-use annulus_planner::{Action, Desired, Observation, Observed, Plan, plan};
+use annulus_planner::{Action, Desired, Observation, Observed, Plan, VolumeCheck, plan};
 use dynamo::ring::{DATA_LEVEL_POLICY, EvictionOrder, Ring, from_json, to_json};
 use dynamo::token::HashKey;
 use serde_json::json;
@@ -122,4 +122,16 @@ fn lru_and_its_alias_need_data_level_6() {
         let check_at = |level| check_eviction(&resource, Some(&Ring { level, ..Ring::default() }));
         assert_eq!((check_at(6), check_at(5)), (Ok(()), Err(SpecError::LruLevel(at_level_5.name()))));
     }
+}
+
+#[test]
+fn volume_whose_replacement_is_blocked_grows_if_it_is_nearly_full() {
+    let (mut desired, mut observed) = cluster_using(8 * GIB);
+    desired.volume_bytes_max = 100 << 30;
+    observed.migration.outdated = (0..3).map(|ordinal| (ordinal, "another class".to_owned())).collect();
+    observed.migration.bytes = 10 << 30;
+    observed.migration.check = VolumeCheck::Failing("no such class".to_owned());
+    assert_eq!(next_expansion(&desired, &observed), Some(("data-demo-0".to_owned(), 15)));
+    observed.volumes[0].bytes = 15 << 30;
+    assert_eq!(next_expansion(&desired, &observed), None, "the other volumes have room");
 }

@@ -5,6 +5,7 @@ use crate::status::compute_status;
 use crate::world::World;
 use annulus_operator::build::REQUEST_ANNOTATION;
 use annulus_operator::crd::JobPhase;
+use annulus_operator::jobs::plan_for_invalid_spec;
 use annulus_operator::metrics::{ClusterLabels, Metrics};
 use annulus_planner::{Plan, plan_repair};
 use kube::ResourceExt;
@@ -124,4 +125,34 @@ fn jobs_stop_and_only_those_of_the_spec_start_again() {
     let tasks: Vec<&str> = plan.create.iter().map(|job| job.labels()["annulus.dev/task"].as_str()).collect();
     assert_eq!(tasks, ["archive", "restore"]);
     assert_eq!(plan.cron_job.unwrap().spec.unwrap().suspend, None);
+}
+
+#[test]
+fn hibernated_cluster_is_not_ready_if_its_volumes_are_missing_or_outdated() {
+    let mut world = World::new(3, 1);
+    world.converge();
+    hibernate(&mut world);
+    let (mut deleted, mut outdated) = (world.observe(), world.observe());
+    deleted.volumes.remove(1);
+    outdated.migration.outdated.insert(0, "another class".to_owned());
+    for (observed, expected) in [(deleted, "the PVC of demo-1 was deleted"), (outdated, "spec.storage")] {
+        let status =
+            compute_status(&observed, &Plan::default(), None, &mut cluster(&json!({"hibernate": true})), 0);
+        let ready = status.conditions.iter().find(|condition| condition.type_ == "Ready").unwrap();
+        assert!(ready.status == "False" && ready.message.contains(expected), "{ready:?}");
+        assert!(status.conditions.iter().all(|condition| !condition.message.contains("are retained")));
+    }
+}
+
+#[test]
+fn archiver_runs_until_the_nodes_stop() {
+    let mut world =
+        JobsWorld::with_ring(&json!({"hibernate": true, "backup": {"to": "pvc://a/b", "continuous": {}}}));
+    world.status().data_level = Some(6);
+    world.observed.are_nodes_running = true;
+    assert_eq!(world.reconcile().create.len(), 1);
+    assert!(world.reconcile().delete.is_empty());
+    assert!(plan_for_invalid_spec(&world.cluster, &world.observed).delete.is_empty());
+    world.observed.are_nodes_running = false;
+    assert_eq!(world.reconcile().delete.len(), 1);
 }

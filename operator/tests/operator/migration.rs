@@ -4,8 +4,9 @@
 mod observation;
 
 use crate::world::{self, World};
-use annulus_planner::{Reason, VolumeCheck, plan_repair};
-use dynamo::ring::Quorums;
+use annulus_planner::{Action, Observation, Reason, VolumeCheck, plan, plan_repair};
+use dynamo::ring::{MemberState, Quorums};
+use dynamo::token::HashKey;
 
 fn converged(replicas: u32, (n, r, w): (u8, u8, u8), seed: u64) -> World {
     let mut world = World::new(replicas, seed);
@@ -141,4 +142,97 @@ fn pending_pod_keeps_a_volume_that_may_have_the_only_copy_of_a_write() {
     (0..100).for_each(|_| drop(world.tick()));
     assert_eq!(replacements(&world), 0);
     assert!(world.tick().waiting.iter().any(|reason| reason.to_string().contains("the only copy")));
+}
+
+/// Runs until the planner replaces a volume, and returns without executing that action.
+fn run_until_replacement(world: &mut World) {
+    let mut is_due = false;
+    for _ in 0..500 {
+        world.tick_with(|desired, observed| {
+            let mut plan = plan(desired, observed, HashKey([0; 16]));
+            is_due = plan.action.take_if(|action| matches!(action, Action::ReplaceVolume { .. })).is_some();
+            plan
+        });
+        if is_due {
+            return;
+        }
+    }
+    panic!("{:?}", world.actions);
+}
+
+#[test]
+fn drained_node_stays_empty_if_only_its_claim_was_deleted() {
+    for (replicas, quorums) in [(3, (3, 1, 1)), (4, (3, 1, 1)), (2, (2, 2, 2)), (1, (1, 1, 1))] {
+        let mut world = converged(replicas, quorums, 1);
+        toggle_class(&mut world);
+        run_until_replacement(&mut world);
+        world.volumes.get_mut(&0).unwrap().deleted = true;
+        world.migration.check = VolumeCheck::NotStarted;
+        let incarnation = world.volumes[&0].node.incarnation;
+        for _ in 0..50 {
+            world.tick();
+            let member = world.ring().unwrap().member_by_incarnation(incarnation);
+            assert!(member.is_none_or(|member| member.state == MemberState::Leaving), "{quorums:?}");
+        }
+        finish(&mut world);
+    }
+}
+
+#[test]
+fn drain_continues_although_it_fills_the_other_nodes() {
+    let mut world = converged(2, (1, 1, 1), 1);
+    toggle_class(&mut world);
+    (world.disk_bytes, world.migration.bytes) = (10 << 30, 5 << 30);
+    for _ in 0..300 {
+        world.tick_with(|desired, observed| {
+            // The nodes store 4 GiB in total.
+            let mut observed = observed.clone();
+            observed.volumes.iter_mut().for_each(|volume| volume.actual_bytes = 10 << 30);
+            let ring = observed.ring().unwrap().clone();
+            for pod in &mut observed.pods {
+                let Observation::Serving(node) = &mut pod.node else { continue };
+                let member = ring.member_by_incarnation(node.incarnation);
+                let partitions = member.map_or(0, |member| ring.assigned_partitions(member.index));
+                if node.status.bytes > 0 {
+                    node.status.bytes = (4 << 30) * partitions as u64 / ring.partitions.len() as u64;
+                }
+            }
+            plan(desired, &observed, HashKey([0; 16]))
+        });
+    }
+    assert_eq!(replacements(&world), 2);
+}
+
+#[test]
+fn no_further_node_is_drained_while_a_replacement_cannot_start() {
+    for (replicas, quorums) in [(3, (1, 1, 1)), (5, (3, 1, 1))] {
+        let mut world = converged(replicas, quorums, 1);
+        toggle_class(&mut world);
+        run_until_replacement(&mut world);
+        let old_pod = world.pods[&0].uid.clone();
+        for _ in 0..300 {
+            // As with a class that has no provisioner, the check passes without a Job.
+            world.migration.check = VolumeCheck::Passed;
+            world.pods.get_mut(&0).into_iter().for_each(|pod| pod.silent = pod.uid != old_pod);
+            world.tick();
+        }
+        assert_eq!(replacements(&world), 1, "{quorums:?}");
+        world.restore_responses();
+        finish(&mut world);
+    }
+}
+
+#[test]
+fn pods_that_cannot_be_rebuilt_ask_for_their_old_hosts() {
+    for (replicas, quorums) in [SHAPES[0], SHAPES[2]] {
+        let mut world = converged(replicas, quorums, 1);
+        world.desired.moves_volumes = true;
+        change_hosts(&mut world);
+        world.pods.clear();
+        (0..100).for_each(|_| drop(world.tick()));
+        let waiting = world.tick().waiting;
+        let advice = waiting.iter().find(|reason| reason.needs_help()).map(Reason::to_string);
+        assert!(advice.is_some_and(|advice| advice.contains("allow the old hosts again")), "{waiting:?}");
+        assert_eq!(replacements(&world), 0);
+    }
 }

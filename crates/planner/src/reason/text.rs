@@ -165,7 +165,11 @@ impl Reason {
                 f,
                 "the remaining volumes are kept, because the data of {pod} would not fit on a new one; set spec.storage.size to {needed_mebibytes}Mi or more, add nodes, or delete keys"
             ),
-            Self::VolumeOnWrongHost { pod, host } => write!(
+            Self::VolumeOnWrongHost { pod, host, needs_host: true } => write!(
+                f,
+                "{pod} cannot start, because its volume is local to {host}, and it cannot be rebuilt from the other nodes; allow the old hosts again in spec.podTemplate, and move the nodes once all of them run"
+            ),
+            Self::VolumeOnWrongHost { pod, host, needs_host: false } => write!(
                 f,
                 "{pod} cannot start with the nodeSelector or affinity of spec.podTemplate, because its volume is local to {host}; to move the nodes to new volumes one at a time, set spec.storage.onHostChange to Replace, or else revert the change"
             ),

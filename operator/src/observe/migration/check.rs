@@ -21,16 +21,17 @@ const FAILING_AFTER: SignedDuration = SignedDuration::from_mins(2);
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// Sets the state of the check in `migration`. Returns the name of the check's Job, as long as one is needed or exists. `class` is an
-/// error if the classes cannot be read.
+/// error if the classes cannot be read. `has_new_volume` says whether the change in progress has already provisioned a volume.
 pub(super) async fn observe(
     client: &Client,
     cluster: &KeyValueCluster,
     observed: &Observed,
     class: Result<&TargetClass, &String>,
     is_needed: bool,
+    has_new_volume: bool,
     migration: &mut Migration,
 ) -> Result<Option<String>, ObserveError> {
-    let (old, new) = partition(&observed.volumes, migration);
+    let old = old_volumes(&observed.volumes, migration);
     // Each replacement and each edit gets a check of its own.
     let name = is_needed.then(|| build::volume_check_name(cluster, old.iter().map(|volume| &volume.uid)));
     let jobs: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
@@ -44,7 +45,6 @@ pub(super) async fn observe(
     if !is_needed {
         return Ok(obsolete.first().map(ResourceExt::name_any));
     }
-    let has_new_volume = new.iter().any(|volume| volume.ordinal < cluster.spec.replicas.unsigned_abs());
     migration.check = match class
         .map(|class| (class, class.object.as_ref().filter(|class| class.provisioner != NO_PROVISIONER)))
     {
@@ -62,11 +62,10 @@ pub(super) async fn observe(
     Ok(name)
 }
 
-/// Splits the volumes in use into those to replace and the others.
-fn partition<'a>(volumes: &'a [Volume], migration: &Migration) -> (Vec<&'a Volume>, Vec<&'a Volume>) {
-    volumes.iter().filter(|volume| volume.bound && !volume.terminating).partition(|volume| {
-        migration.outdated.contains_key(&volume.ordinal) || migration.misplaced.contains_key(&volume.ordinal)
-    })
+/// Returns the volumes in use that are to be replaced.
+fn old_volumes<'a>(volumes: &'a [Volume], migration: &Migration) -> Vec<&'a Volume> {
+    let is_old = |ordinal| migration.outdated.contains_key(ordinal) || migration.misplaced.contains_key(ordinal);
+    volumes.iter().filter(|volume| volume.bound && !volume.terminating && is_old(&volume.ordinal)).collect()
 }
 
 /// Looks for a volume that a new claim could bind, and that a pod could use.

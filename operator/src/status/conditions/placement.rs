@@ -1,6 +1,6 @@
 //! The conditions that follow from where the replicas are: which failures the cluster survives, and whether all pods add capacity.
 
-use super::{ConditionValue, HIBERNATION_MESSAGE};
+use super::{ConditionValue, hibernation_message};
 use crate::build::{HOST_LABEL, ZONE_LABEL};
 use crate::crd::HIBERNATED;
 use crate::status::{Health, StatusInput};
@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 pub(super) fn fault_tolerant(input: &StatusInput<'_>, health: &Health) -> ConditionValue {
     let condition = |is_true, reason, message| ConditionValue { type_: "FaultTolerant", is_true, reason, message };
     if input.is_hibernating() {
-        return condition(false, HIBERNATED, HIBERNATION_MESSAGE.to_owned());
+        return condition(false, HIBERNATED, hibernation_message(input));
     }
     let Some(ring) = input.ring else { return condition(false, "NoRing", "there is no usable ring".to_owned()) };
     let Some(failure) = health.worst_failures.iter().find(|failure| failure.partitions > 0) else {

@@ -42,6 +42,16 @@ impl Fixture {
         Self { server, cluster }
     }
 
+    /// Replaces the claim with one of 10 GiB that was created at this time.
+    fn set_claim(&self, class: &str, created_at: &str) {
+        let claim = json!({
+            "metadata": {"name": "data-demo-0", "uid": "0", "creationTimestamp": created_at},
+            "spec": {"storageClassName": class, "volumeName": "volume", "resources": {"requests": {"storage": "10Gi"}}},
+            "status": {"phase": "Bound", "capacity": {"storage": "10Gi"}},
+        });
+        self.server.insert("/api/v1/namespaces/default/persistentvolumeclaims", list(json!([claim])));
+    }
+
     async fn reconcile(&mut self) -> Snapshot {
         let nodes = NodeClient { timeout: Duration::from_millis(100), credentials: None };
         let snapshot = observe(&self.server.client(), &nodes, &self.cluster, None).await.unwrap();
@@ -77,6 +87,8 @@ async fn only_an_edit_of_the_class_or_a_lower_size_replaces_volumes() {
         (class("fast"), ["fast", "10Gi", "10Gi"], json!({}), Some(10)),
         (size("10Gi"), plain, size("5Gi"), Some(5)),
         (growing("20Gi", "99Gi"), grown, growing("10Gi", "30Gi"), Some(30)),
+        (growing("10Gi", "99Gi"), grown, growing("20Gi", "20Gi"), Some(20)),
+        (growing("10Gi", "99Gi"), grown, growing("10Gi", "60Gi"), None),
         (growing("10Gi", "99Gi"), grown, json!({"maxSize": "99Gi", "storageClassName": "fast"}), Some(50)),
     ] {
         let migration = Fixture::new(&before, claim).edit(after.clone()).await.observed.migration;
@@ -151,5 +163,44 @@ async fn only_a_local_volume_on_an_excluded_host_is_misplaced() {
             let misplaced = fixture.reconcile().await.observed.migration.misplaced;
             assert_eq!(misplaced.get(&0).map(String::as_str), is_misplaced.then_some("host"), "{template} {pod}");
         }
+    }
+}
+
+#[tokio::test]
+async fn reverted_edit_keeps_the_volumes_from_before_it() {
+    for claim in [["former-default", "10Gi", "10Gi"], ["slow", "20Gi", "20Gi"]] {
+        let mut fixture = Fixture::new(&json!({}), claim);
+        fixture.edit(json!({"storageClassName": "mistyped"})).await;
+        fixture.edit(json!({"storageClassName": "mistyped-again"})).await;
+        let reverted = fixture.edit(json!({})).await;
+        assert!(reverted.observed.migration.outdated.is_empty(), "{claim:?}");
+        assert_eq!(json!(reverted.storage), json!({"size": "10Gi"}));
+    }
+}
+
+#[tokio::test]
+async fn reverted_edit_replaces_the_volumes_that_it_created() {
+    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+    let since = fixture.edit(json!({"storageClassName": "fast"})).await.storage.changing_since.unwrap();
+    fixture.set_claim("fast", &since.0.to_string());
+    assert!(fixture.edit(json!({})).await.observed.migration.outdated.contains_key(&0));
+}
+
+#[tokio::test]
+async fn volume_from_before_the_edit_does_not_replace_the_check() {
+    let mut fixture = Fixture::new(&json!({}), ["kept", "10Gi", "10Gi"]);
+    fixture.set_claim("kept", "2020-01-01T00:00:00Z");
+    let class = json!({"metadata": {"name": "kept"}, "provisioner": "csi", "reclaimPolicy": "Retain"});
+    fixture.server.insert("/apis/storage.k8s.io/v1/storageclasses", list(json!([class])));
+    let migration = fixture.edit(json!({"storageClassName": "kept"})).await.observed.migration;
+    assert_eq!(migration.check, VolumeCheck::NotStarted);
+}
+
+#[tokio::test]
+async fn class_that_a_webhook_added_to_the_template_starts_no_change() {
+    let mut fixture = Fixture::new(&json!({"storageClassName": "fast"}), ["fast", "10Gi", "10Gi"]);
+    fixture.cluster.spec.storage.storage_class_name = None;
+    for _ in 0..2 {
+        assert_eq!(fixture.reconcile().await.storage.changing_since, None);
     }
 }
