@@ -4,8 +4,8 @@
 //! The affected nodes therefore move to new volumes, one at a time. A node gives up its volume only when the other nodes are certain
 //! to have all its data. With replication factor n = 1, the node is first [drained](super::drain).
 
-use super::replace::{replace_volume, unmet_precondition};
-use super::{Action, Desired, Observed, Pod, Reason, Volume, drain, prove_removable};
+use super::replace::{is_leaving, replace_volume, unmet_precondition};
+use super::{Action, Desired, Observed, Pod, Reason, Volume, prove_removable};
 use dynamo::ring::Ring;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -27,10 +27,10 @@ fn affected_pods<'a>(desired: &Desired, observed: &'a Observed) -> impl Iterator
 /// the pod. That node must not accept writes again.
 pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
     let is_unreplicated = desired.quorums.n == 1;
-    let is_leaving = |pod: &Pod| observed.ring().is_some_and(|ring| drain::is_leaving(ring, pod));
+    let is_draining = |pod: &Pod| observed.ring().is_some_and(|ring| is_leaving(ring, pod));
     affected_pods(desired, observed)
-        .filter(|(_, pod)| is_leaving(pod) || (is_unreplicated && pod.serving().is_some()))
-        .min_by_key(|(_, pod)| !is_leaving(pod))
+        .filter(|(_, pod)| is_draining(pod) || (is_unreplicated && pod.serving().is_some()))
+        .min_by_key(|(_, pod)| !is_draining(pod))
         .map(|(volume, _)| volume.ordinal)
 }
 

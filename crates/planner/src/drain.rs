@@ -1,19 +1,13 @@
 //! Chooses the node to *drain*: it leaves the ring, which transfers its data to the other nodes, before it gives up its volume. That is
 //! necessary if the other replicas may lack its data, or cannot serve without it. If there are no spare nodes, one is added temporarily.
 
-use super::{Desired, Observed, Pod, deleted_claims, migration};
-use dynamo::ring::{Member, MemberState, Ring};
+use super::{Desired, Observed, deleted_claims, migration};
+use dynamo::ring::{Member, MemberState};
 use std::borrow::Cow;
 
 /// Returns the ordinal of the node to drain, if any.
 pub(super) fn ordinal(desired: &Desired, observed: &Observed) -> Option<u32> {
     deleted_claims::ordinal_to_drain(desired, observed).or_else(|| migration::ordinal_to_drain(desired, observed))
-}
-
-/// Whether the node of a pod is serving, and is leaving the ring.
-pub(super) fn is_leaving(ring: &Ring, pod: &Pod) -> bool {
-    let member = pod.serving().and_then(|node| ring.member_by_incarnation(node.incarnation));
-    member.is_some_and(|member| member.state == MemberState::Leaving)
 }
 
 /// Returns the desired state, with one more node while a drain would leave fewer nodes than replicas.

@@ -6,8 +6,7 @@
 //! current spec, so reverting the edit replaces the new volumes in the same way.
 
 use super::deleted_claims::condition_to_await;
-use super::drain::is_leaving;
-use super::replace::{replace_volume, unmet_precondition};
+use super::replace::{is_leaving, replace_volume, unmet_precondition};
 use super::{Action, Desired, Observed, Pod, Reason, Volume, VolumeCheck, Workload, capacity, rollout};
 use dynamo::ring::{Member, MemberState, Ring};
 use std::collections::BTreeSet;

@@ -9,7 +9,7 @@
 
 use super::{Action, Desired, Observed, Pod, Quarantine, Reason, Volume};
 use annulus_proto::v1::quarantine;
-use dynamo::ring::{Member, Placement, Ring};
+use dynamo::ring::{Member, MemberState, Placement, Ring};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -224,4 +224,10 @@ pub(super) fn unmet_precondition(
         })
     };
     observed.pods.iter().find(has_pending_hints).map(|pod| format!("{} has delivered its hints", pod.name))
+}
+
+/// Whether the node of a pod is serving, and is leaving the ring.
+pub(super) fn is_leaving(ring: &Ring, pod: &Pod) -> bool {
+    let member = pod.serving().and_then(|node| ring.member_by_incarnation(node.incarnation));
+    member.is_some_and(|member| member.state == MemberState::Leaving)
 }
