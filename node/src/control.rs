@@ -150,7 +150,7 @@ fn build_status(service: &ControlService, unreachable: &[Arc<Peer>]) -> NodeStat
         symptoms: service.peers.symptoms(),
         commit_age_ms: u64::try_from(service.peers.diagnosis().commit_age.as_millis()).unwrap_or(u64::MAX),
         hint_targets: service.replica.hints.targets().into_iter().map(uuid_bytes).collect(),
-        database_keys: service.replica.keys_by_database().to_vec(),
+        database_keys: overview.databases.to_vec(),
     }
 }
 
