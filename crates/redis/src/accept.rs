@@ -97,7 +97,7 @@ pub async fn serve<I, IO>(
                 // Forget the addresses of cluster-aware clients that disconnected long ago.
                 server.broker.expire_cluster_clients(|| server.clients.addresses());
                 if server.acl.is_configured() {
-                    server.disconnect_revoked();
+                    server.check_logins();
                 }
                 continue;
             }

@@ -69,16 +69,16 @@ async fn new_tenant_waits_while_the_existing_one_keeps_working() -> anyhow::Resu
         expect_refusal(&kvc, "waits for database 0, in which team-a already has").await?;
         // A changed users file would reach the nodes within seconds.
         tokio::time::sleep(Duration::from_secs(15)).await;
+        wait_for_condition(&kvc, "Ready", "True").await?;
+
+        // An unused database is handed over.
+        add_newcomer(&kvc, &[4]).await?;
+        wait_until_user_is_ready("team-b").await?;
+        wait_for_condition(&kvc, "TenantsIsolated", "True").await?;
         is_done.store(true, Ordering::Relaxed);
         Ok(())
     };
     tokio::try_join!(edits, count(&url, &is_done), count(&in_database_3, &is_done))?;
-    wait_for_condition(&kvc, "Ready", "True").await?;
-
-    // An unused database is handed over.
-    add_newcomer(&kvc, &[4]).await?;
-    wait_until_user_is_ready("team-b").await?;
-    wait_for_condition(&kvc, "TenantsIsolated", "True").await?;
     let newcomer = redis_url("team-b").await?;
     for _ in 0..CONNECTIONS {
         ensure!(command_error(&newcomer, "SET shop:b y").await?.is_empty(), "the newcomer cannot write");

@@ -18,6 +18,7 @@ mod input;
 mod memory;
 mod messages;
 mod order;
+mod reassignment;
 mod replies;
 mod requests;
 mod running;
@@ -132,6 +133,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.client.mailbox.register(cx.waker());
         if self.budget.candidate.is_evicted(cx) {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, Stall::Evicted)));
+        }
+        if self.client.take_reassigned() {
+            self.follow_reassignment();
         }
         let yield_at_number = self.replies.next_number() + COMMANDS_PER_POLL_MAX;
         loop {

@@ -12,7 +12,7 @@ pub(crate) mod hot_keys;
 pub(crate) mod info;
 pub(crate) mod latency;
 mod modules;
-mod tracking;
+pub(crate) mod tracking;
 
 use crate::catalogue::table::{Id, Spec};
 use crate::commands::arguments::parse_database;
@@ -183,7 +183,7 @@ fn monitor(server: &Server, client: &Client, session: &mut Session) -> Result<Re
 }
 
 fn select(session: &mut Session, number: &Bytes) -> Result<Reply, CommandError> {
-    session.database = parse_database(number)?;
+    session.select(parse_database(number)?);
     Ok(Reply::OK)
 }
 

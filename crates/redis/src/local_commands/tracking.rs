@@ -50,7 +50,7 @@ pub(super) fn track(
 }
 
 /// Tells the broker which changed keys a connection in broadcast mode receives. Call it whenever its prefixes or its user change.
-pub(super) fn register_broadcast(server: &Server, session: &Session) {
+pub(crate) fn register_broadcast(server: &Server, session: &Session) {
     if let (Some(mailbox), Some(user)) = (&session.tracking.changed_keys, &session.user) {
         let hidden = Database::of_clients().filter(|&database| !user.may_access_database(database)).collect();
         server.broker.enable_broadcast_tracking(&session.tracking.options.prefixes, hidden, mailbox);

@@ -63,6 +63,8 @@ pub(crate) struct Client {
     closes_after_reply: AtomicBool,
     /// Whether the connection closes as soon as its sidecar can continue it on another node.
     pub(crate) should_move: AtomicBool,
+    /// Whether its user has other databases or channels than at the login.
+    is_reassigned: AtomicBool,
     /// Whether the client has closed its sending side.
     read_closed: AtomicBool,
     /// Whether the client is a sidecar: the proxy in an application's pod.
@@ -160,6 +162,7 @@ impl Clients {
             killed: AtomicBool::new(false),
             closes_after_reply: AtomicBool::new(false),
             should_move: AtomicBool::new(false),
+            is_reassigned: AtomicBool::new(false),
             read_closed: AtomicBool::new(false),
             sidecar: AtomicBool::new(false),
         });
@@ -200,14 +203,6 @@ impl Clients {
     /// Returns the IP addresses of all connected clients.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         self.open.lock().values().filter_map(|client| Some(client.endpoints.remote?.ip())).collect()
-    }
-
-    /// Stops the connections whose login has been revoked, and returns them.
-    pub(crate) fn stop_revoked(&self, is_revoked: impl Fn(&Login) -> bool) -> Vec<Arc<Client>> {
-        let mut clients = self.all();
-        clients.retain(|client| !client.is_stopped() && client.login.lock().as_ref().is_some_and(&is_revoked));
-        clients.iter().for_each(|client| client.stop());
-        clients
     }
 
     /// Makes each connection close as soon as it has no unanswered or partly received request. Unlike `stop_all`, this lets connections
@@ -269,6 +264,17 @@ impl Client {
             *self.mailbox.tenant.write() = login.user.tenant.clone();
         }
         *self.login.lock() = login;
+    }
+
+    /// Tells the connection's task that its user has other databases or channels than at the login.
+    pub(crate) fn mark_reassigned(&self) {
+        self.is_reassigned.store(true, SeqCst);
+        self.mailbox.wake();
+    }
+
+    /// Returns whether the connection was marked as reassigned, and clears the mark.
+    pub(crate) fn take_reassigned(&self) -> bool {
+        self.is_reassigned.load(SeqCst) && self.is_reassigned.swap(false, SeqCst)
     }
 
     /// Returns the connection's login.

@@ -6,6 +6,7 @@ use crate::commands::arguments::parse_database;
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
+use crate::users::user::User;
 use bytes::Bytes;
 
 /// A connection's open transaction: its queued commands and watched keys.
@@ -53,6 +54,16 @@ impl MultiState {
     /// The database in which the next queued command will run, if the transaction has selected one.
     pub(crate) fn selected(&self) -> Option<Database> {
         self.selected
+    }
+
+    /// Whether a user may execute all queued commands, starting in `database`.
+    pub(crate) fn is_permitted(&self, user: &User, mut database: Database) -> bool {
+        self.queued.iter().flatten().all(|Command { spec, arguments, .. }| {
+            if spec.id == Id::Select {
+                database = parse_database(&arguments[1]).unwrap_or(database);
+            }
+            user.permits(database, spec, arguments).is_ok()
+        })
     }
 
     /// Returns the number of watched keys.

@@ -16,7 +16,7 @@ use crate::hot_keys::HotKeys;
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts::Scripts;
 use crate::store::KeyValue;
-use crate::users::acl::Acl;
+use crate::users::acl::{Acl, LoginState};
 use bytes::Bytes;
 use dynamo::ring::DATA_LEVEL_ATOMIC;
 use std::sync::Arc;
@@ -93,13 +93,24 @@ impl Server {
         self.store.level() >= DATA_LEVEL_ATOMIC && !self.refuses_cross_slot()
     }
 
-    /// Closes the connections of users that were removed or disabled, or whose password or permissions changed. This runs
-    /// periodically. A single check at the time of the change could miss a client whose login is still in progress.
-    pub(crate) fn disconnect_revoked(&self) {
-        for client in self.clients.stop_revoked(self.acl.revocation_check()) {
-            let user = client.user();
-            self.metrics.audit.disconnected(user.as_ref().map_or("", |user| &user.name), client.endpoints.remote);
+    /// Applies changes of users to their connections. This runs periodically. A single check at the time of the change could miss a
+    /// client whose login is still in progress.
+    pub(crate) fn check_logins(&self) {
+        let check = self.acl.login_check();
+        for client in self.clients.all().iter().filter(|client| !client.is_stopped()) {
+            match client.login().as_ref().map(&check) {
+                Some(LoginState::Revoked) => self.revoke(client),
+                Some(LoginState::Reassigned(_)) => client.mark_reassigned(),
+                Some(LoginState::Current) | None => {}
+            }
         }
+    }
+
+    /// Closes a connection because its user has changed.
+    pub(crate) fn revoke(&self, client: &Client) {
+        let user = client.user();
+        self.metrics.audit.disconnected(user.as_ref().map_or("", |user| &user.name), client.endpoints.remote);
+        client.stop();
     }
 
     /// Sends an invalidation to the connection `target_id`, for `CLIENT TRACKING … REDIRECT`. Omits keys that the target's user may

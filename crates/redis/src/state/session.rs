@@ -26,6 +26,8 @@ pub(crate) struct Session {
     pub(crate) consistency: Consistency,
     /// The selected database.
     pub(crate) database: Database,
+    /// Bit mask of the databases that the client has selected so far. It may still watch or cache their keys.
+    ever_selected: u16,
     /// The client's pub/sub subscriptions.
     pub(crate) subscriptions: Subscriptions,
     /// Whether the client has sent `MONITOR`.
@@ -108,6 +110,25 @@ impl Session {
         self.user = login.as_ref().map(|login| login.user.clone());
         self.user_commands = login.as_ref().map(|login| login.commands.clone()).unwrap_or_default();
         client.log_in(login);
+    }
+
+    pub(crate) fn select(&mut self, database: Database) {
+        self.database = database;
+        self.ever_selected |= 1 << database.number();
+    }
+
+    /// Whether the session uses a database or a channel that its user would lose by becoming `next`.
+    pub(crate) fn loses_access_as(&self, next: &User) -> bool {
+        let is_used =
+            |database: &Database| database.number() == 0 || self.ever_selected >> database.number() & 1 == 1;
+        let is_lost = |database: Database| {
+            !next.may_access_database(database)
+                && self.user.as_ref().is_some_and(|user| user.may_access_database(database))
+        };
+        Database::of_clients().filter(is_used).any(is_lost)
+            || !self.transaction.is_permitted(next, self.database)
+            || !self.subscriptions.channels().all(|channel| next.may_subscribe(channel))
+            || (self.is_monitor && !next.may_monitor())
     }
 
     /// Whether the server may push messages to the connection. A RESP3 connection may get messages even without a subscription,

@@ -44,6 +44,11 @@ impl Subscriptions {
         [self.channels.len(), self.patterns.len(), self.shard_channels.len()]
     }
 
+    /// Returns the channels and shard channels.
+    pub(crate) fn channels(&self) -> impl Iterator<Item = &Bytes> {
+        self.channels.iter().chain(&self.shard_channels)
+    }
+
     fn names_mut(&mut self, subscription: Subscription) -> &mut BTreeSet<Bytes> {
         match subscription {
             Subscription::Channel => &mut self.channels,

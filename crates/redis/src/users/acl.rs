@@ -39,6 +39,16 @@ pub struct Login {
     credential: Credential,
 }
 
+/// How a login compares with the current users.
+#[derive(Debug)]
+pub(crate) enum LoginState {
+    Current,
+    /// Only the user's [share](User::has_same_share) has changed. Contains the login with the new share.
+    Reassigned(Login),
+    /// The user was removed or disabled, its password or its rules have changed, or a token login is older than `TOKEN_LOGIN_MAX`.
+    Revoked,
+}
+
 /// The credential that a client authenticated with.
 #[derive(Clone, Debug)]
 enum Credential {
@@ -200,9 +210,8 @@ impl Acl {
         user.accepts(password) || (user.is_enabled() && self.file.as_ref().is_some_and(was_accepted))
     }
 
-    /// Returns a predicate for revoked logins: the user was removed or disabled, the password or the permissions changed, or a
-    /// token login is older than `TOKEN_LOGIN_MAX`.
-    pub(crate) fn revocation_check(&self) -> impl Fn(&Login) -> bool + use<'_> {
+    /// Returns a function that compares logins with the current users.
+    pub(crate) fn login_check(&self) -> impl Fn(&Login) -> LoginState + use<'_> {
         let users = self.users();
         move |login| {
             let current = users.get(&login.user.name);
@@ -213,9 +222,14 @@ impl Acl {
                     current.filter(|user| user.is_enabled() && Instant::now() < *until).cloned()
                 }
             };
-            !current.is_some_and(|current| {
-                Arc::ptr_eq(&current, &login.user) || current.has_same_permissions(&login.user)
-            })
+            match current {
+                Some(user) if Arc::ptr_eq(&user, &login.user) => LoginState::Current,
+                Some(user) if user.has_same_rules(&login.user) => match user.has_same_share(&login.user) {
+                    true => LoginState::Current,
+                    false => LoginState::Reassigned(Login { user, ..login.clone() }),
+                },
+                _ => LoginState::Revoked,
+            }
         }
     }
 

@@ -162,13 +162,17 @@ impl User {
         self.enabled && (self.any_password || self.passwords.contains(password))
     }
 
-    /// Whether both users have exactly the same permissions.
-    pub(crate) fn has_same_permissions(&self, other: &Self) -> bool {
+    /// Whether both users have the same commands, key patterns, channel patterns and tenant.
+    pub(crate) fn has_same_rules(&self, other: &Self) -> bool {
         self.commands == other.commands
             && self.keys == other.keys
             && self.channels == other.channels
-            && self.databases == other.databases
-            && self.tenant == other.tenant
+            && self.tenant.name == other.tenant.name
+    }
+
+    /// Whether both users have the same *share*: the databases and channels that other tenants leave to them.
+    pub(crate) fn has_same_share(&self, other: &Self) -> bool {
+        self.databases == other.databases && self.tenant.foreign_prefixes == other.tenant.foreign_prefixes
     }
 
     /// Whether the user has all permissions.

@@ -4,7 +4,7 @@
 //! `connect` starts a server with an in-memory store, and opens a raw TCP connection to it. `exchange` sends a request on such a
 //! connection, and asserts the next bytes received.
 
-use crate::memory::{TestServer, acl_file, connect, exchange, open_connection};
+use crate::memory::{TestServer, acl_file, connect, exchange, is_closed, open_connection};
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, RedisResult, Value};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -182,4 +182,36 @@ async fn keyspace_notifications_are_limited_to_the_databases_of_the_user() {
     }
     let event = "*4\r\n$8\r\npmessage\r\n$11\r\n__keyevent*\r\n$18\r\n__keyevent@1__:del\r\n$3\r\nown\r\n";
     exchange(&mut app, b"", event).await;
+}
+
+#[tokio::test]
+async fn loss_of_a_database_closes_only_the_connections_that_use_it() {
+    let (directory, config) = acl_file("user app on >secret ~* &* +@all\n");
+    let (server, _) = connect(config).await;
+    let open = async |request: &str, reply: &str| {
+        let mut connection = TcpStream::connect(server.address).await.unwrap();
+        exchange(&mut connection, format!("AUTH app secret\r\n{request}").as_bytes(), &format!("+OK\r\n{reply}"))
+            .await;
+        connection
+    };
+    let mut idle = open("SELECT 3\r\n", "+OK\r\n").await;
+    let mut blocked = open("BLPOP jobs 0\r\n", "").await;
+    let mut queueing = open("MULTI\r\nSET k 1\r\n", "+OK\r\n+QUEUED\r\n").await;
+    let mut subscriber = open("SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
+    let affected = [
+        open("SELECT 4\r\nBLPOP jobs 0\r\n", "+OK\r\n").await,
+        open("SELECT 4\r\nWATCH k\r\nSELECT 0\r\n", "+OK\r\n+OK\r\n+OK\r\n").await,
+        open("MULTI\r\nMOVE k 4\r\n", "+OK\r\n+QUEUED\r\n").await,
+        open("MULTI\r\nSELECT 4\r\n", "+OK\r\n+QUEUED\r\n").await,
+    ];
+
+    std::fs::write(directory.path().join("users.acl"), "user app on >secret ~* &* +@all db=0,1,2,3\n").unwrap();
+    for mut connection in affected {
+        assert!(is_closed(&mut connection).await);
+    }
+    exchange(&mut idle, b"SELECT 4\r\n", "-NOPERM No permissions to access database\r\n").await;
+    exchange(&mut idle, b"SELECT 0\r\nLPUSH jobs 1\r\nPUBLISH news x\r\n", "+OK\r\n:1\r\n:1\r\n").await;
+    exchange(&mut blocked, b"", "*2\r\n$4\r\njobs\r\n$1\r\n1\r\n").await;
+    exchange(&mut queueing, b"EXEC\r\n", "*1\r\n+OK\r\n").await;
+    exchange(&mut subscriber, b"", "*3\r\n$7\r\nmessage\r\n").await;
 }

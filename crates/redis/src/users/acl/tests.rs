@@ -233,14 +233,13 @@ async fn replaced_password_stays_valid_during_the_overlap() {
     let first_login = acl.authenticate(b"default", b"first", /* client address */ None).unwrap();
     write("# overlap\nuser default on >second +@all\n", 2);
     assert_eq!([login(&acl, "default", "first"), login(&acl, "default", "second")], [Ok(()), Ok(())]);
-    // `revocation_check` returns a predicate that is true for a revoked login.
-    assert!(!acl.revocation_check()(&first_login));
+    assert!(matches!(acl.login_check()(&first_login), LoginState::Current));
     tokio::time::advance(PASSWORD_OVERLAP).await;
     assert_eq!(
         [login(&acl, "default", "first"), login(&acl, "default", "second")],
         [Err(LoginError::Wrong), Ok(())]
     );
-    assert!(acl.revocation_check()(&first_login));
+    assert!(matches!(acl.login_check()(&first_login), LoginState::Revoked));
     write("user default on >third +@all\n", 3);
     assert_eq!(
         [login(&acl, "default", "second"), login(&acl, "default", "third")],
@@ -309,9 +308,9 @@ async fn service_account_login_expires() {
     let token = tokens["rs256"].as_str().unwrap().as_bytes();
     let login = acl.authenticate(b"system:serviceaccount:search:web", token, None).unwrap();
     tokio::time::advance(TOKEN_LOGIN_MAX / 2).await;
-    assert!(!acl.revocation_check()(&login));
+    assert!(matches!(acl.login_check()(&login), LoginState::Current));
     tokio::time::advance(TOKEN_LOGIN_MAX).await;
-    assert!(acl.revocation_check()(&login));
+    assert!(matches!(acl.login_check()(&login), LoginState::Revoked));
     std::fs::write(&users, "user other on ~* +@all\n").unwrap();
     let acl = Acl::open(&settings);
     let refused = acl.authenticate(b"system:serviceaccount:search:web", token, None).unwrap_err();

@@ -50,7 +50,7 @@ impl User {
         }
     }
 
-    fn may_subscribe(&self, channel: &[u8]) -> bool {
+    pub(crate) fn may_subscribe(&self, channel: &[u8]) -> bool {
         self.channels.iter().any(|allowed| glob::matches(allowed, channel)) && !self.tenant.is_foreign(channel)
     }
 }
