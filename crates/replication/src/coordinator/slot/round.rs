@@ -121,8 +121,9 @@ impl<'a> Round<'a> {
             }
             _ => false,
         };
-        // The whole message, the one with patches, and the one that also omits the previous batch.
-        let (me, mut encodings) = (placement.installed.me, [const { None }; 3]);
+        let me = placement.installed.me;
+        // Each form of the message is encoded at most once.
+        let (mut whole, mut with_previous, mut without_previous) = (None, None, None);
         let patched = shortening.and_then(|how| how.patched.as_ref());
         self.outstanding += members.len();
         for &member in members.iter().filter(|&&member| me != Some(member)) {
@@ -133,10 +134,10 @@ impl<'a> Round<'a> {
                         && cluster.peers.by_index(member).is_some_and(|peer| peer.hello().supports_patches) =>
                 {
                     let items = patched.unwrap_or(&proposal.items);
-                    encodings[1 + usize::from(omits_previous)]
-                        .get_or_insert_with(|| self.encode_shortened(proposal, keys, items, omits_previous))
+                    let encoded = if omits_previous { &mut without_previous } else { &mut with_previous };
+                    encoded.get_or_insert_with(|| self.encode_shortened(proposal, keys, items, omits_previous))
                 }
-                _ => encodings[0].get_or_insert_with(|| placement.paxos_message(&message, cluster.replica.now())),
+                _ => whole.get_or_insert_with(|| placement.paxos_message(&message, cluster.replica.now())),
             };
             self.send_to_peer(member, request.clone());
             self.sent.push(Sent { member, request: request.clone(), resends: 0, is_expected_to_accept });
