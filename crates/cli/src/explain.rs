@@ -41,8 +41,8 @@ pub fn explain(resource: &DynamicObject, ring: Option<&Ring>, events: &[ClusterE
     for condition in status["conditions"].as_array().into_iter().flatten() {
         let (kind, is_true) = (condition["type"].as_str().unwrap_or("?"), condition["status"] == "True");
         let is_omitted = match kind {
-            // `Ready` is never shown, because it only repeats the phase and `Progressing`.
-            "Ready" => true,
+            // `Ready` only repeats the phase and `Progressing`, unless it reports a problem with the volumes during hibernation.
+            "Ready" => is_true || condition["reason"] != "Hibernated",
             _ if condition["reason"] == "Hibernated" => true,
             // Show these warnings, even though `Valid` is true.
             "Valid" => {
@@ -87,7 +87,7 @@ fn describe_phase(phase: &str) -> &'static str {
         }
         "Paused" => "spec.paused is set: the operator observes the cluster but changes nothing",
         "Hibernating" => "spec.hibernate is set, and its pods are stopping",
-        "Hibernated" => "its pods are stopped and its volumes are retained; remove spec.hibernate to resume it",
+        "Hibernated" => "its pods are stopped; remove spec.hibernate to resume it",
         _ => "the operator has not reconciled it yet",
     }
 }
@@ -245,6 +245,15 @@ mod tests {
         assert!(!text.contains("Ready: progress"), "{text}");
         let text = explain(&resource(conditions("True", "Settled")), None, &[]);
         assert!(!text.contains("certificate message") && !text.contains("progress message"), "{text}");
+    }
+
+    #[test]
+    fn explain_shows_that_a_hibernated_cluster_has_lost_a_volume() {
+        let ready =
+            json!({"type": "Ready", "status": "False", "reason": "Hibernated", "message": "a PVC was deleted"});
+        let status = json!({"phase": "Hibernated", "observedGeneration": 4, "conditions": [ready]});
+        let text = explain(&resource(status), None, &[]);
+        assert!(text.contains("a PVC was deleted") && !text.contains("retained"), "{text}");
     }
 
     #[test]
