@@ -163,7 +163,7 @@ impl ActionExecutor<'_> {
             Action::DeleteVolume { name, uid } => {
                 self.delete::<PersistentVolumeClaim>(name, uid).await?;
             }
-            Action::ReplaceVolume { volume, volume_uid, pod, pod_uid, why: _ } => {
+            Action::ReplaceVolume { volume, volume_uid, pod, pod_uid, .. } => {
                 self.delete::<PersistentVolumeClaim>(volume, volume_uid).await?;
                 self.delete::<Pod>(pod, pod_uid).await?;
             }

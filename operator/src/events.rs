@@ -2,7 +2,7 @@
 
 use crate::crd::{JobPhase, JobStatus, SickNode};
 use crate::jobs::JobReport;
-use annulus_planner::{Action, Migration, Observed, Pod, Scaling, StoredRing};
+use annulus_planner::{Action, Observed, Pod, Scaling, StoredRing};
 use dynamo::ring::{MemberState, Ring};
 use kube::runtime::events::{Event, EventType};
 use uuid::Uuid;
@@ -66,7 +66,9 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
         Action::DeleteVolume { name, .. } => {
             vec![normal("VolumeDeleted", format!("PVC {name} was deleted after scale-in"))]
         }
-        Action::ReplaceVolume { volume, pod, why, .. } => vec![replacement_event(volume, pod, why, observed)],
+        Action::ReplaceVolume { volume, pod, why, is_planned, .. } => {
+            vec![replacement_event(volume, pod, why, *is_planned)]
+        }
         Action::GrowVolume { name, bytes } => {
             let size = crate::quantity::format_bytes(*bytes);
             vec![normal("VolumeGrown", format!("PVC {name} is being expanded to {size}"))]
@@ -81,13 +83,7 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
     }
 }
 
-fn replacement_event(volume: &str, pod: &str, why: &str, observed: &Observed) -> Event {
-    let Migration { outdated, misplaced, .. } = &observed.migration;
-    let is_planned = observed.pods.iter().find(|found| found.name == pod).is_some_and(|pod| {
-        let is_intact = pod.quarantine().is_none()
-            && observed.volume(pod.ordinal).is_some_and(|volume| volume.stranded.is_none());
-        is_intact && (outdated.contains_key(&pod.ordinal) || misplaced.contains_key(&pod.ordinal))
-    });
+fn replacement_event(volume: &str, pod: &str, why: &str, is_planned: bool) -> Event {
     let rebuild = format!("{pod} will be recreated and rebuilt from the other replicas");
     match is_planned {
         true => normal("VolumeReplaced", format!("PVC {volume} is being replaced, because {why}; {rebuild}")),

@@ -309,12 +309,14 @@ impl JobReport {
     }
 }
 
-/// Returns a reason for each Job whose pod Kubernetes refuses to create.
+/// Returns a reason for each Job or pod of a Job that Kubernetes refuses to create.
 #[must_use]
 pub fn refusals(observed: &ObservedJobs) -> Vec<Reason> {
     let refusal =
         |job: &ObservedJob| Some(Reason::JobRefused { job: job.name.clone(), why: job.refused.clone()? });
-    observed.jobs.iter().filter_map(refusal).collect()
+    let scheduled =
+        observed.cron_job_refused.clone().map(|(cron_job, why)| Reason::ScheduleRefused { cron_job, why });
+    observed.jobs.iter().filter_map(refusal).chain(scheduled).collect()
 }
 
 /// Computes the report at the end of a reconciliation. `observed` must include the Jobs that were just created.

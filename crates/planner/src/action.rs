@@ -97,6 +97,8 @@ pub enum Action {
         pod_uid: String,
         /// What is wrong with the volume.
         why: String,
+        /// Whether the volume is intact, and only no longer matches the spec.
+        is_planned: bool,
     },
     /// Request a larger size for a volume.
     GrowVolume {

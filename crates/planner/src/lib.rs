@@ -128,16 +128,9 @@ fn decide_repair(
     if failed.is_some_and(Action::writes_ring) {
         return None;
     }
-    // Replacing an intact volume repairs nothing, and the `StatefulSet` may lack the spec's pod template.
-    let is_migration = |name: &String| {
-        let mut volumes = observed.volumes.iter().filter(|volume| volume.name == *name && !volume.terminating);
-        let is_intact = |volume: &Volume| {
-            volume.stranded.is_none() && observed.pod(volume.ordinal).is_none_or(|pod| pod.quarantine().is_none())
-        };
-        volumes.any(|volume| is_intact(volume) && migration::cause(desired, observed, volume).is_some())
-    };
     let is_repair = |action: &Action| match (action, failed) {
-        (Action::ReplaceVolume { volume, .. }, _) if is_migration(volume) => false,
+        // Replacing an intact volume repairs nothing, and the `StatefulSet` may lack the spec's pod template.
+        (Action::ReplaceVolume { is_planned: true, .. }, _) => false,
         (Action::ReplaceVolume { pod, .. }, Some(Action::ReplaceVolume { pod: failed, .. })) => pod != failed,
         (Action::GrowVolume { .. }, Some(Action::GrowVolume { .. })) => false,
         // A new volume may have to grow before it can hold its predecessor's data.

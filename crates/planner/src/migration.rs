@@ -6,7 +6,7 @@
 //! current spec, so reverting the edit replaces the new volumes in the same way.
 
 use super::deleted_claims::condition_to_await;
-use super::replace::{is_leaving, replace_volume, unmet_precondition};
+use super::replace::{is_leaving, replacement, unmet_precondition};
 use super::{Action, Desired, Observed, Pod, Reason, Volume, VolumeCheck, Workload, capacity, rollout};
 use dynamo::ring::{Member, MemberState, Ring};
 use std::collections::BTreeSet;
@@ -66,9 +66,14 @@ fn is_steady(desired: &Desired, observed: &Observed, ring: &Ring) -> bool {
     };
     // The revision is unknown for a moment after each change to the `StatefulSet`, which includes adding the temporary node.
     (!workload.revision.is_empty() || workload.replicas > desired.replicas)
-        && ring.target.is_none()
-        && ring.members.iter().all(|member| member.state == MemberState::Active && !member.gone)
+        && is_settled(ring, |member| member.gone)
         && (0..desired.replicas).all(|ordinal| observed.pod(ordinal).is_some_and(is_healthy))
+}
+
+/// Whether no data moves, and all members are active and have their data.
+fn is_settled(ring: &Ring, is_gone: impl Fn(&Member) -> bool) -> bool {
+    ring.target.is_none()
+        && ring.members.iter().all(|member| member.state == MemberState::Active && !is_gone(member))
 }
 
 /// Returns the next step, and reports the progress in `waiting`. `gone` lists the members whose data no longer exists.
@@ -132,7 +137,7 @@ pub(super) fn prepare(
 }
 
 fn replace(desired: &Desired, observed: &Observed, volume: &Volume, pod: &Pod) -> Action {
-    replace_volume(volume, pod, cause(desired, observed, volume).unwrap_or_default())
+    replacement(volume, pod, cause(desired, observed, volume).unwrap_or_default(), /* is_planned */ true)
 }
 
 /// Returns `action` if the check has passed. Otherwise starts the check, or reports its state.
@@ -180,8 +185,7 @@ fn blocker(
     {
         return Some("a rolling restart is in progress".to_owned());
     }
-    let is_active = |member: &Member| member.state == MemberState::Active && !gone.contains(&member.incarnation);
-    let is_ring_settled = ring.target.is_none() && ring.members.iter().all(is_active);
+    let is_ring_settled = is_settled(ring, |member| gone.contains(&member.incarnation));
     if let Some(why) = rollout::blocker(desired, observed, workload, ring, is_ring_settled, pod) {
         return Some(why);
     }

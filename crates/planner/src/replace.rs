@@ -90,14 +90,19 @@ fn members_on_volume<'a>(ring: &'a Ring, pod: &'a Pod) -> impl Iterator<Item = &
         .filter(move |member| reported.map_or(member.name == pod.name, |reported| reported == member.incarnation))
 }
 
-/// Returns the action that deletes a volume and its pod, so that both are recreated.
+/// Returns the action that deletes a lost volume and its pod, so that both are recreated.
 pub(super) fn replace_volume(volume: &Volume, pod: &Pod, why: String) -> Action {
+    replacement(volume, pod, why, /* is_planned */ false)
+}
+
+pub(super) fn replacement(volume: &Volume, pod: &Pod, why: String, is_planned: bool) -> Action {
     Action::ReplaceVolume {
         volume: volume.name.clone(),
         volume_uid: volume.uid.clone(),
         pod: pod.name.clone(),
         pod_uid: pod.uid.clone(),
         why,
+        is_planned,
     }
 }
 

@@ -1,7 +1,6 @@
 //! The actions that prepare the replacement of volumes.
 
 use super::{ActionExecutor, ApplyError, create_or_replace};
-use crate::crd::HostChangePolicy;
 use crate::{build, observe};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::ResourceExt;
@@ -14,8 +13,7 @@ impl ActionExecutor<'_> {
         let limit_ranges = observe::limit_ranges(self.client, self.cluster).await;
         let limit_ranges = limit_ranges
             .map_err(|error| ApplyError::Read { target: error.target.to_owned(), source: error.source })?;
-        let is_moving = self.cluster.spec.storage.on_host_change == Some(HostChangePolicy::Replace)
-            && !self.snapshot.observed.migration.misplaced.is_empty();
+        let is_moving = observe::is_moving(self.cluster, &self.snapshot.observed.migration);
         let (target, size) = (format!("Job {name}"), self.snapshot.new_volume_size());
         let job = build::volume_check(
             self.cluster,

@@ -85,6 +85,8 @@ pub struct ObservedJobs {
     /// `Some` if the backup `CronJob` exists. The inner value is its fingerprint annotation, if any, with which the operator detects
     /// that the `CronJob` is out of date.
     pub cron_job_fingerprint: Option<Option<String>>,
+    /// The name of the backup `CronJob`, and why Kubernetes refuses to create its Job, if it does.
+    pub cron_job_refused: Option<(String, String)>,
     /// Jobs that an earlier cluster with the same name left behind, by name and UID.
     pub jobs_of_earlier_cluster: Vec<(String, String)>,
     /// Whether the `StatefulSet` is scaled above zero. The caller of [`jobs`] sets it.
@@ -163,8 +165,13 @@ pub async fn jobs(
     });
     let restoring = restoring.collect();
     let fingerprint = |found: &ObjectMeta| found.annotations.as_ref()?.get(FINGERPRINT_ANNOTATION).cloned();
+    let refused = match &cron_job {
+        Some(cron_job) => scheduling_error(client, cluster, cron_job, &jobs).await,
+        None => None,
+    };
     let cron_job = cron_job.map(|found| fingerprint(&found.metadata));
     Ok(ObservedJobs {
+        cron_job_refused: refused.map(|why| (cron_job_name, why)),
         jobs: join_all(observed).await,
         restores_with_live_pods: restoring,
         cron_job_fingerprint: cron_job,
@@ -172,6 +179,21 @@ pub async fn jobs(
         are_nodes_running: false,
         at: Timestamp::now(),
     })
+}
+
+/// Returns why Kubernetes refuses to create the Job of a backup that is due, if it does.
+async fn scheduling_error(
+    client: &Client,
+    cluster: &KeyValueCluster,
+    cron_job: &impl ResourceExt,
+    jobs: &[Job],
+) -> Option<String> {
+    let due = cluster.status.as_ref()?.backup.as_ref()?.due.as_ref().filter(|due| due.0 < Timestamp::now())?;
+    let backups = jobs.iter().filter(|job| job.labels().get(TASK_LABEL).is_some_and(|task| task == "backup"));
+    let last_created = backups.filter_map(ResourceExt::creation_timestamp).map(|time| time.0).max();
+    let after = last_created.max(Some(due.0 - SignedDuration::from_secs(1)));
+    let refusal = warnings::creation_error(client, cron_job, after).await;
+    refusal.inspect_err(|error| tracing::warn!(%error, "cannot read why a scheduled backup has no Job")).ok()?
 }
 
 async fn observe_job(
@@ -191,7 +213,7 @@ async fn observe_job(
     let mut refused = None;
     if !status.phase.is_final() && pod.is_none_or(state::has_ended) {
         let last_created = pod.and_then(ResourceExt::creation_timestamp).map(|time| time.0);
-        match warnings::pod_creation_error(client, job, last_created).await {
+        match warnings::creation_error(client, job, last_created).await {
             Ok(why) => refused = why,
             Err(error) => tracing::warn!(%error, "cannot read why a Job has no pod"),
         }

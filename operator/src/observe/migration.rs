@@ -33,8 +33,7 @@ pub(super) async fn observe(
     let mut migration = Migration { misplaced, ..Migration::default() };
     let template = stateful_set.and_then(build::claim_template_of);
     let mut status = record_edit(cluster, template, Timestamp::now());
-    let is_moving =
-        cluster.spec.storage.on_host_change == Some(HostChangePolicy::Replace) && !migration.misplaced.is_empty();
+    let is_moving = is_moving(cluster, &migration);
     if status.changing_since.is_none() && !is_moving && status.check_job.is_none() {
         return Ok((migration, status));
     }
@@ -46,17 +45,20 @@ pub(super) async fn observe(
         classes => Ok(TargetClass::of(cluster, classes?.items)),
     };
     migration.bytes = sizes.new;
+    let created_at = stateful_set.and_then(ResourceExt::creation_timestamp);
+    // If the spec names no class, a webhook may set the template's, and would do so again.
+    let allows_any_class = cluster.spec.storage.storage_class_name.is_none()
+        && status.changing_since.as_ref().is_none_or(|since| created_at.as_ref().is_some_and(|at| at.0 > since.0));
     migration.is_template_outdated = (status.changing_since.is_some() || is_moving)
         && template.is_some_and(|template| {
             let bytes = build::requested_size(template).and_then(|size| quantity::bytes(&size.0)).unwrap_or(0);
-            class_of(template) != cluster.spec.storage.storage_class_name.as_ref()
+            (class_of(template) != cluster.spec.storage.storage_class_name.as_ref() && !allows_any_class)
                 || !(sizes.new..=sizes.max).contains(&bytes)
         });
     let mut has_new_volume = false;
     if let (Some(since), Ok(class)) = (&status.changing_since, &class) {
         // A claim that was created from the new template is never replaced again, even if a webhook has changed it.
-        let template_since =
-            stateful_set.and_then(ResourceExt::creation_timestamp).map_or(since.0, |at| at.0.max(since.0));
+        let template_since = created_at.map_or(since.0, |at| at.0.max(since.0));
         let is_new =
             |claim: &PersistentVolumeClaim| claim.creation_timestamp().is_some_and(|at| at.0 > template_since);
         // If the edit was reverted, the volumes from before it stay, even if they differ from the spec.
@@ -86,6 +88,11 @@ pub(super) async fn observe(
         check::observe(client, cluster, observed, class.as_ref(), is_needed, has_new_volume, &mut migration)
             .await?;
     Ok((migration, status))
+}
+
+/// Whether local volumes are being moved to other hosts.
+pub(crate) fn is_moving(cluster: &KeyValueCluster, migration: &Migration) -> bool {
+    cluster.spec.storage.on_host_change == Some(HostChangePolicy::Replace) && !migration.misplaced.is_empty()
 }
 
 /// Returns the status with the spec's current settings. An edit may [start](starts_change) a change, and any further edit restarts it.

@@ -16,6 +16,7 @@ mod unlabelled;
 mod warnings;
 
 pub use jobs::{ObservedJob, ObservedJobs, StallDetector, jobs, limit_ranges};
+pub(crate) use migration::is_moving;
 pub use node_status::{SilentSince, query_node};
 pub use released::{LeftoverVolumes, unclaimed};
 pub use stable::StableObjects;
@@ -277,7 +278,7 @@ async fn workload(
     let found = found?;
     let mut workload = objects::workload(found, now);
     if pod_count < workload.replicas as usize {
-        match warnings::pod_creation_error(client, found, None).await {
+        match warnings::creation_error(client, found, None).await {
             Ok(refused) => workload.refused = refused,
             Err(error) => tracing::warn!(%error, "cannot read why pods are missing"),
         }

@@ -67,8 +67,9 @@ pub(super) async fn ephemeral_volume_error(
     Ok(None)
 }
 
-/// Returns why Kubernetes refuses to create pods for a `StatefulSet` or a Job, if it does. Ignores Events up to the time `after`.
-pub(super) async fn pod_creation_error(
+/// Returns why Kubernetes refuses to create the pods of a `StatefulSet` or a Job, or the Jobs of a `CronJob`, if it does. Ignores
+/// Events up to the time `after`.
+pub(super) async fn creation_error(
     client: &Client,
     owner: &impl ResourceExt,
     after: Option<Timestamp>,
@@ -81,17 +82,18 @@ pub(super) async fn pod_creation_error(
     Ok(latest_message(&events).and_then(|warning| rejection_message(&warning)))
 }
 
-/// Extracts a rejection by a quota, validation or admission from a warning of the `StatefulSet` or Job controller. Other failures are
+/// Extracts a rejection by a quota, validation or admission from a warning of a Kubernetes controller. Other failures are
 /// transient, and are ignored.
 fn rejection_message(warning: &str) -> Option<String> {
     const REFUSALS: [&str; 2] = [" is forbidden: ", " is invalid: "];
-    let message = match warning.split_once("Error creating: ") {
-        // Omit the name of a Job's pod, which changes with each attempt.
-        Some((_, message)) => {
-            REFUSALS.iter().find_map(|text| message.split_once(text)).map_or(message, |(_, why)| why)
-        }
-        None => warning.split_once("error: ").map_or(warning, |(_, message)| message),
-    };
+    let message =
+        match warning.split_once("Error creating: ").or_else(|| warning.split_once("Error creating job: ")) {
+            // Omit the name of the Job or its pod, which changes with each attempt.
+            Some((_, message)) => {
+                REFUSALS.iter().find_map(|text| message.split_once(text)).map_or(message, |(_, why)| why)
+            }
+            None => warning.split_once("error: ").map_or(warning, |(_, message)| message),
+        };
     let mut signs = REFUSALS.iter().chain(&[" denied the request", "failed calling webhook"]);
     signs.any(|text| warning.contains(text)).then(|| message.to_owned())
 }

@@ -118,7 +118,7 @@ async fn job_state(client: &Client, job: &Job) -> Result<VolumeCheck, ObserveErr
         return Ok(VolumeCheck::Running);
     }
     let why = match pod.map(|pod| pod.name_any()) {
-        None => warnings::pod_creation_error(client, job, None).await?,
+        None => warnings::creation_error(client, job, None).await?,
         Some(pod) => warnings::ephemeral_volume_error(client, &namespace, &pod).await?,
     };
     let why = why.map(|why| format!(": {}", why.trim_end_matches('.'))).unwrap_or_default();

@@ -204,3 +204,16 @@ async fn class_that_a_webhook_added_to_the_template_starts_no_change() {
         assert_eq!(fixture.reconcile().await.storage.changing_since, None);
     }
 }
+
+#[tokio::test]
+async fn class_that_a_webhook_added_to_the_new_template_does_not_recreate_it_again() {
+    let mut fixture = Fixture::new(&json!({"storageClassName": "fast"}), ["fast", "10Gi", "10Gi"]);
+    assert!(fixture.edit(json!({})).await.observed.migration.is_template_outdated);
+    let path = "/apis/apps/v1/namespaces/default/statefulsets/demo";
+    let mut recreated = fixture.server.get(path);
+    recreated["metadata"]["creationTimestamp"] = json!("2100-01-01T00:00:00Z");
+    recreated["spec"]["volumeClaimTemplates"][0]["spec"]["storageClassName"] = json!("slow");
+    fixture.server.insert(path, recreated);
+    let migration = fixture.reconcile().await.observed.migration;
+    assert!(!migration.is_template_outdated && migration.outdated.contains_key(&0));
+}
