@@ -80,7 +80,11 @@ impl<IO: ClientIo> Connection<'_, IO> {
             Some(_) => limits.connection_reply_bytes_max,
             None => UNAUTHENTICATED_REPLY_BYTES_MAX,
         };
+        // A blocking command can wait for any time. Meanwhile the login must not change, or it could not be revoked, and no later
+        // command may be validated. The connection still reads while it has no input, in order to notice a disconnect.
+        let is_blocked = self.scheduler.is_blocking && !self.input.unparsed.is_empty();
         !self.scheduler.changes_session
+            && !is_blocked
             && self.replies.count() < COMMANDS_MAX
             && request_bytes <= limits.connection_request_bytes_max
             && reply_bytes <= reply_bytes_max

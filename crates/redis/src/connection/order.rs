@@ -10,7 +10,7 @@
 
 use super::sequence::{MERGED_BYTES_MAX, MERGED_COMMANDS_MAX, Step};
 use crate::catalogue::sort_options::reads_other_keys;
-use crate::catalogue::table::{Access, Id, Spec};
+use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::state::command::{Command, KeyFootprint};
 use crate::store::Consistency;
 use bytes::Bytes;
@@ -41,6 +41,8 @@ pub(super) struct KeyScheduler {
     scripts: usize,
     /// Whether a command that touches all keys is in flight. No other command is then in flight.
     pub(super) is_exclusive: bool,
+    /// Whether that command is a blocking one, such as `BLPOP`.
+    pub(super) is_blocking: bool,
     /// Whether a command that [changes the session](Command::changes_session) is in flight. Later requests are not parsed until
     /// it finishes.
     pub(super) changes_session: bool,
@@ -153,6 +155,7 @@ impl KeyScheduler {
         self.writes += usize::from(writes_keys(&command));
         self.scripts += usize::from(matches!(command.footprint, KeyFootprint::Declared(_)));
         self.is_exclusive |= command.footprint == KeyFootprint::All;
+        self.is_blocking |= command.plan == Plan::Blocking;
         self.changes_session |= command.changes_session();
         let mut awaited_keys = 0;
         for hash in command.footprint.hashes() {
@@ -178,7 +181,7 @@ impl KeyScheduler {
         self.request_bytes -= command.bytes;
         self.writes -= usize::from(writes_keys(command));
         self.scripts -= usize::from(matches!(command.footprint, KeyFootprint::Declared(_)));
-        self.is_exclusive = false;
+        (self.is_exclusive, self.is_blocking) = (false, false);
         self.changes_session &= !command.changes_session();
         for hash in command.footprint.hashes() {
             let Some(lock) = self.keys.get_mut(hash) else { continue };

@@ -195,11 +195,12 @@ async fn loss_of_a_database_closes_only_the_connections_that_use_it() {
         connection
     };
     let mut idle = open("SELECT 3\r\n", "+OK\r\n").await;
-    let mut blocked = open("BLPOP jobs 0\r\n", "").await;
+    let mut blocked = open("BLPOP jobs 0\r\nMOVE k 4\r\n", "").await;
     let mut queueing = open("MULTI\r\nSET k 1\r\n", "+OK\r\n+QUEUED\r\n").await;
     let mut subscriber = open("SUBSCRIBE news\r\n", "*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n").await;
     let affected = [
         open("SELECT 4\r\nBLPOP jobs 0\r\n", "+OK\r\n").await,
+        open("SELECT 4\r\nBLPOP jobs 0\r\nRESET\r\nAUTH app secret\r\n", "+OK\r\n").await,
         open("SELECT 4\r\nWATCH k\r\nSELECT 0\r\n", "+OK\r\n+OK\r\n+OK\r\n").await,
         open("MULTI\r\nMOVE k 4\r\n", "+OK\r\n+QUEUED\r\n").await,
         open("MULTI\r\nSELECT 4\r\n", "+OK\r\n+QUEUED\r\n").await,
@@ -211,7 +212,7 @@ async fn loss_of_a_database_closes_only_the_connections_that_use_it() {
     }
     exchange(&mut idle, b"SELECT 4\r\n", "-NOPERM No permissions to access database\r\n").await;
     exchange(&mut idle, b"SELECT 0\r\nLPUSH jobs 1\r\nPUBLISH news x\r\n", "+OK\r\n:1\r\n:1\r\n").await;
-    exchange(&mut blocked, b"", "*2\r\n$4\r\njobs\r\n$1\r\n1\r\n").await;
+    exchange(&mut blocked, b"", "*2\r\n$4\r\njobs\r\n$1\r\n1\r\n-NOPERM").await;
     exchange(&mut queueing, b"EXEC\r\n", "*1\r\n+OK\r\n").await;
     exchange(&mut subscriber, b"", "*3\r\n$7\r\nmessage\r\n").await;
 }
