@@ -309,14 +309,12 @@ impl JobReport {
     }
 }
 
-/// Returns a reason for each Job or pod of a Job that Kubernetes refuses to create.
+/// Returns a reason for each Job whose pod Kubernetes refuses to create.
 #[must_use]
 pub fn refusals(observed: &ObservedJobs) -> Vec<Reason> {
     let refusal =
         |job: &ObservedJob| Some(Reason::JobRefused { job: job.name.clone(), why: job.refused.clone()? });
-    let scheduled =
-        observed.cron_job_refused.clone().map(|(cron_job, why)| Reason::ScheduleRefused { cron_job, why });
-    observed.jobs.iter().filter_map(refusal).chain(scheduled).collect()
+    observed.jobs.iter().filter_map(refusal).collect()
 }
 
 /// Computes the report at the end of a reconciliation. `observed` must include the Jobs that were just created.
@@ -381,12 +379,14 @@ fn backup_status(
     // `lastSuccess.takenOver` also fences the cluster.
     let last_success =
         last_success.map(|job| JobStatus { taken_over: job.taken_over.filter(|_| fence.is_some()), ..job });
+    let failures =
+        last_in_phase(JobPhase::Failed, previous.last_failure).into_iter().chain(observed.refused_backup.clone());
     Some(BackupStatus {
         archive,
         since: (!is_suspended).then_some(since),
         fence,
         last_success,
-        last_failure: last_in_phase(JobPhase::Failed, previous.last_failure),
+        last_failure: failures.max_by_key(|job| job.finished_at.as_ref().map(|time| time.0)),
         running: backups()
             .filter(|job| !job.phase.is_final())
             .max_by_key(|job| job.started_at.as_ref().map(|time| time.0))

@@ -46,13 +46,6 @@ pub enum Reason {
         /// The message from Kubernetes.
         why: String,
     },
-    /// Kubernetes refuses to create the Job of a scheduled backup. This reason is added outside the planner.
-    ScheduleRefused {
-        /// The `CronJob`.
-        cron_job: String,
-        /// The message from Kubernetes.
-        why: String,
-    },
     /// A tenant does not get its keys because of another tenant. This reason is added outside the planner.
     TenantRefused {
         /// The conflict, and how to resolve it.
@@ -369,7 +362,7 @@ impl Reason {
             Self::NoAnswer { .. } => "NodeSilent",
             Self::JoinerSilent { .. } => "JoinerSilent",
             Self::PodsRefused { .. } => "PodsRefused",
-            Self::JobRefused { .. } | Self::ScheduleRefused { .. } => "JobRefused",
+            Self::JobRefused { .. } => "JobRefused",
             Self::TenantRefused { .. } => "TenantRefused",
             Self::ZoneUnknown { .. } => "ZoneUnknown",
             Self::ForeignData { .. } => "ForeignData",
@@ -449,7 +442,6 @@ impl Reason {
                 | Self::ZoneUnknown { .. }
                 | Self::PodsRefused { .. }
                 | Self::JobRefused { .. }
-                | Self::ScheduleRefused { .. }
                 | Self::TenantRefused { .. }
                 | Self::VolumeDamaged { .. }
                 | Self::NodeUnable { .. }

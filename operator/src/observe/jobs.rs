@@ -6,7 +6,7 @@ use super::{ObserveError, read_error, warnings};
 use crate::build::{
     self, CLUSTER_LABEL, CLUSTER_UID_LABEL, FINGERPRINT_ANNOTATION, GUEST_OF_LABEL, PROGRESS_PORT, TASK_LABEL,
 };
-use crate::crd::{JobStatus, KeyValueCluster};
+use crate::crd::{JobPhase, JobStatus, KeyValueCluster};
 use crate::ownership;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -85,8 +85,8 @@ pub struct ObservedJobs {
     /// `Some` if the backup `CronJob` exists. The inner value is its fingerprint annotation, if any, with which the operator detects
     /// that the `CronJob` is out of date.
     pub cron_job_fingerprint: Option<Option<String>>,
-    /// The name of the backup `CronJob`, and why Kubernetes refuses to create its Job, if it does.
-    pub cron_job_refused: Option<(String, String)>,
+    /// The failure of the scheduled backup that is due, if Kubernetes refuses to create its Job.
+    pub refused_backup: Option<JobStatus>,
     /// Jobs that an earlier cluster with the same name left behind, by name and UID.
     pub jobs_of_earlier_cluster: Vec<(String, String)>,
     /// Whether the `StatefulSet` is scaled above zero. The caller of [`jobs`] sets it.
@@ -165,13 +165,13 @@ pub async fn jobs(
     });
     let restoring = restoring.collect();
     let fingerprint = |found: &ObjectMeta| found.annotations.as_ref()?.get(FINGERPRINT_ANNOTATION).cloned();
-    let refused = match &cron_job {
-        Some(cron_job) => scheduling_error(client, cluster, cron_job, &jobs).await,
+    let refused_backup = match &cron_job {
+        Some(cron_job) => refused_backup(client, cluster, cron_job, &jobs).await,
         None => None,
     };
     let cron_job = cron_job.map(|found| fingerprint(&found.metadata));
     Ok(ObservedJobs {
-        cron_job_refused: refused.map(|why| (cron_job_name, why)),
+        refused_backup,
         jobs: join_all(observed).await,
         restores_with_live_pods: restoring,
         cron_job_fingerprint: cron_job,
@@ -181,19 +181,28 @@ pub async fn jobs(
     })
 }
 
-/// Returns why Kubernetes refuses to create the Job of a backup that is due, if it does.
-async fn scheduling_error(
+/// Returns a failure if Kubernetes refuses to create the Job of a backup that is due.
+async fn refused_backup(
     client: &Client,
     cluster: &KeyValueCluster,
     cron_job: &impl ResourceExt,
     jobs: &[Job],
-) -> Option<String> {
+) -> Option<JobStatus> {
     let due = cluster.status.as_ref()?.backup.as_ref()?.due.as_ref().filter(|due| due.0 < Timestamp::now())?;
     let backups = jobs.iter().filter(|job| job.labels().get(TASK_LABEL).is_some_and(|task| task == "backup"));
     let last_created = backups.filter_map(ResourceExt::creation_timestamp).map(|time| time.0).max();
     let after = last_created.max(Some(due.0 - SignedDuration::from_secs(1)));
     let refusal = warnings::creation_error(client, cron_job, after).await;
-    refusal.inspect_err(|error| tracing::warn!(%error, "cannot read why a scheduled backup has no Job")).ok()?
+    let why = refusal
+        .inspect_err(|error| tracing::warn!(%error, "cannot read why a scheduled backup has no Job"))
+        .ok()??;
+    Some(JobStatus {
+        job: cron_job.name_any(),
+        phase: JobPhase::Failed,
+        message: Some(format!("Kubernetes refuses to create the Job: {why}")),
+        finished_at: Some(due.clone()),
+        ..JobStatus::default()
+    })
 }
 
 async fn observe_job(

@@ -5,7 +5,7 @@ use crate::fake_api::{ApiServer, owner};
 use crate::status::compute_status;
 use annulus_operator::build::{JobPurpose, build};
 use annulus_operator::crd::KeyValueCluster;
-use annulus_operator::jobs::{DesiredJobs, refusals};
+use annulus_operator::jobs::{DesiredJobs, refusals, report};
 use annulus_operator::observe;
 use annulus_planner::{Observed, Plan};
 use serde_json::{Value, json};
@@ -87,7 +87,7 @@ async fn job_whose_pod_is_refused_reports_why() {
 
 #[tokio::test]
 async fn scheduled_backup_whose_job_is_refused_reports_why() {
-    let (server, mut cluster) = (ApiServer::default(), cluster(&json!({})));
+    let (server, mut cluster) = (ApiServer::default(), cluster(&json!({"backup": {"to": "pvc://a/b"}})));
     let list = |item: Value| json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": [item]});
     let metadata =
         json!({"name": "demo-backup", "namespace": "shop", "ownerReferences": [owner("KeyValueCluster", UID)]});
@@ -95,19 +95,19 @@ async fn scheduled_backup_whose_job_is_refused_reports_why() {
     let note = r#"Error creating job: jobs.batch "demo-backup-29" is forbidden: exceeded quota: small"#;
     let event = json!({"metadata": {}, "note": note, "deprecatedLastTimestamp": "2020-01-02T03:00:00Z"});
     server.insert("/apis/events.k8s.io/v1/namespaces/shop/events", list(event));
-    let mut reasons = async |due: &str| {
+    let mut failure = async |due: &str| {
         cluster.status = serde_json::from_value(json!({"backup": {"due": due}})).unwrap();
-        refusals(&observe::jobs(&server.client(), &cluster, Duration::from_millis(100)).await.unwrap())
+        let observed = observe::jobs(&server.client(), &cluster, Duration::from_millis(100)).await.unwrap();
+        report(&cluster, &DesiredJobs::default(), &observed, observed.at).backup.unwrap().last_failure
     };
-    let [reason] = &reasons("2020-01-02T03:00:00Z").await[..] else { panic!("no reason") };
-    assert!(reason.needs_help() && reason.to_string().contains("CronJob demo-backup: exceeded quota"), "{reason}");
-    assert_eq!(reasons("2020-01-03T03:00:00Z").await, [], "a backup has succeeded since");
+    let message = failure("2020-01-02T03:00:00Z").await.unwrap().message.unwrap();
+    assert_eq!(message, "Kubernetes refuses to create the Job: exceeded quota: small");
+    assert_eq!(failure("2020-01-03T03:00:00Z").await, None, "a backup has succeeded since");
     let labels = json!({"annulus.dev/cluster-uid": UID, "annulus.dev/task": "backup"});
     let metadata =
         json!({"name": "demo-backup-29", "labels": labels, "creationTimestamp": "2020-01-02T03:01:00Z"});
-    let failed = json!({"conditions": [{"type": "Failed", "status": "True", "lastTransitionTime": "2020-01-02T03:02:00Z"}]});
-    server.insert("/apis/batch/v1/namespaces/shop/jobs", list(json!({"metadata": metadata, "status": failed})));
-    assert_eq!(reasons("2020-01-02T03:00:00Z").await, [], "the Job was created after all");
+    server.insert("/apis/batch/v1/namespaces/shop/jobs", list(json!({"metadata": metadata})));
+    assert_eq!(failure("2020-01-02T03:00:00Z").await, None, "the Job was created after all");
 }
 
 #[test]

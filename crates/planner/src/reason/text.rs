@@ -262,10 +262,6 @@ impl Reason {
                 f,
                 "Kubernetes refuses to create the pod of Job {job}: {why}; raise that limit, or set spec.jobResources to fit. Creation is retried automatically"
             ),
-            Self::ScheduleRefused { cron_job, why } => write!(
-                f,
-                "Kubernetes refuses to create a Job for CronJob {cron_job}: {why}; raise that limit. Creation is retried automatically"
-            ),
             Self::Restoring { from, progress } => {
                 write!(f, "clients are blocked until {from} is restored: {progress}")
             }
