@@ -56,15 +56,19 @@ pub(super) async fn ephemeral_volume_error(
     ] {
         let list = events.list(&ListParams::default().fields(&fields).limit(EVENTS_MAX)).await;
         let mut list = list.map_err(read_error("Events"))?.items;
-        // The scheduler warns about this while the PVC is being created. If that fails, another warning has the cause.
-        list.retain(|event| {
-            !event.note.as_ref().is_some_and(|note| note.contains("waiting for ephemeral volume"))
-        });
+        list.retain(|event| !is_waiting_for_claim(event, pod));
         if let Some(message) = latest_message(&list) {
             return Ok(Some(message));
         }
     }
     Ok(None)
+}
+
+/// Whether an Event only says that the scheduler has not seen a pod's ephemeral PVC yet. Such an Event remains after the PVC appears.
+/// If the PVC cannot be created, another warning has the cause.
+fn is_waiting_for_claim(event: &Event, pod: &str) -> bool {
+    event.reason.as_deref() == Some("FailedScheduling")
+        && event.note.as_ref().is_some_and(|note| note.contains(&format!("{pod}-data")))
 }
 
 /// Returns why Kubernetes refuses to create the pods of a `StatefulSet` or a Job, or the Jobs of a `CronJob`, if it does. Ignores
@@ -157,6 +161,30 @@ mod tests {
         let between = event(json!({"note": "another", "eventTime": "2026-01-01T00:00:05.000000Z"}));
         assert_eq!(latest_message(&[older, newest, between]), Some("secret \"users\" not found".to_owned()));
         assert_eq!(latest_message(&[]), None);
+    }
+
+    #[test]
+    fn only_the_schedulers_warnings_about_a_missing_claim_are_ignored() {
+        for (reason, note, is_ignored) in [
+            (
+                "FailedScheduling",
+                r#"waiting for ephemeral volume controller to create the PVC "check-data""#,
+                true,
+            ),
+            (
+                "FailedScheduling",
+                r#"running PreFilter plugin "VolumeBinding": error getting PVC "a/check-data""#,
+                true,
+            ),
+            ("FailedScheduling", "1 node(s) did not have enough free storage", false),
+            ("FailedBinding", "create PVC check-data: exceeded quota", false),
+        ] {
+            assert_eq!(
+                is_waiting_for_claim(&event(json!({"reason": reason, "note": note})), "check"),
+                is_ignored,
+                "{note}"
+            );
+        }
     }
 
     #[test]
