@@ -5,8 +5,10 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -43,6 +45,26 @@ class LocalRing:
 
     def where(self, key: str) -> dict[str, Any]:
         return self.client(0).execute_command("ANNULUS", "WHERE", key)
+
+    @contextmanager
+    def reading(self, node: int, key: str) -> Iterator[None]:
+        """Reads a key through a node, up to 2,000 times per second."""
+        is_done = threading.Event()
+
+        def read() -> None:
+            pipeline = self.client(node).pipeline(transaction=False)
+            while not is_done.wait(0.1):
+                for _ in range(200):
+                    pipeline.get(key)
+                pipeline.execute()
+
+        with ThreadPoolExecutor() as threads:
+            reader = threads.submit(read)
+            try:
+                yield
+            finally:
+                is_done.set()
+        reader.result()
 
     @contextmanager
     def paused(self, node: int) -> Iterator[None]:

@@ -21,12 +21,12 @@ def locate(page: Page, ring: LocalRing, key: str) -> None:
 def test_hot_key_of_another_nodes_client(page: Page, ring: LocalRing, check_layout: Callable[[str], None]) -> None:
     key = "<b>hot</b>" + "x" * 150
     page.goto("/ui")
-    pipeline = ring.client(2).pipeline(transaction=False)
-    for _ in range(20_000):
-        pipeline.get(key)
-    pipeline.execute()
-    expect(page.locator("#top-keys tr").first.locator("td")).to_contain_text([key, ring.where(key)["preference-list"][0]])
-    check_layout("hot-key")
+    cells = page.locator("#top-keys tr").first.locator("td")
+    with ring.reading(2, key):
+        expect(cells).to_contain_text([key, ring.where(key)["preference-list"][0]])
+        check_layout("hot-key")
+        # The key was still listed, so the layout check has covered the table.
+        assert cells.first.text_content() == key
 
 
 def test_healthy_ring(page: Page, ring: LocalRing, check_layout: Callable[[str], None]) -> None:
