@@ -21,6 +21,7 @@ mod hosts;
 mod hot_keys;
 mod life;
 mod lifecycle;
+mod local_reads;
 mod losses;
 mod migration;
 mod operations;
