@@ -17,7 +17,7 @@ mod stateful_set;
 mod user_secret;
 mod volume_check;
 
-pub use claim_template::{claim_template, claim_template_of, requested_size};
+pub use claim_template::{claim_template, claim_template_of, requested_size, requested_volume, volume_settings};
 pub use client_certificate::{
     Certificate, CertificateSpec, PrivateKey, certificate, client_certificate_secret, client_tls,
     obsolete_certificate,
@@ -53,6 +53,7 @@ pub use volume_check::{VOLUME_CHECK_LABEL, volume_check, volume_check_name};
 
 use crate::crd::KeyValueCluster;
 use annulus_planner::Evictions;
+use claim_template::REQUESTED_VOLUME_ANNOTATION;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -162,8 +163,11 @@ impl DesiredObjects {
         self.stateful_set.annotations_mut().insert(FINGERPRINT_ANNOTATION.to_owned(), fingerprint);
     }
 
-    /// Keeps the storage class in the existing claim template, which is immutable. The planner recreates the `StatefulSet` to change it.
+    /// Keeps the storage class in the existing claim template, which is immutable, and the record of what was requested for that
+    /// template. The planner recreates the `StatefulSet` to change them.
     pub fn keep_storage_class(&mut self, existing: &StatefulSet) {
+        let requested = serde_json::json!(requested_volume(existing)).to_string();
+        self.stateful_set.annotations_mut().insert(REQUESTED_VOLUME_ANNOTATION.to_owned(), requested);
         let kept = claim_template_of(existing).and_then(|claim| claim.spec.as_ref());
         let templates = self.stateful_set.spec.as_mut().and_then(|spec| spec.volume_claim_templates.as_mut());
         if let (Some(spec), Some(kept)) =

@@ -2,7 +2,7 @@
 //!
 //! Pods start concurrently (`Parallel`), and Kubernetes never rolls them (`OnDelete`). The planner decides when each pod may restart.
 
-use super::claim_template::claim_template;
+use super::claim_template::{REQUESTED_VOLUME_ANNOTATION, claim_template, volume_settings};
 use super::resources::node_resources;
 use super::{
     Defaults, HOST_LABEL, client_certificate_secret, client_tls, label_selector, labels, metadata,
@@ -58,8 +58,10 @@ pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: 
         // After scaling in, the planner deletes volumes itself, once their data is proven to be handed off.
         when_scaled: Some("Retain".to_owned()),
     };
+    let claim = claim_template(cluster, claim_size);
+    let requested = (REQUESTED_VOLUME_ANNOTATION.to_owned(), json!(volume_settings(&claim)).to_string());
     StatefulSet {
-        metadata: metadata(cluster, name.clone()),
+        metadata: ObjectMeta { annotations: Some([requested].into()), ..metadata(cluster, name.clone()) },
         spec: Some(StatefulSetSpec {
             service_name: Some(format!("{name}-nodes")),
             selector: label_selector(&name),
@@ -70,7 +72,7 @@ pub fn stateful_set(cluster: &KeyValueCluster, defaults: &Defaults, claim_size: 
             }),
             persistent_volume_claim_retention_policy: Some(retention),
             template: pod_template(cluster, defaults, &template),
-            volume_claim_templates: Some(vec![claim_template(cluster, claim_size)]),
+            volume_claim_templates: Some(vec![claim]),
             ..StatefulSetSpec::default()
         }),
         ..StatefulSet::default()

@@ -31,8 +31,8 @@ pub(super) async fn observe(
 ) -> Result<(Migration, StorageStatus), ObserveError> {
     let misplaced = misplaced::misplaced(client, cluster, observed, claims, stable).await?;
     let mut migration = Migration { misplaced, ..Migration::default() };
-    let template = stateful_set.and_then(build::claim_template_of);
-    let mut status = record_edit(cluster, template, Timestamp::now());
+    let requested = stateful_set.and_then(build::requested_volume);
+    let mut status = record_edit(cluster, requested.as_ref(), Timestamp::now());
     let is_moving = is_moving(cluster, &migration);
     if status.changing_since.is_none() && !is_moving && status.check_job.is_none() {
         return Ok((migration, status));
@@ -46,14 +46,9 @@ pub(super) async fn observe(
     };
     migration.bytes = sizes.new;
     let created_at = stateful_set.and_then(ResourceExt::creation_timestamp);
-    // If the spec names no class, a webhook may set the template's, and would do so again.
-    let allows_any_class = cluster.spec.storage.storage_class_name.is_none()
-        && status.changing_since.as_ref().is_none_or(|since| created_at.as_ref().is_some_and(|at| at.0 > since.0));
     migration.is_template_outdated = (status.changing_since.is_some() || is_moving)
-        && template.is_some_and(|template| {
-            let bytes = build::requested_size(template).and_then(|size| quantity::bytes(&size.0)).unwrap_or(0);
-            (class_of(template) != cluster.spec.storage.storage_class_name.as_ref() && !allows_any_class)
-                || !(sizes.new..=sizes.max).contains(&bytes)
+        && requested.is_some_and(|requested| {
+            requested.storage_class_name != cluster.spec.storage.storage_class_name || !sizes.allow_new(&requested)
         });
     let mut has_new_volume = false;
     if let (Some(since), Ok(class)) = (&status.changing_since, &class) {
@@ -84,10 +79,26 @@ pub(super) async fn observe(
     status.changing_since = status.changing_since.filter(|_| is_unfinished);
     status.changing_from = status.changing_from.filter(|_| is_unfinished);
     let is_needed = (is_unfinished || is_moving) && !cluster.spec.hibernate;
+    let up_to_date_set = stateful_set.filter(|_| !migration.is_template_outdated);
+    let class = up_to_date_set.and_then(|set| webhook_problem(cluster, set, &sizes)).map_or(class, Err);
     status.check_job =
         check::observe(client, cluster, observed, class.as_ref(), is_needed, has_new_volume, &mut migration)
             .await?;
     Ok((migration, status))
+}
+
+/// Returns a message if the claim template contradicts the spec from which it was built. Recreating the `StatefulSet` would not help.
+fn webhook_problem(cluster: &KeyValueCluster, stateful_set: &StatefulSet, sizes: &Sizes) -> Option<String> {
+    let template = build::volume_settings(build::claim_template_of(stateful_set)?);
+    let class = template.storage_class_name.as_deref().unwrap_or_default();
+    // If the spec names no class, a webhook may choose one.
+    let is_class_allowed = cluster.spec.storage.storage_class_name.as_ref().is_none_or(|named| named == class);
+    (!is_class_allowed || !sizes.allow_new(&template)).then(|| {
+        format!(
+            "an admission webhook has changed the StatefulSet's claim template to {} of class {class:?}",
+            template.size
+        )
+    })
 }
 
 /// Whether local volumes are being moved to other hosts.
@@ -96,11 +107,7 @@ pub(crate) fn is_moving(cluster: &KeyValueCluster, migration: &Migration) -> boo
 }
 
 /// Returns the status with the spec's current settings. An edit may [start](starts_change) a change, and any further edit restarts it.
-fn record_edit(
-    cluster: &KeyValueCluster,
-    template: Option<&PersistentVolumeClaim>,
-    now: Timestamp,
-) -> StorageStatus {
+fn record_edit(cluster: &KeyValueCluster, requested: Option<&VolumeSettings>, now: Timestamp) -> StorageStatus {
     let storage = &cluster.spec.storage;
     let settings = VolumeSettings {
         size: storage.size.clone(),
@@ -110,11 +117,12 @@ fn record_edit(
     let recorded = cluster.status.as_ref().and_then(|status| status.storage.clone());
     let mut previous =
         recorded.unwrap_or_else(|| StorageStatus { settings: settings.clone(), ..StorageStatus::default() });
-    // The template reveals an edit that the status has missed. If the spec names no class, a webhook may have set the template's.
-    if let (Some(template), Some(_), None) = (template, &settings.storage_class_name, &previous.changing_since)
+    // The `StatefulSet` reveals an edit that the status has missed. If the spec names no class, a webhook may have set the class in the
+    // template of an earlier release.
+    if let (Some(requested), Some(_), None) = (requested, &settings.storage_class_name, &previous.changing_since)
         && previous.settings.storage_class_name == settings.storage_class_name
     {
-        previous.settings.storage_class_name = class_of(template).cloned();
+        previous.settings.storage_class_name.clone_from(&requested.storage_class_name);
     }
     let is_edited = match previous.changing_since {
         Some(_) => previous.settings != settings,
@@ -147,17 +155,13 @@ fn starts_change(cluster: &KeyValueCluster, before: &VolumeSettings) -> bool {
         || storage.max_size.as_ref().is_some_and(|max| shrinks(&max.0, before.max_size.as_ref()))
 }
 
-fn class_of(claim: &PersistentVolumeClaim) -> Option<&String> {
-    claim.spec.as_ref()?.storage_class_name.as_ref()
-}
-
 /// Describes how a volume differs from the spec, if it does.
 fn difference(claim: &PersistentVolumeClaim, volume: &Volume, class: &str, sizes: &Sizes) -> Option<String> {
     // A claim that names a volume but is still pending may be about to get its data back.
     if !volume.bound && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some()) {
         return None;
     }
-    if class_of(claim).map_or("", String::as_str) != class {
+    if claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default() != class {
         return Some(format!("its storage class is not {class:?}"));
     }
     let actual_bytes = if volume.actual_bytes > 0 { volume.actual_bytes } else { volume.bytes };
@@ -180,6 +184,11 @@ impl Sizes {
             cluster.spec.storage.max_size.as_ref().map_or(Some(min), |size| quantity::bytes(&size.0))?.max(min);
         let current = cluster.status.as_ref().and_then(|status| quantity::bytes(status.volume_size.as_ref()?));
         Some(Self { min, max, new: current.unwrap_or(min).clamp(min, max) })
+    }
+
+    /// Whether a claim template has a size that new volumes may have.
+    fn allow_new(&self, template: &VolumeSettings) -> bool {
+        quantity::bytes(&template.size).is_some_and(|bytes| (self.new..=self.max).contains(&bytes))
     }
 
     /// Providers round sizes up, and an expansion may be pending or have failed, so either size may be the one that matches.

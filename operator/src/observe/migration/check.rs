@@ -21,7 +21,7 @@ const FAILING_AFTER: SignedDuration = SignedDuration::from_mins(2);
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// Sets the state of the check in `migration`. Returns the name of the check's Job, as long as one is needed or exists. `class` is an
-/// error if the classes cannot be read. `has_new_volume` says whether the change in progress has already provisioned a volume.
+/// error if the check cannot pass. `has_new_volume` says whether the change in progress has already provisioned a volume.
 pub(super) async fn observe(
     client: &Client,
     cluster: &KeyValueCluster,

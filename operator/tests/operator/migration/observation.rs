@@ -2,13 +2,15 @@
 
 use crate::fake_api::{ApiServer, UID, owner};
 use crate::rbac::{cluster, defaults};
-use annulus_operator::build::stateful_set;
+use annulus_operator::build::{build, stateful_set};
 use annulus_operator::crd::KeyValueCluster;
 use annulus_operator::nodes::NodeClient;
 use annulus_operator::observe::{Snapshot, observe};
 use annulus_planner::VolumeCheck;
 use serde_json::{Value, json};
 use std::time::Duration;
+
+const STATEFUL_SET_PATH: &str = "/apis/apps/v1/namespaces/default/statefulsets/demo";
 
 fn list(items: Value) -> Value {
     json!({"kind": "List", "apiVersion": "v1", "metadata": {}, "items": items})
@@ -24,9 +26,6 @@ impl Fixture {
     fn new(storage: &Value, [class, requested, capacity]: [&str; 3]) -> Self {
         let (server, mut cluster) = (ApiServer::default(), cluster(json!({"storage": storage})));
         cluster.status = serde_json::from_value(json!({"volumeSize": capacity})).unwrap();
-        let mut set = json!(stateful_set(&cluster, &defaults(), None));
-        set["metadata"]["ownerReferences"] = json!([owner("KeyValueCluster", UID)]);
-        server.insert("/apis/apps/v1/namespaces/default/statefulsets/demo", set);
         let claim = json!({
             "metadata": {"name": "data-demo-0", "uid": "0"},
             "spec": {"storageClassName": class, "volumeName": "volume", "resources": {"requests": {"storage": requested}}},
@@ -39,7 +38,17 @@ impl Fixture {
             {"metadata": {"name": "fast"}, "provisioner": "csi"},
         ]);
         server.insert("/apis/storage.k8s.io/v1/storageclasses", list(classes));
-        Self { server, cluster }
+        let fixture = Self { server, cluster };
+        fixture.create_stateful_set(|_| ());
+        fixture
+    }
+
+    /// Creates the `StatefulSet` from the current spec. `webhook` may change the spec of its claim template.
+    fn create_stateful_set(&self, webhook: impl FnOnce(&mut Value)) {
+        let mut set = json!(stateful_set(&self.cluster, &defaults(), None));
+        set["metadata"]["ownerReferences"] = json!([owner("KeyValueCluster", UID)]);
+        webhook(&mut set["spec"]["volumeClaimTemplates"][0]["spec"]);
+        self.server.insert(STATEFUL_SET_PATH, set);
     }
 
     /// Replaces the claim with one of 10 GiB that was created at this time.
@@ -197,11 +206,27 @@ async fn volume_from_before_the_edit_does_not_replace_the_check() {
 }
 
 #[tokio::test]
-async fn class_that_a_webhook_added_to_the_template_starts_no_change() {
-    let mut fixture = Fixture::new(&json!({"storageClassName": "fast"}), ["fast", "10Gi", "10Gi"]);
-    fixture.cluster.spec.storage.storage_class_name = None;
-    for _ in 0..2 {
-        assert_eq!(fixture.reconcile().await.storage.changing_since, None);
+async fn class_that_a_webhook_set_in_the_template_starts_no_change() {
+    for storage in [json!({}), json!({"storageClassName": "slow"})] {
+        let mut fixture = Fixture::new(&storage, ["fast", "10Gi", "10Gi"]);
+        fixture.create_stateful_set(|claim| claim["storageClassName"] = json!("fast"));
+        for _ in 0..2 {
+            assert_eq!(fixture.reconcile().await.storage.changing_since, None, "{storage}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn template_from_an_earlier_release_reveals_only_an_edit_that_names_a_class() {
+    for (class, is_edit) in [(None, false), (Some("fast"), false), (Some("slow"), true)] {
+        let mut fixture = Fixture::new(&json!({"storageClassName": "fast"}), ["fast", "10Gi", "10Gi"]);
+        let mut set = fixture.server.get(STATEFUL_SET_PATH);
+        set["metadata"]["annotations"] = json!({});
+        fixture.server.insert(STATEFUL_SET_PATH, set);
+        fixture.cluster.spec.storage.storage_class_name = class.map(str::to_owned);
+        for _ in 0..2 {
+            assert_eq!(fixture.reconcile().await.storage.changing_since.is_some(), is_edit, "{class:?}");
+        }
     }
 }
 
@@ -209,11 +234,41 @@ async fn class_that_a_webhook_added_to_the_template_starts_no_change() {
 async fn class_that_a_webhook_added_to_the_new_template_does_not_recreate_it_again() {
     let mut fixture = Fixture::new(&json!({"storageClassName": "fast"}), ["fast", "10Gi", "10Gi"]);
     assert!(fixture.edit(json!({})).await.observed.migration.is_template_outdated);
-    let path = "/apis/apps/v1/namespaces/default/statefulsets/demo";
-    let mut recreated = fixture.server.get(path);
-    recreated["metadata"]["creationTimestamp"] = json!("2100-01-01T00:00:00Z");
-    recreated["spec"]["volumeClaimTemplates"][0]["spec"]["storageClassName"] = json!("slow");
-    fixture.server.insert(path, recreated);
+    fixture.create_stateful_set(|claim| claim["storageClassName"] = json!("slow"));
     let migration = fixture.reconcile().await.observed.migration;
     assert!(!migration.is_template_outdated && migration.outdated.contains_key(&0));
+    assert_eq!(migration.check, VolumeCheck::NotStarted);
+}
+
+#[tokio::test]
+async fn template_stays_outdated_when_the_stateful_set_is_applied_again() {
+    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+    let snapshot = fixture.edit(json!({"storageClassName": "fast", "size": "5Gi"})).await;
+    let mut objects = build(&fixture.cluster, &defaults(), snapshot.claim_size().as_ref());
+    objects.keep_storage_class(snapshot.stateful_set.as_ref().unwrap());
+    let (existing, applied) = (fixture.server.get(STATEFUL_SET_PATH), json!(objects.stateful_set));
+    assert_eq!(applied["spec"]["volumeClaimTemplates"], existing["spec"]["volumeClaimTemplates"]);
+    fixture.server.insert(STATEFUL_SET_PATH, applied);
+    assert!(fixture.edit(json!({"storageClassName": "fast"})).await.observed.migration.is_template_outdated);
+}
+
+#[tokio::test]
+async fn webhook_that_overrides_the_edit_stops_the_change_until_it_is_reverted() {
+    for storage in [json!({"storageClassName": "fast"}), json!({"size": "5Gi"})] {
+        let webhook = |claim: &mut Value| {
+            claim["storageClassName"] = json!("slow");
+            claim["resources"]["requests"]["storage"] = json!("10Gi");
+        };
+        let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+        fixture.edit(storage.clone()).await;
+        fixture.create_stateful_set(webhook);
+        let migration = fixture.reconcile().await.observed.migration;
+        assert!(!migration.is_template_outdated, "{storage}");
+        let VolumeCheck::Failing(why) = migration.check else { panic!("{storage}: {migration:?}") };
+        assert!(why.contains("webhook") && why.contains("10Gi of class \"slow\""), "{why}");
+
+        assert!(fixture.edit(json!({})).await.observed.migration.is_template_outdated, "{storage}");
+        fixture.create_stateful_set(webhook);
+        assert_eq!(fixture.reconcile().await.storage.changing_since, None, "{storage}");
+    }
 }

@@ -3,6 +3,7 @@ kind: StatefulSet
 metadata:
   annotations:
     annulus.dev/replicas: "3"
+    annulus.dev/requested-volume: "{\"size\":\"1Gi\"}"
   labels:
     annulus.dev/cluster: demo
     app.kubernetes.io/instance: demo
