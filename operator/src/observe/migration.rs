@@ -80,7 +80,9 @@ pub(super) async fn observe(
     status.changing_from = status.changing_from.filter(|_| is_unfinished);
     let is_needed = (is_unfinished || is_moving) && !cluster.spec.hibernate;
     let up_to_date_set = stateful_set.filter(|_| !migration.is_template_outdated);
-    let class = up_to_date_set.and_then(|set| webhook_problem(cluster, set, &sizes)).map_or(class, Err);
+    let class = class.and_then(|class| {
+        up_to_date_set.and_then(|set| webhook_problem(cluster, set, &class.name, &sizes)).map_or(Ok(class), Err)
+    });
     status.check_job =
         check::observe(client, cluster, observed, class.as_ref(), is_needed, has_new_volume, &mut migration)
             .await?;
@@ -88,16 +90,13 @@ pub(super) async fn observe(
 }
 
 /// Returns a message if the claim template contradicts the spec from which it was built. Recreating the `StatefulSet` would not help.
-fn webhook_problem(cluster: &KeyValueCluster, stateful_set: &StatefulSet, sizes: &Sizes) -> Option<String> {
-    let template = build::volume_settings(build::claim_template_of(stateful_set)?);
-    let class = template.storage_class_name.as_deref().unwrap_or_default();
-    // If the spec names no class, a webhook may choose one.
-    let is_class_allowed = cluster.spec.storage.storage_class_name.as_ref().is_none_or(|named| named == class);
+fn webhook_problem(cluster: &KeyValueCluster, set: &StatefulSet, class: &str, sizes: &Sizes) -> Option<String> {
+    let template = build::volume_settings(build::claim_template_of(set)?);
+    let found = template.storage_class_name.as_deref();
+    let is_class_allowed = found == cluster.spec.storage.storage_class_name.as_deref() || found == Some(class);
     (!is_class_allowed || !sizes.allow_new(&template)).then(|| {
-        format!(
-            "an admission webhook has changed the StatefulSet's claim template to {} of class {class:?}",
-            template.size
-        )
+        let found = format!("{} of class {:?}", template.size, found.unwrap_or_default());
+        format!("the StatefulSet's claim template was changed to {found}, probably by an admission webhook")
     })
 }
 

@@ -272,3 +272,12 @@ async fn webhook_that_overrides_the_edit_stops_the_change_until_it_is_reverted()
         assert_eq!(fixture.reconcile().await.storage.changing_since, None, "{storage}");
     }
 }
+
+#[tokio::test]
+async fn webhook_that_restores_a_removed_class_stops_the_change() {
+    let mut fixture = Fixture::new(&json!({"storageClassName": "fast"}), ["fast", "10Gi", "10Gi"]);
+    fixture.edit(json!({})).await;
+    fixture.create_stateful_set(|claim| claim["storageClassName"] = json!("fast"));
+    let check = fixture.reconcile().await.observed.migration.check;
+    assert!(matches!(&check, VolumeCheck::Failing(why) if why.contains("webhook")), "{check:?}");
+}
