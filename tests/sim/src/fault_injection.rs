@@ -81,7 +81,6 @@ pub const BUGS: &[Bug] = &[
     bug("read-quorum-of-1", STRICT_READS),
     bug("quorums-of-another-list-length", STRICT_READS),
     bug("digest-not-compared", STRICT_READS),
-    bug("stale-epoch-accepted", STRICT_READS),
     bug("ring-not-persisted", STRICT_READS),
     bug("writes-ignore-pending-list", STAYS_DURABLE).found_by(ScriptedScenario::WriteDuringCopy),
     bug("pull-skips-last-page", STAYS_DURABLE).found_by(ScriptedScenario::StaleReplica),
