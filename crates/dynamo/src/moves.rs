@@ -16,7 +16,7 @@ mod waves;
 
 pub use advance::advance;
 pub use membership::{create_ring, needs_new_target, target_lists};
-pub use progress::{Progress, incoming_replicas, progress, target_replicas};
+pub use progress::{Progress, progress, target_replicas};
 pub use proof::{RemovalBlocker, RemovalReport, check_removable};
 pub use sizes::PartitionSizes;
 

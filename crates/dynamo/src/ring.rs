@@ -410,7 +410,13 @@ impl Ring {
     /// Returns whether a serving list contains a member whose data is destroyed, so that some replicas must still be rebuilt.
     #[must_use]
     pub fn has_lost_replicas(&self) -> bool {
-        self.partitions.iter().any(|placement| placement.preference.iter().any(|&index| self.is_gone(index)))
+        self.partitions.iter().any(|placement| self.lost_replicas(placement) > 0)
+    }
+
+    /// Returns the number of members in a serving list whose data is destroyed.
+    #[must_use]
+    pub fn lost_replicas(&self, placement: &Placement) -> usize {
+        placement.preference.iter().filter(|&&index| self.is_gone(index)).count()
     }
 
     /// Whether the data of a member is destroyed.

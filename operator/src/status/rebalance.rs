@@ -56,15 +56,15 @@ fn progress_status(
     let started_at = current.and_then(|current| current.started_at.clone()).unwrap_or(Time(input.now));
     let from = current.map_or_else(|| members_before(input, ring), |current| current.from);
     let sizes = input.observed.partition_sizes(ring);
+    let bytes_left_max = sizes.bytes_left(ring);
     let [bytes_before, bytes_total, bytes_minimum] = current.map_or_else(
-        || [sizes.stored_bytes(ring), sizes.bytes_left(ring), sizes.bytes_left_min(ring)].map(to_i64),
+        || [sizes.stored_bytes(ring), bytes_left_max, sizes.bytes_left_min(ring)].map(to_i64),
         |current| [current.bytes_before, current.bytes_total, current.bytes_minimum],
     );
     // Partitions complete only once per wave, whereas `bytes_moved` omits the data that a receiver already had, and
     // includes data that was added since the start.
-    let bytes_left = to_u64(bytes_total)
-        .saturating_sub(bytes_moved)
-        .clamp(sizes.bytes_not_started(ring), sizes.bytes_left(ring));
+    let bytes_left =
+        to_u64(bytes_total).saturating_sub(bytes_moved).clamp(sizes.bytes_not_started(ring), bytes_left_max);
     let bytes_done = to_u64(bytes_total).saturating_sub(bytes_left).max(bytes_moved);
     RebalanceStatus {
         target_epoch: to_i64(target.epoch),

@@ -28,32 +28,17 @@ pub struct Progress {
 /// Computes the progress of the ring's rebalance.
 #[must_use]
 pub fn progress(ring: &Ring) -> Progress {
-    let mut progress = Progress {
-        partitions: ring.partitions.len(),
-        replica_moves_left: incoming_replicas(ring).values().sum(),
-        ..Progress::default()
-    };
+    let mut progress = Progress { partitions: ring.partitions.len(), ..Progress::default() };
     for (placement, target_list) in ring.partitions.iter().zip(membership::target_lists(ring)) {
         let phase = placement.pending.as_ref().map(|pending| pending.phase);
         progress.filling += usize::from(phase == Some(Phase::Filling));
         progress.retiring += usize::from(phase == Some(Phase::Retiring));
+        progress.replica_moves_left +=
+            target_list.iter().filter(|member| !placement.preference.contains(member)).count();
         let is_at_target = same_set(&target_list, &placement.preference);
         progress.left += usize::from(!is_at_target || phase.is_some());
     }
     progress
-}
-
-/// Returns the number of partition replicas that each member must still receive to reach the target. Members that receive none
-/// are omitted.
-#[must_use]
-pub fn incoming_replicas(ring: &Ring) -> BTreeMap<MemberIndex, usize> {
-    let mut incoming_replicas = BTreeMap::new();
-    for (placement, target_list) in ring.partitions.iter().zip(membership::target_lists(ring)) {
-        for member in target_list.iter().filter(|member| !placement.preference.contains(member)) {
-            *incoming_replicas.entry(*member).or_default() += 1;
-        }
-    }
-    incoming_replicas
 }
 
 /// Returns the number of partition replicas that each member will store once no partition is moving. Members that will store none

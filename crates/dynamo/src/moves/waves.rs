@@ -125,7 +125,7 @@ impl Wave<'_> {
     }
 
     fn has_lost_replica(&self, partition: usize) -> bool {
-        self.ring.partitions[partition].preference.iter().any(|&member| self.ring.is_gone(member))
+        self.ring.lost_replicas(&self.ring.partitions[partition]) > 0
     }
 
     /// Sorts moves. First come those that replace a lost replica, then those that spread replicas over more zones or hosts, and then

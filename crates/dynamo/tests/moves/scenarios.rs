@@ -348,14 +348,14 @@ fn a_document_of_1024_partitions_stays_under_64_kib() {
 fn incoming_replica_counts_match_the_target() {
     let ring = new_ring(3);
     let (next, _) = publish_members(&ring, &desired(0..5));
-    let incoming_replicas = moves::incoming_replicas(&next);
+    let incoming_bytes = moves::PartitionSizes::new(&next, &moves::Reports::new()).incoming_bytes(&next);
     let newcomers: BTreeSet<MemberIndex> = [MemberIndex(3), MemberIndex(4)].into();
     assert_eq!(
-        incoming_replicas.keys().copied().collect::<BTreeSet<_>>(),
+        incoming_bytes.keys().copied().collect::<BTreeSet<_>>(),
         newcomers,
         "nobody else receives anything"
     );
-    let total: usize = incoming_replicas.values().sum();
+    let total = moves::progress(&next).replica_moves_left;
     assert_eq!(total, next.target.unwrap().replica_moves as usize);
-    assert!(moves::incoming_replicas(&ring).is_empty());
+    assert_eq!(moves::progress(&ring).replica_moves_left, 0);
 }
