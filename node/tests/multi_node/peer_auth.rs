@@ -65,8 +65,17 @@ async fn connect_as(cluster: &Cluster, role: Role) -> Channel {
 
 /// Returns whether the first node answers a status request through `connector`.
 async fn is_accepted(cluster: &Cluster, connector: &Connector) -> bool {
-    let Ok(channel) = channel(cluster, connector).await else { return false };
-    ControlClient::new(channel).status(StatusRequest::default()).await.is_ok()
+    // If the connection closes just as the request is queued, the gRPC client may never complete it.
+    for _ in 0..2 {
+        let Ok(channel) = channel(cluster, connector).await else { return false };
+        let mut client = ControlClient::new(channel);
+        if let Ok(reply) =
+            tokio::time::timeout(Duration::from_secs(5), client.status(StatusRequest::default())).await
+        {
+            return reply.is_ok();
+        }
+    }
+    panic!("the node neither answers nor refuses the request")
 }
 
 fn next_ring(ring: &Ring) -> Ring {
