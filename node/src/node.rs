@@ -257,7 +257,8 @@ pub(crate) fn assemble(
 
 /// Starts the node's background tasks. `stop` cancels each of them at any await point.
 fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> JoinSet<()> {
-    let NodeParts { limits, peers, puller, copier, anti_entropy, collector, tls, .. } = &*dispatcher.parts;
+    let NodeParts { limits, peers, puller, copier, anti_entropy, collector, tls, client_metrics, .. } =
+        &*dispatcher.parts;
     let mut tasks = JoinSet::new();
     let mut start = |task: BoxFuture<'static, ()>| {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task).map(drop));
@@ -271,6 +272,7 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(peers.clone().monitor(Box::new(move |diagnosis: Diagnosis| {
         tls.iter().for_each(|tls| tls.is_sick.store(diagnosis.turns_sidecars_away(), Relaxed));
     })));
+    start(limit_clients(peers.clone(), client_metrics.clone()).boxed());
     // The engine needs the size of the live data to decide when to reclaim space.
     start(dispatcher.parts.replica.clone().run_live_data_reporter(limits.disk_reserve_bytes).boxed());
     start(dispatcher.parts.replica.clone().run_checkpointer(limits.disk_reserve_bytes).boxed());
@@ -289,6 +291,18 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(dispatcher.tracking.clone().exchange_changes().boxed());
     start(dispatcher.wait_queues.clone().wake_blocked_clients().boxed());
     tasks
+}
+
+/// Adjusts the limit of concurrent client requests to the node's load.
+async fn limit_clients(peers: Arc<Peers>, clients: Arc<FrontEndMetrics>) {
+    // Reads from the cache and blocking commands need no permit. They count if there are this many between two samples.
+    const REQUESTS_MIN: u64 = 250;
+    let mut requests = 0;
+    let has_requests = || {
+        let before = std::mem::replace(&mut requests, clients.requests());
+        clients.admission.is_active() || requests >= before + REQUESTS_MIN
+    };
+    peers.monitor_load(has_requests, |execution_time| clients.admission.adjust(execution_time)).await;
 }
 
 /// Rejects a request to the peer API unless the caller is a node.

@@ -1,5 +1,6 @@
 //! Accepts Redis protocol (RESP) connections, and drains them at shutdown.
 
+use crate::clients::held::{HeldConnections, REVIEW_INTERVAL, Review};
 use crate::clients::metrics::FrontEndMetrics;
 use crate::clients::{ClientIo, Endpoints};
 use crate::connection;
@@ -41,6 +42,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const UNREADY_CLOSE_DELAY: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent keyspace scans. Each connection runs at most one scan. Scans beyond this limit wait.
 const SCANS_MAX: usize = 16;
+const OVERLOADED: &[u8] = b"-OVERLOADED the node is too busy for a new connection; nothing was executed\r\n";
 
 /// Serves RESP on each connection from `incoming`, until `shutdown` is cancelled or `incoming` ends.
 ///
@@ -80,12 +82,11 @@ pub async fn serve<I, IO>(
     });
     // The broker is the node's pub/sub hub. Let it list this server's clients.
     server.broker.client_lister.get_or_init(|| Box::new(ServerClientLister(Arc::downgrade(&server))));
-    // A received request gets the full request timeout, and the client then needs time to read the reply.
-    let drain_timeout = server.store.limits().request_timeout + REPLY_TIMEOUT;
-    let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
+    let [mut maintenance, mut review] = [MAINTENANCE_INTERVAL, REVIEW_INTERVAL].map(tokio::time::interval);
+    review.set_missed_tick_behavior(MissedTickBehavior::Delay);
     maintenance.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let (mut connections, mut evacuation) = (JoinSet::new(), Evacuation::default());
-    let mut incoming = pin!(incoming);
+    let (mut incoming, mut held) = (pin!(incoming), HeldConnections::new());
     loop {
         let accepted = tokio::select! {
             biased;
@@ -101,14 +102,33 @@ pub async fn serve<I, IO>(
                 }
                 continue;
             }
-            accepted = incoming.next() => accepted,
+            _ = review.tick(), if !held.is_empty() => {
+                let Review { admitted, refused } = held.review(server.metrics.admission.vacancies());
+                admitted.into_iter().for_each(|(io, endpoints)| accept(&server, &mut connections, io, endpoints));
+                refused.into_iter().for_each(|io| refuse(&server, &mut connections, io, OVERLOADED));
+                continue;
+            }
+            accepted = incoming.next(), if !held.is_full() => accepted,
         };
         match accepted {
             None => break,
             Some(Err(error)) => tracing::warn!(%error, "cannot accept a RESP connection"),
+            Some(Ok((io, endpoints))) if !held.is_empty() || server.metrics.admission.vacancies() == 0 => {
+                if held.is_empty() {
+                    review.reset();
+                }
+                held.push(io, endpoints);
+            }
             Some(Ok((io, endpoints))) => accept(&server, &mut connections, io, endpoints),
         }
     }
+    drop(held);
+    drain(&server, connections).await;
+}
+
+async fn drain(server: &Server, mut connections: JoinSet<()>) {
+    // A received request gets the full request timeout, and the client then needs time to read the reply.
+    let drain_timeout = server.store.limits().request_timeout + REPLY_TIMEOUT;
     server.clients.close_all_after_reply();
     let _ = tokio::time::timeout(NEXT_REQUEST_TIMEOUT, async { while connections.join_next().await.is_some() {} })
         .await;
@@ -145,12 +165,7 @@ impl Evacuation {
 
 fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut io: IO, endpoints: Endpoints) {
     let Some((permit, abort_registration)) = server.metrics.limiter.try_acquire() else {
-        server.metrics.rejected_connections.fetch_add(1, Relaxed);
-        // Sending the error needs a task. To bound the number of tasks, close without a reply once they reach twice `connections_max`.
-        if connections.len() < server.store.limits().connections_max.saturating_mul(2) {
-            connections.spawn(close(io, b"-ERR max number of clients reached\r\n"));
-        }
-        return;
+        return refuse(server, connections, io, b"-ERR max number of clients reached\r\n");
     };
     server.metrics.accepted.fetch_add(1, Relaxed);
     let registration = server.clients.register(endpoints, permit, server.store.now_ms());
@@ -175,6 +190,14 @@ fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut
         drop((open, registration));
     };
     connections.spawn(Abortable::new(serving, abort_registration).map(drop));
+}
+
+fn refuse<IO: ClientIo>(server: &Server, connections: &mut JoinSet<()>, io: IO, error: &'static [u8]) {
+    server.metrics.rejected_connections.fetch_add(1, Relaxed);
+    // Sending the error needs a task. To bound the number of tasks, close without a reply once they reach twice `connections_max`.
+    if connections.len() < server.store.limits().connections_max.saturating_mul(2) {
+        connections.spawn(close(io, error));
+    }
 }
 
 /// Sends the last reply, and discards input until the client closes the connection too. Closing a socket with unread input resets

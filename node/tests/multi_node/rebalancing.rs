@@ -6,7 +6,7 @@ use annulus_proto::v1::{InstallRingRequest, NodeStatus, SignedRing, StatusReques
 use annulus_replication::storage::Keyspace;
 use dynamo::moves::{self, DesiredMember, DesiredRing, Step};
 use dynamo::object::Object;
-use dynamo::ring::{Ring, RingView, to_json};
+use dynamo::ring::{Member, MemberState, Ring, RingView, to_json};
 use redis::AsyncCommands;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -131,5 +131,41 @@ async fn estimate_matches_the_bytes_moved_although_partitions_differ_in_size() {
         assert!(ring.now_ms() < START_MS + 60_000);
     }
     assert_eq!(status(&ring, 3).await.moved.unwrap().bytes, estimate);
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leftovers_are_deleted_and_counted_exactly_after_failed_commits() {
+    const KEYS: usize = 600;
+    let (mut ring, object) = (ring_of(NODES), with_value(&Object::default(), 1, START_MS - 1000, &[7; 100]));
+    let (replicas, former) = (ring.replicas("tag"), ring.outsider("tag"));
+    (0..KEYS).for_each(|key| ring.preload_on(former, &format!("{{tag}} {key}"), &object));
+    ring.start().await;
+    ring.engines[former].fail_commits(u32::MAX);
+    sleep(Duration::from_secs(40)).await;
+    assert_eq!(replicas.map(|node| ring.engines[node].len(Keyspace::Data)), [KEYS; 3]);
+    assert_eq!(ring.engines[former].len(Keyspace::Data), KEYS);
+    ring.engines[former].fail_commits(0);
+    sleep(Duration::from_secs(15)).await;
+    let after = status(&ring, former).await;
+    assert_eq!((ring.engines[former].len(Keyspace::Data), after.bytes, after.leftover_partitions), (0, 0, 0));
+    ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaving_node_does_not_wait_for_a_replica_whose_disk_hangs() {
+    let mut ring = ring_of(3);
+    let mut document = ring.view.ring().clone();
+    document.members.push(Member { state: MemberState::Leaving, ..ring_of(NODES).view.ring().members[3].clone() });
+    ring.view = RingView::new(document).unwrap();
+    let object = with_value(&Object::default(), 1, START_MS - 1000, &[7; 4000]);
+    (0..20).for_each(|key| ring.preload_on(3, &format!("{{tag}} {key}"), &object));
+    ring.start().await;
+    ring.engines[2].set_commit_delay(Duration::from_secs(3600));
+    sleep(Duration::from_secs(30)).await;
+    let stored = [0, 1, 2].map(|node| ring.engines[node].len(Keyspace::Data));
+    assert!(matches!(stored, [20, 20, ..20]), "{stored:?}");
+    assert_eq!(status(&ring, 3).await.leftover_partitions, 0);
+    ring.engines[2].set_commit_delay(Duration::ZERO);
     ring.stop().await;
 }

@@ -4,6 +4,7 @@
 //! Counting a request takes a few relaxed atomic additions, with no lock and no allocation, so it is cheap enough for every
 //! command.
 
+use super::admission::Admission;
 use super::audit::Audit;
 use super::connection_limiter::ConnectionLimiter;
 use super::memory::Memory;
@@ -32,6 +33,8 @@ pub struct FrontEndMetrics {
     pub limiter: Arc<ConnectionLimiter>,
     /// Tracks and limits the memory that clients' requests and replies use.
     pub memory: Arc<Memory>,
+    /// The limit of concurrent requests.
+    pub admission: Admission,
     /// The audit log and its counters.
     pub audit: Audit,
     /// The counters of each RESP command, in the order of `COMMANDS`.
@@ -47,7 +50,7 @@ pub struct FrontEndMetrics {
     pub connections: AtomicI64,
     /// RESP connections accepted since the start.
     pub accepted: AtomicU64,
-    /// RESP and gRPC connections rejected because of the connection limit.
+    /// RESP and gRPC connections rejected because of the connection limit or an overload.
     pub rejected_connections: AtomicU64,
     /// Bytes read from RESP connections.
     pub bytes_in: AtomicU64,
@@ -88,6 +91,7 @@ impl FrontEndMetrics {
         Self {
             limiter: ConnectionLimiter::new(limits.connections_max),
             memory: Arc::new(Memory::new(limits)),
+            admission: Admission::default(),
             audit: Audit::default(),
             resp,
             grpc,
@@ -259,7 +263,7 @@ impl Collector for FrontEndMetrics {
             ("annulus_resp_connections_accepted", "RESP connections accepted", &self.accepted),
             (
                 "annulus_resp_connections_refused",
-                "RESP and gRPC connections rejected because of the connection limit",
+                "RESP and gRPC connections rejected because of the connection limit or an overload",
                 &self.rejected_connections,
             ),
             ("annulus_logins_failed", "Logins with a wrong name or password", &self.audit.failed_logins),
@@ -289,7 +293,9 @@ impl Collector for FrontEndMetrics {
         for (name, help, value) in gauges {
             ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
-        Ok(())
+        let help = "How long the oldest request has waited to start, because the node is saturated";
+        let wait = encoder.encode_descriptor("annulus_admission_wait_seconds", help, None, MetricType::Gauge)?;
+        ConstGauge::new(self.admission.longest_wait().as_secs_f64()).encode(wait)
     }
 }
 

@@ -1,9 +1,12 @@
 //! Client handling that the RESP and gRPC front ends share: the connection limit ([`connection_limiter`]), the [`memory`] limit,
-//! eviction of the clients that hold the most memory, the [`audit`] log, [`metrics`], and per-command [`statistics`] for `INFO`.
+//! eviction of the clients that hold the most memory, the [`admission`] of requests and connections under overload,
+//! the [`audit`] log, [`metrics`], and per-command [`statistics`] for `INFO`.
 
+pub mod admission;
 pub mod audit;
 pub mod connection_limiter;
 pub(crate) mod eviction;
+pub(crate) mod held;
 pub mod memory;
 pub mod metrics;
 pub mod statistics;

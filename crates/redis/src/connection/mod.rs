@@ -3,7 +3,7 @@
 //! 1. It is read ([`input`]) and validated, and answered immediately if it does not need the store ([`requests`]).
 //! 2. It waits for memory for its reply ([`memory`]), and for earlier commands that touch its keys ([`order`]). A write that
 //!    publishes or deletes something waits for all earlier commands ([`sequence`]).
-//! 3. It is executed on the store ([`execute`]), concurrently with other commands ([`running`]).
+//! 3. It is executed on the store ([`execute`]), concurrently with other commands, as far as the node's load allows ([`running`]).
 //! 4. Replies are sent in request order ([`replies`]), interleaved with Pub/Sub and other push [`messages`].
 //!
 //! If a client does not read its replies, no more of its commands are executed until it does. Such a client is *stalled*. It is
@@ -232,7 +232,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             && self.may_parse_request()
             && let Some(command) = self.deferred_command.take().or_else(|| self.next_command(yield_at_number))
         {
-            if self.replies.is_discarding && self.skip_without_client(&command) {
+            if self.skip_without_client(&command) {
                 continue;
             }
             if !self.has_memory_for_reply(&command) || !self.scheduler.can_admit(&command) {
@@ -266,12 +266,12 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Skips a command that is pointless because no reply is sent. Returns `false` if the command must execute.
+    /// Skips a command that is pointless because its client is gone. Returns `false` if the command must execute.
     fn skip_without_client(&mut self, command: &Command) -> bool {
-        if command.plan == Plan::Blocking {
+        if command.plan == Plan::Blocking && (self.replies.is_discarding || self.running.is_abandoned) {
             // A popped element would be lost.
             self.input.state = InputState::Closed;
-        } else if command.spec.access == Access::Read {
+        } else if command.spec.access == Access::Read && self.replies.is_discarding {
             self.queue_reply(Some(Reply::Null));
         } else {
             return false;
@@ -369,6 +369,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
         // After `Ended`, the requests that were already read are still executed. After `Closed`, they are dropped.
         if self.input.state == InputState::Open && (self.client.is_stopped() || self.is_ready_to_move()) {
             self.input.state = InputState::Ended;
+        }
+        if self.running.is_waiting_for_turn() && (self.client.is_gone() || self.io.is_read_closed()) {
+            self.running.is_abandoned = true;
+            self.server.metrics.admission.record_abandonment();
         }
         // `is_exclusive` means that the command in flight must run alone, as every blocking command must.
         if self.scheduler.is_exclusive && self.client.is_blocked() && self.io.is_read_closed() {

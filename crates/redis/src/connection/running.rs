@@ -1,11 +1,12 @@
 //! Runs a connection's commands on the store concurrently.
 
 use super::execute;
-use crate::catalogue::table::Id;
+use crate::catalogue::table::{Id, Plan};
+use crate::clients::admission::{Permits, Turn};
 use crate::state::clients::Client;
 use crate::state::command::Command;
 use crate::state::server::Server;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
@@ -27,6 +28,11 @@ pub(super) struct RunningBatches<'a> {
     client: &'a Client,
     /// Batches that are about to start, GETs first.
     scheduled: VecDeque<Batch>,
+    /// Set while they wait for [permits](crate::clients::admission).
+    turn: Option<Turn>,
+    /// Whether the client has disconnected during such a wait, or the connection was stopped. All batches then start in one turn.
+    /// Otherwise they could overwrite what the client writes much later on another connection, or miss the end of a shutdown.
+    pub(super) is_abandoned: bool,
     /// A batch that started while no other was running. It is polled directly with the connection's waker. This is the common
     /// case, because most clients wait for each reply before sending the next request.
     single: Option<BoxFuture<'a, Batch>>,
@@ -36,12 +42,24 @@ pub(super) struct RunningBatches<'a> {
 
 impl<'a> RunningBatches<'a> {
     pub(super) fn new(server: &'a Server, client: &'a Client) -> Self {
-        Self { server, client, scheduled: VecDeque::new(), single: None, others: FuturesUnordered::new() }
+        Self {
+            server,
+            client,
+            scheduled: VecDeque::new(),
+            turn: None,
+            is_abandoned: false,
+            single: None,
+            others: FuturesUnordered::new(),
+        }
     }
 
     /// Schedules commands for the next `poll_next`. GETs join the first scheduled batch if that batch is not full and consists of GETs
     /// with the same `scope` (connection settings, such as the database). Otherwise the commands form a new batch.
     pub(super) fn start(&mut self, mut commands: Vec<Command>, started: Instant) {
+        // A blocking command mostly waits. If it also waited for a permit, it could pop an element after its client has disconnected.
+        if commands[0].plan == Plan::Blocking {
+            return self.run(Batch { started, commands }, None);
+        }
         let is_get = commands[0].spec.id == Id::Get;
         match self.scheduled.front_mut().filter(|gets| is_get && gets.commands[0].spec.id == Id::Get) {
             Some(gets) if gets.commands[0].scope == commands[0].scope && gets.commands.len() < GETS_MAX => {
@@ -67,16 +85,39 @@ impl<'a> RunningBatches<'a> {
             if self.scheduled.is_empty() {
                 return None;
             }
-            while let Some(batch) = self.scheduled.pop_front() {
-                self.run(batch);
+            let permits = self.poll_permits(cx)?;
+            for _ in 0..permits.count {
+                let batch = self.scheduled.pop_front()?;
+                self.run(batch, Some(permits));
+            }
+            while let Some(batch) = self.scheduled.pop_front_if(|_| self.is_abandoned) {
+                self.run(batch, None);
             }
         }
     }
 
-    fn run(&mut self, mut batch: Batch) {
+    pub(super) fn is_waiting_for_turn(&self) -> bool {
+        self.turn.is_some()
+    }
+
+    /// Returns permits for the first scheduled batches, or `None` if they have to wait.
+    fn poll_permits(&mut self, cx: &mut Context<'_>) -> Option<Permits> {
+        if self.turn.is_none() {
+            match self.server.metrics.admission.acquire(self.scheduled.len()) {
+                Ok(permits) => return Some(permits),
+                Err(turn) => self.turn = Some(turn),
+            }
+        }
+        let Poll::Ready(permits) = self.turn.as_mut()?.poll_unpin(cx) else { return None };
+        self.turn = None;
+        permits.ok()
+    }
+
+    fn run(&mut self, mut batch: Batch, permits: Option<Permits>) {
         let (server, client) = (self.server, self.client);
         let future = Box::pin(async move {
             execute::run(server, client, &mut batch.commands).await;
+            permits.into_iter().for_each(|permits| server.metrics.admission.release(permits));
             batch
         });
         match self.single.is_none() && self.others.is_empty() {

@@ -23,6 +23,7 @@ mod memory;
 mod memory_limits;
 mod newer_commands;
 mod ordering;
+mod overload;
 mod pipelines;
 mod pressure;
 mod raw;

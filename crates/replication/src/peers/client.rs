@@ -98,6 +98,7 @@ pub struct Peer {
     /// What the peer has reported about itself.
     pub(super) standing: parking_lot::Mutex<Standing>,
     pub(super) delay_ms: AtomicU32,
+    pub(super) is_saturated: AtomicBool,
     clock: PeerClock,
     /// While no stream is open, requests wait for one until this time.
     connect_deadline: parking_lot::Mutex<Instant>,
@@ -135,6 +136,7 @@ impl Peer {
             health: PeerHealth::new(),
             standing: parking_lot::Mutex::default(),
             delay_ms: AtomicU32::new(0),
+            is_saturated: AtomicBool::new(false),
             clock: PeerClock::default(),
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
@@ -563,6 +565,7 @@ async fn receive_frames<R: AsyncRead + Unpin>(
         peer.health.record_message();
         peer.clock.observe(&frame);
         peer.delay_ms.store(frame.delay_ms, Ordering::Relaxed);
+        peer.is_saturated.store(frame.is_saturated, Ordering::Relaxed);
         if let Some(standing) = frame.standing {
             peers.set_standing(peer, standing);
         }

@@ -190,7 +190,8 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         let Err(FrameError::Length { bytes }) = added else { return added };
         if frame.replies.len() > 1 {
             let replies = frame.replies.split_off(frame.replies.len() / 2);
-            let rest = Frame { epoch: frame.epoch, delay_ms: frame.delay_ms, replies, ..Frame::default() };
+            let Frame { epoch, delay_ms, is_saturated, .. } = frame;
+            let rest = Frame { epoch, delay_ms, is_saturated, replies, ..Frame::default() };
             self.add_replies(frame)?;
             return self.add_replies(rest);
         }

@@ -182,6 +182,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
         leaving: rng.one_in(2),
         clock_us: rng.number(),
         receiver_clock_us: rng.number(),
+        is_saturated: rng.one_in(2),
         delay_ms: rng.any() as u32,
         standing: rng.one_in(3).then(|| annulus_proto::v1::Standing {
             is_unfit: rng.one_in(2),

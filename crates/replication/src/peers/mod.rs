@@ -5,6 +5,7 @@
 //! that a silent peer is really down. `caller` detects requests whose sender no longer waits. `publisher` sends Pub/Sub messages.
 //!
 //! `monitor` and `clocks` compare this node with its peers to find out whether it is sick, and `standings` ranks replicas accordingly.
+//! `load` finds out whether it is saturated.
 
 mod caller;
 mod client;
@@ -15,6 +16,7 @@ mod frames;
 mod fuzz;
 mod health;
 mod incoming;
+mod load;
 mod monitor;
 mod outage;
 mod pending;
@@ -54,7 +56,7 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -83,9 +85,10 @@ pub struct Peers {
     last_ring_request: Mutex<Option<(Instant, u64)>>,
     diagnosis: ArcSwap<Diagnosis>,
     clock_status: Mutex<ClockStatus>,
-    /// The standing and the delay that this node reports.
+    /// What this node reports about itself.
     own_standing: watch::Sender<Standing>,
     delay_ms: AtomicU32,
+    is_saturated: AtomicBool,
     ranking: ArcSwap<Ranking>,
     /// Cancelled when this node starts to shut down.
     leaving: CancellationToken,
@@ -164,6 +167,7 @@ impl Peers {
             clock_status: Mutex::default(),
             own_standing: watch::Sender::default(),
             delay_ms: AtomicU32::new(0),
+            is_saturated: AtomicBool::new(false),
             ranking: ArcSwap::default(),
             leaving: CancellationToken::new(),
             shutdown,

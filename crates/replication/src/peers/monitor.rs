@@ -24,6 +24,9 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(1);
 const QUORUM_SAMPLES: u8 = 6;
 /// A shorter delay is reported as zero, which takes no space in a frame.
 const DELAY_NEGLIGIBLE: Duration = Duration::from_millis(10);
+/// A node whose CPU is slow assumes at least this delay for a saturated peer. In a saturated ring, requests queue up at the node
+/// with the most work, however small the difference is.
+const SATURATED_DELAY_MIN: Duration = Duration::from_millis(50);
 /// An operation that has taken this long *hangs*.
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// How long storage must hang or fail, or all peers must be unreachable, before the node is not ready.
@@ -38,6 +41,8 @@ pub struct Diagnosis {
     pub delay: Duration,
     /// How long the current commit has taken so far.
     pub commit_age: Duration,
+    /// How long the last commit took.
+    pub commit_time: Duration,
     /// The node is unfit, and has a healthy quorum. It leaves as much work as possible to the other replicas.
     pub is_dispensable: bool,
     /// The node is unfit, and its storage hangs or fails.
@@ -62,6 +67,7 @@ impl Diagnosis {
 struct Monitor {
     fitness: Fitness,
     commits: LatencySampler,
+    commit_time: Duration,
     reads: LatencySampler,
     /// The last round trip to the fastest peer.
     round_trip: Duration,
@@ -99,8 +105,8 @@ impl Peers {
         })
     }
 
-    /// Returns the recent reports of the peers, and requests the next ones.
-    fn poll_reports(&self) -> BTreeMap<MemberIndex, Report> {
+    /// Returns the recent reports of the peers, and requests the next ones. `cause` is that of this node's own delay.
+    fn poll_reports(&self, cause: Cause) -> BTreeMap<MemberIndex, Report> {
         let mut reports = BTreeMap::new();
         for peer in self.all().into_iter().filter(|peer| peer.is_up() && peer.hello().supports_ranking) {
             if !peer.health.was_heard_within(REPORT_INTERVAL) {
@@ -110,6 +116,8 @@ impl Peers {
                 u32::MAX => Duration::MAX,
                 delay_ms => Duration::from_millis(delay_ms.into()),
             };
+            let shares_load = cause == Cause::Cpu && peer.is_saturated.load(Relaxed);
+            let delay = if shares_load { delay.max(SATURATED_DELAY_MIN) } else { delay };
             if peer.health.was_heard_within(REPORT_AGE_MAX) {
                 reports.insert(peer.index, Report { delay, is_unfit: peer.is_unfit() });
             }
@@ -127,6 +135,9 @@ impl Monitor {
         self.measure_round_trip(peers).await;
         let (committer, reader) = (peers.replica.committer(), peers.replica.reader());
         let (commits, reads) = (self.commits.sample(committer.latency()), self.reads.sample(reader.latency()));
+        if !commits.last.is_zero() {
+            self.commit_time = commits.last;
+        }
         let delays = [
             // Commits are all alike, but most reads never reach the disk.
             Delay { time: commits.last.max(self.commits.stalled_for()), cause: Cause::Commits },
@@ -180,7 +191,7 @@ impl Monitor {
                 || self.fitness.unfit().is_some()
                 || is_unconfirmed)
         {
-            let reports = peers.poll_reports();
+            let reports = peers.poll_reports(self.fitness.delay().cause);
             has_healthy_quorum = self.fitness.has_healthy_quorum(ring, me, &reports);
             self.fitness.judge(now, has_healthy_quorum, &reports);
         }
@@ -198,6 +209,7 @@ impl Monitor {
             unfit,
             delay: delay.time,
             commit_age,
+            commit_time: self.commit_time,
             is_dispensable,
             is_storage_down: unfit.is_some() && unusable_for >= HUNG_AFTER,
             is_in_minority,

@@ -67,7 +67,7 @@ pub use wait_queues::{QueuePosition, WaitQueueTable};
 use crate::clock::{SystemClock, WallClock};
 use crate::fault_injection;
 use crate::ring_state::{InstalledRing, RingState};
-use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Reader, StorageError};
+use crate::storage::{ActorIds, Change, Committer, Engine, EngineError, Pacer, Reader, StorageError};
 use actors::Actors;
 use annulus_store::ObjectBounds;
 use annulus_store::config::Limits;
@@ -119,6 +119,8 @@ pub struct Replica {
     pub read_leases: ReadLeases,
     /// The pauses of cross-slot transactions that backups request while they take snapshots.
     pub pauses: Pauses,
+    /// Slows down background work while clients wait.
+    pub(crate) pacer: Pacer,
     /// Writes that this node has stored as their coordinator, but that may not have reached a quorum yet.
     unreplicated: Unreplicated,
     /// The CASPaxos acceptor state of each hash slot. A slot is *undecided* while this node does not know the outcome of the
@@ -273,6 +275,7 @@ impl Replica {
             watchers: Arc::default(),
             read_leases: ReadLeases::default(),
             pauses: Pauses::default(),
+            pacer: Pacer::default(),
             unreplicated: Unreplicated::default(),
             records: Records::open(objects(overlays.slots))?,
             message_queues: MessageQueues::default(),

@@ -6,7 +6,7 @@
 
 use super::{Digest, Prefetch, Replica, ReplicaError, token_and_key};
 use crate::fault_injection;
-use crate::storage::{Engine, EngineError, Keyspace, ScanRange, Submitted, Work};
+use crate::storage::{Engine, EngineError, Keyspace, ScanRange, Submitted};
 use bytes::Bytes;
 use dynamo::anti_entropy::{item_hash, leaf, leaf_tokens};
 use dynamo::object::Object;
@@ -52,29 +52,41 @@ impl Replica {
         let last_leaf = first_leaf + confirmed_checksums.len() - 1;
         let mut unread = Some(ScanRange::tokens(leaf_tokens(first_leaf).0, leaf_tokens(last_leaf).1));
         while let Some(range) = unread.take().filter(|_| may_continue()) {
-            let page = self.reader().run(Work::Scan, move |engine| DigestPage::read(engine, range)).await?;
-            let mut removals = Vec::with_capacity(page.digests.len());
-            for (storage_key, digest) in page.digests {
-                let Some((token, _)) = token_and_key(&storage_key) else { continue };
-                let (leaf, reservation) = (leaf(token), self.committer().reserve_maintenance().await.deferred());
-                let confirmed = &mut confirmed_checksums[leaf - first_leaf];
-                // Check the ring under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
-                let is_current =
-                    || self.is_leftover(token) && self.leaves.checksums(leaf..leaf + 1).eq([*confirmed]);
-                if let Some(removal) = self.objects.remove_scanned(&storage_key, digest, reservation, is_current) {
-                    // The removal has changed the leaf's checksum.
-                    *confirmed = confirmed.wrapping_sub(digest.hash);
-                    removals.push(removal);
-                }
-            }
+            let page = self.pacer.scan(self.reader(), move |engine| DigestPage::read(engine, range)).await?;
+            let removals =
+                self.pacer.run(self.remove_page(page.digests, first_leaf, &mut confirmed_checksums)).await;
             self.committer().commit_deferred(removals).await?;
+            self.pacer.ready().await;
             unread = page.unread;
         }
         Ok(())
     }
 
+    /// Removes the scanned objects whose leaves still have their confirmed checksums. Returns the pending removals.
+    async fn remove_page(
+        &self,
+        digests: Vec<(Bytes, Digest)>,
+        first_leaf: usize,
+        confirmed_checksums: &mut [u64],
+    ) -> Vec<Submitted> {
+        let mut removals = Vec::with_capacity(digests.len());
+        for (storage_key, digest) in digests {
+            let Some((token, _)) = token_and_key(&storage_key) else { continue };
+            let (leaf, reservation) = (leaf(token), self.committer().reserve_maintenance().await.deferred());
+            let confirmed = &mut confirmed_checksums[leaf - first_leaf];
+            // Check the ring under the key's lock, so that a write admitted by a newer ring is ordered after this removal.
+            let is_current = || self.is_leftover(token) && self.leaves.checksums(leaf..leaf + 1).eq([*confirmed]);
+            if let Some(removal) = self.objects.remove_scanned(&storage_key, digest, reservation, is_current) {
+                // The removal has changed the leaf's checksum.
+                *confirmed = confirmed.wrapping_sub(digest.hash);
+                removals.push(removal);
+            }
+        }
+        removals
+    }
+
     /// Whether this node is neither an old nor a new replica of a token.
-    fn is_leftover(&self, token: Token) -> bool {
+    pub(crate) fn is_leftover(&self, token: Token) -> bool {
         let is_replica =
             self.ring.with_current(|ring| ring.me.is_some_and(|me| ring.placement(token).contains(me)));
         is_replica == Some(false) || fault_injection::is_enabled("leftovers-ignore-pending-list")

@@ -12,6 +12,7 @@ mod disk_guard;
 mod error;
 mod key_log;
 mod latency;
+mod pacer;
 mod reader;
 mod stats;
 // A log from which the object counters and anti-entropy checksums are restored at startup.
@@ -30,6 +31,7 @@ pub use error::StorageError;
 pub(crate) use key_log::FLUSH_TIMES_KEY;
 pub use key_log::KeyLog;
 pub(crate) use latency::LatencySampler;
+pub(crate) use pacer::Pacer;
 pub use reader::{Reader, Work};
 pub use stats::{DiskMetrics, StorageStats};
 pub use summary_log::SummaryLog;

@@ -10,8 +10,8 @@ use annulus_engine::{Engine, EngineError, Keyspace, Page, ScanRange};
 use bytes::Bytes;
 use dynamo::fitness::DELAY_TOLERATED;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -26,6 +26,8 @@ const PREFETCH_SCORE: u32 = 48;
 const SCORE_MAX: u32 = 512;
 /// The score after a read that was so slow that even a few more would make the node unresponsive.
 const SICK_DISK_SCORE: u32 = 16_384;
+/// A lookup that has waited this long for a thread shows that the disk is saturated.
+const THREAD_WAIT_TOLERATED: Duration = Duration::from_millis(30);
 
 /// The kinds of blocking work. Each kind has its own thread pool, so that it cannot delay the others.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +57,7 @@ struct Shared {
     engine: Arc<dyn Engine>,
     score: AtomicU32,
     latency: Latency,
+    has_queued: AtomicBool,
     /// One runtime for each kind of [`Work`], in the order of its variants. The runtimes serve only as pools of blocking threads.
     /// `None` in simulation tests, where the engine does not block, but reports how long a read would take.
     pools: Option<Vec<Runtime>>,
@@ -82,7 +85,8 @@ impl Reader {
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
         let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
         let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
-        Ok(Self(Arc::new(Shared { engine, score: AtomicU32::new(SCORE_MAX), latency: Latency::default(), pools })))
+        let (score, has_queued) = (AtomicU32::new(SCORE_MAX), AtomicBool::new(false));
+        Ok(Self(Arc::new(Shared { engine, score, latency: Latency::default(), has_queued, pools })))
     }
 
     /// Returns the size of the pool for [`Work::LongProgram`], which equals the number of runtime threads.
@@ -100,6 +104,11 @@ impl Reader {
     /// Returns the latency of the reads of single keys.
     pub(crate) fn latency(&self) -> &Latency {
         &self.0.latency
+    }
+
+    /// Returns whether a lookup has waited long for a thread since the last call.
+    pub(crate) fn take_has_queued(&self) -> bool {
+        self.0.has_queued.swap(false, Relaxed)
     }
 
     /// Returns whether reads are currently slow, so that uncached keys should be prefetched.
@@ -146,9 +155,16 @@ impl Reader {
             }
             return work(engine.as_ref());
         };
-        let task = AbortOnDropHandle::new(pools[kind as usize].spawn_blocking(move || work(engine.as_ref())));
+        let queued_at = Instant::now();
+        let work = move || (queued_at.elapsed(), work(engine.as_ref()));
+        let task = AbortOnDropHandle::new(pools[kind as usize].spawn_blocking(work));
         match task.await.map_err(tokio::task::JoinError::try_into_panic) {
-            Ok(result) => result,
+            Ok((wait, result)) => {
+                if matches!(kind, Work::Lookup) && wait > THREAD_WAIT_TOLERATED {
+                    self.0.has_queued.store(true, Relaxed);
+                }
+                result
+            }
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
             // Unreachable in practice: a pool cancels work only at shutdown, which cannot happen while this reader exists.
             Err(Err(_)) => std::future::pending().await,

@@ -29,6 +29,9 @@ use tokio::time::Instant;
 const GROUP_PARTITIONS_MAX: usize = 16;
 /// Maximum number of groups that are pulled concurrently.
 const GROUPS_MAX: usize = 8;
+const GROUPS_MAX_UNDER_PRESSURE: usize = 2;
+/// The rate that a node under pressure reports until it has measured one. Otherwise its first wave would be sized for the rate limit.
+const SLOW_START_BYTES_PER_SECOND: u64 = 256 << 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// After this long without progress, the status reports that copying has stalled, and names the source.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
@@ -77,7 +80,7 @@ pub struct CopyProgress {
     pub copying: usize,
     /// Those that have received nothing new since an attempt failed.
     pub stalled: Vec<u32>,
-    /// The rate at which partitions were last synced in this rebalance, or zero. It includes data that this node already had.
+    /// The rate at which partitions were last synced in this rebalance, or else a guess or zero. It includes data that this node already had.
     pub synced_bytes_per_second: u64,
     /// Bytes and items received in the latest rebalance.
     pub moved: Moved,
@@ -124,11 +127,17 @@ impl PartitionCopier {
         let (assigned, target) = (self.assigned_moves(), self.puller.ring.with_current(target_epoch).flatten());
         let state = self.state.lock();
         let copying = assigned.difference(&state.synced).count();
+        let assumed_rate =
+            if self.puller.replica.pacer.is_under_pressure() { SLOW_START_BYTES_PER_SECOND } else { 0 };
         CopyProgress {
             synced: state.synced.clone(),
             copying,
             stalled: state.stalled.keys().map(|(partition, _)| *partition).collect(),
-            synced_bytes_per_second: if state.rate.0 == target { state.rate.1 } else { 0 },
+            synced_bytes_per_second: if target.is_some() && state.rate.0 == target {
+                state.rate.1
+            } else {
+                assumed_rate
+            },
             moved: state.moved,
             moved_since_start: state.moved_since_start,
             last_error: state.last_error.clone().filter(|_| copying > 0).or_else(|| self.describe_stall(&state)),
@@ -150,7 +159,12 @@ impl PartitionCopier {
             let mut epochs = self.puller.ring.watch();
             let mut groups = JoinSet::new();
             loop {
-                while groups.len() < GROUPS_MAX
+                let groups_max = if self.puller.replica.pacer.is_under_pressure() {
+                    GROUPS_MAX_UNDER_PRESSURE
+                } else {
+                    GROUPS_MAX
+                };
+                while groups.len() < groups_max
                     && let Some(group) = self.next_group()
                 {
                     groups.spawn(self.clone().copy_group(group));

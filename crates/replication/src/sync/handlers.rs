@@ -9,7 +9,7 @@ use super::span::{Span, check_placement_epoch, combined_checksum};
 use crate::peers::read_error_status;
 use crate::replica::token_and_key;
 use crate::ring_state::{InstalledRing, RingState};
-use crate::storage::{Engine, Keyspace, Purpose, ScanRange, Work};
+use crate::storage::{Engine, Keyspace, Purpose, ScanRange};
 use annulus_proto::uuid_from;
 use annulus_proto::v1::{CompareReply, CompareRequest, ItemRange, PullReply, PullRequest, TakeReply, TakeRequest};
 use bytes::Bytes;
@@ -72,28 +72,28 @@ pub async fn serve_compare(puller: &Puller, request: CompareRequest) -> Result<C
 /// Fails in the same cases as [`serve_compare`], with `ABORTED` if the rate limit allows no page soon, and with `INTERNAL`
 /// if the engine cannot be read.
 pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullReply, Status> {
-    let Puller { ring, replica, limits, .. } = puller;
+    let Puller { ring, replica, limits, takers, .. } = puller;
     let newest_epoch = request.ranges.iter().map(|range| range.placement_epoch).max().unwrap_or_default();
     let installed = ring_for_request(ring, &request.cluster, &request.incarnation, newest_epoch).await?;
     for ItemRange { first_token, last_token, placement_epoch, .. } in &request.ranges {
         check_placement_epoch(&installed, *first_token, *last_token, *placement_epoch)?;
     }
     let sender = uuid_from("sender", &request.sender)?;
-    let is_leftover = |range: &ItemRange| {
-        installed.me.is_none_or(|me| !installed.placement(Token(range.first_token)).contains(me))
-    };
+    let is_leftover = |range: &ItemRange| replica.is_leftover(Token(range.first_token));
     let taker = request.ranges.first().is_some_and(is_leftover).then_some(sender);
+    let record_taken =
+        |bytes| taker.into_iter().for_each(|taker| takers.record(taker, limits.sending.time_for(bytes)));
     if tokio::time::timeout(CALL_TIMEOUT * 3 / 4, limits.sending.ready()).await.is_err() {
-        taker.into_iter().for_each(|taker| puller.record_taken(taker, 0));
+        record_taken(0);
         return Err(Status::new(THROTTLED, "this node has reached its rate limit for copying"));
     }
     if request.after.is_empty() {
         // This is the first page. Wait until queued writes are applied to the engine, so that scans see them.
         replica.committer().barrier().await?;
     }
+    let bytes_max = request.bytes_max.min(limits.sending.page_bytes());
     let read = move |engine: &dyn Engine| {
-        let mut page =
-            PageBuilder { packer: Packer::new(request.bytes_max), scanned_bytes: 0, last_key: Vec::new() };
+        let mut page = PageBuilder { packer: Packer::new(bytes_max), scanned_bytes: 0, last_key: Vec::new() };
         for range in &request.ranges {
             if page.add(engine, range, &request.after)? {
                 return Ok((page, true));
@@ -101,13 +101,13 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
         }
         Ok((page, false))
     };
-    let (page, more) = replica.reader().run(Work::Scan, read).await.map_err(read_error_status)?;
+    let (page, more) = replica.pacer.scan(replica.reader(), read).await.map_err(read_error_status)?;
     if more {
         // A sender that needs several pages is catching up. Record this, so that anti-entropy does not pull from it meanwhile.
         puller.record_fetch(sender);
     }
     limits.sending.consume(page.packer.bytes() as u64);
-    taker.into_iter().for_each(|taker| puller.record_taken(taker, page.packer.bytes()));
+    record_taken(page.packer.bytes() as u64);
     let (packed, checksum) = page.packer.finish();
     Ok(PullReply { packed, checksum, after: if more { page.last_key.into() } else { Bytes::new() } })
 }

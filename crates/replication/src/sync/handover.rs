@@ -27,14 +27,12 @@ use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use uuid::Uuid;
+use tokio::time::{Instant, sleep_until, timeout};
 
-/// Maximum number of partitions that are being confirmed concurrently.
+/// Maximum number of partitions that are being confirmed concurrently. A node under pressure confirms one at a time.
 const CONFIRMATIONS_MAX: usize = 16;
 /// Maximum number of spans that are being deleted concurrently.
 const DELETIONS_MAX: usize = 4;
@@ -47,14 +45,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between checks for leftovers while there are none. They may appear without a ring change: a write that was admitted under
 /// the previous ring may be stored late.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The `Take` RPC, which asks a replica to pull a span from this node, fails once the replica has pulled no leftovers for this long.
-const TAKE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The task that hands over the local data of partitions that this node does not replicate.
 pub struct Handover {
     /// Used for its handles to the ring, the peers and the local replica store.
     puller: Arc<Puller>,
     confirmations: Semaphore,
+    /// Partitions wait here, so that each sees the load of the time at which it starts.
+    confirmation_queue: tokio::sync::Mutex<()>,
     deletions: Semaphore,
     /// If this node is leaving, the leaf up to which each partition is confirmed.
     confirmed: Mutex<BTreeMap<Terms, usize>>,
@@ -76,12 +74,11 @@ struct Terms {
 impl Terms {
     fn new(installed: &InstalledRing, partition: u32) -> Self {
         let view = &installed.view;
-        let replicas = view.placement(partition).into_iter().flat_map(|placement| &placement.preference);
         Self {
             partition_count: view.count().get(),
             partition,
             placement_epoch: view.placement_epoch_of(partition),
-            lost_replicas: replicas.filter(|&&member| view.ring().is_gone(member)).count(),
+            lost_replicas: view.placement(partition).map_or(0, |placement| view.ring().lost_replicas(placement)),
             is_leaving: is_this_node_leaving(installed),
         }
     }
@@ -118,15 +115,6 @@ impl Puller {
     pub fn leftovers(&self) -> Leftovers {
         Leftovers::count(self.ring.load().as_deref(), &self.ring, &self.replica)
     }
-
-    /// Records that a peer has pulled leftovers. Its rate limit may make it pause until these bytes are paid for.
-    pub(super) fn record_taken(&self, peer: Uuid, bytes: usize) {
-        let pause = Duration::from_secs(bytes as u64 / self.limits.sending.bytes_per_second().max(1));
-        let (mut takers, now) = (self.takers.lock(), Instant::now());
-        takers.retain(|_, until| until.elapsed() < TAKE_IDLE_TIMEOUT);
-        let until = takers.entry(peer).or_insert(now);
-        *until = now.max(*until) + pause;
-    }
 }
 
 /// The reason why the last handover attempt failed. Handover is retried every second and usually fails for the same reason, so
@@ -161,7 +149,13 @@ impl Handover {
     #[must_use]
     pub fn new(puller: Arc<Puller>) -> Self {
         let [confirmations, deletions] = [CONFIRMATIONS_MAX, DELETIONS_MAX].map(Semaphore::new);
-        Self { puller, confirmations, deletions, confirmed: Mutex::default() }
+        Self {
+            puller,
+            confirmations,
+            confirmation_queue: tokio::sync::Mutex::default(),
+            deletions,
+            confirmed: Mutex::default(),
+        }
     }
 
     /// Hands over each partition as soon as the ring no longer lists this node for it, until the node stops.
@@ -170,14 +164,16 @@ impl Handover {
             let (mut epochs, mut last_failure) = (self.puller.ring.watch(), LastFailure::default());
             let (mut running, mut started) = (FuturesUnordered::new(), BTreeSet::new());
             loop {
+                let mut is_idle = true;
                 if let Some(installed) = self.puller.ring.load() {
                     let new = self.unfinished(&installed).into_iter().filter(|(terms, _)| started.insert(*terms));
                     running.extend(new.map(|(terms, spans)| self.hand_over(terms, spans)));
                     if running.is_empty() && is_this_node_leaving(&installed) {
                         self.release(&installed).await;
                     }
+                    is_idle =
+                        running.is_empty() && (!is_this_node_leaving(&installed) || self.puller.ring.is_retired());
                 }
-                let is_idle = self.puller.leftovers().partitions == 0;
                 let check_at = Instant::now() + if is_idle { IDLE_INTERVAL } else { RETRY_DELAY };
                 let mut errors = Vec::new();
                 loop {
@@ -209,7 +205,7 @@ impl Handover {
         confirmed.retain(|terms, _| terms.hold_in(ring));
         let partitions = unlisted_partitions(installed, replica).into_iter().map(|(partition, bytes)| {
             let terms = Terms::new(installed, partition);
-            let parts = (bytes / limits.sending.bytes_per_second().max(1)).min(SPANS_MAX).next_power_of_two();
+            let parts = limits.sending.time_for(bytes).as_secs().min(SPANS_MAX).next_power_of_two();
             let is_confirmed = |span: &Span| confirmed.get(&terms).is_some_and(|&end| span.leaves.end <= end);
             let spans = Span::of_partition(&installed.view, partition).split(parts as usize);
             (terms, spans.filter(|span| !is_confirmed(span) && span.checksum(replica) != 0).collect::<Vec<_>>())
@@ -236,7 +232,11 @@ impl Handover {
     /// Gives up without an error if the terms change.
     async fn hand_over(&self, terms: Terms, spans: Vec<Span>) -> (Terms, Result<(), HandoverError>) {
         let Puller { ring, replica, .. } = &*self.puller;
-        let permit = self.confirmations.acquire().await;
+        let permit = {
+            let _first = self.confirmation_queue.lock().await;
+            let weight = if replica.pacer.is_under_pressure() { CONFIRMATIONS_MAX } else { 1 };
+            self.confirmations.acquire_many(weight as u32).await
+        };
         let (to_delete, mut deletable) = mpsc::channel(spans.len());
         let confirm = async move {
             let _permit = permit;
@@ -321,14 +321,7 @@ impl Handover {
         let [cluster, incarnation, sender] = [ring.cluster(), taker, ring.incarnation()].map(uuid_bytes);
         let (placement_epoch, span) = (span.placement_epoch, Some(span.without_checksums()));
         let request = TakeRequest { cluster, incarnation, sender, partition, placement_epoch, span };
-        let (mut response, mut progress_at) = (pin!(client.take(request)), Instant::now());
-        loop {
-            if let Ok(response) = timeout_at(progress_at + TAKE_IDLE_TIMEOUT, &mut response).await {
-                return Ok(response.map(drop)?);
-            }
-            let later = takers.lock().get(&taker).copied().filter(|&until| until > progress_at);
-            progress_at = later.ok_or(CallError::TimedOut(TAKE_IDLE_TIMEOUT))?;
-        }
+        Ok(takers.wait(taker, client.take(request)).await?.map(drop)?)
     }
 }
 

@@ -96,7 +96,8 @@ impl HintedHandoff {
     async fn run_pass(&self, target: Uuid) -> (Uuid, PassOutcome) {
         let (mut outcome, mut after) = (PassOutcome::default(), None);
         loop {
-            let (bytes, next) = self.deliver_page(target, after, &mut outcome).await;
+            let (bytes, next) =
+                self.puller.replica.pacer.run(self.deliver_page(target, after, &mut outcome)).await;
             self.puller.limits.sending.consume(bytes);
             self.puller.limits.sending.ready().await;
             // Yield to client requests.

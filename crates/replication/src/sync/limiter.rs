@@ -1,6 +1,7 @@
 //! Rate limits for background copying between nodes: rebalancing, anti-entropy and hint delivery. The limit in bytes per second is
-//! a setting in the current ring, and applies separately to sending and receiving.
+//! a setting in the current ring, and applies separately to sending and receiving. Copying is slower while it yields to clients.
 
+use crate::replica::Replica;
 use crate::ring_state::RingState;
 use dynamo::limiter::TokenBucket;
 use dynamo::ring::COPY_BYTES_PER_SECOND;
@@ -16,6 +17,11 @@ const EXPORTS_MAX: usize = 32;
 
 /// Maximum time for which [`Limiter::ready`] sleeps before it checks whether the limit has changed.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// Minimum and maximum page size, in bytes. Between these, a page is 1/64 of the per-second rate limit, so that several pulls
+/// make progress concurrently at any limit.
+const PAGE_BYTES: (u64, u64) = (4 << 10, 512 << 10);
+/// The maximum while copying yields to clients, who may have to wait for several pages.
+const YIELDING_PAGE_BYTES_MAX: u64 = 64 << 10;
 
 /// The limits that all copying on a node shares.
 pub struct CopyLimits {
@@ -30,6 +36,7 @@ pub struct CopyLimits {
 /// The rate limiter for one direction.
 pub(super) struct Limiter {
     ring: Arc<RingState>,
+    replica: Arc<Replica>,
     started: Instant,
     bucket: Mutex<TokenBucket>,
     total_bytes: AtomicU64,
@@ -37,9 +44,10 @@ pub(super) struct Limiter {
 
 impl CopyLimits {
     /// Creates limits that follow this node's current ring.
-    pub(super) fn new(ring: &Arc<RingState>) -> Self {
+    pub(super) fn new(ring: &Arc<RingState>, replica: &Arc<Replica>) -> Self {
         let limiter = || Limiter {
             ring: ring.clone(),
+            replica: replica.clone(),
             started: Instant::now(),
             bucket: Mutex::default(),
             total_bytes: AtomicU64::new(0),
@@ -56,6 +64,7 @@ impl CopyLimits {
 impl Limiter {
     /// Waits until more may be copied.
     pub(super) async fn ready(&self) {
+        self.replica.pacer.ready().await;
         loop {
             let wait = self.bucket.lock().refill(self.bytes_per_second(), self.started.elapsed());
             if wait.is_zero() {
@@ -71,8 +80,19 @@ impl Limiter {
         self.bucket.lock().take(bytes);
     }
 
+    /// Returns how much to copy in one step.
+    pub(super) fn page_bytes(&self) -> u64 {
+        let bytes_max = if self.replica.pacer.is_yielding() { YIELDING_PAGE_BYTES_MAX } else { PAGE_BYTES.1 };
+        (self.bytes_per_second() / 64).clamp(PAGE_BYTES.0, bytes_max)
+    }
+
+    /// Returns how long copying takes at the limit, in whole seconds.
+    pub(super) fn time_for(&self, bytes: u64) -> Duration {
+        Duration::from_secs(bytes / self.bytes_per_second().max(1))
+    }
+
     /// Returns the limit from the current ring, or the default if this node has no ring yet.
-    pub(super) fn bytes_per_second(&self) -> u64 {
+    fn bytes_per_second(&self) -> u64 {
         self.ring.load().map_or(COPY_BYTES_PER_SECOND, |installed| installed.view.ring().copy_bytes_per_second)
     }
 }

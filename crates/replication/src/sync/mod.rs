@@ -18,11 +18,13 @@ mod handlers;
 mod handover;
 mod hinted;
 mod limiter;
+mod local_hashes;
 mod packed;
 mod page;
 mod pull;
 mod snapshot;
 mod span;
+mod takers;
 
 pub use anti_entropy::{AntiEntropy, AntiEntropyStats};
 pub use archive::unpack_objects;

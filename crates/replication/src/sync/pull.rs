@@ -9,23 +9,23 @@
 //! Requests carry a partition's placement epoch. Both nodes must agree on it.
 
 use super::limiter::CopyLimits;
+use super::local_hashes::UnreadLeaves;
 use super::packed::unpack;
 use super::span::Span;
+use super::takers::Takers;
 use crate::fault_injection;
 use crate::peers::{CallError, Peers, call};
 use crate::replica::{Origin, Replica, ReplicaError, token_and_key};
 use crate::ring_state::RingState;
-use crate::storage::{Engine, EngineError, Keyspace, Purpose, ScanRange, StorageError, Work};
+use crate::storage::{EngineError, Purpose, StorageError};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::{CompareRequest, ItemRange, PullRequest};
-use bytes::{BufMut, Bytes, BytesMut};
-use dynamo::anti_entropy::{item_hash, leaf_tokens};
+use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -43,11 +43,10 @@ const FETCH_GAP_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pages, across all pulls, that are requested but not yet durable. They total only a few MiB, so a
 /// slow disk slows down the pulls instead of filling memory.
 const PAGES_IN_FLIGHT_MAX: usize = 16;
-/// Minimum and maximum page size, in bytes. Between these, a page is 1/64 of the per-second rate limit, so that several pulls
-/// make progress concurrently at any limit.
-const PAGE_BYTES: (u64, u64) = (4 << 10, 512 << 10);
 /// Number of parts that a differing span is split into.
 const FANOUT: usize = 16;
+/// The same for the first comparison in a rebalance. With the default number of partitions, it reaches the leaves.
+const REBALANCING_FANOUT: usize = 64;
 /// Maximum number of spans that one call compares.
 const SPANS_MAX: usize = 4096;
 /// A pull reads this many leaves, and then compares the next ones again. While replicas remove garbage, thousands of leaves differ for
@@ -57,12 +56,10 @@ const LEAVES_PER_COMPARISON: usize = 256;
 const RANGES_MAX: usize = 1024;
 /// A `PullRequest` is sent once its hashes of local items reach this total size.
 const HASHES_BYTES_MAX: usize = 1 << 20;
-/// Bytes of local items that are read before yielding to client requests.
-const READ_BYTES_MAX: usize = 1 << 20;
-/// Each item counts towards `READ_BYTES_MAX` with its own size plus this overhead.
-const ITEM_OVERHEAD_BYTES: usize = 128;
+/// It is also sent after this long, because only requests show the peer that a slow pull is making progress.
+const HASHING_TIME_MAX: Duration = Duration::from_secs(10);
 /// Number of objects that are merged before yielding to client requests.
-const ITEMS_PER_YIELD: usize = 16;
+const ITEMS_PER_YIELD: usize = 64;
 
 /// The reason why a pull failed. Data that has already arrived stays merged, and the next pull resumes from there.
 #[derive(Debug, thiserror::Error)]
@@ -128,8 +125,7 @@ pub struct Puller {
     in_flight: Arc<Semaphore>,
     /// For each peer that has more pages to pull from this node, the time of its last request.
     last_fetches: Mutex<BTreeMap<Uuid, Instant>>,
-    /// For each peer that is pulling this node's leftovers, the time until which it is known to be making progress.
-    pub(super) takers: Mutex<BTreeMap<Uuid, Instant>>,
+    pub(super) takers: Takers,
     /// Peers that have compared their data with this node's and found a difference.
     differing: Mutex<BTreeSet<Uuid>>,
 }
@@ -138,7 +134,8 @@ impl Puller {
     /// Creates the state that all pulls of a node share, including their limits.
     #[must_use]
     pub fn new(ring: Arc<RingState>, replica: Arc<Replica>, peers: Arc<Peers>) -> Arc<Self> {
-        let (limits, in_flight) = (CopyLimits::new(&ring), Arc::new(Semaphore::new(PAGES_IN_FLIGHT_MAX)));
+        let (limits, in_flight) =
+            (CopyLimits::new(&ring, &replica), Arc::new(Semaphore::new(PAGES_IN_FLIGHT_MAX)));
         let (last_fetches, takers, differing) = Default::default();
         Arc::new(Self { ring, replica, peers, limits, in_flight, last_fetches, takers, differing })
     }
@@ -219,9 +216,7 @@ impl Puller {
         let differing = session.differing_leaves(spans).await?;
         for (index, leaves) in differing.chunks(LEAVES_PER_COMPARISON).map(<[Span]>::to_vec).enumerate() {
             let still_differing = if index == 0 { leaves } else { session.differing_leaves(leaves).await? };
-            for leaf in still_differing {
-                session.request_leaf(&leaf, &on_page).await?;
-            }
+            session.request_leaves(&still_differing, &on_page).await?;
         }
         session.fetch(&on_page).await?;
         if fault_injection::is_enabled("copy-reported-before-durable") {
@@ -237,32 +232,6 @@ impl Puller {
         self.replica.committer().barrier().await?;
         if self.replica.has_failed_since(mark) { Err(PullError::CommitFailed) } else { Ok(()) }
     }
-
-    /// Hashes the local items in a token range, and stops after about `READ_BYTES_MAX`. Returns the part of the range that was
-    /// read, with its hashes, and the first token of the unread part, if any.
-    fn local_hashes(
-        engine: &dyn Engine,
-        first_token: u64,
-        last_token: u64,
-        placement_epoch: u64,
-    ) -> Result<(ItemRange, Option<u64>), EngineError> {
-        let mut hashes = BytesMut::new();
-        let (mut read_bytes, mut previous_token, mut next) = (0, first_token, None);
-        let range = ScanRange::tokens(first_token, last_token);
-        engine.visit(Keyspace::Data, &range, &mut |storage_key, object| {
-            let token = token_and_key(storage_key).map_or(previous_token, |(token, _)| token.0);
-            if read_bytes >= READ_BYTES_MAX && token > previous_token {
-                next = Some(token);
-                return ControlFlow::Break(());
-            }
-            previous_token = token;
-            read_bytes += storage_key.len() + object.len() + ITEM_OVERHEAD_BYTES;
-            hashes.put_u64_le(item_hash(storage_key, object));
-            ControlFlow::Continue(())
-        })?;
-        let last_token = next.map_or(last_token, |next| next - 1);
-        Ok((ItemRange { first_token, last_token, placement_epoch, hashes: hashes.freeze() }, next))
-    }
 }
 
 /// One pull.
@@ -277,6 +246,7 @@ struct Session<'a> {
     queued_ranges: Vec<ItemRange>,
     /// The total size of the hashes in `queued_ranges`.
     hashes_bytes: usize,
+    fetched_at: Instant,
     /// Pages that have been merged but are not durable yet.
     pending_commits: JoinSet<Result<(), StorageError>>,
     purpose: Purpose,
@@ -300,6 +270,7 @@ impl<'a> Session<'a> {
             ids,
             queued_ranges: Vec::new(),
             hashes_bytes: 0,
+            fetched_at: Instant::now(),
             pending_commits: JoinSet::new(),
             purpose,
             disk_full_error: None,
@@ -308,9 +279,9 @@ impl<'a> Session<'a> {
 
     /// Returns, in order, the leaves of these spans in which the peer has different data.
     async fn differing_leaves(&mut self, mut spans: Vec<Span>) -> Result<Vec<Span>, PullError> {
-        // The first pass compares whole spans. All partitions have the same number of leaves, so all spans shrink to single
-        // leaves in the same pass.
-        let mut parts = 1;
+        // A repair first compares whole spans, because most are equal. All spans have the same number of leaves, so they shrink to
+        // single leaves in the same pass.
+        let mut parts = if self.purpose == Purpose::Rebalancing { REBALANCING_FANOUT } else { 1 };
         loop {
             spans = self.differing_parts(&spans, parts).await?;
             if spans.iter().all(|span| span.leaves.len() == 1) {
@@ -341,48 +312,36 @@ impl<'a> Session<'a> {
         Ok(call(CALL_TIMEOUT, self.client.compare(request)).await?.differing)
     }
 
-    /// Adds a leaf to the next request, with the hashes of its local items.
-    async fn request_leaf(&mut self, leaf: &Span, on_page: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
-        let (replica, placement_epoch) = (&self.puller.replica, leaf.placement_epoch);
-        let (first_token, last_token) = leaf_tokens(leaf.leaves.start);
-        // A checksum of zero means that the leaf is empty on this node, so there are no hashes to read.
-        if leaf.checksum(replica) == 0 {
-            let range = ItemRange { first_token, last_token, placement_epoch, hashes: Bytes::new() };
-            return self.request_range(range, on_page).await;
-        }
-        let mut next_token = Some(first_token);
-        while let Some(first_token) = next_token {
-            let read_hashes =
-                move |engine: &dyn Engine| Puller::local_hashes(engine, first_token, last_token, placement_epoch);
-            let (range, next) = replica.reader().run(Work::Scan, read_hashes).await?;
-            tokio::task::yield_now().await;
-            self.request_range(range, on_page).await?;
-            next_token = next;
+    /// Adds leaves to the next requests, with the hashes of their local items.
+    async fn request_leaves(
+        &mut self,
+        leaves: &[Span],
+        on_page: &(impl Fn(Pulled) + Sync),
+    ) -> Result<(), PullError> {
+        let replica = &self.puller.replica;
+        let mut unread = UnreadLeaves::new(leaves, replica);
+        while !unread.is_empty() {
+            let ranges;
+            (ranges, unread) = unread.read_next(replica).await?;
+            for range in ranges {
+                self.request_range(range, on_page).await?;
+            }
         }
         Ok(())
     }
 
-    /// Adds a range to the next request, and sends the request if it is full.
+    /// Adds a range to the next request, and sends the request if it is due.
     async fn request_range(
         &mut self,
         range: ItemRange,
         on_page: &(impl Fn(Pulled) + Sync),
     ) -> Result<(), PullError> {
         self.hashes_bytes += range.hashes.len();
-        match self.queued_ranges.last_mut() {
-            // Coalesce adjacent leaves that are empty locally into one range.
-            Some(previous)
-                if previous.hashes.is_empty()
-                    && range.hashes.is_empty()
-                    && previous.placement_epoch == range.placement_epoch
-                    && previous.last_token.checked_add(1) == Some(range.first_token) =>
-            {
-                previous.last_token = range.last_token;
-            }
-            _ => self.queued_ranges.push(range),
-        }
-        if self.queued_ranges.len() >= RANGES_MAX || self.hashes_bytes >= HASHES_BYTES_MAX {
+        self.queued_ranges.push(range);
+        let is_full = self.queued_ranges.len() >= RANGES_MAX || self.hashes_bytes >= HASHES_BYTES_MAX;
+        if is_full || self.fetched_at.elapsed() >= HASHING_TIME_MAX {
             self.fetch(on_page).await?;
+            self.fetched_at = Instant::now();
         }
         Ok(())
     }
@@ -391,13 +350,13 @@ impl<'a> Session<'a> {
     async fn fetch(&mut self, on_page: &(impl Fn(Pulled) + Sync)) -> Result<(), PullError> {
         let (mut ranges, mut after) = (std::mem::take(&mut self.queued_ranges), Bytes::new());
         self.hashes_bytes = 0;
-        let limiter = &self.puller.limits.receiving;
+        let (limiter, pacer) = (&self.puller.limits.receiving, &self.puller.replica.pacer);
         while !ranges.is_empty() {
             // This is always `Some`, because the semaphore is never closed.
             let permit = self.puller.in_flight.clone().acquire_owned().await.ok();
             limiter.ready().await;
             let [cluster, incarnation, sender] = self.ids.clone();
-            let bytes_max = (limiter.bytes_per_second() / 64).clamp(PAGE_BYTES.0, PAGE_BYTES.1);
+            let bytes_max = limiter.page_bytes();
             let request = PullRequest {
                 cluster,
                 incarnation,
@@ -413,7 +372,7 @@ impl<'a> Session<'a> {
                 Err(CallError::Status(status)) if status.code() == THROTTLED => continue,
                 reply => reply?,
             };
-            let pulled = self.merge(reply.packed, reply.checksum, permit).await?;
+            let pulled = pacer.run(self.merge(reply.packed, reply.checksum, permit)).await?;
             limiter.consume(pulled.bytes);
             on_page(pulled);
             // `reply.after` is the cursor for the next page. It is empty on the last page.

@@ -73,6 +73,8 @@ impl ClientStream {
         // Put the byte back, so that the chosen protocol reads it again.
         io.push_back(first.as_slice());
         self.state = match (first, self.refusal) {
+            // The client has given up, so the handshake would only cost CPU time.
+            (Some(TLS_HANDSHAKE_BYTE), _) if io.is_read_closed() => State::Failed,
             (Some(TLS_HANDSHAKE_BYTE), _) => State::Handshake(self.tls.accept_client(io)),
             (Some(_), Some(refusal)) => {
                 // The write cannot block, because the socket's send buffer is still empty.
@@ -87,7 +89,11 @@ impl ClientStream {
 
 impl Io for ClientStream {
     fn is_read_closed(&self) -> bool {
-        matches!(&self.state, State::Open(io) if io.is_read_closed())
+        match &self.state {
+            State::AwaitingFirstByte(io) => io.is_read_closed(),
+            State::Open(io) => io.is_read_closed(),
+            State::Handshake(_) | State::Failed => false,
+        }
     }
 
     fn is_sidecar(&self) -> bool {

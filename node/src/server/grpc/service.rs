@@ -259,14 +259,14 @@ impl Service {
         Ok(ScanResponse { items, next: next.unwrap_or_default() })
     }
 
-    /// Records a request in the metrics, and wraps its result in a response. `method` is one of the `…_METRICS` constants.
+    /// Executes a request in its turn, and records it in the metrics. `method` is one of the `…_METRICS` constants.
     async fn with_metrics<T>(
         &self,
         method: usize,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
         let started = Instant::now();
-        let outcome = work.await;
+        let outcome = self.metrics.admission.run(work).await;
         if let Some(counters) = self.metrics.grpc(method) {
             counters.record(started.elapsed(), outcome.is_err());
         }

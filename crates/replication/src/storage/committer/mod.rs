@@ -304,6 +304,11 @@ impl Committer {
         shared.bytes_max.saturating_sub(shared.byte_permits.available_permits())
     }
 
+    /// Whether writes arrive faster than the disk commits them. A slow sync alone causes no backlog, because batches grow.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.0.shared.queue.lock().has_backlog() || self.queued_bytes() > self.0.shared.bytes_max / 2
+    }
+
     /// Rejects further changes, commits the queued ones, and waits for the committer to stop.
     pub async fn close(&self) {
         self.0.shared.close_queue();

@@ -115,6 +115,11 @@ impl Queue {
             || self.batches.front().is_some_and(|batch| batch.permits.is_urgent || !batch.has_capacity())
     }
 
+    /// Returns whether a new submission would wait for several full batches.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.batches.len() > 2
+    }
+
     /// Marks the last batch as urgent, so that it is no longer delayed.
     pub(super) fn make_urgent(&mut self) {
         if let Some(batch) = self.batches.back_mut() {

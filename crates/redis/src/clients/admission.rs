@@ -1,0 +1,229 @@
+//! Limits the requests that a node executes concurrently. Beyond what it can finish in time, more concurrency only delays every
+//! request, including those of other nodes and of the operator.
+//!
+//! A request needs a *permit*, for which connections wait in turn. A permit expires after one to two intervals between calls of
+//! [`Admission::adjust`], so that requests for an unavailable key cannot use up the limit.
+
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// With fewer concurrent requests, too few would share each message and each sync.
+const LIMIT_MIN: usize = 64;
+/// The queue is full when it has as many requests as the node finishes in the *tolerated wait*. That time falls to the minimum when
+/// a client gives up, and rises by one step in each interval.
+const TOLERATED_WAIT_MIN: Duration = Duration::from_millis(250);
+const TOLERATED_WAIT_MAX: Duration = Duration::from_secs(2);
+const TOLERATED_WAIT_STEP: Duration = Duration::from_millis(10);
+/// The interval after a late one may be very short, which must not inflate the throughput.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Maximum number of permits that a waiting connection gets in one turn.
+const TURN_PERMITS_MAX: usize = 16;
+
+/// The permits of a node. There is no limit until the node is under pressure.
+#[derive(Debug)]
+pub struct Admission(Mutex<State>);
+
+#[derive(Debug)]
+struct State {
+    limit: usize,
+    interval: u64,
+    interval_started: Instant,
+    /// The permits in use that were granted in the current interval, and in the previous one.
+    running: [usize; 2],
+    /// Number of requests that have finished in the current interval.
+    finished: usize,
+    /// The throughput in the previous interval.
+    finished_per_second: f64,
+    /// Has at most one entry for each RESP connection or gRPC request.
+    queue: VecDeque<Waiter>,
+    /// Total number of permits that the queue waits for.
+    waiting: usize,
+    tolerated_wait: Duration,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    count: usize,
+    since: Instant,
+    sender: oneshot::Sender<Permits>,
+}
+
+/// Permits that were granted together. [Release](Admission::release) each when its request has finished.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Permits {
+    pub(crate) count: usize,
+    interval: u64,
+}
+
+/// A place in the queue.
+pub(crate) type Turn = oneshot::Receiver<Permits>;
+
+impl Default for Admission {
+    fn default() -> Self {
+        Self(Mutex::new(State {
+            limit: usize::MAX,
+            interval: 0,
+            interval_started: Instant::now(),
+            running: [0; 2],
+            finished: 0,
+            finished_per_second: 0.0,
+            queue: VecDeque::new(),
+            waiting: 0,
+            tolerated_wait: TOLERATED_WAIT_MAX,
+        }))
+    }
+}
+
+impl Admission {
+    /// Executes one request in its turn.
+    pub async fn run<T>(&self, request: impl Future<Output = T>) -> T {
+        let permits = match self.acquire(1) {
+            Ok(permits) => Some(permits),
+            Err(turn) => turn.await.ok(),
+        };
+        let reply = request.await;
+        permits.into_iter().for_each(|permits| self.release(permits));
+        reply
+    }
+
+    /// Grants between one and `count` permits, either immediately or in turn.
+    pub(crate) fn acquire(&self, count: usize) -> Result<Permits, Turn> {
+        let mut state = self.0.lock();
+        // The queue is empty whenever a permit is free.
+        let free = state.free();
+        if free > 0 {
+            return Ok(state.grant(count.min(free.max(TURN_PERMITS_MAX))));
+        }
+        let ((sender, turn), count) = (oneshot::channel(), count.min(TURN_PERMITS_MAX));
+        state.waiting += count;
+        state.queue.push_back(Waiter { count, since: Instant::now(), sender });
+        Err(turn)
+    }
+
+    /// Releases one of these permits.
+    pub(crate) fn release(&self, permits: Permits) {
+        let state = &mut *self.0.lock();
+        if let Some(running) = state.running.get_mut((state.interval - permits.interval) as usize) {
+            *running -= 1;
+        }
+        state.finished += 1;
+        state.serve_queue();
+    }
+
+    /// Starts a new interval. Under pressure, the limit becomes the number of requests that the node finishes in `execution_time`.
+    /// With `None`, it grows however slow the requests are: they then wait for a distant node or a sync, where more concurrency helps.
+    pub fn adjust(&self, execution_time: Option<Duration>) {
+        let state = &mut *self.0.lock();
+        let elapsed = std::mem::replace(&mut state.interval_started, Instant::now()).elapsed().max(INTERVAL_MIN);
+        state.finished_per_second = std::mem::take(&mut state.finished) as f64 / elapsed.as_secs_f64();
+        state.limit = execution_time.map_or(state.limit.saturating_mul(2), |time| state.finished_in(time));
+        state.tolerated_wait = (state.tolerated_wait + TOLERATED_WAIT_STEP).min(TOLERATED_WAIT_MAX);
+        state.interval += 1;
+        state.running = [0, state.running[0]];
+        state.serve_queue();
+    }
+
+    /// Records that a client has disconnected while it waited for its turn.
+    pub(crate) fn record_abandonment(&self) {
+        self.0.lock().tolerated_wait = TOLERATED_WAIT_MIN;
+    }
+
+    /// Whether any request has a permit.
+    pub fn is_active(&self) -> bool {
+        self.0.lock().running != [0; 2]
+    }
+
+    /// Returns how many more requests fit into the queue. It accepts requests even when it is full.
+    pub(crate) fn vacancies(&self) -> usize {
+        let state = self.0.lock();
+        state.finished_in(state.tolerated_wait).saturating_sub(state.waiting)
+    }
+
+    /// Returns how long the first request in the queue has waited.
+    pub(crate) fn longest_wait(&self) -> Duration {
+        self.0.lock().queue.front().map_or(Duration::ZERO, |waiter| waiter.since.elapsed())
+    }
+}
+
+impl State {
+    fn finished_in(&self, time: Duration) -> usize {
+        ((self.finished_per_second * time.as_secs_f64()) as usize).max(LIMIT_MIN)
+    }
+
+    fn free(&self) -> usize {
+        self.limit.saturating_sub(self.running.iter().sum())
+    }
+
+    fn grant(&mut self, count: usize) -> Permits {
+        self.running[0] += count;
+        Permits { count, interval: self.interval }
+    }
+
+    fn serve_queue(&mut self) {
+        while self.free() > 0
+            && let Some(Waiter { count, sender, .. }) = self.queue.pop_front()
+        {
+            self.waiting -= count;
+            if sender.send(self.grant(count)).is_err() {
+                self.running[0] -= count;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UNDER_PRESSURE: Option<Duration> = Some(Duration::from_millis(125));
+
+    fn at_the_limit() -> (Admission, Permits) {
+        let admission = Admission::default();
+        admission.adjust(UNDER_PRESSURE);
+        let permits = admission.acquire(1000).unwrap();
+        assert_eq!(permits.count, LIMIT_MIN);
+        (admission, permits)
+    }
+
+    #[test]
+    fn connections_take_turns_and_those_that_are_gone_are_skipped() {
+        let (admission, permits) = at_the_limit();
+        let [gone, mut pipeline, mut single] = [5, 1000, 1].map(|count| admission.acquire(count).unwrap_err());
+        drop(gone);
+        admission.release(permits);
+        assert_eq!(pipeline.try_recv().unwrap().count, TURN_PERMITS_MAX);
+        let mut pipeline = admission.acquire(1000).unwrap_err();
+        (0..TURN_PERMITS_MAX).for_each(|_| admission.release(permits));
+        assert!(single.try_recv().is_ok() && pipeline.try_recv().is_err());
+    }
+
+    #[test]
+    fn permits_of_requests_that_hang_expire_and_are_not_released_twice() {
+        let (admission, hanging) = at_the_limit();
+        let mut turn = admission.acquire(1).unwrap_err();
+        admission.adjust(UNDER_PRESSURE);
+        assert!(turn.try_recv().is_err());
+        admission.adjust(UNDER_PRESSURE);
+        assert!(turn.try_recv().is_ok());
+        (0..hanging.count).for_each(|_| admission.release(hanging));
+        assert_eq!(admission.acquire(1000).unwrap().count, LIMIT_MIN - 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_follows_the_throughput_only_under_pressure() {
+        let admission = Admission::default();
+        let permits = admission.acquire(4000).unwrap();
+        (0..4000).for_each(|_| admission.release(permits));
+        tokio::time::advance(Duration::from_millis(500)).await;
+        admission.adjust(UNDER_PRESSURE);
+        assert_eq!(admission.0.lock().limit, 1000);
+        assert_eq!(admission.vacancies(), 16_000);
+        admission.record_abandonment();
+        assert_eq!(admission.vacancies(), 2000);
+        admission.adjust(None);
+        assert_eq!(admission.0.lock().limit, 2000);
+    }
+}

@@ -1,0 +1,87 @@
+//! A node whose permits for requests are all in use.
+
+use crate::memory::{MemoryStore, TestServer, exchange, serve};
+use annulus_redis::config::Limits;
+use futures::FutureExt;
+use futures::future::join_all;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+
+const LIMIT: usize = 64;
+
+async fn limited_server() -> TestServer {
+    let server = serve(MemoryStore::new(Limits::default())).await;
+    server.front_metrics.admission.adjust(Some(Duration::ZERO));
+    server
+}
+
+/// Starts or queues requests, which finish only when the returned future is awaited.
+fn occupy(server: &TestServer, count: usize) -> impl Future {
+    let request = |_| Box::pin(server.front_metrics.admission.run(tokio::task::yield_now()));
+    let mut requests: Vec<_> = (0..count).map(request).collect();
+    assert!(requests.iter_mut().all(|request| tokio::task::unconstrained(request).now_or_never().is_none()));
+    join_all(requests)
+}
+
+async fn open(server: &TestServer) -> TcpStream {
+    let mut connection = TcpStream::connect(server.address).await.unwrap();
+    exchange(&mut connection, b"PING\r\n", "+PONG\r\n").await;
+    connection
+}
+
+/// Sends requests, closes the sending side, and returns all replies.
+async fn send_and_close(mut connection: TcpStream, requests: &str) -> String {
+    connection.write_all(requests.as_bytes()).await.unwrap();
+    connection.shutdown().await.unwrap();
+    let mut replies = String::new();
+    connection.read_to_string(&mut replies).await.unwrap();
+    replies
+}
+
+fn sets(count: usize) -> String {
+    (0..count).map(|number| format!("SET key{number} value\r\n")).collect()
+}
+
+#[tokio::test]
+async fn long_pipeline_stays_near_the_limit_and_gets_no_error() {
+    let server = limited_server().await;
+    server.store.delay_ms.store(20, SeqCst);
+    exchange(&mut open(&server).await, sets(500).as_bytes(), &"+OK\r\n".repeat(500)).await;
+    let peak = server.store.in_flight_peak.load(SeqCst) as usize;
+    assert!((LIMIT..LIMIT + 16).contains(&peak), "{peak} writes were in flight");
+}
+
+#[tokio::test]
+async fn writes_of_a_client_that_gives_up_start_in_one_turn_but_its_pop_does_not() {
+    let server = limited_server().await;
+    let (mut other, leaving) = (open(&server).await, open(&server).await);
+    exchange(&mut other, b"RPUSH jobs job\r\n", ":1\r\n").await;
+    server.store.delay_ms.store(50, SeqCst);
+    let (occupying, requests) = (occupy(&server, LIMIT), sets(120) + "BLPOP jobs 0\r\n");
+    let (replies, _) = tokio::join!(send_and_close(leaving, &requests), async {
+        while server.metrics().contains("annulus_admission_wait_seconds 0.0\n") {
+            sleep(Duration::from_millis(10)).await;
+        }
+        occupying.await
+    });
+    assert_eq!((replies, server.store.in_flight_peak.load(SeqCst)), ("+OK\r\n".repeat(120), 120));
+    exchange(&mut other, b"LLEN jobs\r\n", ":1\r\n").await;
+}
+
+#[tokio::test]
+async fn new_connection_that_gives_up_executes_nothing_and_a_patient_one_is_admitted() {
+    let server = limited_server().await;
+    let occupying = occupy(&server, 2 * LIMIT);
+    // The server cannot run until this connection is closed.
+    let mut impatient = std::net::TcpStream::connect(server.address).unwrap();
+    std::io::Write::write_all(&mut impatient, sets(3).as_bytes()).unwrap();
+    impatient.shutdown(std::net::Shutdown::Write).unwrap();
+    impatient.set_nonblocking(true).unwrap();
+    exchange(&mut TcpStream::from_std(impatient).unwrap(), b"", "-OVERLOADED").await;
+    let mut patient = open(&server).await;
+    occupying.await;
+    exchange(&mut patient, b"DBSIZE\r\n", ":0\r\n").await;
+}
