@@ -5,6 +5,7 @@
 //! replica of their key instead (`router`).
 
 mod credentials;
+mod lifetime;
 mod pool;
 mod relay;
 mod router;

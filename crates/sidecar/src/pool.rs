@@ -2,6 +2,7 @@
 //! node, which returns to the pool when the application disconnects.
 
 use super::credentials::{ConnectSettings, Credentials, Login};
+use super::lifetime::Lifetime;
 use super::session::{ReplayBudget, RoutingSettings, Session};
 use annulus_pki::HEALTHY_NODE_PROTOCOL;
 use annulus_redis::protocol::encode_request;
@@ -24,6 +25,8 @@ use tokio_rustls::client::TlsStream;
 
 /// Timeout for connecting and authenticating to one node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request waits for the replacement of a connection that still works.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for replaying the setup requests of an application connection.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node is considered down if its host has not responded for this long.
@@ -42,9 +45,6 @@ const REFUSALS_MAX: u32 = 8;
 const IDLE_CONNECTIONS_MAX: usize = 32;
 /// A pooled connection is closed after it has been unused for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Each connection is replaced after a random lifetime of one to two times `LIFETIME_MIN`. Otherwise, all connections would stay
-/// on the nodes that they failed over to during a rolling restart.
-const LIFETIME_MIN: Duration = Duration::from_secs(300);
 /// Maximum size of the unanswered requests that are buffered for all applications together, in bytes.
 const REPLAY_BUDGET_BYTES: usize = 32 << 20;
 /// Maximum number of nodes for which TLS sessions are cached. A limit is needed because nodes get new addresses when they are
@@ -69,7 +69,7 @@ pub struct NodeConnection {
     /// The user name and password that the node accepted. `None` if the node requires no authentication.
     login: Option<Login>,
     /// When the connection should be replaced by a new one, possibly to another node.
-    pub expires_at: Instant,
+    pub lifetime: Lifetime,
     pub idle_since: Instant,
 }
 
@@ -109,7 +109,7 @@ impl NodeConnection {
     pub fn is_usable(&mut self) -> bool {
         // No request is in flight, so a read completes immediately only if the connection has been closed.
         let is_open = self.stream.read(&mut [0]).now_or_never().is_none();
-        is_open && self.expires_at > Instant::now() && self.idle_since.elapsed() < IDLE_TIMEOUT
+        is_open && !self.lifetime.is_over(Instant::now()) && self.idle_since.elapsed() < IDLE_TIMEOUT
     }
 }
 
@@ -198,6 +198,19 @@ impl ConnectionPool {
                 Err(error) if acceptable == Acceptable::Healthy && is_refusal(&error) => refusals += 1,
                 Err(error) => self.record_failure(format!("{error:#}"), retry_lock.is_some()),
             }
+        }
+    }
+
+    /// Replaces an idle connection with a new one, possibly to another node. Keeps it if that is not possible now, for example because
+    /// the nodes are overloaded.
+    pub async fn replace(&self, node: &mut NodeConnection, setup_requests: &[u8]) {
+        let replacement = async {
+            let mut new = self.try_connect(Acceptable::Healthy).await?;
+            new.set_up(setup_requests).await.map(|()| new)
+        };
+        match tokio::time::timeout(REPLACEMENT_TIMEOUT, replacement).await {
+            Ok(Ok(new)) => *node = new,
+            _ => node.lifetime = Lifetime::short(Instant::now()),
         }
     }
 
@@ -349,18 +362,18 @@ impl ConnectionPool {
         let keepalive = TcpKeepalive::new().with_time(DEAD_PEER_TIMEOUT / 3).with_interval(DEAD_PEER_TIMEOUT / 3);
         socket.set_tcp_keepalive(&keepalive)?;
         socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
-        let (mut tls, mut lifetime) = (self.tls_for(address, &settings.tls), AVOID_DURATION);
+        let mut tls = self.tls_for(address, &settings.tls);
         if acceptable == Acceptable::Healthy {
             Arc::make_mut(&mut tls).alpn_protocols.push(HEALTHY_NODE_PROTOCOL.to_vec());
-            lifetime = LIFETIME_MIN;
         }
         let connector = TlsConnector::from(tls);
         let mut stream = connector.connect(ServerName::try_from(host.to_owned())?, stream).await?;
         let login = log_in(&mut stream, &settings.logins).await?;
         self.credentials.record_success(settings, login.as_ref());
         let now = Instant::now();
-        let expires_at = now + lifetime.mul_f64(1.0 + rand::random::<f64>());
-        Ok(NodeConnection { stream, address, login, expires_at, idle_since: now })
+        let lifetime =
+            if acceptable == Acceptable::Healthy { Lifetime::normal(now) } else { Lifetime::short(now) };
+        Ok(NodeConnection { stream, address, login, lifetime, idle_since: now })
     }
 }
 

@@ -5,6 +5,7 @@
 //!
 //! Commands may take a shortcut through the `Router`. The session records them and their replies like any others.
 
+use super::lifetime::Lifetime;
 use super::pool::{ConnectionPool, NodeConnection};
 use super::router::{Router, Writer};
 use super::session::{Disconnect, Read, Recovery, RoutingSettings, Session};
@@ -27,6 +28,8 @@ const REJECTED_BYTES_MAX: usize = 1 << 20;
 const FAILOVER_DELAY: Duration = Duration::from_millis(50);
 /// How long the application may take to close its end after the sidecar has closed the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long new requests are held back, so that a connection becomes idle and can be replaced.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Size of the read buffers, in bytes.
 const READ_BYTES: usize = 8 << 10;
 
@@ -48,9 +51,9 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
             break;
         };
         timeout = NODE_TIMEOUT;
-        let (user, expires_at) = (node.user(), node.expires_at);
         let recovery = loop {
-            match relay(&mut application, &mut node.stream, expires_at, &session, router, user.clone()).await {
+            let user = node.user();
+            match relay(&mut application, &mut node.stream, &mut node.lifetime, &session, router, user).await {
                 StopReason::Reusable => {
                     drop(application);
                     pool.release(node).await;
@@ -64,7 +67,10 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
                     tokio::time::sleep(FAILOVER_DELAY).await;
                     break session.lock().on_disconnect(disconnect);
                 }
-                StopReason::Expired => break Recovery::Replay,
+                StopReason::Expired => {
+                    let setup_requests = session.lock().setup_requests();
+                    pool.replace(&mut node, &setup_requests).await;
+                }
                 StopReason::RoutedWrite(writer) => {
                     if !execute_write(*writer, &mut application, &session).await {
                         break Recovery::Close;
@@ -199,11 +205,11 @@ impl Routing<'_> {
     }
 }
 
-/// Relays bytes in both directions. `expires_at` is the time at which the node connection should be replaced.
+/// Relays bytes in both directions. `lifetime` is that of the node connection.
 async fn relay(
     application: &mut TcpStream,
     node: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    expires_at: Instant,
+    lifetime: &mut Lifetime,
     session: &Mutex<Session>,
     router: &Arc<Router>,
     user: Option<Arc<str>>,
@@ -214,7 +220,7 @@ async fn relay(
     let (from_node, to_node) = split(node);
     let is_input_closed = AtomicBool::new(false);
     let forward = async {
-        match forward_requests(requests, to_node, session, &is_input_closed, expires_at, routing).await {
+        match forward_requests(requests, to_node, session, &is_input_closed, lifetime, routing).await {
             Ok(Some(stop_reason)) => stop_reason,
             // Replies to the requests already sent may still arrive.
             Ok(None) | Err(_) => std::future::pending().await,
@@ -237,14 +243,18 @@ async fn forward_requests(
     mut node: impl AsyncWrite + Unpin,
     session: &Mutex<Session>,
     is_input_closed: &AtomicBool,
-    expires_at: Instant,
+    lifetime: &mut Lifetime,
     routing: Routing<'_>,
 ) -> io::Result<Option<StopReason>> {
     let mut buffer = session.lock().unanswered_requests(Instant::now());
+    let mut must_drain = false;
     loop {
         let send_then_read = async {
             node.write_all(&buffer).await?;
             node.flush().await?;
+            if must_drain && !drain(session).await {
+                *lifetime = Lifetime::short(Instant::now());
+            }
             buffer.clear();
             buffer.shrink_to(READ_BYTES);
             buffer.reserve(READ_BYTES);
@@ -262,12 +272,16 @@ async fn forward_requests(
             let reads = session.routable_reads(&buffer, routing.user.as_ref());
             let may_route_write = routing.router.routes_writes && reads.is_none();
             let write = may_route_write.then(|| session.routable_write(&buffer, routing.user.as_ref())).flatten();
-            let may_switch_node = expires_at <= now && session.is_idle();
+            lifetime.record_use();
+            let was_idle = session.is_idle();
             session.record_requests(&buffer, now);
             // Switch nodes only if the session could fail over after a disconnect now. An open transaction, for example, prevents that.
-            if may_switch_node && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay {
+            let should_switch =
+                lifetime.is_over(now) && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay;
+            if should_switch && was_idle {
                 return Ok(Some(StopReason::Expired));
             }
+            must_drain = should_switch && session.is_about_to_idle();
             if let Some((settings, slot)) = write
                 && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay
                 && let Some(writer) = routing.router.writer(settings, slot)
@@ -287,6 +301,17 @@ async fn forward_requests(
     // Half-close the node connection. The node answers the requests that it has received, and then closes its end.
     node.shutdown().await?;
     Ok(None)
+}
+
+/// Waits for the outstanding replies, and returns whether they have arrived in time. A connection that many threads share might
+/// otherwise never be idle.
+async fn drain(session: &Mutex<Session>) -> bool {
+    let idle = async {
+        while !session.lock().is_idle() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(DRAIN_TIMEOUT, idle).await.is_ok()
 }
 
 /// Returns when a reply is pending and the node has sent nothing for too long.
@@ -360,10 +385,10 @@ mod tests {
             let now = Instant::now();
             let session = Mutex::new(Session::new(&ReplayBudget::new(1000), now));
             session.lock().record_requests(first.as_bytes(), now);
-            let expires_at = now + Duration::from_millis(50);
+            let mut lifetime = Lifetime::until(now + Duration::from_millis(50));
             let router =
                 Router::new(Arc::new(ConnectionPool::new(Credentials::new("".into(), Vec::new()))), false);
-            let relayed = relay(&mut application, &mut node, expires_at, &session, &router, None);
+            let relayed = relay(&mut application, &mut node, &mut lifetime, &session, &router, None);
             let second = "*2\r\n$3\r\nGET\r\n$1\r\na\r\n";
             let exchange = async {
                 let mut bytes = vec![0; first.len()];
@@ -383,5 +408,34 @@ mod tests {
             let unanswered = session.lock().unanswered_requests(now);
             assert_eq!(unanswered, second.as_bytes());
         }
+    }
+
+    #[tokio::test]
+    async fn expired_connection_that_is_never_idle_holds_requests_back_until_it_can_move() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut application = listener.accept().await.unwrap().0;
+        let ((mut node, mut node_side), now) = (tokio::io::duplex(1000), Instant::now());
+        let (session, mut lifetime) =
+            (Mutex::new(Session::new(&ReplayBudget::new(1000), now)), Lifetime::until(now));
+        let [first, second, third] =
+            ["a", "b", "c"].map(|key| annulus_redis::protocol::encode_request(&["INCR", key]));
+        session.lock().record_requests(&first, now);
+        let router = Router::new(Arc::new(ConnectionPool::new(Credentials::new("".into(), Vec::new()))), false);
+        let exchange = async {
+            client.write_all(&second).await.unwrap();
+            node_side.read_exact(&mut vec![0; first.len() + second.len()]).await.unwrap();
+            client.write_all(&third).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            node_side.write_all(b":1\r\n:1\r\n").await.unwrap();
+            node_side.read_u8().await
+        };
+        tokio::select! {
+            reason = relay(&mut application, &mut node, &mut lifetime, &session, &router, None) => {
+                assert!(matches!(reason, StopReason::Expired));
+            }
+            _ = exchange => panic!("the third request was sent to the old node"),
+        }
+        assert_eq!(session.lock().unanswered_requests(now), third);
     }
 }

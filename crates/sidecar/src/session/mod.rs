@@ -331,6 +331,12 @@ impl Session {
             && !self.replies.is_incomplete()
     }
 
+    /// Whether the session will soon be idle, unless the client sends more.
+    #[must_use]
+    pub fn is_about_to_idle(&self) -> bool {
+        self.fast_from <= self.answered && !self.requests.is_incomplete()
+    }
+
     /// Returns the time at which the node counts as unresponsive. While a slow command is outstanding or data is being forwarded, the
     /// timeout counts from `now`, so the result is only the time to check again. Returns `None` if no reply is outstanding.
     #[must_use]
