@@ -7,6 +7,7 @@
 mod error;
 mod jobs;
 mod migration;
+mod removed_names;
 mod ring;
 mod status;
 
@@ -386,6 +387,12 @@ impl ActionExecutor<'_> {
         decommissioned: &BTreeSet<Uuid>,
         resource_version: Option<&str>,
     ) -> Result<ObjectMeta, ApplyError> {
+        // Hibernation removes no node. Some platforms forbid the redirection, which must not prevent scaling.
+        if replicas > 0
+            && let Err(error) = self.redirect_removed_names(replicas).await
+        {
+            tracing::warn!(%error, "cannot update the DNS names of removed nodes");
+        }
         let mut stateful_set =
             build::with_replicas(self.desired_objects.stateful_set.clone(), replicas, decommissioned);
         stateful_set.metadata.resource_version = resource_version.map(str::to_owned);

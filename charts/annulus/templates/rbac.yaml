@@ -34,6 +34,10 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [get, create, patch, delete]
+  # The DNS names of removed nodes.
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [get, create, patch, delete]
   # The ring: created, and replaced by compare-and-swap.
   - apiGroups: [""]
     resources: [configmaps]

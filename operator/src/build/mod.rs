@@ -9,6 +9,7 @@ mod guest;
 mod jobs;
 mod network_policy;
 mod pdb;
+mod removed_names;
 mod resources;
 mod ring_config_map;
 mod secret_template;
@@ -37,6 +38,7 @@ pub use jobs::{
 };
 pub use network_policy::{jobs_network_policy, jobs_network_policy_name, network_policy};
 pub use pdb::{allowed_evictions, pod_disruption_budget};
+pub use removed_names::{last_removed_ordinal, removed_names_slice, removed_names_slice_name};
 pub use resources::{default_memory, have_same_resources, job_resources};
 pub use ring_config_map::{RING_KEY, SIGNATURE_KEY, ring_config_map, ring_config_map_name, signed_ring};
 pub use secret_template::{apply_template, template_problem};

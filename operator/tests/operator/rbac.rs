@@ -16,6 +16,7 @@ use annulus_operator::nodes::{Credentials, NodeClient};
 use annulus_operator::observe::{jobs, observe, unclaimed};
 use annulus_pki::{Authority, Bundle, RingSigner, Role, Subject, UnixTime};
 use annulus_planner::{Action, Plan, Scaling};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Resource;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use serde_json::{Value, json};
@@ -227,6 +228,23 @@ async fn adopt(server: &ApiServer) {
     apply_action(server, json!({}), Action::CreateRing(Box::new(world.ring().unwrap().clone()))).await;
 }
 
+/// Scales in and out, and checks which DNS names are redirected after each step.
+async fn scale_in_and_out(server: &ApiServer) {
+    let service = json!({"metadata": {"name": "demo"}, "spec": {"clusterIP": "10.0.0.7"}});
+    server.insert("/api/v1/namespaces/default/services/demo", service);
+    let slices = kube::Api::<EndpointSlice>::default_namespaced(server.client());
+    for (replicas, expected) in
+        [(5, ""), (4, "demo-4"), (3, "demo-3 demo-4"), (0, "demo-3 demo-4"), (4, "demo-4"), (5, "")]
+    {
+        let action = Action::ScaleWorkload { replicas, decommissioned: BTreeSet::new(), why: Scaling::Grow };
+        apply_action(server, json!({}), action).await;
+        let endpoints = slices.get_opt("demo-removed-nodes").await.unwrap().unwrap_or_default().endpoints;
+        assert!(endpoints.iter().all(|endpoint| endpoint.addresses == ["10.0.0.7"]));
+        let names: Vec<_> = endpoints.into_iter().filter_map(|endpoint| endpoint.hostname).collect();
+        assert_eq!(names.join(" "), expected, "with {replicas} replicas");
+    }
+}
+
 #[tokio::test]
 async fn chart_grants_exactly_the_permissions_in_use() {
     let server = ApiServer::default();
@@ -271,6 +289,7 @@ async fn chart_grants_exactly_the_permissions_in_use() {
     back_up(&server).await;
     let server_with_orphans = ApiServer::default();
     adopt(&server_with_orphans).await;
+    scale_in_and_out(&server_with_orphans).await;
 
     let (granted, used) = (granted(), &server.permissions_used() | &server_with_orphans.permissions_used());
     let missing: Vec<_> = used.difference(&granted).collect();
