@@ -3,7 +3,7 @@
 # back, and nodes are killed. Libraries are installed outside the checkout. A check fails if its libraries cannot be installed,
 # or its code does not compile.
 #
-#   ONLY=go            run only the check with this name
+#   ONLY="go java"     run only the checks with these names
 #   WHERE=sidecar      through a sidecar; with ONLY=sidecar as well, only measure the sidecar's overhead
 #   WHERE=kubernetes   against a cluster that the operator runs, instead of processes on loopback; KEEP=1 keeps that cluster
 set -euo pipefail
@@ -41,7 +41,7 @@ passed=0 failed=0
 # check NAME INSTALL RUN: runs the command INSTALL, whose output is shown only if it fails, and then the test command RUN.
 check() {
   local name=$1 install=$2 run=$3
-  if [ -n "$only" ] && [ "$only" != "$name" ]; then return; fi
+  if [[ -n $only && " $only " != *" $name "* ]]; then return; fi
   if ! (eval "$install") >"$cache/$name.log" 2>&1; then
     tail -n 20 "$cache/$name.log"
     echo "$name: FAILED to install or compile: $install"
@@ -78,6 +78,7 @@ fi
 check documented "[ -x '$cache/python/bin/python' ] && [ -d '$cache/javascript/node_modules/ioredis' ] && [ -d '$cache/java-src/target/dependency' ] && \
   $here/../packages.sh /usr/share/doc/ruby-redis=ruby-redis /usr/share/doc/php-redis=php-redis" \
   "$here/documented.sh $headings"
+[ "$where" != kubernetes ] || check topology true "'$here/topology.sh' '$scripts/scale'"
 
 # Popular libraries on top of Redis, used as in their quick starts: caches, sessions, locks, rate limits and queues. These
 # checks are named LANGUAGE-uses.
