@@ -57,6 +57,7 @@ images/build.sh shell
 
 cluster_variables=$(NODES=${NODES:-3} "$tests_dir/install.sh")
 eval "$cluster_variables"
+[[ $e2e_tests != *autoscaling::* || $ANNULUS_TARGET != local ]] || "$tests_dir/cluster/metrics.sh"
 $IN helm test annulus --namespace annulus-system
 [[ -z $operator_tests ]] || run_operator_tests
 [[ -z $e2e_tests ]] || run e2e "$e2e_tests"

@@ -8,6 +8,7 @@
 mod admission;
 mod adoption;
 mod archive;
+mod autoscaling;
 mod backups;
 mod capacity;
 mod credentials;

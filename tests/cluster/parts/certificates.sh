@@ -43,6 +43,8 @@ make_certificates() {
   local component
   openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -subj "/CN=$cluster" \
     -keyout "$run/pki/ca.key" -out "$run/pki/ca.crt" 2>/dev/null
+  openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -subj /CN=proxy \
+    -keyout "$run/pki/proxy.key" -out "$run/pki/proxy.crt" 2>/dev/null
   openssl ecparam -name prime256v1 -genkey -noout -out "$run/pki/service-accounts.key"
   issue kube-apiserver /CN=kube-apiserver "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local,DNS:localhost,IP:$api_service_ip,IP:127.0.0.1,IP:$node_network.1"
   issue apiserver-to-kubelet /O=system:masters/CN=apiserver-to-kubelet

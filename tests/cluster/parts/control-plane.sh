@@ -28,6 +28,7 @@ start_etcd() {
 etcd_answers() { in_netns bash -c 'exec 3<>/dev/tcp/127.0.0.1/2379'; }
 
 # --kubelet-preferred-address-types: node names are not in DNS, so logs and exec must use IP addresses.
+# --requestheader-…, --proxy-client-…: for requests that are forwarded to metrics-server.
 # MutatingAdmissionPolicy: beta in Kubernetes 1.34 and 1.35, and on by default since 1.36.
 # OwnerReferencesPermissionEnforcement: enabled here, because it is on by default in OpenShift.
 start_api_server() {
@@ -40,6 +41,9 @@ start_api_server() {
     --advertise-address="$node_network.1" --secure-port=6443 \
     --tls-cert-file="$run/pki/kube-apiserver.crt" --tls-private-key-file="$run/pki/kube-apiserver.key" \
     --client-ca-file="$run/pki/ca.crt" \
+    --requestheader-client-ca-file="$run/pki/proxy.crt" --requestheader-extra-headers-prefix=X-Remote-Extra- \
+    --requestheader-username-headers=X-Remote-User --requestheader-group-headers=X-Remote-Group \
+    --proxy-client-cert-file="$run/pki/proxy.crt" --proxy-client-key-file="$run/pki/proxy.key" \
     --service-account-issuer=https://kubernetes.default.svc.cluster.local \
     --service-account-key-file="$run/pki/service-accounts.key" \
     --service-account-signing-key-file="$run/pki/service-accounts.key" \

@@ -115,6 +115,8 @@ pub struct Cluster {
     directory: PathBuf,
     /// The nodes, by ordinal.
     pub nodes: Vec<Node>,
+    /// The desired number of nodes.
+    size: u32,
     /// The requested data level. With `None`, a new cluster uses the newest level.
     pub level: Option<u32>,
     /// The planner's substitute for Kubernetes objects in a ring of local processes: the published ring and the number of nodes.
@@ -143,7 +145,9 @@ impl Cluster {
         let (program, current_program) = (program.to_owned(), environment.program.clone());
         let (planted, directory) = (environment.planted.clone(), directory.to_owned());
         let processes = Processes { count: u32::try_from(nodes.len())?, ..Processes::default() };
-        let mut cluster = Self { program, current_program, planted, directory, nodes, level: None, processes };
+        let size = processes.count;
+        let mut cluster =
+            Self { program, current_program, planted, directory, nodes, size, level: None, processes };
         for ordinal in 0..cluster.nodes.len() {
             cluster.spawn(ordinal, &Wrapper::None)?;
         }
@@ -165,6 +169,35 @@ impl Cluster {
             self.spawn(ordinal, &Wrapper::None)?;
         }
         self.settle().await
+    }
+
+    /// Scales in, and returns the stopped nodes.
+    ///
+    /// # Errors
+    /// Fails if the planner does not release them in time.
+    pub async fn scale_in(&mut self, size: u32) -> anyhow::Result<Vec<Node>> {
+        let started = Instant::now();
+        self.size = size;
+        while self.processes.count > size {
+            let unmet = self.reconcile().await;
+            ensure!(started.elapsed() < SETTLE_TIMEOUT, "the ring has not scaled in: {unmet:?}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        (size as usize..self.nodes.len()).try_for_each(|ordinal| self.kill(ordinal))?;
+        let removed = self.nodes.split_off(size as usize);
+        self.settle().await.map(|()| removed)
+    }
+
+    /// Starts a node that was removed, with an empty disk. It joins the ring in [`Cluster::settle`].
+    ///
+    /// # Errors
+    /// Fails if it cannot be started.
+    pub fn add(&mut self, node: Node) -> anyhow::Result<()> {
+        node.disk.replace()?;
+        self.nodes.push(node);
+        self.size += 1;
+        self.processes.count = self.size;
+        self.spawn(self.nodes.len() - 1, &Wrapper::None)
     }
 
     /// Returns the Redis `host:port` of each of these nodes.
@@ -336,7 +369,7 @@ impl Cluster {
         let quorums = Quorums { n, r: majority, w: majority, sloppy: true };
         let (node_count, partitions) = (self.processes.count, PartitionCount::new(PARTITIONS)?);
         let desired =
-            Desired::for_processes(CLUSTER, "node", node_count, partitions, quorums, COPY_BYTES_PER_SECOND);
+            Desired::for_processes(CLUSTER, "node", self.size, partitions, quorums, COPY_BYTES_PER_SECOND);
         let desired = Desired { level: self.level, ..desired };
         let nodes = (0..).zip(self.nodes.iter().zip(&statuses)).map(|(ordinal, (node, status))| Process {
             ordinal,
