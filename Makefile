@@ -383,6 +383,9 @@ bench-short: ## Smoke-test the benchmarks with the debug binaries; does not meas
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' pipelines --clients 8 --keys 2000 --seconds 0.2 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' isolation --seconds 1 --rounds 1 --timeouts 2000 --strict
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' moves --keys 2000 --seconds 1
+	ulimit -Sn hard; for scenario in saturated spreading overload cost; do \
+		'$(CARGO_TARGET_DIR)/debug/annulus-bench' demand $$scenario --nodes 4 --keys 2000 --seconds 1 --rounds 1; \
+	done
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' sessions --seconds 6 --expiry-seconds 2
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' expiry --keys 2000 --expiry-seconds 7 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' eviction --volume-megabytes 400 --value-bytes 20000 --rounds 1

@@ -3,12 +3,13 @@
 
 use crate::keys::KeySpace;
 use crate::load::{self, Distribution, Mix, Outcome, RunSettings, Workload};
+use crate::quota::CpuQuota;
 use crate::report::{growth_chart, median, median_and_range};
 use crate::rounds::Rounds;
 use crate::systems::{Annulus, RespTarget, System, start_sidecar};
 use anyhow::{Context, ensure};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +17,6 @@ use std::time::Duration;
 const PORT: u16 = 17801;
 const SIDECAR_PORT: u16 = 17851;
 const VALUE_BYTES: usize = 200;
-/// The period in which a node may use its CPU quota.
-const PERIOD_MICROS: u32 = 20_000;
 const COMMANDS: [(&str, Mix); 2] = [("GET", Mix::Get), ("SET", Mix::Put)];
 /// The kinds of clients. The first is the baseline for CPU time.
 const CLIENTS: [&str; 3] = ["cluster", "sidecar", "plain"];
@@ -115,40 +114,5 @@ impl Arguments {
         let outcome = load::run(system, keys, workload, settings).await?;
         ensure!(outcome.errors == 0, "{} clients: {}", system.name, outcome.first_error.unwrap_or_default());
         Ok(outcome)
-    }
-}
-
-/// A cgroup that limits the CPU time of one process, until it is dropped.
-struct CpuQuota {
-    path: PathBuf,
-    pid: u32,
-}
-
-impl CpuQuota {
-    fn new(pid: u32, percent: u32) -> anyhow::Result<Self> {
-        // As for memory in `large`, the parent is this process's own cgroup in version 1, and the root in version 2.
-        let own_cgroups = fs::read_to_string("/proc/self/cgroup")?;
-        let version_1 =
-            own_cgroups.lines().find_map(|line| line.split_once(":cpu:").or(line.split_once(":cpu,cpuacct:")));
-        let parent = version_1
-            .map_or_else(|| String::from("/sys/fs/cgroup"), |(_, own)| format!("/sys/fs/cgroup/cpu{own}"));
-        let path = Path::new(&parent).join(format!("annulus-bench-{pid}"));
-        fs::create_dir(&path).with_context(|| format!("creating {}, which needs root", path.display()))?;
-        let (quota, micros) = (Self { path, pid }, PERIOD_MICROS * percent / 100);
-        if version_1.is_some() {
-            fs::write(quota.path.join("cpu.cfs_period_us"), PERIOD_MICROS.to_string())?;
-            fs::write(quota.path.join("cpu.cfs_quota_us"), micros.to_string())?;
-        } else {
-            fs::write(quota.path.join("cpu.max"), format!("{micros} {PERIOD_MICROS}"))?;
-        }
-        fs::write(quota.path.join("cgroup.procs"), pid.to_string())?;
-        Ok(quota)
-    }
-}
-
-impl Drop for CpuQuota {
-    fn drop(&mut self) {
-        let _ = fs::write(self.path.with_file_name("cgroup.procs"), self.pid.to_string());
-        let _ = fs::remove_dir(&self.path);
     }
 }

@@ -10,6 +10,7 @@ mod cache;
 mod commands;
 mod compare;
 mod databases;
+mod demand;
 mod growth;
 mod isolation;
 mod keys;
@@ -20,6 +21,7 @@ mod pipelines;
 mod process;
 mod proto;
 mod queues;
+mod quota;
 mod report;
 mod ring;
 mod rounds;
@@ -67,6 +69,8 @@ enum Benchmark {
     Growth(growth::Arguments),
     /// Scale a ring under load, and measure the bytes moved, the transfer rate and the clients' latency.
     Moves(moves::Arguments),
+    /// Measure rings that are saturated or overloaded, and what scaling out does for them. Needs root.
+    Demand(demand::Arguments),
     /// Measure what a continuous archive costs clients, the lag of a standby, and the speedup from parallel workers.
     Archive(archive::Arguments),
     /// Compare disk use with the size of the live data, while expiring keys are written at full speed.
@@ -105,6 +109,7 @@ fn run(benchmark: Benchmark) -> anyhow::Result<()> {
         Benchmark::Pipelines(arguments) => pipelines::run(&arguments),
         Benchmark::Sizes(arguments) => sizes::run(&arguments),
         Benchmark::Trips(arguments) => trips::run(&arguments),
+        Benchmark::Demand(arguments) => demand::run(&arguments),
         Benchmark::Growth(arguments) => runtime()?.block_on(growth::run(&arguments)),
         Benchmark::Compare(arguments) => runtime()?.block_on(compare::run(&arguments)),
         Benchmark::Queues(arguments) => runtime()?.block_on(queues::run(&arguments)),

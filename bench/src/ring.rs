@@ -20,7 +20,7 @@ pub struct Ring {
 #[derive(Debug, serde::Deserialize)]
 pub struct Status {
     /// Whether the ring matches `desired`, with no rebalance in progress.
-    settled: bool,
+    pub settled: bool,
     #[serde(rename = "wish")]
     desired: Option<DesiredRing>,
     /// The ring's version, which increases with each change.
@@ -46,6 +46,12 @@ pub struct NodeStatus {
     pub resp: String,
     /// Whether the node responds to the supervisor.
     pub answers: bool,
+    /// The version of its ring, or zero if it has none.
+    pub epoch: u64,
+    pub keys: usize,
+    /// The faults that the node has found in itself.
+    #[serde(default)]
+    pub symptoms: Vec<String>,
 }
 
 /// The measurements of one rebalance.
@@ -112,13 +118,19 @@ impl Ring {
         Ok(())
     }
 
-    /// Scales the ring to `nodes` nodes and the replication factor `n`, and waits until it has settled.
-    pub fn scale(&self, (nodes, n): (usize, u8)) -> anyhow::Result<Rebalance> {
-        let epoch_before = self.status()?.epoch;
+    /// Starts to scale the ring.
+    pub fn request_size(&self, (nodes, n): (usize, u8)) -> anyhow::Result<()> {
         let mut command = Command::new(node_binary()?);
         command.args(["dev", "scale", &nodes.to_string(), "--replication-factor", &n.to_string(), "--no-wait"]);
         let output = command.arg("--dir").arg(&self.directory).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+
+    /// Scales the ring to `nodes` nodes and the replication factor `n`, and waits until it has settled.
+    pub fn scale(&self, (nodes, n): (usize, u8)) -> anyhow::Result<Rebalance> {
+        let epoch_before = self.status()?.epoch;
+        self.request_size((nodes, n))?;
         let started = Instant::now();
         let (mut rebalance, mut first_progress) = (Rebalance::default(), None);
         while started.elapsed() < REBALANCE_TIMEOUT {

@@ -94,7 +94,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 /// Writes every key once.
-fn fill(ring: &Ring, keys: &KeySpace) -> anyhow::Result<()> {
+pub fn fill(ring: &Ring, keys: &KeySpace) -> anyhow::Result<()> {
     let status = ring.status()?;
     let node = status.nodes.first().context("the ring has no nodes")?;
     let mut connection = connect(&node.resp)?;
