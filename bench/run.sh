@@ -29,7 +29,7 @@ run isolation --seconds 3 --timeouts 34000
 run moves
 run demand saturated --cpu-percent 15
 run demand spreading --nodes 6 --cpu-percent 15 --keys 20000 --rounds 1
-run demand overload --keys 50000
+run demand overload --keys 20000
 run demand cost --nodes 4 --keys 1000000 --value-bytes 100
 run sessions --svg docs/sessions.svg
 run expiry
