@@ -87,7 +87,7 @@ pub fn for_action(action: &Action, observed: &Observed, cluster: &str) -> Vec<Ev
 fn replacement_event(volume: &str, pod: &str, why: &str, is_planned: bool) -> Event {
     let rebuild = format!("{pod} will be recreated and rebuilt from the other replicas");
     match is_planned {
-        true => normal("VolumeReplaced", format!("PVC {volume} is being replaced, because {why}; {rebuild}")),
+        true => normal("VolumeReplaced", format!("PVC {volume} of {pod} is being replaced, because {why}")),
         false => warning("NodeReplaced", format!("PVC {volume} was abandoned: {why}; {rebuild}")),
     }
 }

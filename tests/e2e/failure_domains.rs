@@ -1,6 +1,6 @@
 //! Crashes and drains the hosts of clusters that have more pods than hosts. Needs three hosts, each in its own zone.
 
-mod clients;
+pub mod clients;
 
 use crate::harness::{WAIT_TIMEOUT, clean_up, cluster, fresh_namespace, wait_for_condition};
 use crate::hosts;

@@ -5135,6 +5135,16 @@ spec:
                     description: How the pods must stay spread while volumes are replaced.
                     nullable: true
                     properties:
+                      hasTemporaryVolume:
+                        default: false
+                        description: Whether the PVC of a temporary node is still to be deleted.
+                        type: boolean
+                      lacksRoom:
+                        default: false
+                        description: >-
+                          Whether a temporary node could not take the next node's data, so that node is
+                          rebuilt.
+                        type: boolean
                       overHosts:
                         description: Whether the cluster must survive the loss of a host.
                         type: boolean
@@ -5147,6 +5157,11 @@ spec:
                           because of their host or zone.
                         format: int32
                         type: integer
+                      tryingSince:
+                        description: When a temporary node was first requested for the next hand-off.
+                        format: date-time
+                        nullable: true
+                        type: string
                     required:
                     - overHosts
                     - overZones

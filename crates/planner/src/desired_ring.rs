@@ -113,6 +113,8 @@ pub(super) fn compute(
     for ordinal in (0..desired.replicas).filter(|ordinal| draining != Some(*ordinal)) {
         match candidate_at(desired, observed, ring, ordinal, awaited, waiting) {
             Candidate::Member(wanted) => members.push(wanted),
+            // The temporary node joins only for a drain.
+            Candidate::Joiner(_) if draining.is_none() && ordinal == desired.permanent_replicas() => {}
             Candidate::Joiner(wanted) => joiners.push(wanted),
             Candidate::Missing => all_joiners_ready = false,
         }

@@ -39,9 +39,7 @@ pub(super) fn blocker(observed: &Observed, ring: &Ring, pod: &Pod) -> Option<Str
             ring.members.iter().filter(|member| member.state != MemberState::Joining && is_present(member));
         sources.any(|member| id == member.incarnation.as_bytes())
     };
-    let has_hints =
-        |pod: &&Pod| pod.serving().is_some_and(|node| node.status.hint_targets.iter().any(|id| is_source(id)));
-    if let Some(holder) = observed.pods.iter().find(has_hints) {
+    if let Some(holder) = observed.pods.iter().find(|pod| pod.has_hints_for(is_source)) {
         return Some(format!("waiting until {} has delivered its hints", holder.name));
     }
     let lacks_quorum = ring.quorums.tolerated_failures() > 0

@@ -266,6 +266,8 @@ pub struct Migration {
     pub spread: Spread,
     /// Whether volumes are replaced because they cannot be expanded.
     pub is_growing: bool,
+    /// Whether new volumes are provisioned on demand, and deleted with their claims.
+    pub has_disposable_volumes: bool,
     /// Size of a new volume, in bytes.
     pub bytes: u128,
     /// Whether the `StatefulSet` would create volumes of the wrong class or size.
@@ -313,6 +315,16 @@ pub enum StoredRing {
 }
 
 impl Desired {
+    /// Number of nodes without the temporary one, which has this ordinal.
+    pub(super) fn permanent_replicas(&self) -> u32 {
+        self.replicas - u32::from(self.has_temporary_node)
+    }
+
+    /// Whether a drain would leave fewer nodes than replicas.
+    pub(super) fn needs_temporary_node(&self) -> bool {
+        self.permanent_replicas() == u32::from(self.quorums.n)
+    }
+
     /// Name of the pod with this ordinal.
     #[must_use]
     pub fn pod(&self, ordinal: u32) -> String {
@@ -488,6 +500,14 @@ pub struct DiskUse {
 }
 
 impl Pod {
+    /// Whether its node has hints for one of these incarnations, or does not list the targets of its hints.
+    pub(super) fn has_hints_for(&self, is_target: impl Fn(&[u8]) -> bool) -> bool {
+        self.serving().is_some_and(|ServingNode { status, .. }| {
+            status.hints > 0
+                && (status.hint_targets.is_empty() || status.hint_targets.iter().any(|id| is_target(id)))
+        })
+    }
+
     /// The status of its node, if the node responded and is serving.
     #[must_use]
     pub fn serving(&self) -> Option<&ServingNode> {

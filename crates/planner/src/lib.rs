@@ -9,7 +9,7 @@
 //! detects lost data. `processes` adapts the planner to nodes that run without Kubernetes. `hosts` keeps replicas on different
 //! hosts, `tolerance` computes which failures the ring survives, and `evictions` allows drains accordingly. `sickness` interprets
 //! the faults that nodes report, and `hibernation` stops all pods. `migration` replaces volumes that no longer match the spec, or
-//! whose nodes are `displaced`, and `spread` decides where the new ones may be.
+//! whose nodes are `displaced`, `spread` decides where the new ones may be, and `hand_off` whether the data moves away first.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -20,6 +20,7 @@ mod desired_ring;
 mod displaced;
 mod drain;
 mod evictions;
+mod hand_off;
 mod hibernation;
 mod hosts;
 mod inputs;
@@ -205,7 +206,7 @@ fn decide(
             .or_else(|| rollout::restart_broken(observed, workload))
             .or_else(|| migration::prepare(desired, observed, workload, waiting)),
     };
-    let retry = workload::retry_refused_pods(observed, workload, waiting);
+    let retry = workload::retry_refused_pods(desired, observed, workload, waiting);
     // The periodic reapply comes last, so that it does not delay a requested change.
     action.or(retry).or_else(|| (observed.objects == ObjectsState::ReapplyDue).then(|| reapply(workload)))
 }
@@ -259,6 +260,7 @@ fn decide_with_ring(
         }
     };
     volumes::delete_unused(desired, observed, workload, ring, waiting)
+        .or_else(|| hand_off::delete_temporary_volume(desired, observed, ring))
         .or_else(|| workload::scale_in(desired, observed, workload, ring, &gone, waiting))
         .filter(is_possible)
         .or(claim_replacement)

@@ -5,35 +5,37 @@
 //! cluster must be healthy, and a [check](VolumeCheck) must have provisioned a volume like the new one. Each step follows from the
 //! current spec, so reverting the edit replaces the new volumes in the same way.
 
+mod order;
+
+pub(super) use order::{cause, ordinal_to_drain, tries_temporary_node};
+
 use super::deleted_claims::condition_to_await;
+use super::hand_off::{self, Room};
 use super::replace::{is_leaving, replacement};
 use super::spread::{self, Crowded, Places, Spread};
 use super::{
-    Action, Desired, Migration, Observed, Pod, Reason, Volume, VolumeCheck, Workload, capacity, displaced, rollout,
+    Action, Desired, Migration, Observed, Pod, Reason, Volume, VolumeCheck, Workload, displaced, rollout,
 };
-use dynamo::ring::{Member, MemberState, Ring};
+use dynamo::ring::{Member, Ring};
+use order::{
+    evicted_from, is_displaced, is_locked_out, is_settled, is_steady, needs_drain, next_volume, room, too_small,
+    volumes,
+};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
 const RETRY_CAUSE: &str = "it is still empty, and its host or zone has enough pods";
 
-/// Returns why a volume is to be replaced, if it is.
-pub(super) fn cause(desired: &Desired, observed: &Observed, volume: &Volume) -> Option<String> {
-    let host = observed.migration.misplaced.get(&volume.ordinal).filter(|_| desired.moves_volumes);
-    let misplaced = host.map(|host| format!("its pod may no longer run on {host}"));
-    let evicted = evicted_from(desired, observed, volume).map(|host| format!("its pod was evicted from {host}"));
-    observed.migration.outdated.get(&volume.ordinal).cloned().or(misplaced).or(evicted)
-}
-
-fn evicted_from<'a>(desired: &Desired, observed: &'a Observed, volume: &Volume) -> Option<&'a String> {
-    observed.migration.evicted.get(&volume.ordinal).filter(|_| desired.rebuilds_after_eviction)
-}
-
 /// Returns the places that the check for the next new volume must avoid.
 #[must_use]
 pub fn places_to_avoid(desired: &Desired, observed: &Observed) -> Crowded {
-    let next = observed.ring().and_then(|ring| next_volume(desired, observed, ring));
-    next.map(|(volume, _)| spread::crowded(desired, observed, volume.ordinal)).unwrap_or_default()
+    let Some(ring) = observed.ring() else { return Crowded::default() };
+    let Some((_, pod)) = next_volume(desired, observed, ring) else { return Crowded::default() };
+    let mut crowded = spread::crowded(desired, observed, pod.ordinal);
+    if !is_displaced(desired, observed, pod) {
+        crowded.hosts.extend(hand_off::temporary_host(desired, observed).cloned());
+    }
+    crowded
 }
 
 /// Returns what the status must record after `action`.
@@ -41,14 +43,22 @@ pub fn places_to_avoid(desired: &Desired, observed: &Observed) -> Crowded {
 pub fn next_spread(desired: &Desired, observed: &Observed, action: Option<&Action>) -> Spread {
     let Some(ring) = observed.ring() else { return observed.migration.spread };
     let has_next = volumes(desired, observed).next().is_some();
-    let is_in_progress = observed.volumes.iter().any(|volume| volume.terminating)
-        || ring.members.iter().any(|member| observed.is_changing_volume(member));
+    let is_changing_volume = ring.members.iter().any(|member| observed.is_changing_volume(member));
+    let is_in_progress = is_changing_volume || observed.volumes.iter().any(|volume| volume.terminating);
     let [over_hosts, over_zones] = Places::all(desired, observed)
         .map(|places| (has_next && places.is_required()) || (is_in_progress && places.is_recorded()));
     let is_retry = matches!(action, Some(Action::ReplaceVolume { why, .. }) if why == RETRY_CAUSE);
     let retries = if is_in_progress { observed.migration.spread.retries + u32::from(is_retry) } else { 0 };
-    let has_started = has_next || (is_in_progress && observed.migration.spread.has_started);
-    Spread { has_started, over_hosts, over_zones, retries }
+    let was_tried = hand_off::has_temporary_volume(desired, observed);
+    let has_failed = was_tried && matches!(room(desired, observed), Some(Room::Lacking(_)));
+    let is_same_trial = has_next && !is_changing_volume && ring.target.is_none() && !desired.hibernate;
+    let trial = if is_same_trial { observed.migration.spread } else { Spread::default() };
+    let is_trying = tries_temporary_node(desired, observed);
+    let (trial_seconds, lacks_room) =
+        (trial.trial_seconds.or(is_trying.then_some(0)), trial.lacks_room || has_failed);
+    let has_temporary_volume = was_tried || is_trying;
+    let has_started = has_next || was_tried || (is_in_progress && observed.migration.spread.has_started);
+    Spread { has_started, over_hosts, over_zones, retries, trial_seconds, lacks_room, has_temporary_volume }
 }
 
 /// Replaces an unsuitable volume that has no data, before its node joins the ring: a new one in a crowded place, or one that a
@@ -79,70 +89,6 @@ pub(super) fn replace_empty(desired: &Desired, observed: &Observed, ring: &Ring)
     })
 }
 
-/// Returns the volumes to replace. Omits those that are replaced or removed anyway.
-fn volumes<'a>(desired: &'a Desired, observed: &'a Observed) -> impl Iterator<Item = &'a Volume> {
-    observed.volumes.iter().filter(|volume| {
-        let stays = volume.ordinal < desired.replicas && volume.stranded.is_none();
-        let is_usable = !volume.terminating && (stays || evicted_from(desired, observed, volume).is_some());
-        is_usable && desired.owns(observed.ring(), volume) && cause(desired, observed, volume).is_some()
-    })
-}
-
-/// Returns the volume to replace next, with its pod. A node that is being drained or that cannot start goes first.
-fn next_volume<'a>(desired: &'a Desired, observed: &'a Observed, ring: &Ring) -> Option<(&'a Volume, &'a Pod)> {
-    let with_pods = volumes(desired, observed).filter_map(|volume| Some((volume, observed.pod(volume.ordinal)?)));
-    with_pods.min_by_key(|(_, pod)| (!is_leaving(ring, pod), !is_displaced(desired, observed, pod)))
-}
-
-/// Whether a pod cannot start, because it may not run on the host of its volume.
-fn is_locked_out(observed: &Observed, pod: &Pod) -> bool {
-    pod.unscheduled_seconds.is_some() && observed.migration.misplaced.contains_key(&pod.ordinal)
-}
-
-/// Whether a pod is not expected to return to its host.
-fn is_displaced(desired: &Desired, observed: &Observed, pod: &Pod) -> bool {
-    is_locked_out(observed, pod) || (desired.rebuilds_after_eviction && displaced::host(observed, pod).is_some())
-}
-
-/// Whether nodes are [drained](super::drain) first: with w = 1, a node may have the only copy of a write.
-fn needs_drain(ring: &Ring) -> bool {
-    ring.quorums.w < 2 || ring.quorums.tolerated_failures() == 0
-}
-
-/// Returns the ordinal of the node to drain, if any.
-pub(super) fn ordinal_to_drain(desired: &Desired, observed: &Observed) -> Option<u32> {
-    let ring = observed.ring().filter(|ring| needs_drain(ring) && !observed.migration.is_template_outdated)?;
-    let (volume, pod) = next_volume(desired, observed, ring)?;
-    let may_start = || {
-        observed.migration.check == VolumeCheck::Passed
-            && is_steady(desired, observed, ring)
-            && too_small(desired, observed).is_none()
-            && spread::overcrowded(desired, observed).is_none()
-    };
-    // A drain itself unsettles the ring and fills the other nodes, so the conditions apply only to its start.
-    (is_leaving(ring, pod) || may_start()).then_some(volume.ordinal)
-}
-
-/// Whether the ring is settled, and every pod is serving, is up to date and keeps its volume. Adding the temporary node of a drain
-/// must not change the result, or that node would be removed again.
-fn is_steady(desired: &Desired, observed: &Observed, ring: &Ring) -> bool {
-    let Some(workload) = &observed.workload else { return false };
-    let is_healthy = |pod: &Pod| {
-        let stays = !pod.terminating && !observed.will_lose_volume(pod);
-        stays && pod.serving().is_some() && !rollout::is_outdated(observed, pod, workload)
-    };
-    // The revision is unknown for a moment after each change to the `StatefulSet`, which includes adding the temporary node.
-    (!workload.revision.is_empty() || workload.replicas > desired.replicas)
-        && is_settled(ring, |member| member.gone)
-        && (0..desired.replicas).all(|ordinal| observed.pod(ordinal).is_some_and(is_healthy))
-}
-
-/// Whether no data moves, and all members are active and have their data.
-fn is_settled(ring: &Ring, is_gone: impl Fn(&Member) -> bool) -> bool {
-    ring.target.is_none()
-        && ring.members.iter().all(|member| member.state == MemberState::Active && !is_gone(member))
-}
-
 /// Returns the next step, and reports the progress in `waiting`. `gone` lists the members whose data no longer exists.
 pub(super) fn next_step(
     desired: &Desired,
@@ -153,9 +99,23 @@ pub(super) fn next_step(
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
     waiting.extend(observed.pods.iter().filter_map(|pod| wrong_host(desired, observed, workload, ring, pod)));
-    if let Some(reason) = too_small(desired, observed).filter(|_| ordinal_to_drain(desired, observed).is_none()) {
+    let next = next_volume(desired, observed, ring);
+    let is_next_displaced = next.is_some_and(|(_, pod)| is_displaced(desired, observed, pod));
+    let Migration { is_template_outdated, check, .. } = &observed.migration;
+    let too_small = too_small(desired, observed).filter(|_| {
+        (*is_template_outdated || !is_next_displaced) && ordinal_to_drain(desired, observed).is_none()
+    });
+    // A refused edit must not delay the rebuild of a volume whose host is deleted. That gets a volume like the old one.
+    if *is_template_outdated
+        && (too_small.is_some() || matches!(check, VolumeCheck::Failing(_)))
+        && let Some((volume, pod)) = next.filter(|(volume, _)| is_next_displaced && volume.stranded.is_some())
+        && blocker(desired, observed, workload, ring, gone, pod).is_none()
+    {
+        return Some(replace(desired, observed, volume, pod));
+    }
+    if let Some(reason) = too_small {
         // Until a drained node is back, the others also store its share of the data.
-        waiting.push(match needs_drain(ring) && !is_steady(desired, observed, ring) {
+        waiting.push(match (needs_drain(ring) || !is_template_outdated) && !is_steady(desired, observed, ring) {
             true => {
                 progress(desired, observed, "waiting until all nodes serve their share of the data".to_owned())
             }
@@ -164,10 +124,10 @@ pub(super) fn next_step(
         return None;
     }
     let preparation = prepare(desired, observed, workload, waiting);
-    if preparation.is_some() || observed.migration.is_template_outdated {
+    if preparation.is_some() || *is_template_outdated {
         return preparation;
     }
-    let (volume, pod) = next_volume(desired, observed, ring)?;
+    let (volume, pod) = next?;
     let is_next_running = pod.serving().is_some() && !is_leaving(ring, pod);
     match blocker(desired, observed, workload, ring, gone, pod) {
         Some(why) => {
@@ -203,7 +163,11 @@ pub(super) fn prepare(
 }
 
 fn replace(desired: &Desired, observed: &Observed, volume: &Volume, pod: &Pod) -> Action {
-    replacement(volume, pod, cause(desired, observed, volume).unwrap_or_default(), /* is_planned */ true)
+    let mut why = cause(desired, observed, volume).unwrap_or_default();
+    if let Some(Room::Lacking(lack)) = room(desired, observed) {
+        why = format!("{why}. The node is rebuilt without a hand-off, because {lack}");
+    }
+    replacement(volume, pod, why, /* is_planned */ true)
 }
 
 /// Returns `action` if the check has passed. Otherwise starts the check, or reports its state.
@@ -263,33 +227,28 @@ fn blocker(
     {
         return Some("a rolling restart is in progress".to_owned());
     }
+    let has_passed = observed.migration.check == VolumeCheck::Passed;
+    match room(desired, observed) {
+        Some(Room::Unknown(condition)) if has_passed || desired.has_temporary_node => {
+            return Some(waiting_until(condition.to_owned()));
+        }
+        // The check has not passed, or the drain would have started.
+        Some(Room::Unknown(_) | Room::Enough) => return None,
+        Some(Room::Lacking(_)) if hand_off::has_temporary_volume(desired, observed) => {
+            return Some("the temporary node is being removed".to_owned());
+        }
+        Some(Room::Lacking(_)) | None => {}
+    }
     let is_ring_settled = is_settled(ring, |member| gone.contains(&member.incarnation));
     if let Some(why) = rollout::blocker(desired, observed, workload, ring, is_ring_settled, pod) {
         return Some(why);
     }
     // The check comes first, and then the drain.
-    let is_drain_due =
-        observed.migration.check == VolumeCheck::Passed && spread::overcrowded(desired, observed).is_none();
+    let is_drain_due = has_passed && spread::overcrowded(desired, observed).is_none();
     if pod.serving().is_some() && needs_drain(ring) && !is_drain_due {
         return None;
     }
     condition_to_await(observed, ring, gone, pod, needs_drain(ring)).map(waiting_until)
-}
-
-/// Returns a reason if a node would get a smaller volume than it has, and its data would nearly fill it. All nodes are checked before
-/// the first volume is replaced.
-fn too_small(desired: &Desired, observed: &Observed) -> Option<Reason> {
-    let bytes = u64::try_from(observed.migration.bytes).unwrap_or(u64::MAX);
-    let disks = volumes(desired, observed).filter_map(|volume| {
-        let pod = observed.pod(volume.ordinal)?;
-        Some((pod, observed.disk_use(pod).filter(|disk| disk.capacity_bytes > bytes)?))
-    });
-    let (pod, fullest) = disks.max_by_key(|(_, disk)| disk.live_bytes)?;
-    let needed_bytes = capacity::volume_bytes_for(fullest.live_bytes).min(fullest.capacity_bytes);
-    // The size is rounded up generously, so that the message does not change with each write.
-    let unit = (needed_bytes.next_power_of_two() / 16).max(1 << 20);
-    let needed_mebibytes = needed_bytes.next_multiple_of(unit) >> 20;
-    (needed_bytes > bytes).then(|| Reason::VolumeTooSmall { pod: pod.name.clone(), needed_mebibytes })
 }
 
 /// Returns a reason if a pod has to start again, but could not, and its volume will not be replaced.

@@ -217,17 +217,8 @@ pub(super) fn unmet_precondition(
     if let Some(copying) = other_members().find(is_still_copying) {
         return Some(format!("{} has copied its partitions", copying.name));
     }
-    let has_pending_hints = |pod: &&Pod| {
-        let status = pod.serving().map(|node| &node.status);
-        // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
-        let is_other_member = |target: &[u8]| target != replaced.incarnation.as_bytes();
-        // If a node has hints but does not list their targets, assume that they are for other members.
-        status.is_some_and(|status| {
-            status.hints > 0
-                && (status.hint_targets.is_empty()
-                    || status.hint_targets.iter().any(|target| is_other_member(target)))
-        })
-    };
+    // Hints for the replaced member do not matter: they will be delivered to the new replicas of its partitions.
+    let has_pending_hints = |pod: &&Pod| pod.has_hints_for(|target| target != replaced.incarnation.as_bytes());
     observed.pods.iter().find(has_pending_hints).map(|pod| format!("{} has delivered its hints", pod.name))
 }
 

@@ -22,6 +22,12 @@ pub struct Spread {
     pub over_zones: bool,
     /// Number of empty volumes that were discarded for the current replacement.
     pub retries: u32,
+    /// Seconds since a temporary node was first requested for the next replacement, until it joins.
+    pub trial_seconds: Option<u64>,
+    /// Whether it could not take the data.
+    pub lacks_room: bool,
+    /// Whether the volume after the last pod's belongs to a temporary node, and is to be deleted after it.
+    pub has_temporary_volume: bool,
 }
 
 /// The places in which a new volume must not be.
@@ -66,8 +72,14 @@ impl<'a> Places<'a> {
             && if self.domain == Domain::Host { spreads_over_hosts != Some(false) } else { zones }
     }
 
-    fn pod_count(&self) -> u32 {
-        self.desired.replicas - u32::from(self.desired.has_temporary_node)
+    /// Whether the other pods alone survive the loss of any one place.
+    pub(super) fn survives_without(&self, ordinal: u32) -> bool {
+        self.survives(&self.counts(Some(ordinal)))
+    }
+
+    /// Whether the place of a pod has no other pod that stays.
+    pub(super) fn is_spare(&self, ordinal: u32) -> bool {
+        self.of_pod(ordinal).is_some_and(|place| !self.counts(Some(ordinal)).contains_key(place))
     }
 
     fn of_member(&self, member: &'a Member) -> Option<&'a String> {
@@ -87,7 +99,7 @@ impl<'a> Places<'a> {
 
     fn counts(&self, except: Option<u32>) -> BTreeMap<&'a String, usize> {
         let mut counts = BTreeMap::new();
-        let ordinals = (0..self.pod_count()).filter(|ordinal| Some(*ordinal) != except);
+        let ordinals = (0..self.desired.permanent_replicas()).filter(|ordinal| Some(*ordinal) != except);
         ordinals
             .filter_map(|ordinal| self.of_pod(ordinal))
             .for_each(|place| *counts.entry(place).or_default() += 1);
@@ -102,7 +114,8 @@ impl<'a> Places<'a> {
     /// Returns the places in which a pod would take that ability away, or add no capacity. Its `old` place is never crowded.
     fn crowded(&self, ordinal: u32, old: Option<&String>) -> BTreeSet<String> {
         let (others, quorums) = (self.counts(Some(ordinal)), self.desired.quorums);
-        let fair_share = (self.pod_count() as usize * quorums.tolerated_failures()).div_ceil(quorums.n.into());
+        let fair_share =
+            (self.desired.permanent_replicas() as usize * quorums.tolerated_failures()).div_ceil(quorums.n.into());
         let count_max = if self.survives(&others) { fair_share } else { quorums.tolerated_failures() };
         let crowded = others.into_iter().filter(|&(place, count)| count >= count_max && Some(place) != old);
         crowded.map(|(place, _)| place.clone()).collect()

@@ -56,11 +56,15 @@ const RETRY_INTERVAL_SECONDS: u64 = 10;
 
 /// Reports why Kubernetes refuses to create the missing pods, and makes it retry, since a quota may have been raised.
 pub(super) fn retry_refused_pods(
+    desired: &Desired,
     observed: &Observed,
     workload: &Workload,
     waiting: &mut Vec<Reason>,
 ) -> Option<Action> {
-    let missing = (0..workload.replicas).filter(|ordinal| observed.pod(*ordinal).is_none()).count();
+    // An optional temporary node is given up instead.
+    let is_trial = observed.migration.spread.trial_seconds.is_some() && desired.needs_temporary_node();
+    let needed = if is_trial { workload.replicas.min(desired.permanent_replicas()) } else { workload.replicas };
+    let missing = (0..needed).filter(|ordinal| observed.pod(*ordinal).is_none()).count();
     let why = workload.refused.clone().filter(|_| missing > 0)?;
     waiting.push(Reason::PodsRefused { missing, why });
     let due = workload.retried_seconds.is_none_or(|seconds| seconds >= RETRY_INTERVAL_SECONDS);

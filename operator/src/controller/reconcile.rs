@@ -21,6 +21,7 @@ use crate::users::tenants;
 use crate::validate::{SpecError, check_eviction, check_pods, validate};
 use annulus_planner::{Desired, Evictions, ObjectsState, Plan, StoredRing, VolumeCheck};
 use dynamo::token::HashKey;
+use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
 use std::sync::{Arc, PoisonError};
@@ -151,7 +152,7 @@ fn build_and_plan(
     let plan = plan_action(desired, snapshot, nodes);
     let (observed, action) = (&snapshot.observed, plan.action.as_ref());
     objects.pod_disruption_budget = build::pod_disruption_budget(cluster, &Evictions::during(action, observed));
-    snapshot.storage.record_spread(annulus_planner::next_spread(desired, observed, action));
+    snapshot.storage.record_spread(annulus_planner::next_spread(desired, observed, action), Timestamp::now());
     (objects, plan, pods_error)
 }
 

@@ -3,6 +3,7 @@
 use annulus_planner::Spread;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -124,7 +125,7 @@ pub struct StorageStatus {
 }
 
 /// How the pods must stay spread while volumes are replaced.
-#[derive(Serialize, Deserialize, JsonSchema, Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct SpreadStatus {
     /// Whether the cluster must survive the loss of a host.
@@ -133,17 +134,44 @@ pub struct SpreadStatus {
     pub over_zones: bool,
     /// Number of empty volumes that were discarded for the current replacement, because of their host or zone.
     pub retries: i32,
+    /// When a temporary node was first requested for the next hand-off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trying_since: Option<Time>,
+    /// Whether a temporary node could not take the next node's data, so that node is rebuilt.
+    #[serde(default)]
+    pub lacks_room: bool,
+    /// Whether the PVC of a temporary node is still to be deleted.
+    #[serde(default)]
+    pub has_temporary_volume: bool,
 }
 
 impl StorageStatus {
-    pub(crate) fn recorded_spread(&self) -> Spread {
-        let SpreadStatus { over_hosts, over_zones, retries } = self.spread.unwrap_or_default();
-        Spread { has_started: self.spread.is_some(), over_hosts, over_zones, retries: retries.unsigned_abs() }
+    pub(crate) fn recorded_spread(&self, now: Timestamp) -> Spread {
+        let Some(recorded) = &self.spread else { return Spread::default() };
+        Spread {
+            has_started: true,
+            over_hosts: recorded.over_hosts,
+            over_zones: recorded.over_zones,
+            retries: recorded.retries.unsigned_abs(),
+            trial_seconds: recorded
+                .trying_since
+                .as_ref()
+                .map(|at| now.duration_since(at.0).as_secs().unsigned_abs()),
+            lacks_room: recorded.lacks_room,
+            has_temporary_volume: recorded.has_temporary_volume,
+        }
     }
 
-    pub(crate) fn record_spread(&mut self, Spread { has_started, over_hosts, over_zones, retries }: Spread) {
-        let spread = SpreadStatus { over_hosts, over_zones, retries: retries.cast_signed() };
-        self.spread = has_started.then_some(spread);
+    pub(crate) fn record_spread(&mut self, spread: Spread, now: Timestamp) {
+        let trying_since = self.spread.take().and_then(|recorded| recorded.trying_since);
+        self.spread = spread.has_started.then(|| SpreadStatus {
+            over_hosts: spread.over_hosts,
+            over_zones: spread.over_zones,
+            retries: spread.retries.cast_signed(),
+            trying_since: spread.trial_seconds.map(|_| trying_since.unwrap_or(Time(now))),
+            lacks_room: spread.lacks_room,
+            has_temporary_volume: spread.has_temporary_volume,
+        });
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) async fn observe(
     observed.migration.is_growing = is_growing(client, cluster, &observed.volumes, claims).await?;
     let requested = stateful_set.and_then(build::requested_volume);
     let mut status = record_edit(cluster, requested.as_ref(), observed.migration.is_growing, Timestamp::now());
-    observed.migration.spread = status.recorded_spread();
+    observed.migration.spread = status.recorded_spread(Timestamp::now());
     status.outdated_claims.retain(|uid| observed.volumes.iter().any(|volume| volume.uid == *uid));
     let is_moving = is_moving(cluster, &observed.migration);
     let is_reused = |volume: &Volume| is_needed(cluster, volume) && status.outdated_claims.contains(&volume.uid);
@@ -113,7 +113,8 @@ async fn is_growing(
     }
     let Ok(mut classes) = storage_classes(client).await? else { return Ok(false) };
     classes.retain(|class| class.allow_volume_expansion == Some(true));
-    Ok(volumes.iter().filter(|volume| Some(volume.bytes.max(volume.actual_bytes)) < bytes).any(|volume| {
+    let needed = volumes.iter().filter(|volume| is_needed(cluster, volume));
+    Ok(needed.filter(|volume| Some(volume.bytes.max(volume.actual_bytes)) < bytes).any(|volume| {
         let name = claim_of(claims, volume).and_then(|claim| claim.spec.as_ref()?.storage_class_name.clone());
         classes.iter().all(|class| class.metadata.name != name)
     }))

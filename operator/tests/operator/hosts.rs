@@ -1,6 +1,7 @@
 //! Tests the placement of replicas on hosts and zones, and the conditions that report on it.
 
 mod fleet;
+mod hand_off;
 mod maintenance;
 mod random;
 mod replacement;

@@ -58,15 +58,17 @@ pub(super) async fn observe(
     if !is_needed {
         return Ok(obsolete.first().map(ResourceExt::name_any));
     }
-    migration.check = match class
-        .map(|class| (class, class.object.as_ref().filter(|class| class.provisioner != NO_PROVISIONER)))
-    {
+    let dynamic = class.ok().and_then(|class| class.object.as_ref());
+    let dynamic = dynamic.filter(|class| class.provisioner != NO_PROVISIONER);
+    migration.has_disposable_volumes =
+        dynamic.is_some_and(|class| class.reclaim_policy.as_deref() != Some("Retain"));
+    migration.check = match class {
         Err(why) => VolumeCheck::Failing(why.clone()),
-        Ok((class, None)) => find_available(client, cluster, class, migration.bytes, &crowded, promised).await?,
-        // Each check would leave a volume of this class behind, so only the first replacement gets one.
-        Ok((_, Some(class))) if has_new_volume && class.reclaim_policy.as_deref() == Some("Retain") => {
-            VolumeCheck::Passed
+        Ok(class) if dynamic.is_none() => {
+            find_available(client, cluster, class, migration.bytes, &crowded, promised).await?
         }
+        // Each check would leave a volume of this class behind, so only the first replacement gets one.
+        Ok(_) if has_new_volume && !migration.has_disposable_volumes => VolumeCheck::Passed,
         Ok(_) => match current.first() {
             Some(job) => job_state(client, job).await?,
             None => VolumeCheck::NotStarted,

@@ -3,8 +3,9 @@
 use super::fleet::Fleet;
 use super::{assert_condition, status};
 use crate::migration::{replacements, toggle_class};
+use crate::world::World;
 use annulus_operator::events;
-use annulus_planner::{Plan, Reason};
+use annulus_planner::{Plan, Reason, places_to_avoid};
 use annulus_proto::v1::Symptom;
 use rand::Rng;
 use rand::seq::IteratorRandom;
@@ -13,7 +14,7 @@ fn codes(plan: &Plan) -> Vec<&str> {
     plan.waiting.iter().map(Reason::code).collect()
 }
 
-fn run_until(fleet: &mut Fleet, is_done: impl Fn(&Fleet) -> bool) {
+pub fn run_until(fleet: &mut Fleet, is_done: impl Fn(&Fleet) -> bool) {
     for _ in 0..300 {
         if is_done(fleet) {
             return;
@@ -23,7 +24,7 @@ fn run_until(fleet: &mut Fleet, is_done: impl Fn(&Fleet) -> bool) {
     panic!("{:?}", fleet.tick().waiting);
 }
 
-fn is_rebuilding(fleet: &Fleet) -> bool {
+pub fn is_rebuilding(fleet: &Fleet) -> bool {
     fleet.world.ring().unwrap().has_lost_replicas()
 }
 
@@ -62,6 +63,26 @@ fn provider_replaces_every_host_without_waiting_for_replace_after() {
         assert_eq!((&fleet.world.loss, fleet.world.ring().unwrap().copy_bytes_per_second), (&None, limit));
         assert_condition(&fleet.world, "FaultTolerant", &["True"]);
     }
+}
+
+#[test]
+fn refused_edit_does_not_delay_the_rebuild_after_a_host_is_deleted() {
+    let mut fleet = Fleet::new(3, 1);
+    (fleet.world.disk_bytes, fleet.world.migration.bytes) = (1 << 30, 1 << 20);
+    toggle_class(&mut fleet.world);
+    assert_eq!(codes(&fleet.run(10)), ["VolumeTooSmall"]);
+    fleet.uncordon(3);
+    fleet.delete(0);
+    run_until(&mut fleet, is_rebuilding);
+}
+
+#[test]
+fn new_volume_avoids_the_zones_of_the_other_replicas() {
+    let mut world = World::new(3, 1);
+    world.desired.zones = true;
+    world.converge();
+    toggle_class(&mut world);
+    assert_eq!(Vec::from_iter(places_to_avoid(&world.desired, &world.observe()).zones), ["zone-1", "zone-2"]);
 }
 
 #[test]
@@ -188,6 +209,7 @@ fn random_maintenance_keeps_all_quorums_and_settles_or_says_why_not() {
     for seed in 0..std::env::var("HOST_SEEDS").map_or(40, |count| count.parse().unwrap()) {
         println!("seed {seed}");
         let mut fleet = Fleet::new(3 + seed as u32 % 4, seed);
+        fleet.world.migration.has_disposable_volumes = seed % 3 > 0;
         for new_host in 3..15 {
             disturb(&mut fleet, new_host);
             (0..fleet.world.rng.random_range(1..12)).for_each(|_| drop(fleet.tick()));

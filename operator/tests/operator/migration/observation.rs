@@ -298,6 +298,13 @@ async fn retained_volume_is_outdated_once_it_is_needed_again() {
     }
 }
 
+#[tokio::test]
+async fn retained_volume_that_cannot_be_expanded_starts_no_change() {
+    let mut fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
+    fixture.cluster.spec.replicas = 0;
+    assert_eq!(fixture.edit(json!({"size": "20Gi"})).await.storage.changing_since, None);
+}
+
 /// Returns a cluster whose volume is local to a host with this spec, or to a deleted one.
 fn with_local_volume(host: Option<Value>) -> Fixture {
     let fixture = Fixture::new(&json!({}), ["slow", "10Gi", "10Gi"]);
