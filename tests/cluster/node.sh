@@ -26,7 +26,8 @@ case $1 in
     say "node-$number is gone"
     ;;
   erase)
-    find "$run/node-$number/volumes/" -mindepth 1 -delete
+    # The provisioner may be deleting the same files.
+    rm -rf "$run/node-$number/volumes/"*
     ;;
   start)
     start_containerd "$number"

@@ -16,7 +16,7 @@ use super::spread::{self, Crowded, Places, Spread};
 use super::{
     Action, Desired, Migration, Observed, Pod, Reason, Volume, VolumeCheck, Workload, displaced, rollout,
 };
-use dynamo::ring::{Member, Ring};
+use dynamo::ring::{Member, MemberState, Ring};
 use order::{
     evicted_from, is_displaced, is_locked_out, is_settled, is_steady, needs_drain, next_volume, room, too_small,
     volumes,
@@ -30,7 +30,13 @@ const RETRY_CAUSE: &str = "it is still empty, and its host or zone has enough po
 #[must_use]
 pub fn places_to_avoid(desired: &Desired, observed: &Observed) -> Crowded {
     let Some(ring) = observed.ring() else { return Crowded::default() };
-    let Some((_, pod)) = next_volume(desired, observed, ring) else { return Crowded::default() };
+    let Some((volume, pod)) = next_volume(desired, observed, ring) else { return Crowded::default() };
+    // A leaving node that has lost its host must start once more in order to be removed, and any place will do.
+    let stays = |member: &Member| member.name == pod.name && member.state != MemberState::Leaving;
+    if volume.stranded.is_some() && pod.ordinal >= desired.permanent_replicas() && !ring.members.iter().any(stays)
+    {
+        return Crowded::default();
+    }
     let mut crowded = spread::crowded(desired, observed, pod.ordinal);
     if !is_displaced(desired, observed, pod) {
         crowded.hosts.extend(hand_off::temporary_host(desired, observed).cloned());
