@@ -4,7 +4,7 @@
 //! use its data. `Desired` is the cluster's spec. Functions append to `waiting` the reasons why the cluster cannot reach that spec
 //! yet.
 
-use super::{Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, Workload, drain};
+use super::{Desired, Observation, Observed, Pod, Quarantine, Reason, ServingNode, Workload};
 use annulus_proto::v1::quarantine;
 use dynamo::moves::{DesiredMember, DesiredRing, Reports};
 use dynamo::ring::{DATA_LEVEL_1, DATA_LEVEL_MAX, Member, MemberState, Ring};
@@ -96,6 +96,7 @@ fn has_new_volume(observed: &Observed, ring: &Ring, member: &Member) -> bool {
 /// * A member is not removed just because it does not respond.
 /// * New nodes join together, once all of them have responded.
 /// * Leaving members that are desired again are reinstated immediately.
+/// * The node with the ordinal `draining` leaves.
 /// * Members in `awaited` are not replaced. Their pods have new volumes, but their old volumes still exist and may have the only copy
 ///   of some writes.
 pub(super) fn compute(
@@ -104,12 +105,12 @@ pub(super) fn compute(
     ring: &Ring,
     gone: &BTreeSet<Uuid>,
     awaited: &BTreeSet<Uuid>,
+    draining: Option<u32>,
     waiting: &mut Vec<Reason>,
 ) -> DesiredRing {
     let mut members = Vec::new();
     let mut joiners = Vec::new();
     let mut all_joiners_ready = true;
-    let draining = drain::ordinal(desired, observed);
     for ordinal in (0..desired.replicas).filter(|ordinal| draining != Some(*ordinal)) {
         match candidate_at(desired, observed, ring, ordinal, awaited, waiting) {
             Candidate::Member(wanted) => members.push(wanted),

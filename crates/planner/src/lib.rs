@@ -281,7 +281,8 @@ fn next_ring_step(
     waiting: &mut Vec<Reason>,
 ) -> Result<Step, MoveError> {
     let reports = desired_ring::reports(observed, ring);
-    let wanted_ring = desired_ring::compute(desired, observed, ring, gone, awaited, waiting);
+    let wanted_ring =
+        desired_ring::compute(desired, observed, ring, gone, awaited, drain::ordinal(desired, observed), waiting);
     let not_shrinking = desired_ring::without_shrinking(wanted_ring.clone(), desired, ring);
     let mut candidates = vec![wanted_ring, not_shrinking.clone()];
     candidates.dedup();
