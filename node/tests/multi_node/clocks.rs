@@ -232,3 +232,22 @@ async fn write_replaces_a_stored_value_from_the_future() {
         expect(&ring, 1, "GET key#", Some("new")).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn resent_write_is_not_lost_to_a_value_from_before_the_clocks_were_set_back() {
+    for first_write in ["SET key old", "APPEND key old"] {
+        let mut ring = VirtualRing::with_size(6, 64);
+        ring.start().await;
+        let mut client = ring.client(ring.outsider("key")).await;
+        for (offset_ms, line) in [(3_600_000, first_write), (0, "GET key")] {
+            ring.clock_offsets_ms.iter().for_each(|offset| offset.store(offset_ms, Relaxed));
+            sleep(20 * SECOND).await;
+            query::<()>(&mut client, line).await;
+        }
+        ring.isolated.send_replace(Some(ring.replicas("key")[0]));
+        if command("SET key new").exec_async(&mut client).await.is_err() {
+            query::<()>(&mut client, "SET key new").await;
+        }
+        assert_eq!(query::<String>(&mut client, "GET key").await, "new", "{first_write}");
+    }
+}

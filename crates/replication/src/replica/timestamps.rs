@@ -128,7 +128,17 @@ impl Replica {
     ) -> Result<Option<Hlc>, ReplicaError> {
         match mode.decide(clock, wall_ms, stored, self.write_lifetime_ms) {
             Verdict::Store(timestamp) => Ok(Some(timestamp)),
-            Verdict::Superseded => Ok(None),
+            Verdict::Superseded => {
+                // Only a concurrent write supersedes this one. A value that is ahead of the clock may be much older, because clocks
+                // were set back since. The clock of a transaction has stopped at its start.
+                let tolerance_ms = if wall_ms == 0 { self.write_lifetime_ms } else { super::SKEW_TOLERANCE_MS };
+                let latest = clock.now(wall_ms).max(mode.timestamp().unwrap_or_default()).plus_ms(tolerance_ms);
+                if stored.replaced > latest {
+                    Err(ReplicaError::TimestampRejected(stored.newest))
+                } else {
+                    Ok(None)
+                }
+            }
             Verdict::Refuse(latest) => Err(ReplicaError::TimestampRejected(latest)),
         }
     }
