@@ -158,7 +158,7 @@ unit: ## Fast unit, property and process tests, or a selection: ONLY="--test pro
 unit-system: ## Tests that are slow, or need root or redis-server (which this installs). Takes ONLY too
 unit-long: ## The slowest tests of backups, standbys, caches and full disks. Takes ONLY too
 unit-system unit-long:
-	tests/packages.sh redis-server=redis-server age=age
+	tests/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils
 	$(BUILD) -q $(PROGRAMS)
 	ulimit -Sn hard; names=$$(tests/ignored.sh $@ | paste -sd '|'); \
 		tests/nextest.sh --workspace --run-ignored only --filterset "test(/(^|::)($$names)$$/)" $(ONLY)

@@ -178,3 +178,39 @@ pub async fn run_plugin(kvc: &Kvc, arguments: &[&str]) -> anyhow::Result<String>
     ensure!(output.status.success(), "kubectl annulus {} failed: {stderr}", arguments.join(" "));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
+
+#[tokio::test]
+#[ignore = "needs a Kubernetes: make e2e"]
+async fn plugin_asks_before_it_replaces_keys_stops_on_ctrl_c_and_prints_the_undo() -> anyhow::Result<()> {
+    let kvc = cluster("undo", 3, "backup: {to: pvc://archive/kv, continuous: {interval: 30s}}").await?;
+    kubectl_ok(&["-n", &kvc.namespace, "apply", "-f", "-"], ARCHIVE_PVC).await?;
+    let mut client = connect(&kvc.address_with_credentials(None).await?).await?;
+    client.set::<_, _, ()>("key", "old").await?;
+    kvc.wait_until("archived", WAIT_TIMEOUT, crate::quotas::is_archived).await?;
+    run_plugin(&kvc, &["backup", "kv"]).await?;
+    client.set::<_, _, ()>("key", "new").await?;
+    let plugin = sibling_binary("kubectl-annulus")?;
+    let restore = format!("{} --namespace undo restore kv --keys key", plugin.display());
+    let shell = async |line: String| {
+        let output = Command::new("sh").args(["-c", &format!("{line} 2>&1")]).output().await?;
+        anyhow::Ok(String::from_utf8(output.stdout)?)
+    };
+    let declined = shell(format!("echo n | script --quiet --command '{restore}' /dev/null")).await?;
+    ensure!(
+        ["of this cluster", "Restore, and replace 1 keys?", "cancelled"]
+            .iter()
+            .all(|text| declined.contains(text)),
+        "{declined}"
+    );
+    let interrupted = shell(format!("timeout --signal INT 1 {restore}")).await?;
+    tokio::time::sleep(std::time::Duration::from_secs(40)).await;
+    ensure!(interrupted.contains("cancelled") && client.get::<_, String>("key").await? == "new", "{interrupted}");
+
+    let accepted = shell(format!("echo y | script --quiet --command '{restore}' /dev/null")).await?;
+    ensure!(client.get::<_, String>("key").await? == "old", "{accepted}");
+    let undo = accepted.rsplit("to undo, run kubectl annulus").next().unwrap_or_default().trim();
+    ensure!(undo.starts_with("restore kv"), "{accepted}");
+    let undone = shell(format!("{} {undo}", plugin.display())).await?;
+    ensure!(client.get::<_, String>("key").await? == "new", "{undone}");
+    clean_up(&kvc).await
+}

@@ -69,7 +69,8 @@ pub(crate) fn tool_command<'a>(
     let cluster = settings["cluster"].as_str().context("no cluster")?;
     let command = command
         .args(arguments)
-        .args(["--cluster", cluster, "--wait", "60", "--peer-tls"])
+        .args((!arguments.contains(&"--wait")).then_some("--wait=60"))
+        .args(["--cluster", cluster, "--peer-tls"])
         .arg(ring.dir.path().join("tls"))
         .args((0..2).flat_map(|node| {
             [String::from("--node"), format!("127.0.0.1:{}", ring.resp_port + PEER_PORT_OFFSET + node)]
@@ -211,7 +212,7 @@ fn a_backup_is_restored_into_a_ring_of_another_size() -> anyhow::Result<()> {
     ensure!(!directory.path().join("first").exists() && directory.path().join("second/manifest.json").exists());
     // If a backup is corrupt, the error of the restore names the file.
     let corrupt_file = flip_a_bit(&directory.path().join("second"))?;
-    let failed = run_tool(&target, &["restore", "--from", &url, "--keys", "*"])?;
+    let failed = run_tool(&target, &["restore", "--from", &format!("{url}/second"), "--keys", "*"])?;
     let message = report(&failed)?["message"].as_str().context("no message")?.to_owned();
     ensure!(failed.status.code() == Some(EXIT_PERMANENT_ERROR) && message.contains(&corrupt_file), "{message}");
     ring.stop()?;

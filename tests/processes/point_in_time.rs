@@ -415,7 +415,9 @@ fn interrupted_base_and_restore_are_resumed_and_corruption_is_detected() -> Resu
     bucket.refuses(&restored, &[], "15360 is corrupt")?;
     ensure!(archive.join("leases/0000000001").exists(), "retention could delete the base");
     std::fs::write(&last, intact)?;
-    ensure!(bucket.restore(&restored, &[])?["keys"].as_u64() < Some(100), "the restore has started over");
+    // A restore that started over would fail at this part.
+    std::fs::write(&first, b"corrupt")?;
+    ensure!(bucket.restore(&restored, &[])?["keys"] == 400);
     check_equal(&primary, &restored)
 }
 

@@ -1,5 +1,7 @@
 //! Tests restores of selected keys into a running ring, from its archive and from an RDB backup.
 
+mod safety;
+
 use crate::backup::{
     ONE_NODE, PUBLIC_KEY, SECRET_KEY, connect, dump_all, fill, report, run_tool, run_tool_with_env, set_all,
 };
@@ -51,10 +53,14 @@ impl Fixture {
         ]
     }
 
+    fn archiver(&self) -> Result<BackgroundTool> {
+        let arguments = ["archive", "--to", &self.url, "--interval", "300ms"];
+        BackgroundTool::start_with_env(&self.ring, &arguments, &self.variables())
+    }
+
     /// Archives all writes so far, and returns a time that restores them.
     fn archive(&self) -> Result<String> {
-        let arguments = ["archive", "--to", &self.url, "--interval", "300ms"];
-        let archiver = BackgroundTool::start_with_env(&self.ring, &arguments, &self.variables())?;
+        let archiver = self.archiver()?;
         catch_up(&archiver)?;
         let until = Timestamp::now().to_string();
         // A later recovery point must exist, so that the time always selects the same one.
@@ -133,6 +139,7 @@ fn flushed_database_is_restored_with_all_types_and_nothing_else_changes() -> Res
     ensure!(dry_run["plan"] == json!([plan(0, [1, keys - 2, 1, 0, 0])]), "{dry_run}");
     ensure!(dump_all(&mut tenant)? == damaged, "the dry run has written");
 
+    let _archiver = fixture.archiver()?;
     let report = fixture.restore(&format!("--until {until} --database 0"))?;
     ensure!(report["plan"] == dry_run["plan"] && report["keys"] == keys - 1, "{report}");
     expected.extend(damaged.into_iter().filter(|(key, _)| key == "0 created" || key == "3 elsewhere"));
@@ -174,6 +181,10 @@ fn interrupted_restore_does_not_overwrite_keys_again_but_a_repetition_does() -> 
     pipe().set(changed[0], "newer").del(changed[1]).set(changed[2], "newer").exec(&mut client)?;
     let resumed = fixture.restore_as_job("first", &flags)?;
     ensure!(resumed["message"].to_string().contains("interrupted"), "{resumed}");
+    // A new run recreates what is missing, so its report describes the database.
+    let reported = ["keys", "kept"].map(|count| resumed[count].as_u64().unwrap_or(0));
+    ensure!(dump_all(&mut client)?.len() == 340 && reported[0] + reported[1] == 340, "{resumed}");
+    let _: () = client.del(changed[1])?;
     let check_changes_remain = |client: &mut Connection| {
         let values: Vec<Option<String>> = client.mget(&changed)?;
         ensure!(values == [Some("newer".into()), None, Some("newer".into())], "{values:?}");
@@ -184,6 +195,7 @@ fn interrupted_restore_does_not_overwrite_keys_again_but_a_repetition_does() -> 
     // Kubernetes replaces a pod that is lost just after it has finished.
     fixture.restore_as_job("first", &flags)?;
     check_changes_remain(&mut client)?;
+    let _archiver = fixture.archiver()?;
     ensure!(fixture.restore_as_job("second", &flags)?["keys"] == 3 && dump_all(&mut client)? == expected);
     Ok(())
 }
@@ -231,11 +243,12 @@ fn pattern_replaces_keys_in_several_databases_only_if_they_are_named() -> Result
     ensure!(run_tool(&fixture.ring, &["backup", "--to", &fixture.url])?.status.success());
     // Without a time, the RDB backup is read.
     for until in [String::new(), format!(" --until {}", fixture.archive()?)] {
+        let _archiver = fixture.archiver()?;
         set("new")?;
         fixture.refuses(&format!("--keys cart:*{until}"), "1 in database 8, 1 in database 9")?;
         let dry_run = fixture.restore(&format!("--database 8,9 --dry-run{until}"))?;
         ensure!(dry_run["plan"] == json!([plan(8, [1, 0, 1, 0, 0]), plan(9, [1, 0, 0, 0, 0])]), "{dry_run}");
-        fixture.restore(&format!("--keys cart:* --only-missing{until}"))?;
+        fixture.refuses(&format!("--keys cart:* --only-missing{until}"), "several databases")?;
         fixture.restore(&format!("--keys order:*{until}"))?;
         ensure!([get(8)?, get(9)?] == ["new", "new"]);
         fixture.restore(&format!("--keys cart:* --database 8{until}"))?;

@@ -20,7 +20,7 @@ pub enum Error {
     Credentials(String),
     /// A restore or live migration has written everything else, but has skipped keys or libraries. Its report lists them.
     #[error(
-        "the cluster cannot store all of the data. Correct the causes and run this again, or accept the loss with --allow-skipped-keys (on Kubernetes, spec.restore.allowSkippedKeys)"
+        "some of the data was not stored. Correct the causes and run this again, or accept the loss with --allow-skipped-keys (on Kubernetes, spec.restore.allowSkippedKeys)"
     )]
     Skipped,
     /// A file is corrupt or missing.
@@ -78,9 +78,17 @@ pub(crate) fn is_permanent(error: &object_store::Error) -> bool {
             let text = error.to_string();
             let is_bad_request =
                 text.contains("400 Bad Request") && !TRANSIENT_400_CODES.iter().any(|code| text.contains(code));
-            is_bad_request || text.contains("AccessDenied") || is_out_of_space(error)
+            is_bad_request || text.contains("AccessDenied") || is_out_of_space(error) || is_unsupported(error)
         }
     }
+}
+
+/// Returns whether a file system lacks an operation. For a hard link, some report `EPERM`.
+pub(crate) fn is_unsupported(error: &object_store::Error) -> bool {
+    const EPERM: i32 = 1;
+    let mut errors = causes(error).filter_map(|cause| cause.downcast_ref::<io::Error>());
+    matches!(error, object_store::Error::Generic { store: "LocalFileSystem", .. })
+        && errors.any(|error| error.kind() == io::ErrorKind::Unsupported || error.raw_os_error() == Some(EPERM))
 }
 
 fn is_out_of_space(error: &object_store::Error) -> bool {

@@ -53,6 +53,7 @@ mod sorter;
 mod source;
 // Opens the object store for a URL.
 mod stores;
+mod undo;
 
 pub use cluster::{Cluster, MemberStatus, Pages, SnapshotStep, StepReply};
 pub use create::{Options, create};

@@ -8,10 +8,11 @@ use crate::existing_keys::{Comparison, ExistingKeys};
 use crate::file::{DataFile, Download, read_verified};
 use crate::progress::Progress;
 use crate::retry::{cluster_error, with_retries};
-use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, current_object, effect};
+use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, WriteMode, current_object, effect};
 use crate::skipped::Skipped;
+use crate::undo::{Undo, WriteModes};
 use crate::{Error, Location};
-use annulus_redis::dataset::{self, Key};
+use annulus_redis::dataset::{self, Key, PutError};
 use annulus_redis::rdb::{File, Item, Value};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -42,15 +43,6 @@ pub(crate) struct Loader {
     pub(crate) progress: Progress,
 }
 
-/// How a write treats an existing value of its key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WriteMode {
-    Replace,
-    IfAbsent,
-    /// The value is replaced if it differs. For a large collection, only the differences are written.
-    IfDifferent,
-}
-
 /// The progress of synchronizing a non-empty cluster with a backup. It is carried over from one file to the next.
 pub(crate) struct SyncState {
     existing: ExistingKeys,
@@ -76,6 +68,7 @@ impl Loader {
         location: &Location,
         file_bytes: u64,
         manifest_entry: Option<DataFile>,
+        modes: &mut WriteModes,
         mut sync: Option<&mut SyncState>,
     ) -> Result<(), Error> {
         let (mut items, libraries) = self.read_file(location, file_bytes, manifest_entry);
@@ -85,8 +78,7 @@ impl Loader {
                 continue;
             }
             let mode = match &mut sync {
-                _ if self.only_missing => WriteMode::IfAbsent,
-                None => WriteMode::Replace,
+                None => modes.next()?,
                 Some(sync) => {
                     // All of the backup's keys in the slots below `read_below_slot` have been read.
                     let read_below_slot = (key_of(&item).slot() + 1).saturating_sub(sync.span_slots);
@@ -131,18 +123,23 @@ impl Loader {
         file_bytes: u64,
         manifest_entry: Option<DataFile>,
         plan: &mut Plan,
+        undo: &mut Undo<'_>,
     ) -> Result<(), Error> {
         let (mut items, libraries) = self.read_file(location, file_bytes, manifest_entry);
         let effects = stream::poll_fn(|context| items.poll_recv(context)).map(|(item, permit)| async move {
             let _permit = permit;
             if self.has_expired(&item) {
-                return Ok::<_, Error>((item.database, Effect::Expired));
+                return Ok::<_, Error>((item.database, Effect::Expired, None));
             }
             let current = current_object(&*self.store, &item).await?;
-            Ok((item.database, effect((&item, None), &current, self.only_missing, self.now_ms)))
+            let version = dataset::version_of(&current, self.now_ms);
+            Ok((item.database, effect((&item, None), &current, self.only_missing, self.now_ms), version))
         });
-        let mut effects = effects.buffer_unordered(REQUESTS_MAX);
-        while let Some((database, effect)) = effects.try_next().await? {
+        let mut effects = effects.buffered(REQUESTS_MAX);
+        while let Some((database, effect, version)) = effects.try_next().await? {
+            if effect != Effect::Expired {
+                undo.record(version)?;
+            }
             plan.add(database, effect);
         }
         libraries.await.map(drop)
@@ -291,6 +288,9 @@ pub(crate) async fn put(
                     dataset::put_if_absent(store, item).await? || is_retry && has_same_value(store, item).await
                 );
             }
+            WriteMode::IfUnchanged(version) => {
+                put_unless_changed(store, item, version, was_tried.swap(true, Relaxed)).await?
+            }
             WriteMode::IfDifferent => match read_current(store, item).await {
                 Some(current) if is_same(item, &current) => {}
                 Some(current) => dataset::put_difference(store, item, &current).await?,
@@ -314,6 +314,28 @@ pub(crate) async fn put(
         }
     }
     Ok(())
+}
+
+async fn put_unless_changed(
+    store: &dyn KeyValue,
+    item: &Item,
+    version: Option<u64>,
+    is_retry: bool,
+) -> Result<(), PutError> {
+    if let Some(version) = version
+        && dataset::put_if_unchanged(store, item, version).await?
+    {
+        return Ok(());
+    }
+    // An attempt whose reply was lost may have written the key.
+    if dataset::put_if_absent(store, item).await? || (is_retry && has_same_value(store, item).await) {
+        return Ok(());
+    }
+    let current = current_object(store, item).await.map_err(|error| PutError::Refused(error.to_string()))?;
+    if effect((item, None), &current, /* only_missing */ false, store.now_ms()) == Effect::Equal {
+        return Ok(());
+    }
+    Err(PutError::Refused(String::from("a client is changing it, so replacing it could not be undone")))
 }
 
 pub(crate) fn key_of(item: &Item) -> Key {

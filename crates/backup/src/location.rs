@@ -177,6 +177,9 @@ impl Location {
         match retry(|| self.store.put_opts(&self.path, bytes.clone().into(), PutMode::Create.into())).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) if crate::error::is_unsupported(&error) => Err(Error::Invalid(format!(
+                "the file system cannot create hard links, which an archive requires; use another one, an object store, or scheduled backups: {error}"
+            ))),
             Err(error) => Err(error.into()),
         }
     }

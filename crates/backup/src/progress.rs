@@ -49,6 +49,9 @@ pub struct Report {
     pub up_to: Option<String>,
     /// The reason for waiting or failing, or a description of work that was left undone.
     pub message: String,
+    /// What the user must know however the work ends. The published message includes it.
+    #[serde(skip)]
+    pub notes: Vec<String>,
 }
 
 /// The selected keys of one database, by what a restore does to them.
@@ -133,6 +136,12 @@ impl Progress {
         change(&mut self.0.lock());
     }
 
+    /// Logs a note, and adds it to the report.
+    pub(crate) fn note(&self, note: String) {
+        tracing::info!("{note}");
+        self.update(|report| report.notes.push(note));
+    }
+
     /// Returns the current report.
     #[must_use]
     pub fn report(&self) -> Report {
@@ -142,14 +151,13 @@ impl Progress {
         Report { keys_total, ..report }
     }
 
-    /// Returns the current report for users and the operator. Its message lists the skipped keys.
+    /// Returns the current report for users and the operator. Its message includes the notes and the skipped keys.
     #[must_use]
     pub fn published_report(&self) -> Report {
         let mut report = self.report();
-        if !report.skipped.is_empty() {
-            let separator = if report.message.is_empty() { "" } else { "; " };
-            report.message = format!("{}{separator}{}", report.message, report.skipped);
-        }
+        let skipped = (!report.skipped.is_empty()).then(|| report.skipped.to_string());
+        let parts = [&report.message].into_iter().chain(&report.notes).chain(&skipped).map(String::as_str);
+        report.message = Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; ");
         report
     }
 }

@@ -9,9 +9,10 @@ use crate::loader::{Loader, SyncState};
 use crate::marker::{RestoreMarker, StandbyState, replace_marker, write_marker};
 use crate::progress::{Phase, Progress};
 use crate::retry::cluster_error;
-use crate::selection::{Plan, Selection};
+use crate::selection::{Plan, Selection, WriteMode};
 use crate::skipped::Skipped;
 use crate::source::{RdbFiles, RestoreOptions};
+use crate::undo::{Undo, WriteModes};
 use crate::{Error, Location, Manifest};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
@@ -44,9 +45,13 @@ pub(crate) async fn load(
         progress: progress.clone(),
     };
     // A restore that replaces nothing needs no plan, so it reads its source only once.
-    if options.dry_run || !is_full && !options.only_missing {
-        let plan = plan(&loader, &source).await?;
+    let mut modes = WriteModes::of(options);
+    if options.dry_run || loader.selection.may_be_ambiguous() || !is_full && !options.only_missing {
+        let (RdbFiles::Backup(location, _) | RdbFiles::Dump(location, _)) = &source;
+        let mut undo = Undo::new(&**store, options, location.parent().unwrap_or_else(|| location.clone()))?;
+        let plan = plan(&loader, &source, &mut undo).await?;
         plan.announce(options, progress)?;
+        modes = undo.prepare(&plan, progress).await?;
         if options.dry_run {
             return if plan.is_empty() {
                 Err(Error::Invalid(no_match_message(&source, options)))
@@ -60,7 +65,7 @@ pub(crate) async fn load(
             let existing = ExistingKeys::open(cluster.clone(), options.wait_max, progress).await?;
             synchronize(&loader, (directory, manifest), &mut marker, existing).await?;
         }
-        source => load_files(&loader, source, &mut marker, is_full).await?,
+        source => load_files(&loader, source, &mut marker, modes, is_full).await?,
     }
     let report = progress.report();
     report.skipped.check(options.allow_skipped_keys)?;
@@ -167,11 +172,11 @@ fn report_start(source: &RdbFiles, marker: &RestoreMarker, is_full: bool, progre
 }
 
 /// Verifies all files, and compares their selected keys with the cluster.
-async fn plan(loader: &Loader, source: &RdbFiles) -> Result<Plan, Error> {
+async fn plan(loader: &Loader, source: &RdbFiles, undo: &mut Undo<'_>) -> Result<Plan, Error> {
     let mut plan = Plan::default();
     loader.progress.update(|report| report.message = String::from("comparing the backup with the cluster"));
     for (location, bytes, manifest_entry) in files(source) {
-        loader.plan_file(&location, bytes, manifest_entry, &mut plan).await?;
+        loader.plan_file(&location, bytes, manifest_entry, &mut plan, undo).await?;
     }
     loader.progress.update(|report| (report.bytes, report.message) = (0, String::new()));
     Ok(plan)
@@ -194,6 +199,7 @@ async fn load_files(
     loader: &Loader,
     source: &RdbFiles,
     marker: &mut RestoreMarker,
+    mut modes: WriteModes,
     is_full: bool,
 ) -> Result<(), Error> {
     if is_full {
@@ -202,7 +208,7 @@ async fn load_files(
     for (location, bytes, manifest_entry) in files(source).into_iter().skip(marker.files) {
         // Keys are written without comparing them with the cluster's keys.
         let sync_state = None;
-        loader.restore_file(&location, bytes, manifest_entry, sync_state).await?;
+        loader.restore_file(&location, bytes, manifest_entry, &mut modes, sync_state).await?;
         // A later attempt must read a file with skipped keys again, to restore or report them.
         if is_full && loader.progress.report().skipped.is_empty() {
             marker.files += 1;
@@ -229,7 +235,15 @@ async fn synchronize(
     let mut sync = SyncState::new(existing, manifest.span_slots);
     for file in &manifest.files {
         let location = directory.child(&file.name);
-        let written = loader.restore_file(&location, file.bytes, Some(file.clone()), Some(&mut sync)).await;
+        let written = loader
+            .restore_file(
+                &location,
+                file.bytes,
+                Some(file.clone()),
+                &mut WriteModes::Same(WriteMode::Replace),
+                Some(&mut sync),
+            )
+            .await;
         if matches!(written, Err(Error::Corrupt { .. })) && Manifest::read(directory).await?.is_none() {
             let why = "was removed while it was being applied; continuing with the next backup";
             return Err(Error::Cluster(format!("{} {why}", directory.path())));

@@ -21,6 +21,7 @@ use crate::promotion::Promotion;
 use crate::rdb_restore::{check_decryption_key, load, prepare};
 use crate::retry::cluster_error;
 use crate::source::{Found, RdbFiles, RestoreOptions, Source, find};
+use crate::undo::{Undo, report_earlier_attempts};
 use crate::{Error, Location, verify};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
@@ -149,22 +150,42 @@ impl Restore<'_> {
     }
 
     async fn selected_keys(&self) -> Result<(), Error> {
-        wait_for_all_members(&*self.cluster, self.options.wait_max, self.progress).await?;
         let own = self.cluster.ring().map(|view| data_id(view.ring()));
         let Found { source, lineage, warning, .. } = self.find(Purpose::Keys(own)).await?;
-        let mut remarks = match source {
-            Some(Source::Archive(archive, point)) => {
-                restore_in_place((&*self.cluster, &*self.store), (&archive, &point), self.options, self.progress)
-                    .await?
+        let source =
+            source.ok_or_else(|| Error::Invalid(format!("{} has nothing to restore", self.location.path())))?;
+        self.progress.note(source.describe(own, self.cluster.now_ms()));
+        warning.into_iter().for_each(|warning| self.progress.note(warning));
+        report_earlier_attempts(&*self.store, self.options, self.progress).await?;
+        let flushes = self.cluster.flush_times().await;
+        let restored = match source {
+            Source::Archive(archive, point) => {
+                let undo = Undo::new(&*self.store, self.options, Scope::of(self.location).0)?;
+                restore_in_place((&flushes, &*self.store), (&archive, &point), undo, self.options, self.progress)
+                    .await
             }
-            Some(Source::Files(files)) => {
-                self.load_files((files, lineage), None, None).await.map(|_| Vec::new())?
-            }
-            None => return Err(Error::Invalid(format!("{} has nothing to restore", self.location.path()))),
+            Source::Files(files) => self.load_files((files, lineage), None, None).await.map(drop),
         };
-        remarks.extend(warning);
-        self.progress.update(|report| report.message = remarks.join("; "));
-        Ok(())
+        self.progress.update(|report| report.message.clear());
+        self.check_flushes(&flushes).await.and(restored)
+    }
+
+    /// Fails if a restored database was flushed after the times `before`, because the counts of the report are then wrong.
+    async fn check_flushes(&self, before: &[u64]) -> Result<(), Error> {
+        let (report, named) = (self.progress.report(), &self.options.databases);
+        let is_restored = |database: u8| match &report.plan[..] {
+            [] => named.is_empty() || named.contains(&database),
+            plan => plan.iter().any(|counts| counts.database == u64::from(database)),
+        };
+        let flushed = (0..).zip(self.cluster.flush_times().await).find(|&(database, time)| {
+            is_restored(database) && time > before.get(usize::from(database)).copied().unwrap_or(0)
+        });
+        match flushed.filter(|_| report.keys + report.kept > 0) {
+            None => Ok(()),
+            Some((database, _)) => Err(Error::Invalid(format!(
+                "database {database} was flushed during the restore, so it may lack some of the keys; run the restore again"
+            ))),
+        }
     }
 
     /// Restores the data that the cluster lacks. Returns `None` if the restore was already done.

@@ -39,6 +39,17 @@ pub(crate) enum Effect {
     Expired,
 }
 
+/// How a write treats an existing value of its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteMode {
+    Replace,
+    IfAbsent,
+    /// The key is written if it is absent or has this [version](annulus_redis::dataset::version_of). Otherwise it is reported as skipped.
+    IfUnchanged(Option<u64>),
+    /// The value is replaced if it differs. For a large collection, only the differences are written.
+    IfDifferent,
+}
+
 /// The number of keys with each effect, by database.
 #[derive(Debug, Default)]
 pub(crate) struct Plan(BTreeMap<u64, DatabasePlan>);
@@ -58,6 +69,11 @@ impl Selection {
 
     pub(crate) fn has_all_keys(&self) -> bool {
         self.databases.is_empty() && self.pattern.as_ref().is_none_or(|pattern| pattern == "*")
+    }
+
+    /// Whether a pattern applies to all databases, although the user may mean only one.
+    pub(crate) fn may_be_ambiguous(&self) -> bool {
+        self.databases.is_empty() && !self.has_all_keys()
     }
 
     pub(crate) fn has_libraries(&self) -> bool {
@@ -100,6 +116,14 @@ impl Plan {
         self.0.values().map(|counts| counts.replaced + counts.created).sum()
     }
 
+    pub(crate) fn databases_with_replaced_keys(&self) -> impl Iterator<Item = u64> {
+        self.0.values().filter(|counts| counts.replaced > 0).map(|counts| counts.database)
+    }
+
+    pub(crate) fn replaces_keys(&self) -> bool {
+        self.databases_with_replaced_keys().next().is_some()
+    }
+
     /// Logs and reports the plan.
     ///
     /// # Errors
@@ -112,12 +136,7 @@ impl Plan {
             matches.extend((keys > 0).then(|| format!("{keys} in database {database}")));
         }
         progress.update(|report| report.plan = self.0.values().copied().collect());
-        let selection = Selection::of(options);
-        if matches.len() > 1
-            && selection.databases.is_empty()
-            && !selection.has_all_keys()
-            && !options.only_missing
-        {
+        if matches.len() > 1 && Selection::of(options).may_be_ambiguous() {
             return Err(Error::Invalid(format!(
                 "nothing was restored, because the pattern matches keys in several databases: {}; choose one or more with --database",
                 matches.join(", ")

@@ -197,6 +197,15 @@ fn cipher_error(_: ring::error::Unspecified) -> io::Error {
     io::Error::other("a block cannot be encrypted, or is corrupt")
 }
 
+/// Converts the error of a temporary file.
+pub(crate) fn file_error(error: io::Error) -> crate::Error {
+    let directory = std::env::temp_dir();
+    crate::Error::Invalid(format!(
+        "the selected keys cannot be stored in {}: {error}; select fewer keys, or set TMPDIR to a directory with more space",
+        directory.display()
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,7 @@ use crate::choice::{Choice, Point, Purpose, Request, Scope, check_repetition, ch
 use crate::encryption::Identity;
 use crate::history::History;
 use crate::lineage::{Lineage, Parent};
+use crate::manifest::rfc3339;
 use crate::marker::RestoreMarker;
 use crate::retry::cluster_error;
 use crate::{Error, Location, Manifest};
@@ -28,6 +29,8 @@ pub struct RestoreOptions {
     pub dry_run: bool,
     /// Restore only the keys that the cluster does not have. The cluster then does not have to be empty.
     pub only_missing: bool,
+    /// Replace selected keys without first waiting for the cluster's archive to store their current values.
+    pub is_final: bool,
     /// Succeed even if the cluster cannot store some keys or function libraries. It has no effect on the restore of an archive.
     pub allow_skipped_keys: bool,
     /// How long to wait for unreachable members.
@@ -49,7 +52,7 @@ pub struct RestoreOptions {
     pub workers: usize,
     /// Maximum write rate of each of those workers.
     pub bytes_per_second: Option<u64>,
-    /// The restored cluster's own backup directory. It may have newer data, from an earlier restore of the same source.
+    /// The restored cluster's own backup directory. It has its archive, and may have newer data from an earlier restore.
     pub own_directory: Option<Location>,
     /// ID of the history with that newer data, if the user wants to repeat the restore anyway.
     pub discard: Option<Uuid>,
@@ -57,7 +60,8 @@ pub struct RestoreOptions {
 
 impl RestoreOptions {
     /// Returns whether this is a full restore, after which the cluster contains only the backup.
-    pub(crate) fn is_full(&self) -> bool {
+    #[must_use]
+    pub fn is_full(&self) -> bool {
         self.keys.is_none() && self.databases.is_empty() && !self.only_missing
     }
 
@@ -207,6 +211,28 @@ async fn read_if_possible(directory: Option<&Location>, now_ms: u64) -> Vec<Hist
         Catalog::default()
     });
     catalog.histories
+}
+
+impl Source {
+    /// Describes the source of a restore into the cluster whose history is `own`.
+    pub(crate) fn describe(&self, own: Option<Uuid>, now_ms: u64) -> String {
+        let (name, history, cluster, time_ms) = match self {
+            Self::Archive(archive, point) => {
+                (String::from("the recovery point"), archive.history(), point.cluster, point.time_ms)
+            }
+            Self::Files(RdbFiles::Backup(_, backup)) => {
+                (format!("backup {}", backup.name), backup.history(), backup.cluster, backup.started_ms())
+            }
+            Self::Files(RdbFiles::Dump(file, _)) => return format!("the source is {}", file.path()),
+        };
+        let cluster = if own == Some(history) {
+            String::from("this cluster")
+        } else {
+            format!("another cluster, {cluster},")
+        };
+        let age = humantime::format_duration(Duration::from_secs(now_ms.saturating_sub(time_ms) / 1000));
+        format!("the source is {name} of {cluster} from {}, {age} ago", rfc3339(time_ms))
+    }
 }
 
 impl RdbFiles {

@@ -1,10 +1,16 @@
 //! The backup and restore commands of the kubectl plugin. Each command writes a request into an annotation of the `KeyValueCluster`.
 //! The operator runs the request as a Job, and reports on the Job in `status.request.job`.
 
+mod restore;
+
+pub use restore::{RestoreArguments, restore};
+
 use crate::cluster::{Kubernetes, Resource};
 use annulus_operator::crd::{JobPhase, JobStatus, KeyValueClusterStatus};
-use anyhow::{bail, ensure};
-use k8s_openapi::jiff::Timestamp;
+use anyhow::{Context, bail, ensure};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
+use kube::api::{Api, ListParams, LogParams};
 use serde_json::{Value, json};
 use std::fmt::{Display, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -15,80 +21,12 @@ const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Arguments of `restore`.
-#[derive(clap::Args)]
-#[command(group = clap::ArgGroup::new("selection").required(true).multiple(true).args(["until", "databases", "keys", "only_missing"]))]
-pub struct RestoreArguments {
-    /// Name of the KeyValueCluster.
-    name: String,
-    /// What to restore: the name of one of the cluster's backups, _archive/ID, or a URL such as s3://BUCKET/PREFIX/NAME (default: the
-    /// latest RDB backup, or the archive with --until).
-    #[arg(long, value_name = "BACKUP")]
-    from: Option<String>,
-    /// Secret with the credentials and endpoint (default: spec.backup.secretName, unless --from is a URL).
-    #[arg(long, value_name = "SECRET")]
-    secret_name: Option<String>,
-    /// Restore the keys as they were just before this time, such as 2026-03-01T12:00:00Z or 2026-03-01T13:00:00+01:00. Without
-    /// --database or --keys, this rolls back the keys of all databases.
-    #[arg(long, value_name = "TIME")]
-    until: Option<Timestamp>,
-    /// Restore only the keys of these databases, such as 8 or 8,9.
-    #[arg(long = "database", value_name = "NUMBERS", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..16))]
-    databases: Vec<u8>,
-    /// Restore the keys that match this Redis glob pattern, such as 'cart:*'. Existing keys are overwritten, unless --only-missing is
-    /// set. Unless it is '*', a pattern that matches keys in several databases needs --database.
-    #[arg(long, value_name = "PATTERN")]
-    keys: Option<String>,
-    /// Restore only keys that the cluster does not have, so that nothing is overwritten. This includes keys deleted since the
-    /// backup.
-    #[arg(long)]
-    only_missing: bool,
-    /// Verify the source, and show what would be restored, without writing to the cluster.
-    #[arg(long)]
-    dry_run: bool,
-    /// Succeed even if the cluster cannot store some keys, and list them.
-    #[arg(long)]
-    allow_skipped_keys: bool,
-}
-
-impl RestoreArguments {
-    fn source(&self) -> &str {
-        self.from.as_deref().unwrap_or(if self.until.is_some() { "_archive" } else { "latest" })
-    }
-
-    fn request(&self) -> Value {
-        let keys = self.keys.as_deref().unwrap_or("*");
-        let mut restore = json!({"from": self.source(), "secretName": self.secret_name, "keys": keys});
-        // These are sent only if set, because older operators reject unknown fields.
-        for (field, value) in [
-            ("until", self.until.map(|until| json!(until.to_string()))),
-            ("databases", (!self.databases.is_empty()).then(|| json!(self.databases))),
-            ("onlyMissing", self.only_missing.then_some(json!(true))),
-            ("dryRun", self.dry_run.then_some(json!(true))),
-            ("allowSkippedKeys", self.allow_skipped_keys.then_some(json!(true))),
-        ] {
-            value.into_iter().for_each(|value| restore[field] = value);
-        }
-        json!({"restore": restore})
-    }
-}
-
 /// Requests a backup, and waits for it to finish.
 pub async fn backup(kubernetes: &Kubernetes, cluster: &str, name: Option<&str>) -> anyhow::Result<String> {
     let job = run_request(kubernetes, cluster, &json!({"backup": {"name": name}})).await?;
     check_success(&job)?;
     let message = format_remarks(&job);
     Ok(format!("backup {} is complete: {}{message}", job.name.as_deref().unwrap_or_default(), format_totals(&job)))
-}
-
-/// Restores keys into the cluster, and waits for the restore to finish.
-pub async fn restore(kubernetes: &Kubernetes, arguments: &RestoreArguments) -> anyhow::Result<String> {
-    let job = run_request(kubernetes, &arguments.name, &arguments.request()).await?;
-    check_success(&job)?;
-    if arguments.dry_run {
-        return Ok(format!("dry run: nothing was written{}", format_remarks(&job)));
-    }
-    format_restore(&job, arguments.source(), arguments.allow_skipped_keys)
 }
 
 /// Formats the result of a successful restore Job. Older operators report success even if it has skipped keys without permission.
@@ -147,6 +85,36 @@ pub fn check_success(job: &JobStatus) -> anyhow::Result<()> {
 
 /// Sends a request to the operator, and prints the Job's plan and progress until the Job finishes. Returns the Job's final status.
 pub async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value) -> anyhow::Result<JobStatus> {
+    run_with_id(kubernetes, cluster, command, &new_request_id()?).await
+}
+
+fn new_request_id() -> anyhow::Result<String> {
+    Ok(format!("{:x}", SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos()))
+}
+
+/// Returns the log of a Job's newest pod whose phase `is_wanted`.
+pub async fn read_log(
+    kubernetes: &Kubernetes,
+    job: &JobStatus,
+    is_wanted: impl Fn(&str) -> bool,
+) -> anyhow::Result<String> {
+    let pods: Api<Pod> = Api::namespaced(kubernetes.client().clone(), kubernetes.namespace());
+    let selector = format!("batch.kubernetes.io/job-name={}", job.job);
+    let found = pods.list(&ListParams::default().labels(&selector)).await.context("reading the Job's pods")?;
+    let wanted = found
+        .into_iter()
+        .filter(|pod| pod.status.iter().flat_map(|status| &status.phase).any(|phase| is_wanted(phase)));
+    let pod =
+        wanted.max_by_key(ResourceExt::creation_timestamp).context("the Job's pod no longer exists; try again")?;
+    pods.logs(&pod.name_any(), &LogParams::default()).await.context("reading the pod's log")
+}
+
+async fn run_with_id(
+    kubernetes: &Kubernetes,
+    cluster: &str,
+    command: &Value,
+    id: &str,
+) -> anyhow::Result<JobStatus> {
     let resource = kubernetes.resource(cluster).await?;
     ensure!(
         resource.spec.paused != Some(true),
@@ -160,7 +128,6 @@ pub async fn run_request(kubernetes: &Kubernetes, cluster: &str, command: &Value
             "{job} of an earlier request is still running; wait for it to finish, or cancel it with {delete_command}"
         );
     }
-    let id = format!("{:x}", SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos());
     kubernetes
         .annotate(cluster, REQUEST_ANNOTATION, Some(&json!({"id": id, "command": command}).to_string()))
         .await?;

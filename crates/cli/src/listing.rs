@@ -1,11 +1,7 @@
 //! The `backups` command. Its Job prints one JSON line for each archive and each RDB backup, and this module reads them from its log.
 
-use crate::backups::{check_success, format_window, run_request};
+use crate::backups::{check_success, format_window, read_log, run_request};
 use crate::cluster::Kubernetes;
-use annulus_operator::crd::JobStatus;
-use anyhow::Context;
-use k8s_openapi::api::core::v1::Pod;
-use kube::api::{Api, ListParams, LogParams};
 use serde_json::{Value, json};
 use std::fmt::Write;
 
@@ -41,7 +37,9 @@ pub async fn list(kubernetes: &Kubernetes, arguments: &Arguments) -> anyhow::Res
         }
     }
     let job = run_request(kubernetes, &arguments.name, &command).await?;
-    let listing = read_log(kubernetes, &job).await.map(|log| format_listing(&log));
+    let listing = read_log(kubernetes, &job, |phase| phase == format!("{:?}", job.phase))
+        .await
+        .map(|log| format_listing(&log));
     if let Ok(Some(listing)) = &listing {
         crate::print(listing)?;
     }
@@ -50,22 +48,6 @@ pub async fn list(kubernetes: &Kubernetes, arguments: &Arguments) -> anyhow::Res
         crate::print(if arguments.archives { "there are no archives" } else { "there are no backups" })?;
     }
     Ok(())
-}
-
-/// Returns the log of the pod that has ended like its Job.
-async fn read_log(kubernetes: &Kubernetes, job: &JobStatus) -> anyhow::Result<String> {
-    let pods: Api<Pod> = Api::namespaced(kubernetes.client().clone(), kubernetes.namespace());
-    let selector = format!("batch.kubernetes.io/job-name={}", job.job);
-    let found = pods
-        .list(&ListParams::default().labels(&selector))
-        .await
-        .context("reading the pod that lists the backups")?;
-    let phase = format!("{:?}", job.phase);
-    let has_result =
-        |pod: &&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some(phase.as_str());
-    let pod = found.items.iter().find(has_result).and_then(|pod| pod.metadata.name.as_deref());
-    let pod = pod.context("the pod that listed the backups no longer exists; try again")?;
-    pods.logs(pod, &LogParams::default()).await.context("reading the list from the pod's log")
 }
 
 /// Formats the backups and archives in a pod's log, if there are any. Other lines are ignored.

@@ -3,8 +3,8 @@
 
 use crate::subcommands::serve::stop_signal;
 use annulus_backup::{
-    Error, Identity, Lineage, Location, Options, Phase, Progress, Recipient, RestoreOptions, Retention, archive,
-    backups, create, export, read_marker, restore, verify,
+    Error, Identity, Lineage, Location, Options, Phase, Progress, Recipient, Report, RestoreOptions, Retention,
+    archive, backups, create, export, read_marker, restore, verify,
 };
 use annulus_node::config::Limits;
 use annulus_node::guest::Guest;
@@ -12,7 +12,7 @@ use annulus_replication::storage::now_ms;
 use annulus_replication::tls::Tls;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, stdout};
+use std::io::{IsTerminal, stderr, stdin, stdout};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -97,7 +97,8 @@ pub struct Restore {
     /// Repeat an earlier restore, although the cluster that it created has stored newer data. ID is in the error that says so.
     #[arg(long, env = "ANNULUS_RESTORE_DISCARD", value_name = "ID")]
     discard: Option<Uuid>,
-    /// The restored cluster's own backup directory, if it differs from the source. It is checked for such newer data.
+    /// The restored cluster's own backup directory, if it differs from the source. It is checked for such newer data, and
+    /// has the archive that can undo a restore of selected keys.
     #[arg(long, env = "ANNULUS_BACKUP_TO", value_name = "URL")]
     backup_to: Option<String>,
     /// Number of parallel workers that restore an archive.
@@ -120,6 +121,12 @@ pub struct Restore {
     /// replaced, and the cluster does not have to be empty.
     #[arg(long)]
     only_missing: bool,
+    /// Replace keys without waiting for the cluster's archive to store their current values, and even if clients are changing them.
+    #[arg(long, env = "ANNULUS_WITHOUT_UNDO")]
+    without_undo: bool,
+    /// Do not ask before replacing keys. The question is asked only on a terminal.
+    #[arg(long)]
+    yes: bool,
     /// Confirm that no client has written to the cluster. The restore may then delete or replace all existing keys, such as those of
     /// an incomplete restore of another backup.
     #[arg(long = "anew", env = "ANNULUS_RESTORE_ANEW", conflicts_with = "selection")]
@@ -264,51 +271,62 @@ impl Archive {
 impl Restore {
     /// Restores a backup or an RDB file.
     pub async fn run(self) -> Result<(), Error> {
-        let Self {
-            from,
-            until,
-            discard,
-            backup_to,
-            workers,
-            limit,
-            keys,
-            databases,
-            dry_run,
-            only_missing,
-            may_replace,
-            follow,
-            allow_skipped_keys,
-            value_bytes_max,
-            guest,
-        } = self;
-        let (keys, wait_max) = (keys.map(Bytes::from), Duration::from_secs(guest.wait));
-        guest
+        self.guest
             .run_with_progress(async |progress| {
-                let location = Location::open(&from, &environment())?;
-                // The private key to decrypt with, if any.
-                let identity = Identity::from_environment(&environment())?;
-                let options = RestoreOptions {
-                    keys,
-                    databases,
-                    dry_run,
-                    only_missing,
-                    allow_skipped_keys,
-                    wait_max,
-                    identity,
-                    may_replace,
-                    run: run_id(),
-                    follow,
-                    until_ms: until,
-                    workers: workers.into(),
-                    bytes_per_second: limit,
-                    own_directory: backup_to.and_then(|url| open_if_permitted(&url)),
-                    discard,
+                let (location, options) = (Location::open(&self.from, &environment())?, self.options()?);
+                let cluster =
+                    self.guest.join(Limits { value_bytes_max: self.value_bytes_max, ..Limits::default() }).await?;
+                let run = async |options: &RestoreOptions, progress: &Progress| {
+                    restore(cluster.clone(), cluster.store(), (&self.from, &location), options, progress).await
                 };
-                let cluster = guest.join(Limits { value_bytes_max, ..Limits::default() }).await?;
-                let store = cluster.store();
-                restore(cluster, store, (&from, &location), &options, progress).await
+                let is_interactive = !self.yes && stdin().is_terminal() && stderr().is_terminal();
+                if is_interactive && !(options.is_full() || self.only_missing || self.dry_run) {
+                    let preview = Progress::default();
+                    run(&RestoreOptions { dry_run: true, ..options.clone() }, &preview).await?;
+                    confirm(&preview.report()).await?;
+                }
+                run(&options, progress).await?;
+                // The replay counts entries, which include pages, deletions, expired keys and each version of a key.
+                if options.is_full()
+                    && progress.report().percent.is_some()
+                    && let Some(keys) = archive::KeyLogs::count_keys(&*cluster).await
+                {
+                    progress.update(|report| report.keys = keys);
+                }
+                Ok(())
             })
             .await
+    }
+
+    fn options(&self) -> Result<RestoreOptions, Error> {
+        Ok(RestoreOptions {
+            keys: self.keys.clone().map(Bytes::from),
+            databases: self.databases.clone(),
+            dry_run: self.dry_run,
+            only_missing: self.only_missing,
+            is_final: self.without_undo,
+            allow_skipped_keys: self.allow_skipped_keys,
+            wait_max: Duration::from_secs(self.guest.wait),
+            identity: Identity::from_environment(&environment())?,
+            may_replace: self.may_replace,
+            run: run_id(),
+            follow: self.follow,
+            until_ms: self.until,
+            workers: self.workers.into(),
+            bytes_per_second: self.limit,
+            own_directory: self.backup_to.as_deref().and_then(open_if_permitted),
+            discard: self.discard,
+        })
+    }
+}
+
+/// Asks the user whether to execute the plan of a dry run. Clients may create further keys that it then replaces.
+async fn confirm(preview: &Report) -> Result<(), Error> {
+    let replaced: u64 = preview.plan.iter().map(|counts| counts.replaced).sum();
+    eprint!("{}\nRestore, and replace {replaced} keys? [y/N] ", preview.notes.join("\n"));
+    match tokio::task::spawn_blocking(|| stdin().lines().next()).await {
+        Ok(Some(Ok(answer))) if matches!(answer.trim(), "y" | "Y" | "yes") => Ok(()),
+        _ => Err(Error::Invalid(String::from("cancelled; nothing was restored"))),
     }
 }
 

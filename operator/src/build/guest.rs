@@ -68,6 +68,8 @@ const AWAIT_FENCE_ENV: &str = "ANNULUS_AWAIT_FENCE";
 const DISCARD_ENV: &str = "ANNULUS_RESTORE_DISCARD";
 /// Environment variable with the URL of the restored cluster's own backup directory.
 const BACKUP_TO_ENV: &str = "ANNULUS_BACKUP_TO";
+/// Environment variable that makes a restore final. With older images, it always is.
+const WITHOUT_UNDO_ENV: &str = "ANNULUS_WITHOUT_UNDO";
 /// Environment variable that adds the archives to a list of backups. Older images ignore it.
 const LIST_ALL_ENV: &str = "ANNULUS_LIST_ALL";
 /// Environment variable with the directory for temporary files. The pod template may set it, to use a volume of its own.
@@ -115,8 +117,8 @@ pub struct RestoreTask {
     pub follow: bool,
     /// The time up to which an archive is restored.
     pub until: Option<Timestamp>,
-    /// Whether the selected keys come from an archive. They are first extracted into temporary files.
-    pub extracts_keys: bool,
+    /// Whether to replace keys without first archiving their current values.
+    pub without_undo: bool,
     /// Number of workers that restore an archive.
     pub workers: Option<i32>,
     /// ID of the newer history that the restore may abandon.
@@ -140,7 +142,7 @@ impl Task {
     /// Returns whether the task needs a volume for temporary files.
     #[must_use]
     pub fn has_temporary_files(&self) -> bool {
-        matches!(self, Self::Restore(RestoreTask { extracts_keys: true, .. }))
+        matches!(self, Self::Restore(RestoreTask { keys: Some(_), .. }))
     }
 }
 
@@ -232,6 +234,7 @@ fn variables(cluster: &KeyValueCluster, task: &Task) -> Vec<EnvVar> {
             let may_restart = restore.keys.is_none() && !restore.only_missing && is_awaiting_restore(cluster);
             vec![
                 restore.allow_skipped_keys.then(|| set_to_true(ALLOW_SKIPPED_KEYS_ENV)),
+                restore.without_undo.then(|| set_to_true(WITHOUT_UNDO_ENV)),
                 may_restart.then(|| set_to_true(RESTART_RESTORE_ENV)),
                 restore.discard.as_ref().map(|id| variable(DISCARD_ENV, id)),
                 restore.own_directory.as_ref().map(|url| variable(BACKUP_TO_ENV, url)),

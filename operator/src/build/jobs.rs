@@ -9,7 +9,7 @@ use super::{
     CLUSTER_UID_LABEL, Defaults, hex, is_awaiting_restore, labels, metadata, restore_would_delete_writes,
     set_fingerprint,
 };
-use crate::crd::{Backup, Continuous, KeyValueCluster, Restore};
+use crate::crd::{Backup, Continuous, KeyValueCluster};
 use crate::location::{Location, LocationError, is_backup_name};
 use dynamo::ring::DATA_LEVEL_ARCHIVE;
 use k8s_openapi::api::batch::v1::{
@@ -25,8 +25,6 @@ use std::collections::BTreeMap;
 /// The cluster annotation with which `kubectl annulus` requests a Job.
 pub const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 
-/// The part of a backup directory that holds its archives.
-const ARCHIVES_DIRECTORY: &str = "_archive";
 /// Exit code for a permanent error, which is not retried.
 const PERMANENT_ERROR_EXIT_CODE: i32 = 2;
 const HOUR_SECONDS: i64 = 3600;
@@ -99,6 +97,9 @@ pub enum Command {
         /// Whether to succeed even if the cluster cannot store some keys.
         #[serde(default)]
         allow_skipped_keys: bool,
+        /// Whether to replace keys without first archiving their current values.
+        #[serde(default)]
+        without_undo: bool,
     },
 }
 
@@ -220,7 +221,8 @@ pub fn jobs(
                 until,
                 workers,
                 discard: restore.discard.clone(),
-                own_directory: readable_backup_url(cluster, restore, &location),
+                own_directory: readable_backup_url(cluster, restore.secret_name.as_ref(), &location)
+                    .filter(|_| !restore.follow),
                 ..RestoreTask::default()
             }),
             location: &location,
@@ -257,11 +259,15 @@ pub fn jobs(
 }
 
 /// Returns the URL of `spec.backup.to`, if the pod that restores from `source` can read it. A standby does not need it.
-fn readable_backup_url(cluster: &KeyValueCluster, restore: &Restore, source: &Location) -> Option<String> {
-    let backup = cluster.spec.backup.as_ref().filter(|_| !restore.follow && !source.is_redis_server())?;
+fn readable_backup_url(
+    cluster: &KeyValueCluster,
+    secret_name: Option<&String>,
+    source: &Location,
+) -> Option<String> {
+    let backup = cluster.spec.backup.as_ref().filter(|_| !source.is_redis_server())?;
     let Location { url, claim } = Location::parse(&backup.to).ok()?;
     let is_readable =
-        if claim.is_some() { claim == source.claim } else { backup.secret_name == restore.secret_name };
+        if claim.is_some() { claim == source.claim } else { backup.secret_name.as_ref() == secret_name };
     is_readable.then_some(url)
 }
 
@@ -337,6 +343,7 @@ fn job_for_request(
             dry_run,
             only_missing,
             allow_skipped_keys,
+            without_undo,
         } => {
             let location = match from.contains("://") {
                 true => (from, secret_name),
@@ -352,7 +359,8 @@ fn job_for_request(
                 only_missing,
                 dry_run,
                 allow_skipped_keys,
-                extracts_keys: until.is_some() || location.0.split('/').any(|part| part == ARCHIVES_DIRECTORY),
+                without_undo,
+                own_directory: readable_backup_url(cluster, location.1.as_ref(), &Location::parse(&location.0)?),
                 until: until.map(|text| text.parse().map_err(|_| RequestError::Time(text))).transpose()?,
                 ..RestoreTask::default()
             };

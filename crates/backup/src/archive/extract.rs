@@ -12,7 +12,7 @@ use crate::marker::ReplayState;
 use crate::progress::Progress;
 use crate::retry::cluster_error;
 use crate::selection::Selection;
-use crate::sorter::{Sorted, Sorter};
+use crate::sorter::{Sorted, Sorter, file_error};
 use crate::source::RestoreOptions;
 use annulus_redis::collections::{Head, PageKey, is_page};
 use annulus_redis::database::Database;
@@ -276,12 +276,4 @@ fn unreadable(stored_key: &Bytes, why: impl std::fmt::Display) -> Error {
     let (database, key) = Database::decode_key(stored_key);
     let (database, key) = (database.number(), key.escape_ascii());
     Error::Invalid(format!("key {key} of database {database} cannot be read from the archive: {why}"))
-}
-
-fn file_error(error: io::Error) -> Error {
-    let directory = std::env::temp_dir();
-    Error::Invalid(format!(
-        "the selected keys cannot be stored in {}: {error}; select fewer keys, or set TMPDIR to a directory with more space",
-        directory.display()
-    ))
 }

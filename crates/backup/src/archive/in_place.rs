@@ -2,23 +2,24 @@
 //!
 //! It [extracts](super::extract) the keys, compares them with the cluster to announce its plan, and then writes them in batches. Before
 //! each batch, it stores a *checkpoint* in the cluster. A restore of the same recovery point and selection continues from there, unless
-//! the checkpoint is complete or old, or a selected database has been flushed since.
+//! the checkpoint is complete or old, or a selected database has been flushed since. A new run also recreates the earlier keys that are
+//! missing again, whereas a retry of the same run leaves them to the clients.
 
 use super::bucket::Archive;
 use super::extract::{Extract, ExtractedKey};
 use super::segment::Segment;
 use crate::Error;
-use crate::cluster::Cluster;
 use crate::cut::NOT_CAUSAL_WARNING;
 use crate::file::hex;
-use crate::loader::{WriteMode, key_of, memory_bytes, put};
+use crate::loader::{key_of, memory_bytes, put};
 use crate::manifest::rfc3339;
 use crate::progress::{DatabasePlan, Phase, Progress};
 use crate::rate_limiter::RateLimiter;
 use crate::retry::{cluster_error, with_retries};
-use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, current_object, effect};
+use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, WriteMode, current_object, effect};
 use crate::skipped::Skipped;
 use crate::source::RestoreOptions;
+use crate::undo::{Undo, WriteModes};
 use annulus_redis::dataset;
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
@@ -54,6 +55,8 @@ struct Comparison {
     effect: Effect,
     /// The key's latest timestamp in the cluster, or zero.
     timestamp: u64,
+    /// See [`dataset::version_of`].
+    version: Option<u64>,
     /// Whether the key is kept although the interrupted attempt may not have restored it.
     is_in_doubt: bool,
 }
@@ -65,57 +68,64 @@ struct InPlaceRestore<'a> {
     /// Name of the checkpoint in the cluster's metadata.
     name: String,
     checkpoint: Checkpoint,
+    /// Whether this run wrote the checkpoint.
+    is_retry: bool,
 }
 
-/// Restores the keys that `options` selects. Nothing is written unless the whole recovery point is intact. Returns remarks for the user.
+/// Restores the keys that `options` selects. Nothing is written unless the whole recovery point is intact. `flushes` has the time of each
+/// database's last flush.
 pub(crate) async fn restore_in_place(
-    (cluster, store): (&dyn Cluster, &dyn KeyValue),
+    (flushes, store): (&[u64], &dyn KeyValue),
     (archive, point): (&Archive, &Segment),
+    mut undo: Undo<'_>,
     options: &RestoreOptions,
     progress: &Progress,
-) -> Result<Vec<String>, Error> {
+) -> Result<(), Error> {
     point.check_key(options.identity.as_ref())?;
     let up_to = rfc3339(point.time_ms);
     progress.update(|report| (report.phase, report.name) = (Phase::Running, String::from("archive")));
-    let mut restore = InPlaceRestore::open((cluster, store), (archive, point), options, progress).await?;
+    let mut restore = InPlaceRestore::open((flushes, store), (archive, point), options, progress).await?;
     let Checkpoint { is_done, started_at, position, pending, .. } = &restore.checkpoint;
     if *is_done {
-        let remark = format!("already restored at {started_at}; nothing was written");
-        return progress.report().skipped.check(options.allow_skipped_keys).map(|()| vec![remark]);
+        progress.note(format!("already restored at {started_at}; nothing was written"));
+        return progress.report().skipped.check(options.allow_skipped_keys);
     }
-    let mut remarks = vec![format!("the recovery point is {up_to}")];
-    remarks.extend(point.lacks_causality().then(|| NOT_CAUSAL_WARNING.to_owned()));
-    remarks.extend(
-        (!position.is_empty() || !pending.is_empty())
-            .then(|| format!("the keys that the interrupted restore of {started_at} had reached are kept")),
-    );
+    if point.lacks_causality() {
+        progress.note(NOT_CAUSAL_WARNING.to_owned());
+    }
+    if !position.is_empty() || !pending.is_empty() {
+        progress
+            .note(format!("the keys that the interrupted restore of {started_at} had reached are not replaced"));
+    }
     let first_segment = point.base_segment();
     let extract = tokio::select! {
         never = archive.hold_lease(first_segment, || store.now_ms()) => never,
         extract = Extract::read((archive, point), options, progress) => extract?,
     };
-    let plan = restore.plan(&extract).await?;
+    let plan = restore.plan(&extract, &mut undo).await?;
     if plan.is_empty() {
         let selection = Selection::of(options);
         return Err(Error::Invalid(format!("nothing was restored: at {up_to}, no key {selection}was unexpired")));
     }
     plan.announce(options, progress)?;
+    let modes = undo.prepare(&plan, progress).await?;
     if options.dry_run {
-        return Ok(remarks);
+        return Ok(());
     }
     progress.update(|report| report.keys_total = Some(plan.writes()));
-    let in_doubt = restore.write(&extract).await?;
-    remarks.extend((in_doubt > 0).then(|| {
-        format!("{in_doubt} of them were in progress, and have changed since; the log lists them. To overwrite all keys, run the restore again")
-    }));
+    if let in_doubt @ 1.. = restore.write(&extract, modes).await? {
+        progress.note(format!(
+            "{in_doubt} keys were in progress at the interruption, and have changed since; the log lists them. To overwrite all keys, run the restore again"
+        ));
+    }
     progress.update(|report| (report.up_to, report.percent) = (Some(up_to), Some(100)));
-    progress.report().skipped.check(options.allow_skipped_keys).map(|()| remarks)
+    progress.report().skipped.check(options.allow_skipped_keys)
 }
 
 impl<'a> InPlaceRestore<'a> {
     /// Reads the checkpoint. A complete one applies only to a retry of its own run, such as a pod that replaces one that has finished.
     async fn open(
-        (cluster, store): (&dyn Cluster, &'a dyn KeyValue),
+        (flushes, store): (&[u64], &'a dyn KeyValue),
         (archive, point): (&Archive, &Segment),
         options: &'a RestoreOptions,
         progress: &'a Progress,
@@ -127,36 +137,38 @@ impl<'a> InPlaceRestore<'a> {
         let text = with_retries(read).await?.map_err(Error::Cluster)?;
         let stored: Option<Checkpoint> = text.and_then(|text| serde_json::from_slice(&text).ok());
         let is_selected = |(database, _): &(u8, u64)| databases.is_empty() || databases.contains(database);
-        let flush_times = (0..).zip(cluster.flush_times().await).filter(is_selected);
+        let flush_times = (0..).zip(flushes.iter().copied()).filter(is_selected);
         let flushed_until = flush_times.map(|(_, time)| time).max().unwrap_or(0);
+        let is_retry = stored.as_ref().is_some_and(|stored| !run.is_empty() && stored.run == *run);
         let applies = |stored: &Checkpoint| {
-            let is_retry = !run.is_empty() && stored.run == *run;
             let is_recent = store.now_ms() < stored.saved_ms + RESUMABLE_MS_MAX;
-            // A restore of missing keys overwrites nothing, so it can simply start again.
-            let is_resumable = (is_retry || is_recent && !only_missing) && flushed_until <= stored.flushed_until;
+            // A restore of missing keys overwrites nothing, so it can simply start again. Skipped keys need another try.
+            let is_resumable = (is_retry || is_recent && !only_missing && stored.skipped.is_empty())
+                && flushed_until <= stored.flushed_until;
             if stored.is_done { is_retry } else { is_resumable }
         };
         let new = || Checkpoint { started_at: rfc3339(store.now_ms()), flushed_until, ..Checkpoint::default() };
-        let checkpoint = Checkpoint { run: run.clone(), ..stored.filter(applies).unwrap_or_else(new) };
+        let checkpoint = stored.filter(applies).unwrap_or_else(new);
         progress.update(|report| report.skipped = checkpoint.skipped.clone());
-        Ok(Self { store, options, progress, name, checkpoint })
+        Ok(Self { store, options, progress, name, checkpoint, is_retry })
     }
 
     /// Converts every key, and compares it with the cluster.
-    async fn plan(&self, extract: &Extract) -> Result<Plan, Error> {
+    async fn plan(&self, extract: &Extract, undo: &mut Undo<'_>) -> Result<Plan, Error> {
         let message = String::from("comparing the archive with the cluster");
         self.progress.update(|report| (report.percent, report.message) = (None, message));
         let (batches, mut plan) = (extract.batches().await?, Plan::default());
         while let Some(batch) = batches.next(self.store.now_ms()).await? {
             for (key, comparison) in batch.iter().zip(self.compare_all(&batch).await?) {
                 plan.add(key.database, comparison.effect);
+                undo.record(comparison.version)?;
             }
         }
         Ok(plan)
     }
 
     /// Writes the keys that differ. Returns the number of those that are in doubt.
-    async fn write(&mut self, extract: &Extract) -> Result<u64, Error> {
+    async fn write(&mut self, extract: &Extract, mut modes: WriteModes) -> Result<u64, Error> {
         let RestoreOptions { bytes_per_second, workers, .. } = *self.options;
         let limit = bytes_per_second.map_or(u64::MAX, |limit| limit.saturating_mul(workers.max(1) as u64));
         let limiter = RateLimiter::new(move || limit);
@@ -165,43 +177,55 @@ impl<'a> InPlaceRestore<'a> {
         while let Some(batch) = batches.next(self.store.now_ms()).await? {
             let percent = Some(done * 100 / total.max(1));
             self.progress.update(|report| (report.percent, report.message) = (percent, String::from("writing")));
-            in_doubt += self.write_batch(&batch, &limiter).await?;
+            in_doubt += self.write_batch(&batch, &mut modes, &limiter).await?;
             done += batch.len() as u64;
         }
-        self.checkpoint.is_done = true;
+        (self.checkpoint.is_done, self.checkpoint.run) = (true, self.options.run.clone());
         (self.checkpoint.position, self.checkpoint.pending) = Default::default();
         self.save().await.map(|()| in_doubt)
     }
 
-    async fn write_batch(&mut self, batch: &[ExtractedKey], limiter: &RateLimiter) -> Result<u64, Error> {
+    async fn write_batch(
+        &mut self,
+        batch: &[ExtractedKey],
+        modes: &mut WriteModes,
+        limiter: &RateLimiter,
+    ) -> Result<u64, Error> {
         let (comparisons, mut writes, mut in_doubt) = (self.compare_all(batch).await?, Vec::new(), 0);
-        let remaining = batch.iter().zip(comparisons).filter(|(key, _)| key.position > self.checkpoint.position);
-        let remaining: Vec<_> = remaining.collect();
-        let Some(last) = remaining.last().map(|(key, _)| key.position.clone()) else { return Ok(0) };
-        for (key, Comparison { effect, timestamp, is_in_doubt }) in &remaining {
-            let Some(item) = &key.item else { continue };
-            self.checkpoint.pending.entry(hash(&key.position)).or_insert(*timestamp);
+        for (key, Comparison { effect, timestamp, is_in_doubt, .. }) in batch.iter().zip(comparisons) {
+            let (mode, is_reached) = (modes.next()?, key.position <= self.checkpoint.position);
+            let Some(item) = key.item.as_ref().filter(|_| !(is_reached && self.is_retry)) else { continue };
+            if !is_reached {
+                self.checkpoint.pending.entry(hash(&key.position)).or_insert(timestamp);
+                // From here on, a retry of this run needs to repeat nothing before the position.
+                self.checkpoint.run.clone_from(&self.options.run);
+            }
             match effect {
-                Effect::Replace | Effect::Create => writes.push(item),
+                Effect::Replace | Effect::Create => {
+                    writes.push((item, if is_reached { WriteMode::IfAbsent } else { mode }))
+                }
                 _ => self.progress.update(|report| report.kept += 1),
             }
-            if *is_in_doubt {
+            if is_in_doubt {
                 in_doubt += 1;
                 let why = "it has changed since the interrupted restore read it";
                 tracing::warn!("kept {}", Skipped::describe(&key_of(item), why));
             }
         }
         self.save().await?;
-        let mode = if self.options.only_missing { WriteMode::IfAbsent } else { WriteMode::Replace };
-        let paced = stream::iter(writes).then(|item| async move {
+        let paced = stream::iter(writes).then(|(item, mode)| async move {
             limiter.take(memory_bytes(item) as u64).await;
-            Ok(item)
+            Ok((item, mode))
         });
-        paced.try_for_each_concurrent(REQUESTS_MAX, |item| put(self.store, item, mode, self.progress)).await?;
-        for (key, _) in &remaining {
+        paced
+            .try_for_each_concurrent(REQUESTS_MAX, |(item, mode)| put(self.store, item, mode, self.progress))
+            .await?;
+        for key in batch {
             self.checkpoint.pending.remove(&hash(&key.position));
         }
-        self.checkpoint.position = last;
+        if let Some(last) = batch.last().filter(|last| last.position > self.checkpoint.position) {
+            self.checkpoint.position.clone_from(&last.position);
+        }
         Ok(in_doubt)
     }
 
@@ -214,17 +238,19 @@ impl<'a> InPlaceRestore<'a> {
     }
 
     async fn compare(&self, key: &ExtractedKey) -> Result<Comparison, Error> {
-        let without_reading = |effect| Ok(Comparison { effect, timestamp: 0, is_in_doubt: false });
+        let without_reading = |effect| Ok(Comparison { effect, timestamp: 0, version: None, is_in_doubt: false });
         let Some(item) = &key.item else { return without_reading(Effect::Expired) };
-        if key.position <= self.checkpoint.position {
+        let (is_reached, now_ms) = (key.position <= self.checkpoint.position, self.store.now_ms());
+        if is_reached && self.is_retry {
             return without_reading(Effect::Keep);
         }
         let current = current_object(self.store, item).await?;
-        let effect = effect((item, Some(&key.object)), &current, self.options.only_missing, self.store.now_ms());
+        let effect = effect((item, Some(&key.object)), &current, self.options.only_missing || is_reached, now_ms);
+        let version = dataset::version_of(&current, now_ms);
         let timestamp = current.max_timestamp().map_or(0, |timestamp| timestamp.0);
-        let is_in_doubt = matches!(effect, Effect::Replace | Effect::Create)
+        let is_in_doubt = (effect == Effect::Replace || (effect == Effect::Create && self.is_retry))
             && self.checkpoint.pending.get(&hash(&key.position)).is_some_and(|before| timestamp > *before);
-        Ok(Comparison { effect: if is_in_doubt { Effect::Keep } else { effect }, timestamp, is_in_doubt })
+        Ok(Comparison { effect: if is_in_doubt { Effect::Keep } else { effect }, timestamp, version, is_in_doubt })
     }
 
     async fn save(&mut self) -> Result<(), Error> {

@@ -96,7 +96,10 @@ impl Archive {
         damage.extend(
             known.segments.iter().filter(|(number, _)| files.remove(**number)).map(|(_, why)| why.clone()),
         );
-        damage.extend(known.bases.iter().filter(|(base, _)| files.bases.remove(base)).map(|(_, why)| why.clone()));
+        // A base that lacks a part is not listed either. Retention may have removed those before the oldest segment.
+        for (base, why) in &known.bases {
+            damage.extend((files.bases.remove(base) || base >= numbers.start()).then(|| why.clone()));
+        }
         let (newest, windows) = loop {
             match self.find_windows(&files).await {
                 Ok(found) => break found,

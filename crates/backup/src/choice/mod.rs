@@ -92,7 +92,15 @@ pub(crate) fn choose<'a>(all: &'a [History], request: Request<'_>) -> Result<Cho
     let promotion = history.promotion.as_ref().filter(|promotion| promotion.at_ms() < until_ms);
     let replaced =
         promotion.map(|promotion| format!("the source lacks the writes since its failover to {promotion}"));
-    Ok(Choice { point: Some((history, point)), warning: warning.or(replaced) })
+    let is_undo = matches!((request.purpose, point), (Purpose::Keys(Some(_)), Point::Backup(_)));
+    let newer = history.archive.windows.first().filter(|window| is_undo && window.up_to_ms > point.time_ms());
+    let newer = newer.map(|window| {
+        format!(
+            "the archive has newer data than this backup, up to {}, which --until restores",
+            rfc3339(window.up_to_ms)
+        )
+    });
+    Ok(Choice { point: Some((history, point)), warning: warning.or(replaced).or(newer) })
 }
 
 /// Refuses to repeat a restore whose cluster has since stored newer data. A manifest that still has its `restore` would otherwise
@@ -146,15 +154,14 @@ fn choose_history<'a>(all: &'a [History], request: Request<'_>) -> Result<&'a Hi
             candidates.retain(|history| !all.iter().any(|other| had_taken_over(other, history)));
         }
     }
-    let reads_archive = request.until_ms.is_some() || request.scope == Scope::Archives;
-    if let (Purpose::Keys(Some(own)), true) = (request.purpose, reads_archive)
+    if let Purpose::Keys(Some(own)) = request.purpose
         && !matches!(request.scope, Scope::Archive(_))
     {
         let wanted = ancestor_at(all, own, request.until_ms.unwrap_or(u64::MAX));
         let found = all.iter().filter(is_candidate).find(|history| history.id == wanted);
         return found.ok_or_else(|| {
             let (problem, advice) =
-                (nothing_to_restore(all, request), "to read another cluster's archive, name its path");
+                (nothing_to_restore(all, request), "to read another cluster's archive or backup, name its path");
             if candidates.is_empty() { problem } else { format!("for this cluster, {problem}; {advice}") }
         });
     }

@@ -18,9 +18,10 @@ use crate::scripting::libraries::parse_name;
 use crate::scripting::scripts::scripts_database;
 use crate::store::{Consistency, KeyValue, RequestError, placeholder_actor};
 use crate::transaction::command::block_on;
-use crate::transaction::messages::{Command, ProgramResult};
+use crate::transaction::messages::{Command, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program};
 use crate::transaction::snapshot_store::SnapshotStore;
+use crate::transaction::watch::state_hash;
 use crate::types::expanded_bytes;
 use crate::types::string::{self, needs_chunks};
 use crate::types::value::Value;
@@ -167,9 +168,36 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     }
     let (parts, replace) = (split(value), true);
     if !parts.rest.is_empty() {
-        return put_in_parts(store, database, item, parts, replace).await.map(drop);
+        return put_in_parts(store, database, item, parts, replace, None).await.map(drop);
     }
     execute(store, database, key, vec![restore_command(key, &parts.first, expires_at_ms, replace)]).await.map(drop)
+}
+
+/// Returns a number that changes with each write of a key, or `None` if the key does not exist.
+#[must_use]
+pub fn version_of(object: &Object, now_ms: u64) -> Option<u64> {
+    object.visible(now_ms).map(|_| state_hash(object, now_ms))
+}
+
+/// Writes an item only if its key still has this [version](version_of). Returns whether it was written.
+///
+/// # Errors
+/// Returns a [`PutError`] if the write failed.
+pub async fn put_if_unchanged(store: &dyn KeyValue, item: &Item, version: u64) -> Result<bool, PutError> {
+    let (database, value) = check_storable(store, item)?;
+    let (key, replace) = (&item.key, true);
+    let commands = match value {
+        Value::String(string) if !needs_chunks(store, string) => {
+            vec![vec![argument("SET"), key.clone(), string.clone()], expiry_command(key, item.expires_at_ms)]
+        }
+        value => match split(value) {
+            parts if parts.rest.is_empty() => {
+                vec![restore_command(key, &parts.first, item.expires_at_ms, replace)]
+            }
+            parts => return put_in_parts(store, database, item, parts, replace, Some(version)).await,
+        },
+    };
+    Ok(execute_if(store, database, key, commands, Some(version)).await?.is_some())
 }
 
 /// Writes an item only if its key does not exist, like `SET NX`. Returns whether it was written.
@@ -197,7 +225,7 @@ pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, Pu
     }
     let (parts, replace) = (split(value), false);
     if !parts.rest.is_empty() {
-        return put_in_parts(store, database, item, parts, replace).await;
+        return put_in_parts(store, database, item, parts, replace, None).await;
     }
     let restore = vec![restore_command(key, &parts.first, item.expires_at_ms, replace)];
     match execute(store, database, key, restore).await {
@@ -230,6 +258,7 @@ async fn put_in_parts(
     item: &Item,
     parts: Split,
     replace: bool,
+    version: Option<u64>,
 ) -> Result<bool, PutError> {
     let (key, temporary) = (&item.key, temporary_key(store, slot(&database.stored_key(&item.key))));
     let delete = |key: &Bytes| vec![argument("DEL"), key.clone()];
@@ -240,10 +269,13 @@ async fn put_in_parts(
     ];
     let written = async {
         write_parts(store, database, &temporary, parts).await?;
-        execute(store, database, key, rename).await
+        match execute_if(store, database, key, rename, version).await? {
+            Some(replies) => Ok(replies.get(1).is_some_and(|renamed| renamed != ":0\r\n")),
+            None => execute(store, database, &temporary, vec![delete(&temporary)]).await.map(|_| false),
+        }
     };
     let error = match written.await {
-        Ok(replies) => return Ok(replies.get(1).is_some_and(|renamed| renamed != ":0\r\n")),
+        Ok(is_written) => return Ok(is_written),
         Err(PutError::Refused(reason)) if reason == "ERR no such key" => temporary_key_lost(),
         Err(error) => error,
     };
@@ -254,7 +286,7 @@ async fn put_in_parts(
         }
     }
     match has_expired(item, store.now_ms()) {
-        true if replace => execute(store, database, key, vec![delete(key)]).await.map(|_| true),
+        true if replace => Ok(execute_if(store, database, key, vec![delete(key)], version).await?.is_some()),
         true => Ok(true),
         false => Err(error),
     }
@@ -367,15 +399,29 @@ async fn execute(
     key: &Bytes,
     commands: Vec<Vec<Bytes>>,
 ) -> Result<Vec<Bytes>, PutError> {
+    Ok(execute_if(store, database, key, commands, None).await?.unwrap_or_default())
+}
+
+/// Like [`execute`], but returns `None` if the key does not have the given [`version_of`] an object.
+async fn execute_if(
+    store: &dyn KeyValue,
+    database: Database,
+    key: &Bytes,
+    commands: Vec<Vec<Bytes>>,
+    version: Option<u64>,
+) -> Result<Option<Vec<Bytes>>, PutError> {
+    // The key needs no claim: a plain write that the transaction does not see is ordered after it.
+    let watch = |state| WatchedKey { key: database.stored_key(key), state, ..WatchedKey::default() };
+    let watched = Vec::from_iter(version.map(watch));
     let command = |arguments| Command { arguments, database: database.number().into() };
     let commands = commands.into_iter().map(command).collect();
     // A program is the body of a transaction, in the form in which it is sent to the node that executes it.
-    let program = Program::Commands(Commands { commands, ..Commands::default() });
+    let program = Program::Commands(Commands { commands, watched, ..Commands::default() });
     let (keys, program) = (vec![database.stored_key(key)], program.encode());
     let reply = store.transact(keys, program, Consistency::default()).await?;
     let result = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
     match result.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {
-        None => Ok(result.replies),
+        None => Ok((!result.watched_changed).then_some(result.replies)),
         Some(reason) => Err(refused(&String::from_utf8_lossy(reason).trim_end())),
     }
 }

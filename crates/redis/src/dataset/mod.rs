@@ -18,8 +18,8 @@ pub use annulus_store::hidden_keys::is_archived;
 pub use current::{Key, KeyPage, has_keys, has_more_keys_than, read_keys, remove, scan_keys};
 pub use entries::{Entry, flush_database, group_entries, is_plain, put_entries};
 pub use keys::{
-    ItemConverter, PutError, is_large_bit_array, metadata, put, put_difference, put_if_absent, put_libraries,
-    read_chunked_string, remove_all, remove_libraries, set_metadata,
+    ItemConverter, PutError, is_large_bit_array, metadata, put, put_difference, put_if_absent, put_if_unchanged,
+    put_libraries, read_chunked_string, remove_all, remove_libraries, set_metadata, version_of,
 };
 pub use legacy::{ConversionOrder, MovedValues};
 pub use restore_state::{RESTORE_MARKER, SWEEP_CHECK_INTERVAL, flag_slot, is_restoring_archive, is_slot_flagged};
