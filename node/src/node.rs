@@ -284,6 +284,7 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     start(coordinator::recover_pending_transactions(dispatcher.parts.coordinator.transactions.clone()));
     start(dispatcher.keyspace_events.clone().publish_removed_keys(dispatcher.clone()).boxed());
     start(dispatcher.keyspace_events.clone().announce_periodically(dispatcher.clone()).boxed());
+    start(dispatcher.pubsub.clone().watch_members().boxed());
     // Exchanges the invalidations for `CLIENT TRACKING` with the other nodes.
     start(dispatcher.tracking.clone().exchange_changes().boxed());
     start(dispatcher.wait_queues.clone().wake_blocked_clients().boxed());
@@ -405,7 +406,7 @@ async fn serve(
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, grpc_server).await;
     }
     // Disconnect from the peers only after the last client is done, because the clients' requests may depend on the peers.
-    drain_peers(parts, &peer_streams).await;
+    futures::join!(dispatcher.keyspace_events.close(), drain_peers(parts, &peer_streams));
     clients_done.cancel();
     let _ = tokio::time::timeout(Duration::from_secs(1), web).await;
     result

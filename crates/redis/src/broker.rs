@@ -1,8 +1,8 @@
 //! Pub/sub: delivers messages to the subscribers on this node.
 //!
 //! A message is sent to every node, which delivers it to the connections that are subscribed to its channel or to a matching
-//! pattern. Delivery is at most once, and only to clients that are connected at that moment. Each connection has a bounded
-//! mailbox. If the mailbox overflows, the connection is closed, as in Redis.
+//! pattern. Each connection has a bounded mailbox. If the mailbox overflows, or if this node may have missed messages, the connection
+//! is closed, as in Redis.
 //!
 //! The broker also delivers invalidations for client-side caching, and remembers *cluster clients*: clients that have requested the
 //! cluster topology. Such a client sends `PUBSUB` and `CLIENT LIST` to every node and combines the results, so each node must
@@ -68,6 +68,15 @@ pub enum Subscription {
     ShardChannel,
 }
 
+/// What a node may have missed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gap {
+    /// Messages on any channel.
+    Messages,
+    /// Only keyspace events that commands have caused.
+    Events,
+}
+
 /// Selects channels or patterns in a query for subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NameFilter {
@@ -93,6 +102,7 @@ pub struct Mailbox {
     bytes: AtomicUsize,
     bytes_max: usize,
     has_overflowed: AtomicBool,
+    has_gap: AtomicBool,
     waker: AtomicWaker,
     /// The tenant of the connection's user.
     pub(crate) tenant: RwLock<Arc<Tenant>>,
@@ -103,7 +113,15 @@ impl Mailbox {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (messages, bytes, has_overflowed) = (Mutex::default(), AtomicUsize::new(0), AtomicBool::new(false));
-        Self { messages, bytes, bytes_max, has_overflowed, waker: AtomicWaker::new(), tenant: RwLock::default() }
+        Self {
+            messages,
+            bytes,
+            bytes_max,
+            has_overflowed,
+            has_gap: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+            tenant: RwLock::default(),
+        }
     }
 
     /// Registers a waker that is woken by the next message, or when the connection has to close.
@@ -150,13 +168,18 @@ impl Mailbox {
         self.has_overflowed.load(SeqCst)
     }
 
+    /// Whether this node may have missed messages for the mailbox.
+    pub(crate) fn has_gap(&self) -> bool {
+        self.has_gap.load(SeqCst)
+    }
+
     /// Queues a message. If it does not fit, the mailbox overflows: this message and all later messages are dropped.
     pub(crate) fn put(&self, delivery: Delivery) {
         let bytes = delivery_bytes(&delivery);
         let mut messages = self.messages.lock();
         if self.bytes.load(SeqCst) + bytes > self.bytes_max {
             self.has_overflowed.store(true, SeqCst);
-        } else if !self.has_overflowed() {
+        } else if !self.has_overflowed() && !self.has_gap() {
             self.bytes.fetch_add(bytes, SeqCst);
             messages.push_back(delivery);
         }
@@ -269,6 +292,22 @@ impl Broker {
             delivered += 1;
         });
         delivered
+    }
+
+    /// Closes the connections that may have missed something in a gap.
+    pub fn disconnect(&self, gap: Gap) {
+        for subscription in [Subscription::Channel, Subscription::Pattern, Subscription::ShardChannel] {
+            let listeners = self.listeners(subscription).read();
+            let affected = listeners.iter().filter(|(name, _)| match gap {
+                // Client tracking detects its own gaps.
+                Gap::Messages => *name != INVALIDATION_CHANNEL,
+                Gap::Events => matches_command_events(subscription, name),
+            });
+            for mailbox in affected.flat_map(|(_, mailboxes)| mailboxes) {
+                mailbox.has_gap.store(true, SeqCst);
+                mailbox.wake();
+            }
+        }
     }
 
     /// Returns whether [`deliver`](Self::deliver) would deliver a message with this channel and tenant to any subscriber.

@@ -39,6 +39,24 @@ const RING_WAIT_MAX: Duration = Duration::from_secs(2);
 /// and its data must not be used after the process exits. See [`RingState::retire`].
 const RETIRED_KEY: &[u8] = b"retired";
 
+/// Key of the number of starts on this data directory, in the metadata keyspace.
+const STARTS_KEY: &[u8] = b"starts";
+
+/// Returns the number of starts in the ID of a [run](RingState::run).
+#[must_use]
+pub fn starts_in(run: u64) -> u64 {
+    run >> 32
+}
+
+/// Counts a start, and returns the ID of the new run. Its random part differs even if the volume was rolled back.
+fn start_run(engine: &dyn Engine) -> Result<u64, EngineError> {
+    let stored = engine.get(Keyspace::Meta, STARTS_KEY)?.and_then(|bytes| bytes[..].try_into().ok());
+    let starts = stored.map_or(0, u32::from_be_bytes).saturating_add(1);
+    let (key, value) = (Bytes::from_static(STARTS_KEY), Bytes::copy_from_slice(&starts.to_be_bytes()));
+    engine.commit(&[Change::Put { space: Keyspace::Meta, key, value }])?;
+    Ok(u64::from(starts) << 32 | u64::from(rand::random::<u32>()))
+}
+
 /// Returns whether the node that used this engine has retired. If so, the data must be deleted, and the next node that starts
 /// on the directory gets a new incarnation.
 ///
@@ -174,6 +192,7 @@ pub enum InstallError {
 
 /// Holds the installed ring.
 pub struct RingState {
+    run: u64,
     cluster: Uuid,
     incarnation: Uuid,
     installed: ArcSwapOption<InstalledRing>,
@@ -193,7 +212,7 @@ impl RingState {
     /// Loads the last persisted ring, if there is one. Its signature was verified when it arrived.
     ///
     /// # Errors
-    /// Fails if the engine cannot be read. A persisted document that cannot be parsed or belongs to another cluster is ignored
+    /// Fails if the engine cannot be read or written. A persisted document that cannot be parsed or belongs to another cluster is ignored
     /// with a warning, because the operator or a peer will send a valid one.
     pub fn open(
         cluster: Uuid,
@@ -212,6 +231,7 @@ impl RingState {
         }
         let epoch = installed.as_ref().map_or(0, |installed| installed.view.epoch());
         Ok(Self {
+            run: start_run(engine)?,
             cluster,
             incarnation,
             installed: ArcSwapOption::from(installed.map(Arc::new)),
@@ -222,6 +242,12 @@ impl RingState {
             committer,
             tls,
         })
+    }
+
+    /// Identifies this process among those that have used the data directory. Never zero.
+    #[must_use]
+    pub fn run(&self) -> u64 {
+        self.run
     }
 
     /// UID of the cluster this node belongs to.

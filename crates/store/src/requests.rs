@@ -153,6 +153,14 @@ pub enum RequestError {
     TimedOut(std::time::Duration),
 }
 
+impl RequestError {
+    /// Whether a plain write that has failed in this way may still have taken effect.
+    #[must_use]
+    pub fn may_have_written(&self) -> bool {
+        matches!(self, Self::Uncertain(_) | Self::TimedOut(_) | Self::Storage(_) | Self::Unavailable { .. })
+    }
+}
+
 /// The addresses of a connection's two endpoints, if known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Endpoints {

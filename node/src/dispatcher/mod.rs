@@ -36,7 +36,7 @@ pub struct Dispatcher {
     /// The node's shared components, such as its ring and its local replica.
     pub(crate) parts: Arc<NodeParts>,
     coordinator: Coordinator,
-    pubsub: Arc<PubSub>,
+    pub(crate) pubsub: Arc<PubSub>,
     /// Collects `CLIENT LIST` from the other nodes.
     client_lists: ClientLists,
     hot_keys: Arc<HotKeys>,
@@ -188,7 +188,7 @@ impl KeyValue for Dispatcher {
         client: Option<IpAddr>,
         tenant: Bytes,
     ) -> BTreeMap<Bytes, u64> {
-        self.pubsub.count_subscribers(subscription, names, client, tenant).await
+        self.pubsub.count_subscribers(subscription, names, client, tenant).await.0
     }
 
     async fn clients_of_other_nodes(&self, filter: &[Bytes], client: Option<IpAddr>) -> Vec<String> {

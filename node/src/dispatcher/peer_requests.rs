@@ -4,7 +4,7 @@
 use super::Dispatcher;
 use crate::services::handle_hot_keys;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Request, Stored, failure, reply, request::Operation};
+use annulus_proto::v1::{Messages, Request, Stored, failure, reply, request::Operation};
 use annulus_replication::coordinator::Coordinator;
 use annulus_replication::fault_injection;
 use annulus_replication::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
@@ -12,6 +12,8 @@ use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::StorageError;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 impl RequestHandler for Dispatcher {
     fn handle(self: Arc<Self>, request: Request, caller: Caller) -> BoxFuture<'static, Handled> {
@@ -27,6 +29,10 @@ impl RequestHandler for Dispatcher {
             Some(Operation::Transact(message)) => transactions().handle_transact(ring, message, caller),
             _ => Box::pin(async move { self.execute(&ring, request, caller).await.unwrap_or_else(Handled::Done) }),
         }
+    }
+
+    fn stream_opened(&self, sender: Uuid, run: u64, closed: CancellationToken) {
+        self.pubsub.stream_opened(sender, run, closed);
     }
 
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result {
@@ -48,6 +54,13 @@ impl Dispatcher {
             Some(Operation::ReadClock(request)) => self.parts.peers.handle_read_clock(*request),
             _ => failure_reply(failure::Code::NotAReplica, "no ring yet"),
         }
+    }
+
+    fn handle_messages(&self, batch: Messages) -> Result<reply::Result, reply::Result> {
+        let sender = uuid_from("node", &batch.node).map_err(invalid_request)?;
+        let reply =
+            self.pubsub.handle_messages(sender, batch, |kind| self.keyspace_events.handle_entry(sender, kind));
+        reply.ok_or_else(|| invalid_request("the sender has restarted"))
     }
 
     /// Executes a request. `Err` holds the error reply for the peer: `reply::Result` is the Protobuf body of a reply, not a `Result`.
@@ -92,9 +105,12 @@ impl Dispatcher {
             Some(Operation::Attempt(attempt)) => transactions.handle_attempt(attempt, &caller).await,
             // Asks whether a cross-slot transaction has committed.
             Some(Operation::Outcome(condition)) => transactions.handle_outcome(condition).await,
+            Some(Operation::Messages(batch)) => self.handle_messages(batch),
             Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(message)),
             Some(Operation::HasSubscribers(message)) => Ok(self.pubsub.handle_has_subscribers(message)),
-            Some(Operation::Expired(expired)) => Ok(self.keyspace_events.deliver_expired(&expired)),
+            Some(Operation::Expired(expired)) => {
+                Ok(reply::Result::Delivered(self.keyspace_events.deliver_expired(&expired)))
+            }
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
             Some(Operation::HotKeys(request)) => handle_hot_keys(&self.hot_keys, request),
@@ -127,9 +143,7 @@ impl Dispatcher {
             Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),
             Some(Operation::Flush(flush)) => Ok(Box::pin(coordinator.handle_flush(&flush)).await),
             // `handle` has taken the first two.
-            Some(Operation::Paxos(_) | Operation::Transact(_)) | None => {
-                Err(failure_reply(failure::Code::Invalid, "no operation"))
-            }
+            Some(Operation::Paxos(_) | Operation::Transact(_)) | None => Err(invalid_request("no operation")),
         };
         response.map(Handled::Done)
     }

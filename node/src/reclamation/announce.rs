@@ -91,6 +91,7 @@ impl<'a> Announcer<'a> {
                         fields_event = last_fields_event(entry.key(), &object, expiry.at_ms).map(Box::new);
                     }
                 }
+                dead_keys.wait_for_room().await;
                 if watermarks.advance(expiry, now_ms) {
                     stats.lock().expired += u64::from(is_expiry);
                     // Invalidate client-side caches.

@@ -77,24 +77,30 @@ pub struct DeadKey {
     pub fields_event: Option<Box<KeyEvent>>,
 }
 
-/// A queue of keys whose events wait to be published. Events are dropped while it is full.
+/// A queue of keys whose events wait to be published.
 #[derive(Default)]
 pub(super) struct DeadKeyQueue {
     /// The keys, and their memory usage.
     queue: Mutex<(Vec<DeadKey>, usize)>,
     has_work: Notify,
+    has_room: Notify,
 }
 
 impl DeadKeyQueue {
+    /// Must be called before each push, to bound the queue.
+    pub async fn wait_for_room(&self) {
+        while self.queue.lock().1 >= DEAD_KEYS_BYTES_MAX {
+            self.has_room.notified().await;
+        }
+    }
+
     pub fn push(&self, dead_key: DeadKey) {
         let (keys, bytes) = &mut *self.queue.lock();
-        if *bytes < DEAD_KEYS_BYTES_MAX {
-            *bytes += dead_key.key.len() + KEY_OVERHEAD_BYTES;
-            let names = dead_key.fields_event.iter().flat_map(|event| event.fields.iter().chain([&event.key]));
-            *bytes += names.map(|name| name.len() + KEY_OVERHEAD_BYTES).sum::<usize>();
-            keys.push(dead_key);
-            self.has_work.notify_one();
-        }
+        *bytes += dead_key.key.len() + KEY_OVERHEAD_BYTES;
+        let names = dead_key.fields_event.iter().flat_map(|event| event.fields.iter().chain([&event.key]));
+        *bytes += names.map(|name| name.len() + KEY_OVERHEAD_BYTES).sum::<usize>();
+        keys.push(dead_key);
+        self.has_work.notify_one();
     }
 
     /// Waits until the queue is not empty, and takes all keys.
@@ -102,6 +108,7 @@ impl DeadKeyQueue {
         loop {
             let (keys, _) = std::mem::take(&mut *self.queue.lock());
             if !keys.is_empty() {
+                self.has_room.notify_one();
                 return keys;
             }
             self.has_work.notified().await;

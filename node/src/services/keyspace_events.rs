@@ -6,17 +6,19 @@
 //!
 //! *Event classes* are the letters of Redis's `notify-keyspace-events`.
 
-// Compatibility with nodes of version 0.5.0 or earlier.
+mod announcements;
+// Compatibility with nodes of version 0.4.0 or earlier.
 mod legacy;
 
-use super::pubsub::PubSub;
+use super::pubsub::{PubSub, expired_messages, to_peer};
 use crate::config::Limits;
 use crate::parts::NodeParts;
 use crate::reclamation::{Collector, DeadKey};
-use annulus_proto::v1::{Expired, Listeners, Publish, Stored, expired, reply, request::Operation};
-use annulus_proto::{FieldError, uuid_bytes, uuid_from};
-use annulus_redis::broker::events::{EventClasses, EventSubscriptions, KeyEvent};
-use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
+use announcements::Confirmed;
+use annulus_proto::v1::messages::entry::Kind;
+use annulus_proto::v1::{Expired, expired};
+use annulus_redis::broker::events::{EventClasses, KeyEvent};
+use annulus_redis::broker::{Broker, Gap, NameFilter, Subscription};
 use annulus_redis::database::Database;
 use annulus_redis::store::KeyValue;
 use annulus_redis::stored_classes;
@@ -24,23 +26,18 @@ use annulus_replication::peers::Peers;
 use annulus_replication::replica::Replica;
 use annulus_replication::ring_state::RingState;
 use bytes::Bytes;
-use futures::future::join_all;
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use uuid::Uuid;
 
 /// The common prefix of all keyspace notification channels.
 const CHANNEL_PREFIX: &[u8] = b"__key";
-/// Interval between announcements of this node's keyspace subscriptions, while it has any.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between reads of the enabled event classes, while `expired` events are being published.
 const CLASSES_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of expired keys in one request.
 const EXPIRED_MAX: usize = 1024;
-/// A request to a peer has a key and its placement epoch. Events are not routed by key, so they are sent with an empty key and this
-/// placeholder.
-const NO_PLACEMENT_EPOCH: u64 = 0;
 
 /// Routes keyspace notifications to the nodes that have subscribers for them.
 pub(crate) struct KeyspaceEvents {
@@ -54,6 +51,7 @@ pub(crate) struct KeyspaceEvents {
     collector: Arc<Collector>,
     /// Pub/Sub across all nodes.
     pubsub: Arc<PubSub>,
+    confirmed: Mutex<Confirmed>,
 }
 
 impl KeyspaceEvents {
@@ -66,6 +64,7 @@ impl KeyspaceEvents {
             broker: parts.broker.clone(),
             collector: parts.collector.clone(),
             pubsub,
+            confirmed: Mutex::default(),
         }
     }
 
@@ -78,7 +77,7 @@ impl KeyspaceEvents {
             for event in removed.iter_mut().filter_map(|removed| removed.fields_event.take()) {
                 self.send_events(&[*event]);
             }
-            if removed.is_empty() || !self.has_any_subscriber().await {
+            if removed.is_empty() || !self.may_have_subscribers().await {
                 continue;
             }
             let mut expired = Vec::new();
@@ -95,7 +94,9 @@ impl KeyspaceEvents {
                 }
             }
             for keys in expired.chunks(EXPIRED_MAX) {
-                self.publish_expired(&Expired { keys: keys.to_vec() }).await;
+                let expired = Expired { keys: keys.to_vec() };
+                self.deliver_expired(&expired);
+                self.pubsub.outboxes.send_to_all(Kind::Expired(expired)).await;
             }
             // The collector needs the setting too. Subscriptions to `expired` alone are not announced, so they do not bring it.
             if Instant::now() >= next_load {
@@ -105,146 +106,79 @@ impl KeyspaceEvents {
         }
     }
 
-    /// Whether any client on any reachable node subscribes to a keyspace channel, or to any pattern.
-    async fn has_any_subscriber(&self) -> bool {
-        // Without a requesting client, `count_subscribers` always includes the subscribers of all reachable nodes.
-        let (client, all_tenants) = (None, Bytes::new());
-        let starting_with = |prefix: &[u8]| NameFilter::Matching([prefix, b"*"].concat().into());
-        !self
-            .pubsub
-            .count_subscribers(Subscription::Channel, starting_with(CHANNEL_PREFIX), client, all_tenants.clone())
-            .await
-            .is_empty()
-            || !self
-                .pubsub
-                .count_subscribers(Subscription::Pattern, starting_with(b""), client, all_tenants)
-                .await
-                .is_empty()
+    /// Whether any client may subscribe to a keyspace channel, or to any pattern.
+    async fn may_have_subscribers(&self) -> bool {
+        let has_any = |subscription, prefix: &'static [u8]| async move {
+            // Without a requesting client, this includes the subscribers of all reachable nodes.
+            let (names, client, all_tenants) =
+                (NameFilter::Matching([prefix, b"*"].concat().into()), None, Bytes::new());
+            let (counts, is_complete) =
+                self.pubsub.count_subscribers(subscription, names, client, all_tenants).await;
+            !counts.is_empty() || !is_complete
+        };
+        has_any(Subscription::Channel, CHANNEL_PREFIX).await || has_any(Subscription::Pattern, b"").await
     }
 
-    /// Periodically announces this node's keyspace subscriptions to the other nodes.
-    pub(crate) async fn announce_periodically(self: Arc<Self>, store: Arc<dyn KeyValue>) {
-        let (mut interval, mut had_subscribers) = (tokio::time::interval(ANNOUNCE_INTERVAL), false);
-        loop {
-            interval.tick().await;
-            let broker = &self.broker;
-            let has_subscribers = !broker.event_subscriptions().is_empty();
-            // Announce once more after the last subscriber has left, so that the other nodes stop sending events.
-            if has_subscribers || had_subscribers {
-                self.announce(&*store).await;
+    /// Handles an entry from another node that is not a message, and returns the number of deliveries.
+    pub(crate) fn handle_entry(&self, sender: Uuid, kind: Kind) -> u64 {
+        match kind {
+            Kind::Expired(expired) => return self.deliver_expired(&expired),
+            Kind::EventsLost(_) => self.broker.disconnect(Gap::Events),
+            Kind::End(_) if self.confirmed.lock().unaware.remove(&sender).is_some() => {
+                self.broker.disconnect(Gap::Events);
             }
-            had_subscribers = has_subscribers;
-            if broker.events.has_subscribers() {
-                broker.events.remove_expired_announcements();
-            }
+            _ => {}
+        }
+        0
+    }
+
+    /// Makes a node, which may be this one, disconnect its subscribers of the events of commands.
+    fn report_gap(&self, node: Uuid) {
+        match node == self.ring.incarnation() {
+            true => self.broker.disconnect(Gap::Events),
+            false => self.pubsub.outboxes.send_to(node, Kind::EventsLost(true)),
         }
     }
 
-    /// Sends expired keys to all reachable nodes.
-    async fn publish_expired(&self, expired: &Expired) {
-        self.deliver_expired(expired);
-        let (peers, mut requests) = (self.peers.all(), Vec::new());
-        for peer in peers.iter().filter(|peer| peer.is_up()) {
-            // `hello` is the handshake, in which the peer listed its capabilities.
-            if !peer.is_responsive() {
-                let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Expired(expired.clone()), drop);
-            } else if peer.hello().supports_expired_events {
-                requests.push(peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, Operation::Expired(expired.clone())));
-            } else {
-                let messages = expired.keys.iter().flat_map(expired_messages);
-                requests.extend(
-                    legacy::publish_requests(messages)
-                        .map(|publish| peer.request(Bytes::new(), NO_PLACEMENT_EPOCH, publish)),
-                );
-            }
-        }
-        let _ = tokio::time::timeout(self.limits.replica_timeout, join_all(requests)).await;
+    /// Sends the remaining messages and events, once the last client is done.
+    pub(crate) async fn close(&self) {
+        let (events, peers) = (&self.broker.events, self.peers.all());
+        // These nodes have no subscribers, unless their announcements were lost.
+        let unknown = peers.iter().map(|peer| peer.incarnation()).filter(|node| !events.knows(*node));
+        unknown.filter(|_| events.has_served_writes()).for_each(|node| self.report_gap(node));
+        self.pubsub.outboxes.close().await;
     }
 
     /// Delivers `expired` events to this node's subscribers. Drops duplicates: around a failover, two nodes may report the same
     /// expiry.
-    pub(crate) fn deliver_expired(&self, expired: &Expired) -> reply::Result {
+    pub(crate) fn deliver_expired(&self, expired: &Expired) -> u64 {
         let is_new = |expired: &&expired::Key| {
             let token = self.ring.with_current(|ring| ring.view.token(&expired.key));
             token.is_some_and(|token| self.collector.should_deliver(token, expired.at_ms))
         };
         let messages = expired.keys.iter().filter(is_new).flat_map(expired_messages);
-        reply::Result::Delivered(messages.map(|message| self.broker.deliver(&message)).sum())
+        messages.map(|message| self.broker.deliver(&message)).sum()
     }
 
     /// Reads the enabled event classes. If that fails, the previously known classes remain in effect.
     async fn load_classes(&self, store: &dyn KeyValue) {
-        let read = tokio::time::timeout(self.limits.replica_timeout, stored_classes(store));
+        let read = timeout(self.limits.replica_timeout, stored_classes(store));
         if let Ok(Ok((classes, set_at))) = read.await {
             self.broker.events.set_classes(classes, set_at);
         }
     }
 
-    /// Announces this node's keyspace subscriptions to all nodes, together with the enabled event classes. The classes are a
-    /// cluster-wide setting, which is read from `store`.
-    pub(crate) async fn announce(&self, store: &dyn KeyValue) {
-        let events = &self.broker.events;
-        self.load_classes(store).await;
-        if !legacy::all_peers_support_events(&self.peers) {
-            return;
-        }
-        // Take the timestamp before reading the subscriptions. Several announcements may be in flight, and receivers keep the one with
-        // the latest timestamp. If the order were reversed, that announcement could lack a subscription that another one includes.
-        let announced_at = self.replica.now().0;
-        let (node, subscriptions) = (self.ring.incarnation(), self.broker.event_subscriptions());
-        let (classes, set_at) = events.classes();
-        let listeners = Listeners {
-            node: uuid_bytes(node),
-            channels: subscriptions.channels.iter().cloned().collect(),
-            patterns: subscriptions.patterns.iter().cloned().collect(),
-            classes: classes.to_string(),
-            set_at,
-            announced_at,
-        };
-        events.record_announcement(node, subscriptions, announced_at);
-        self.peers.broadcast(&Operation::Listeners(listeners)).await;
-    }
-
-    /// Records another node's announcement. `set_at` is when the event classes were last configured.
-    pub(crate) fn handle_listeners(&self, listeners: Listeners) -> Result<reply::Result, FieldError> {
-        let Listeners { node, channels, patterns, classes, set_at, announced_at } = listeners;
-        let events = &self.broker.events;
-        let subscriptions = EventSubscriptions {
-            channels: channels.into_iter().collect(),
-            patterns: patterns.into_iter().collect(),
-        };
-        events.record_announcement(uuid_from("node", &node)?, subscriptions, announced_at);
-        // Parsing may fail, because a newer release may have more event classes.
-        if let Some(classes) = EventClasses::parse(classes.as_bytes()) {
-            events.set_classes(classes, set_at);
-        }
-        // `Stored` is the plain acknowledgement.
-        Ok(reply::Result::Stored(Stored::default()))
-    }
-
-    /// Sends keyspace events to the nodes that have subscribers for them. Events for a node that cannot keep up are dropped.
+    /// Sends keyspace events to the nodes that have subscribers for them.
     pub(crate) fn send_events(&self, events: &[KeyEvent]) {
-        let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for (node, message) in self.broker.events.messages(events) {
-            by_node.entry(node).or_default().push(message);
+            match node == self.ring.incarnation() {
+                true => _ = self.broker.deliver(&message),
+                false => self.pubsub.outboxes.send_to(node, Kind::Message(to_peer(&message))),
+            }
         }
-        for (node, messages) in by_node {
-            if node == self.ring.incarnation() {
-                messages.iter().for_each(|message| _ = self.broker.deliver(message));
-                continue;
-            }
-            let Some(peer) = self.peers.by_incarnation(node) else { continue };
-            let Some(permit) = peer.reserve_events(messages.len()) else { continue };
-            for Message { channel, payload, sharded, tenant } in messages {
-                let (publish, permit) =
-                    (Operation::Publish(Publish { channel, payload, sharded, tenant }), permit.clone());
-                let _ = peer.send(Bytes::new(), NO_PLACEMENT_EPOCH, publish, move |_| drop(permit));
-            }
+        if events.iter().any(KeyEvent::is_lost) {
+            let nodes = self.peers.all().into_iter().map(|peer| peer.incarnation());
+            nodes.chain([self.ring.incarnation()]).for_each(|node| self.report_gap(node));
         }
     }
-}
-
-/// Returns the keyspace and keyevent messages for an expired key. Like `del`, `expired` is published even if no class is enabled.
-fn expired_messages(expired: &expired::Key) -> Vec<Message> {
-    KeyEvent::new(expired.key.clone(), "expired").messages(EventClasses::default())
 }

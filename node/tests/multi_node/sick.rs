@@ -168,7 +168,7 @@ async fn only_node_with_data_is_not_isolated() {
 async fn publisher_waits_for_a_slow_node_before_messages_are_dropped() {
     const MESSAGES: usize = 500;
     let mut ring = VirtualRing::with_size(3, 64);
-    ring.limits.peer_requests_max = 128;
+    ring.limits.peer_queue_bytes_max = 128 << 10;
     ring.start().await;
     let (mut subscriber, mut client) = (ring.subscriber(0).await, ring.client(1).await);
     subscriber.subscribe("channel").await.unwrap();
@@ -260,4 +260,43 @@ async fn keys_are_counted_expired_and_flushed_without_a_hung_node() {
     assert_eq!(timeout(15 * SECOND, subscriber.on_message().take(EXPIRING).count()).await, Ok(EXPIRING));
     timeout(SECOND / 2, query::<()>(&mut client, "FLUSHDB")).await.unwrap();
     assert!(!query::<bool>(&mut client, "EXISTS key").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_whose_disk_hangs_while_another_is_down_is_not_ready() {
+    for nodes in [3, 6] {
+        let mut ring = VirtualRing::with_size(nodes, 64);
+        ring.start().await;
+        let [hung, down, healthy] = ring.replicas("key");
+        ring.isolated.send_replace(Some(down));
+        ring.engines[hung].set_commit_delay(Duration::MAX);
+        let _ = command("SET key value").exec_async(&mut ring.client(healthy).await).await;
+        sleep(8 * SECOND).await;
+        assert_eq!([ring.is_ready(hung).await, ring.is_ready(healthy).await], [false, true]);
+        assert_eq!(ring.symptoms(hung).await, ["SlowCommits"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_a_link_to_the_leader_has_its_transactions_relayed() {
+    let mut ring = VirtualRing::with_size(6, 64);
+    ring.start().await;
+    ring.network.latency_ms.store(1, Relaxed);
+    let ([leader, _, third], outsider) = (ring.replicas("hot"), ring.outsider("hot"));
+    let run = async |node: usize| {
+        let (mut client, started, mut count) = (ring.client(node).await, Instant::now(), 0);
+        while started.elapsed() < 2 * SECOND {
+            query::<()>(&mut client, "EVAL redis.call('INCR',KEYS[1]) 1 hot").await;
+            count += 1;
+        }
+        count
+    };
+    let before: Vec<u32> = join_all([leader, third, outsider].map(&run)).await;
+    ring.network.cut.send_replace(vec![[leader, outsider], [outsider, leader]]);
+    let during = run(outsider).await;
+    sleep(2 * SECOND).await;
+    let after = join_all([leader, third, outsider].map(&run)).await;
+    assert!(before.iter().zip(&after).all(|(before, after)| after * 10 >= before * 6), "{before:?} to {after:?}");
+    let total = before.iter().chain(&after).sum::<u32>() + during;
+    assert_eq!(query::<u32>(&mut ring.client(third).await, "GET hot").await, total);
 }

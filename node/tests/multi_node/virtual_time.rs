@@ -199,6 +199,12 @@ impl VirtualRing {
         }
     }
 
+    pub async fn stop_node(&mut self, node: usize) {
+        let (stop, node) = self.running.remove(node);
+        stop.cancel();
+        node.await.unwrap();
+    }
+
     pub fn now_ms(&self) -> u64 {
         wall_ms(self.started)
     }

@@ -34,6 +34,7 @@ impl Bug {
             LEASE_READS => (8, &[3]),
             // These seeds have skewed clocks, which the nodes do not correct.
             CLOCKS => (24, &[1]),
+            NO_GAP => (16, &[6, 9, 11]),
             BOUNDED_METADATA => (16, &[7]),
             _ => (1, &[0]),
         };
@@ -66,10 +67,12 @@ const NOT_UNDONE_AT_LEVEL_4: &str = "at data level 4, an acknowledged write is n
 const LEASE_READS: &str = "a lease read misses no acknowledged write";
 const BOUNDED_METADATA: &str = "a key's metadata is bounded";
 const EXPIRY: &str = "a key expires when it is due, and not before";
+const NO_GAP: &str = "a connected subscriber gets every message";
 const CLOCKS: &str = "a wrong clock does not advance other clocks";
 
 /// The deliberate bugs that the simulation must find. `planted.txt` lists the others.
 pub const BUGS: &[Bug] = &[
+    bug("crash-of-publisher-ignored", NO_GAP),
     bug("ack-before-sync", DURABLE),
     bug("disk-without-sync", DURABLE),
     bug("disk-without-directory-sync", DURABLE),

@@ -28,6 +28,7 @@ pub mod scheduler;
 pub mod scripted;
 pub mod shared;
 pub mod sockets;
+pub mod subscribers;
 pub mod trace;
 pub mod transactions;
 pub mod updates;

@@ -87,6 +87,11 @@ impl Connections {
         tokio::time::timeout(timeout, exchange).await.ok().flatten()
     }
 
+    /// Waits for the next message on the open connection to a node. Returns `None` once that is closed.
+    pub async fn next_push(&mut self, node: usize) -> Option<Reply> {
+        self.open.get_mut(&node)?.read_reply().await.ok()
+    }
+
     /// Closes the connection to a node.
     pub fn close(&mut self, node: usize) {
         self.open.remove(&node);

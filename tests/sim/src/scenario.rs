@@ -353,6 +353,12 @@ impl Scenario {
         scenario
     }
 
+    /// Whether there are publishers and subscribers. Their messages keep all links busy, which would hide the faults of idle ones.
+    #[must_use]
+    pub fn has_subscribers(&self) -> bool {
+        [2, 4, 6, 8, 9, 11].contains(&(self.seed % 16))
+    }
+
     /// Whether every read has to see the writes that were acknowledged before it started.
     #[must_use]
     pub fn reads_are_fresh(&self) -> bool {
@@ -428,6 +434,7 @@ impl Scenario {
                 self.faults = LONG_LINK_OUTAGES.to_vec();
                 self.fault_duration_max = Duration::from_secs(12);
             }
+            1 if self.seed % 16 == 9 => (self.nodes, self.faults) = (6, ALL_FAULTS.to_vec()),
             2 => {
                 self.faults = RING_CHANGES.to_vec();
                 self.cuts_power_after_copy = true;

@@ -133,6 +133,8 @@ pub struct Shared {
     pub freshness_history: Mutex<freshness::History>,
     /// The keys of the `expiry` workload.
     pub expiry_history: Mutex<expiry::History>,
+    /// Pub/Sub messages and their subscribers.
+    pub messages: Mutex<crate::subscribers::History>,
     /// The final contents of the keys in `updates`.
     pub final_contents: Mutex<BTreeMap<Bytes, Contents>>,
     /// Transactions over several hash slots.
@@ -197,6 +199,7 @@ impl Shared {
             history: Mutex::new(Vec::new()),
             updates: Mutex::default(),
             freshness_history: Mutex::default(),
+            messages: Mutex::default(),
             expiry_history: Mutex::default(),
             final_contents: Mutex::default(),
             transactions: Mutex::default(),

@@ -147,6 +147,9 @@ async fn run_chaos_phase(shared: &Arc<Shared>) -> anyhow::Result<()> {
     if is_newest_data_level && [0, 1, 6].contains(&(shared.scenario.seed % 8)) {
         clients.push(tokio::task::spawn_local(expiry::Client::new(shared).run()));
     }
+    if shared.scenario.has_subscribers() {
+        clients.extend(crate::subscribers::start(shared));
+    }
     if shared.scenario.has_sick_nodes {
         clients.push(tokio::task::spawn_local(clock_steps::contend_for_locks(shared.clone())));
     }
@@ -178,6 +181,7 @@ async fn run_final_checks(shared: &Arc<Shared>) {
     tokio::time::sleep(REPAIR_TIME).await;
     check::final_state(shared);
     expiry::check_final_state(shared).await;
+    crate::subscribers::check(shared).await;
     if shared.scenario.seed.is_multiple_of(4) && shared.scenario.scripted.is_none() {
         anti_entropy::check_object_spreads(shared).await;
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -19,6 +19,8 @@ use uuid::Uuid;
 const CHANNEL_PREFIXES: [&[u8]; 2] = [b"__key", FIELDS_PREFIX];
 /// The prefix of the channels whose messages name the changed fields of a hash.
 const FIELDS_PREFIX: &[u8] = b"__subkeyevent@";
+/// The name of [`KeyEvent::lost`].
+const LOST: &str = "lost";
 /// How long a node's announced subscriptions stay valid unless it announces them again.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 /// Announcements may arrive out of order. For this long after one arrives, the same node's announcements with older timestamps are
@@ -79,6 +81,18 @@ impl KeyEvent {
     #[must_use]
     pub fn new(key: Bytes, name: &str) -> Self {
         Self { key, name: name.to_owned(), fields: Vec::new() }
+    }
+
+    /// Returns the marker that stands for unknown events. It disconnects the subscribers, and earlier releases ignore it.
+    #[must_use]
+    pub fn lost() -> Self {
+        Self::new(Bytes::new(), LOST)
+    }
+
+    /// Whether this is the marker for unknown events.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.name == LOST
     }
 
     /// Returns the notifications for this event: the event name on `__keyspace@0__:KEY`, and the key on `__keyevent@0__:EVENT`.
@@ -266,6 +280,7 @@ pub struct EventRegistry {
     /// Whether any node has subscribers. Few clusters have any, so this flag lets most write commands skip the lock on
     /// `state`.
     has_subscribers: AtomicBool,
+    has_served_writes: AtomicBool,
     state: RwLock<Announcements>,
 }
 
@@ -292,13 +307,29 @@ impl EventRegistry {
     /// Whether the events of hashes are enabled, and some client may be listening to them.
     #[must_use]
     pub fn has_hash_subscribers(&self) -> bool {
-        self.has_subscribers() && self.classes().0.has('h')
+        self.has_subscribers.load(SeqCst) && self.classes().0.has('h')
     }
 
-    /// Whether any client is subscribed to events that are caused by commands.
+    /// Whether any client is subscribed to events that are caused by commands. Every write asks this.
     #[must_use]
     pub fn has_subscribers(&self) -> bool {
-        self.has_subscribers.load(Relaxed)
+        // Reading first keeps the cache line shared among the threads.
+        if !self.has_served_writes() {
+            self.has_served_writes.store(true, SeqCst);
+        }
+        self.has_subscribers.load(SeqCst)
+    }
+
+    /// Whether any write has asked for subscribers. Until then, a missing announcement has lost no events.
+    #[must_use]
+    pub fn has_served_writes(&self) -> bool {
+        self.has_served_writes.load(SeqCst)
+    }
+
+    /// Whether an announcement of this node is recorded.
+    #[must_use]
+    pub fn knows(&self, node: Uuid) -> bool {
+        self.state.read().nodes.contains_key(&node)
     }
 
     /// Returns the enabled event classes, and the timestamp of that setting.
@@ -339,7 +370,7 @@ impl EventRegistry {
         let (mut state, now) = (self.state.write(), Instant::now());
         state.nodes.retain(|_, announcement| announcement.expires_at > now);
         self.has_subscribers
-            .store(state.nodes.values().any(|announcement| !announcement.subscriptions.is_empty()), Relaxed);
+            .store(state.nodes.values().any(|announcement| !announcement.subscriptions.is_empty()), SeqCst);
     }
 
     /// Returns the notifications for the events, in order, as `(node, message)`. A message is repeated for each subscribed node.

@@ -38,6 +38,9 @@ pub(crate) enum Stall {
     /// It is not reading its Pub/Sub messages, and some have been lost.
     #[error("the client did not read its Pub/Sub messages in time")]
     Messages,
+    /// Its node may have missed Pub/Sub messages.
+    #[error("the subscriber may have missed messages")]
+    Gap,
 }
 
 /// The stall timer of one connection.

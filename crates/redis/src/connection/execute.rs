@@ -9,6 +9,7 @@ mod program;
 mod remote_read;
 mod transaction;
 
+use crate::broker::events::KeyEvent;
 use crate::catalogue::categories::may_write;
 use crate::catalogue::events::{events, is_plain_write};
 use crate::catalogue::table::{Access, Id, Plan, Spec};
@@ -78,8 +79,8 @@ async fn run_without_blocking(server: &Server, command: &mut Command) {
         // If keyspace events have subscribers, a read-modify-write command runs as a program. Its events depend on how it changes
         // its key, which only the slot's leader knows.
         _ => {
-            server.broker.events.has_subscribers()
-                && spec.access == Access::Write
+            spec.access == Access::Write
+                && server.broker.events.has_subscribers()
                 && !spec.keys.is_empty()
                 && !is_plain_write(spec.id, arguments)
         }
@@ -186,8 +187,17 @@ async fn write_and_publish_events(server: &Server, command: &Command) -> Result<
             let deleted: HashSet<Bytes> = deleted.iter().map(|key| scope.database.stored_key(key)).collect();
             (outcome.map(|()| Reply::count(deleted.len())), Some(deleted))
         }
-        _ => (Ok(dispatch::execute(&store, spec, arguments).await?), None),
+        _ => (dispatch::execute(&store, spec, arguments).await, None),
     };
+    if matches!(&reply, Err(CommandError::Request(error)) if error.may_have_written()) {
+        let possible = events(scope.database, spec, arguments, &|_| Some(deleted.is_none()));
+        if !server.broker.events.messages(&possible).is_empty() {
+            server.store.publish_keyspace_events(&[KeyEvent::lost()]);
+        }
+    }
+    if reply.is_err() && deleted.is_none() {
+        return reply;
+    }
     // Returns whether a key exists after the command, or `None` if the command did not write the key. Such a key gets no event.
     let exists_after = |key: &Bytes| match &deleted {
         Some(deleted) => deleted.contains(key).then_some(false),

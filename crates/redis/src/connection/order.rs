@@ -39,6 +39,8 @@ pub(super) struct KeyScheduler {
     writes: usize,
     /// Number of commands in flight that run scripts, and so may touch keys that they do not name.
     scripts: usize,
+    /// The hash of the channel of the last message.
+    last_channel: u64,
     /// Whether a command that touches all keys is in flight. No other command is then in flight.
     pub(super) is_exclusive: bool,
     /// Whether that command is a blocking one, such as `BLPOP`.
@@ -126,14 +128,17 @@ impl KeyScheduler {
     /// Whether a command can be admitted now.
     ///
     /// * A command that touches all keys runs alone.
-    /// * `PUBLISH` waits for all earlier writes, so that a subscriber that receives the message can read what was written.
+    /// * `PUBLISH` waits for all earlier writes, so that a subscriber that receives the message can read what was written. It does
+    ///   not overtake a message that is waiting for another channel.
     /// * Scripts run concurrently with other scripts, but not with other commands on keys, because a script may touch undeclared
     ///   keys. Among scripts, the declared keys are trusted: job queue workers pipeline many scripts on one connection, and those
     ///   scripts declare the keys that they depend on.
     pub(super) fn can_admit(&self, command: &Command) -> bool {
         match command.footprint {
             KeyFootprint::All => self.commands == 0,
-            KeyFootprint::Channel(_) => self.writes == 0 && !self.is_exclusive,
+            KeyFootprint::Channel(channel) => {
+                self.writes == 0 && !self.is_exclusive && (self.waiting.is_empty() || channel == self.last_channel)
+            }
             KeyFootprint::Declared(_) => self.commands == self.scripts && !self.is_exclusive,
             _ => self.scripts == 0 && !self.is_exclusive,
         }
@@ -149,6 +154,9 @@ impl KeyScheduler {
     pub(super) fn admit(&mut self, command: Command, is_ordered: bool) {
         self.in_flight.insert(command.number);
         let access = command.access();
+        if let KeyFootprint::Channel(channel) = command.footprint {
+            self.last_channel = channel;
+        }
         self.commands += 1;
         self.data_commands += usize::from(command.returns_data());
         self.request_bytes += command.bytes;

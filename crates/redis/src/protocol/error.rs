@@ -136,6 +136,12 @@ pub(crate) enum ProgramFailure {
 }
 
 impl CommandError {
+    /// Returns the text for one failed part of a request whose other parts took effect.
+    pub(crate) fn text_for_part(&self) -> String {
+        let text = self.to_string().replace("; nothing was written", "").replace(". Nothing was written", "");
+        format!("{text}. The request was executed in parts, and some of them took effect")
+    }
+
     /// Classifies the error of a whole program.
     pub(crate) fn program_failure(&self) -> ProgramFailure {
         match self {

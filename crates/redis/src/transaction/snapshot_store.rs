@@ -37,7 +37,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) const MISSING_KEYS_MAX: usize = 1000;
 /// Maximum number of [steps](crate::json::Budget) in a transaction, which occupies a runtime thread. It allows parsing 128 MiB.
 const STEPS_MAX: usize = 1 << 25;
-/// Maximum size of the keyspace events of a transaction. Further events are dropped.
+/// Maximum size of the keyspace events of a transaction. Further events disconnect their subscribers.
 const EVENTS_BYTES_MAX: usize = 1 << 20;
 /// Number of initial events to which `PRIORITY_EVENTS_BYTES_MAX` applies instead of `EVENTS_BYTES_MAX`. The higher limit keeps an
 /// atomic `EXEC` on long keys from losing events.
@@ -206,7 +206,10 @@ impl SnapshotStore {
     /// after the command, or `None` if the command did not write the key.
     pub(crate) fn record_events(&self, build: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
         let mut state = self.0.state.lock();
-        if !state.returns_events || state.undo_log.is_empty() || state.has_too_many_events() {
+        if !state.returns_events
+            || state.undo_log.is_empty()
+            || state.effects.events.last().is_some_and(KeyEvent::is_lost)
+        {
             return;
         }
         let written: HashSet<&Bytes> = state.undo_log.iter().map(|(key, _)| key).collect();
@@ -218,7 +221,7 @@ impl SnapshotStore {
         for mut event in events.into_iter().chain(handler_events) {
             state.event_bytes += event.encoded_len();
             if state.has_too_many_events() {
-                return;
+                return state.effects.events.push(KeyEvent::lost());
             }
             if state.field_bytes <= FIELD_BYTES_MAX && class_of(&event.name) == Some('h') {
                 event.fields = take(&mut state.changed_fields);

@@ -277,3 +277,14 @@ async fn a_blocking_pop_writes_only_the_slot_of_the_first_key_with_an_element() 
     exchange(&mut client, b"BLPOP a b c 0\r\n", "*2\r\n$1\r\nb\r\n$1\r\n1\r\n").await;
     exchange(&mut client, b"BLMPOP 0 3 a b c LEFT COUNT 5\r\n", "*2\r\n$1\r\nb\r\n*1\r\n$1\r\n2\r\n").await;
 }
+
+#[tokio::test]
+async fn exec_that_fails_midway_says_that_parts_took_effect() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let (server, _) = start(DATA_LEVEL_ATOMIC, None).await;
+    let (mut client, mut replies) = (TcpStream::connect(server.address).await.unwrap(), String::new());
+    server.store.read_only_slots.lock().unwrap().insert(slot(b"b"));
+    client.write_all(b"MULTI\r\nRPUSH a 1\r\nRPUSH b 1\r\nKEYS *\r\nEXEC\r\nQUIT\r\n").await.unwrap();
+    client.read_to_string(&mut replies).await.unwrap();
+    assert!(replies.contains("*3\r\n:1\r\n-") && replies.contains("some of them took effect"), "{replies}");
+}

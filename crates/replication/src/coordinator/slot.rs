@@ -70,6 +70,8 @@ const TIME_PER_SLOT: Duration = Duration::from_millis(2);
 const BACKOFF: Duration = Duration::from_millis(8);
 /// Number of preemptions after which the maximum backoff stops doubling.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+/// See [`Transactions::lacks_link`].
+const RELAY_AFTER: Duration = Duration::from_secs(1);
 /// The `repeatable` argument for a transaction that must not be resent if its outcome is unknown.
 const NOT_REPEATABLE: Option<&Timestamps> = None;
 
@@ -347,15 +349,32 @@ impl Transactions {
         replicas.find(|&member| self.cluster.peers.by_index(member).is_some_and(|peer| peer.is_up()))
     }
 
-    /// Executes another node's transaction as the leader of its home slot, or forwards it
-    /// [if the disk is full](Transactions::leader_while_disk_full).
+    /// Returns the replica to which this node passes on another node's transactions, if it does not execute them. Without `may_relay`,
+    /// it leads whenever it is asked to, because the sender may be the first to notice that the leader has failed.
+    fn next_hop(&self, installed: &InstalledRing, slot: u16, may_relay: bool) -> Option<MemberIndex> {
+        match may_relay {
+            true => self.acting_leader_of(installed, slot).ok().filter(|&leader| installed.me != Some(leader)),
+            false => self.leader_while_disk_full(installed, slot),
+        }
+    }
+
+    /// Whether this node has been unable to connect to a replica of a slot for so long that the others would have noticed its failure.
+    fn lacks_link(&self, slot: u16) -> bool {
+        let is_unlinked = |&member: &MemberIndex| {
+            self.cluster.peers.by_index(member).is_some_and(|peer| peer.is_unlinked_for(RELAY_AFTER))
+        };
+        self.cluster.installed().is_ok_and(|installed| preference_list(&installed, slot).iter().any(is_unlinked))
+    }
+
+    /// Executes another node's transaction as the leader of its home slot, or forwards it to the [next hop](Self::next_hop).
     async fn transact_as_leader(
         self: &Arc<Self>,
         installed: &InstalledRing,
         keys: Vec<Bytes>,
         transaction: Transaction,
+        may_relay: bool,
     ) -> Result<Bytes, AttemptError> {
-        if let Some(next) = self.leader_while_disk_full(installed, slot(&keys[0])) {
+        if let Some(next) = self.next_hop(installed, slot(&keys[0]), may_relay) {
             // The next leader sees only this node as the sender.
             if transaction.delivery.caller.has_given_up() {
                 return Err(AttemptError::Retry);
@@ -420,6 +439,8 @@ impl Transaction {
                 .map_or(0, |deadline| transactions.cluster.peers.clock.reading_at(deadline)),
             id: self.delivery.id.map(|id| id_to_message(id, slot(&keys[0]))),
             is_resent: self.delivery.is_resent,
+            // A request is relayed only once, so that it cannot loop.
+            may_relay: self.delivery.caller.is_local() && transactions.lacks_link(slot(&keys[0])),
             acknowledged: transactions.sender.take_acknowledgements(leader),
         })
     }

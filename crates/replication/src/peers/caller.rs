@@ -126,6 +126,11 @@ struct Sent {
 }
 
 impl Caller {
+    /// Whether the sender is this node itself.
+    pub(crate) fn is_local(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// Whether the peer has closed the stream, or must be assumed to have closed it because of this node's silence.
     #[must_use]
     pub(crate) fn has_given_up(&self) -> bool {

@@ -44,8 +44,6 @@ const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(crate) const RESENDS_MAX: usize = 4;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// Maximum number of keyspace events (Redis notifications) that the peer has not acknowledged yet. Further events are dropped.
-const EVENTS_MAX: u32 = 10_000;
 /// Maximum total size of the large replies in flight from one peer. This bounds how long they delay the peer's other replies.
 /// A single reply may exceed the limit, but is then the only large reply in flight.
 const LARGE_REPLY_BYTES_MAX: u32 = 2 << 20;
@@ -80,8 +78,6 @@ pub struct Peer {
     queue: mpsc::Sender<Request>,
     outstanding_bytes: Arc<OutstandingBytes>,
     requests_max: usize,
-    /// One permit for each unacknowledged keyspace event.
-    event_permits: Arc<Semaphore>,
     /// One permit for each byte of large replies in flight.
     large_reply_permits: Arc<Semaphore>,
     pub(super) pending: PendingRequests,
@@ -104,8 +100,6 @@ pub struct Peer {
     connect_deadline: parking_lot::Mutex<Instant>,
     /// State shared with the probes that confirm an outage of the peer. A probe can request an immediate reconnect.
     pub(super) probe: Probe,
-    /// Keeps Pub/Sub messages to the peer in order while one of them waits to learn whether it is needed.
-    pub(super) publish_turn: tokio::sync::Mutex<()>,
     closed: CancellationToken,
 }
 
@@ -126,7 +120,6 @@ impl Peer {
             queue,
             outstanding_bytes: OutstandingBytes::new(outstanding_bytes, limits.peer_queue_bytes_max),
             requests_max: limits.peer_requests_max,
-            event_permits: Arc::new(Semaphore::new(EVENTS_MAX as usize)),
             large_reply_permits: Arc::new(Semaphore::new(LARGE_REPLY_BYTES_MAX as usize)),
             pending: PendingRequests::default(),
             bulk: OnceCell::new(),
@@ -140,19 +133,9 @@ impl Peer {
             clock: PeerClock::default(),
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
-            publish_turn: tokio::sync::Mutex::default(),
             closed,
         });
         (peer, queue_rx)
-    }
-
-    /// Reserves capacity for this many keyspace events. Hold the permit until all of them are acknowledged. Returns `None` if the
-    /// peer is not keeping up.
-    #[must_use]
-    pub fn reserve_events(&self, count: usize) -> Option<Arc<OwnedSemaphorePermit>> {
-        // Cap the count, so that the events of one large command can still be sent together.
-        let permits = u32::try_from(count).map_or(EVENTS_MAX, |count| count.min(EVENTS_MAX));
-        self.event_permits.clone().try_acquire_many_owned(permits).ok().map(Arc::new)
     }
 
     /// Waits, in order of arrival, until the stream has capacity for a large reply. Hold the permit until that reply has arrived.
@@ -195,7 +178,7 @@ impl Peer {
     /// Whether there is a stream to the peer that accepts requests. Unlike [`Self::is_up`], this is also true for a peer that
     /// the failure detector suspects, and that may therefore not reply.
     #[must_use]
-    pub(crate) fn is_connected(&self) -> bool {
+    pub fn is_connected(&self) -> bool {
         self.has_stream() && !self.leaving.load(Ordering::Acquire)
     }
 
@@ -204,7 +187,7 @@ impl Peer {
     }
 
     /// Whether there is no stream, and requests stopped waiting for one at least this long ago.
-    pub(super) fn is_unlinked_for(&self, time: Duration) -> bool {
+    pub(crate) fn is_unlinked_for(&self, time: Duration) -> bool {
         !self.has_stream() && self.connect_deadline.lock().elapsed() >= time
     }
 
@@ -266,7 +249,10 @@ impl Peer {
     }
 
     /// Like [`request`](Self::request), but sends the request before it returns.
-    pub(super) fn start_request(
+    ///
+    /// # Errors
+    /// Fails if the request was not sent.
+    pub fn start_request(
         self: &Arc<Self>,
         key: Bytes,
         placement_epoch: u64,

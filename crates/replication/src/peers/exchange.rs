@@ -44,6 +44,9 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Executes one request. The returned futures are first polled in the order of the requests in their frame.
     fn handle(self: Arc<Self>, request: Request, caller: Caller) -> BoxFuture<'static, Handled>;
 
+    /// Called before the first request of a stream. `run` is from the sender's handshake, and `closed` is cancelled with the stream.
+    fn stream_opened(&self, _sender: Uuid, _run: u64, _closed: CancellationToken) {}
+
     /// Returns the reply to a write once its commit has finished: `ack` on success, and otherwise an error.
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result;
 }
@@ -97,7 +100,9 @@ impl PeerService {
             return;
         }
         let closed = self.register_stream(sender);
-        let idle_mode = IdleMode::for_peer(handshake.hello.is_some_and(|hello| hello.supports_slow_heartbeats));
+        let hello = handshake.hello.unwrap_or_default();
+        self.handler.stream_opened(sender, hello.run, closed.clone());
+        let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
         let session = Session {
             peers: self.peers.clone(),
             handler: self.handler.clone(),

@@ -41,6 +41,29 @@ fn random_bytes(rng: &mut FuzzRng) -> Bytes {
     rng.bytes(length).into()
 }
 
+fn random_transaction(rng: &mut FuzzRng) -> Transact {
+    Transact {
+        may_relay: rng.one_in(2),
+        keys: vec![random_bytes(rng); 2],
+        program: random_bytes(rng),
+        change: rng.one_in(2).then(|| random_bytes(rng)),
+        required_acks: rng.below(9) as u32,
+        after: rng.number(),
+        until: rng.number(),
+        timestamp: rng.number(),
+        is_final: rng.one_in(2),
+        deadline_us: rng.number(),
+        id: rng.one_in(2).then(|| TransactionId { sender: rng.any(), sequence: rng.number(), slot: 1 }),
+        is_resent: rng.one_in(2),
+        acknowledged: vec![TransactionId::default(); rng.below(3)],
+        queue_position: rng.one_in(2).then(|| Wait {
+            number: rng.number(),
+            node: random_bytes(rng),
+            ..Wait::default()
+        }),
+    }
+}
+
 fn random_request(rng: &mut FuzzRng) -> Request {
     let causality = match rng.below(3) {
         0 => None,
@@ -69,25 +92,7 @@ fn random_request(rng: &mut FuzzRng) -> Request {
             is_optional: false,
         })),
         4 => Some(Operation::ReadHint(ReadHint { incarnation: random_bytes(rng) })),
-        5 => Some(Operation::Transact(Transact {
-            keys: vec![random_bytes(rng); 2],
-            program: random_bytes(rng),
-            change: rng.one_in(2).then(|| random_bytes(rng)),
-            required_acks: rng.below(9) as u32,
-            after: rng.number(),
-            until: rng.number(),
-            timestamp: rng.number(),
-            is_final: rng.one_in(2),
-            deadline_us: rng.number(),
-            id: rng.one_in(2).then(|| TransactionId { sender: rng.any(), sequence: rng.number(), slot: 1 }),
-            is_resent: rng.one_in(2),
-            acknowledged: vec![TransactionId::default(); rng.below(3)],
-            queue_position: rng.one_in(2).then(|| Wait {
-                number: rng.number(),
-                node: random_bytes(rng),
-                ..Wait::default()
-            }),
-        })),
+        5 => Some(Operation::Transact(random_transaction(rng))),
         6 => {
             let (slot, message) = (rng.below(20_000) as u32, random_bytes(rng));
             Some(Operation::Paxos(PaxosMessage { slot, message, now: rng.number(), saved_bytes: rng.number() }))
@@ -174,6 +179,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_patches: rng.one_in(2),
             supports_has_subscribers: rng.one_in(2),
             supports_hot_keys: rng.one_in(2),
+            run: rng.one_in(2).into(),
         }),
         requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),
         replies: (0..rng.below(4)).map(|_| random_reply(rng)).collect(),

@@ -2,7 +2,7 @@
 //! *Bulk calls*, such as those that copy partitions, use gRPC on a separate connection.
 //!
 //! `client` is the side of a stream that sends requests, and `exchange` is the side that answers them. `outage` and `probe` confirm
-//! that a silent peer is really down. `caller` detects requests whose sender no longer waits. `publisher` sends Pub/Sub messages.
+//! that a silent peer is really down. `caller` detects requests whose sender no longer waits.
 //!
 //! `monitor` and `clocks` compare this node with its peers to find out whether it is sick, and `standings` ranks replicas accordingly.
 //! `load` finds out whether it is saturated.
@@ -21,7 +21,6 @@ mod monitor;
 mod outage;
 mod pending;
 mod probe;
-mod publisher;
 mod standings;
 mod symptoms;
 mod write_budget;
@@ -38,7 +37,6 @@ pub use load::Clients;
 pub use monitor::Diagnosis;
 pub use pending::PeerResult;
 pub use probe::Outage;
-pub use publisher::Publisher;
 
 use crate::net::{ChannelError, Connector};
 use crate::replica::{NodeId, Replica, ReplicaError};

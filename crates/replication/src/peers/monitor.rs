@@ -55,7 +55,7 @@ impl Diagnosis {
     /// Whether sidecars should prefer other nodes.
     #[must_use]
     pub fn turns_sidecars_away(&self) -> bool {
-        self.is_dispensable || self.is_in_minority
+        self.is_dispensable || self.is_in_minority || self.is_unready
     }
 }
 
@@ -184,7 +184,10 @@ impl Monitor {
 
     fn diagnose(&mut self, peers: &Peers, installed: &InstalledRing, now: Duration) -> Diagnosis {
         let (ring, is_unconfirmed) = (installed.view.ring(), peers.clock_status().is_unconfirmed);
-        let mut has_healthy_quorum = false;
+        let (delay, commit_age) = (self.fitness.delay(), self.commits.stalled_for());
+        let failing_for = duration_of(&mut self.failing_since, delay == Delay::STORAGE_ERROR);
+        let unusable_for = failing_for.max(commit_age).max(self.reads.stalled_for());
+        let (mut has_healthy_quorum, mut has_failed_alone) = (false, false);
         if let Some(me) = installed.me
             && (self.fitness.reported_delay() > DELAY_TOLERATED
                 || self.fitness.unfit().is_some()
@@ -192,9 +195,12 @@ impl Monitor {
         {
             let reports = peers.poll_reports();
             has_healthy_quorum = self.fitness.has_healthy_quorum(ring, me, &reports);
-            self.fitness.judge(now, has_healthy_quorum, &reports);
+            // A node without storage helps no quorum, so any working peer serves its clients better.
+            has_failed_alone = unusable_for >= UNREADY_AFTER
+                && reports.values().any(|report| !report.is_unfit && report.delay < HUNG_AFTER);
+            self.fitness.judge(now, has_healthy_quorum || has_failed_alone, &reports);
         }
-        let (unfit, delay, commit_age) = (self.fitness.unfit(), self.fitness.delay(), self.commits.stalled_for());
+        let unfit = self.fitness.unfit();
         self.quorum_samples_left =
             if has_healthy_quorum { QUORUM_SAMPLES } else { self.quorum_samples_left.saturating_sub(1) };
         let is_dispensable = (unfit.is_some() || is_unconfirmed) && self.quorum_samples_left > 0;
@@ -202,8 +208,6 @@ impl Monitor {
         // With smaller quorums, an isolated node can still serve.
         let needs_peers = ring.quorums.r >= 2 && ring.quorums.w >= 2;
         let isolated_for = duration_of(&mut self.isolated_since, needs_peers && is_isolated);
-        let failing_for = duration_of(&mut self.failing_since, delay == Delay::STORAGE_ERROR);
-        let unusable_for = failing_for.max(commit_age).max(self.reads.stalled_for());
         Diagnosis {
             unfit,
             delay: delay.time,
@@ -212,7 +216,9 @@ impl Monitor {
             is_storage_down: unfit.is_some() && unusable_for >= HUNG_AFTER,
             is_in_minority,
             is_isolated,
-            is_unready: isolated_for >= UNREADY_AFTER || (is_dispensable && unusable_for >= UNREADY_AFTER),
+            is_unready: has_failed_alone
+                || isolated_for >= UNREADY_AFTER
+                || (is_dispensable && unusable_for >= UNREADY_AFTER),
         }
     }
 

@@ -49,6 +49,7 @@ pub(super) fn request_bytes(request: &Request) -> usize {
             let keys: usize = transact.keys.iter().map(|key| key.len() + 16).sum();
             keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
         }
+        Some(Operation::Messages(messages)) => prost::Message::encoded_len(messages),
         Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
         Some(Operation::Paxos(paxos)) => paxos.message.len() + (paxos.saved_bytes as usize).min(FRAME_BYTES_MAX),
         Some(Operation::Read(read)) => {

@@ -12,6 +12,12 @@ const CONFIRMATION_TIME: Duration = Duration::from_secs(2);
 const NAMES_MAX: usize = 5;
 
 impl Peers {
+    /// Whether a member may be running: this node or a peer reaches it, or this node is itself cut off.
+    #[must_use]
+    pub fn may_be_running(&self, member: &Peer) -> bool {
+        member.is_up() || self.diagnosis().is_in_minority || is_reached(&self.all(), member)
+    }
+
     /// Returns the faults that the node has now.
     #[must_use]
     pub fn symptoms(&self) -> Vec<Symptom> {
@@ -42,20 +48,20 @@ impl Peers {
 
 /// Names the unlinked members that another peer can reach. The others are down or sick, which is no fault of this node.
 fn missing_links(peers: &[Arc<Peer>], unlinked: &[u32]) -> Option<String> {
-    let is_reached = |member: &Peer| {
-        peers
-            .iter()
-            .any(|peer| peer.is_up() && peer.hello().supports_ranking && !peer.reports_unlinked(member.index))
-    };
     let is_missing = |peer: &&Arc<Peer>| {
         unlinked.contains(&peer.index.0.into())
             && peer.is_unlinked_for(CONFIRMATION_TIME)
             && !peer.is_unfit()
-            && is_reached(peer)
+            && is_reached(peers, peer)
     };
     let mut names: Vec<&str> = peers.iter().filter(is_missing).map(|peer| peer.name()).collect();
     names.sort_unstable();
     let others = if names.len() > NAMES_MAX { " and others" } else { "" };
     names.truncate(NAMES_MAX);
     (!names.is_empty()).then(|| format!("it cannot connect to {}{others}", names.join(", ")))
+}
+
+/// Whether one of the peers can connect to a member.
+fn is_reached(peers: &[Arc<Peer>], member: &Peer) -> bool {
+    peers.iter().any(|peer| peer.is_up() && peer.hello().supports_ranking && !peer.reports_unlinked(member.index))
 }

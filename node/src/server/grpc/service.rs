@@ -16,6 +16,7 @@ use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::database::Database;
 use annulus_redis::dataset::{PutError, read_chunked_string};
 use annulus_redis::hot_keys::Observation;
+use annulus_redis::store::RequestError;
 use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
 use annulus_replication::replica::{split_storage_key, storage_key};
 use bytes::Bytes;
@@ -114,7 +115,7 @@ impl Service {
             .store
             .put(to_stored_key(&request.key), write, options)
             .await
-            .map_err(|error| to_status(&error))?;
+            .map_err(|error| self.write_failed(&error))?;
         self.sample(&request.key, /* is_write */ true, request.value.len(), started);
         self.publish_events(&request.key, if expires { &["set", "expire"] } else { &["set"] });
         // `context` is the key's version vector. If the write ran as a transaction, `written` has neither a context nor a
@@ -137,7 +138,7 @@ impl Service {
             .store
             .put(to_stored_key(&request.key), write, options)
             .await
-            .map_err(|error| to_status(&error))?;
+            .map_err(|error| self.write_failed(&error))?;
         self.sample(&request.key, /* is_write */ true, 0, started);
         if written.existed {
             self.publish_events(&request.key, &["del"]);
@@ -147,6 +148,14 @@ impl Service {
 
     fn check_writable(&self) -> Result<(), Status> {
         if self.store.policy().read_only { Err(Status::failed_precondition(READ_ONLY)) } else { Ok(()) }
+    }
+
+    /// Converts the error of a write. If that may have taken effect, its event is lost.
+    fn write_failed(&self, error: &RequestError) -> Status {
+        if error.may_have_written() && self.store.broker().events.has_subscribers() {
+            self.store.publish_keyspace_events(&[KeyEvent::lost()]);
+        }
+        to_status(error)
     }
 
     /// Publishes keyspace events for a key, if there are subscribers.

@@ -11,6 +11,7 @@ use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
 use crate::state::command::Command;
 use crate::state::server::Server;
+use crate::store::RequestError;
 use bytes::Bytes;
 
 /// Maximum number of items or keys in a batch. A batch that exceeds a limit is halved.
@@ -47,6 +48,11 @@ pub(super) fn first_item(command: &Command) -> Option<usize> {
     }
 }
 
+/// Replaces an error whose code may imply that the command has had no effect.
+fn failed_midway(error: &CommandError) -> CommandError {
+    RequestError::Uncertain(error.text_for_part()).into()
+}
+
 async fn run_with(server: &Server, command: &Command, arguments: Vec<Bytes>) -> Result<Reply, CommandError> {
     run_part(server, command.part(command.spec, arguments)).await
 }
@@ -64,6 +70,9 @@ async fn run_batches(
         match run_with(server, command, [prefix, batch].concat()).await {
             Err(error) if error.program_failure() == ProgramFailure::OverLimit && batch.len() > 1 => {
                 batch_items = batch.len() / 2;
+            }
+            Err(error) if first + items.len() < command.arguments.len() && command.spec.id != Id::BfMexists => {
+                return Err(failed_midway(&error));
             }
             reply => {
                 on_reply(&reply?.encoded(command.scope.protocol));
@@ -96,10 +105,12 @@ async fn load_chunk(server: &Server, command: &Command) -> Result<Reply, Command
     };
     // Start at the end, so that nothing is written if the data extends beyond the filter.
     while !data.is_empty() {
+        let has_written = data.len() < arguments[3].len();
         let part = data.split_off(data.len().saturating_sub(DUMP_BYTES_MAX));
         let end = Bytes::from(iterator.to_string());
         iterator -= part.len();
-        run_with(server, command, [&arguments[..2], &[end, part]].concat()).await?;
+        let loaded = run_with(server, command, [&arguments[..2], &[end, part]].concat()).await;
+        loaded.map_err(|error| if has_written { failed_midway(&error) } else { error })?;
     }
     Ok(Reply::OK)
 }

@@ -4,6 +4,7 @@
 //! Keys are in their stored form here. A command is *unanswered* while its `outcome` is `None`.
 
 use super::run_per_key;
+use crate::broker::events::KeyEvent;
 use crate::catalogue::table::{Access, Id, Plan};
 use crate::clients::memory::MemoryReservation;
 use crate::commands::legacy::check_level;
@@ -146,9 +147,8 @@ pub(super) async fn run_commands(
     }
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
-        let mut result =
-            run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only, origin).await?;
-        // Publish the program's keyspace events and messages.
+        let run = run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only, origin);
+        let mut result = run.await.inspect_err(|error| report_lost_events(server, error, is_read_only))?;
         result.publish(&*server.store, user.as_deref()).await;
         if result.watched_changed {
             return Ok(false);
@@ -162,6 +162,15 @@ pub(super) async fn run_commands(
         });
     }
     Ok(true)
+}
+
+/// Disconnects the subscribers of keyspace events if a failed program may have committed, because its events were in its reply.
+fn report_lost_events(server: &Server, error: &CommandError, is_read_only: bool) {
+    let is_uncertain =
+        matches!(error, CommandError::Request(RequestError::Uncertain(_) | RequestError::Storage(_)));
+    if is_uncertain && !is_read_only && server.broker.events.has_subscribers() {
+        server.store.publish_keyspace_events(&[KeyEvent::lost()]);
+    }
 }
 
 /// Returns the stored form of the commands' keys and of the watched keys, or `None` if a command accesses keys that it does not
@@ -240,7 +249,7 @@ async fn run_program(
     origin: Origin,
 ) -> Result<ProgramResult, CommandError> {
     program.options.seed = rand::random();
-    program.options.returns_events = server.broker.events.has_subscribers();
+    program.options.returns_events = !is_read_only && server.broker.events.has_subscribers();
     for _ in 0..ATTEMPTS_MAX {
         let bytes = program.bytes();
         // The encoded program is a copy of the commands, and of the scripts and functions that they name.

@@ -119,6 +119,7 @@ pub(super) async fn exec(server: &Server, command: &mut Command) -> Result<Reply
                 run_atomically(server, commands, watched).await?
             } else {
                 if run_or_divide(server, commands).await? {
+                    report_partial_effect(commands);
                     server.metrics.non_atomic_execs.fetch_add(1, Relaxed);
                 }
                 true
@@ -196,6 +197,26 @@ async fn run_or_divide(server: &Server, commands: &mut [Command]) -> Result<bool
     Ok(true)
 }
 
+/// If some parts of an `EXEC` have written and others have failed, makes the errors say so. Errors that Redis would also return stay
+/// unchanged.
+fn report_partial_effect(commands: &mut [Command]) {
+    let has_written = |command: &Command| {
+        command.spec.access != Access::Read && matches!(&command.outcome, Some(Ok(reply)) if !reply.is_error())
+    };
+    if !commands.iter().any(has_written) {
+        return;
+    }
+    for error in commands.iter_mut().filter_map(|command| command.outcome.as_mut()?.as_mut().err()) {
+        use CommandError::{Aborted, MemoryLimit, NeedsMemory, ReplyTooLarge, Request};
+        if matches!(
+            error,
+            Request(_) | Aborted(_) | MemoryLimit { .. } | NeedsMemory { .. } | ReplyTooLarge { .. }
+        ) {
+            *error = CommandError::Other(error.text_for_part());
+        }
+    }
+}
+
 /// Counts commands, and for those that take any number of items of a Bloom filter, their items.
 fn count_operations<'a>(commands: impl IntoIterator<Item = &'a Command>) -> usize {
     commands
@@ -264,6 +285,7 @@ async fn run_slot_by_slot(
     let executed = execute_groups(server, commands, watched, reordered_count).await;
     // Restore the order in which the client sent the commands.
     commands.sort_by_key(|command| command.number);
+    report_partial_effect(commands);
     executed
 }
 

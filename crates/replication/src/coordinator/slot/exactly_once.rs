@@ -174,12 +174,12 @@ impl Transactions {
     }
 
     /// Removes the receipts of the transactions whose replies a sender has received.
-    pub(super) fn acknowledge(&self, installed: &InstalledRing, ids: Vec<proto::TransactionId>) {
+    pub(super) fn acknowledge(&self, installed: &InstalledRing, ids: Vec<proto::TransactionId>, may_relay: bool) {
         for id in ids {
             let Some(home) = u16::try_from(id.slot).ok().filter(|&home| home < SLOTS) else { continue };
             self.slot(home).receipts.lock().acknowledge(id_from_message(id));
-            // This node passes on the slot's transactions while its disk is full, so the receipt is probably on the other leader.
-            if let Some(leader) = self.leader_while_disk_full(installed, home) {
+            // If this node passes on the slot's transactions, the receipt is probably on the other leader.
+            if let Some(leader) = self.next_hop(installed, home, may_relay) {
                 self.sender.acknowledge(leader, id);
             }
         }

@@ -137,7 +137,7 @@ impl Transactions {
             is_final,
             ..
         } = message;
-        self.acknowledge(installed, message.acknowledged);
+        self.acknowledge(installed, message.acknowledged, message.may_relay);
         let is_replica_of =
             |key: &Bytes| installed.me.is_some_and(|me| preference_list(installed, slot(key)).contains(&me));
         if !keys.first().is_some_and(is_replica_of) {
@@ -159,7 +159,7 @@ impl Transactions {
             delivery: Delivery { id, is_resent: message.is_resent, deadline, caller },
             ..Transaction::new(body, decode_required_acks(required_acks))
         };
-        match self.transact_as_leader(installed, keys, transaction).await {
+        match self.transact_as_leader(installed, keys, transaction, message.may_relay).await {
             Ok(outcome) => {
                 let Hlc(now) = self.cluster.replica.now();
                 Ok(reply::Result::Coordinated(Coordinated { outcome, now, ..Coordinated::default() }))
