@@ -107,6 +107,10 @@ class Redis8:
     def compare_calls(self, log):
         for number, line in enumerate(calls(call(REDIS_PORT, "COMMAND DOCS"))):
             request = re.sub(r"\bKEY\b", f"key{number}", line)
+            if request.startswith("hotkeys start"):
+                # The previous call has started a session, and may have reached only one of the servers.
+                for port in (self.port, REDIS_PORT):
+                    call(port, "HOTKEYS STOP")
             ours = text(call(self.port, request))
             has_passed = not ours.startswith("-ERR") or "ANNULUS unsupported" in ours
             if not has_passed:
