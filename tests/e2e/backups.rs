@@ -209,7 +209,7 @@ async fn plugin_asks_before_it_replaces_keys_stops_on_ctrl_c_and_prints_the_undo
     let accepted = shell(format!("echo y | script --quiet --command '{restore}' /dev/null")).await?;
     ensure!(client.get::<_, String>("key").await? == "old", "{accepted}");
     let undo = accepted.rsplit("to undo, run kubectl annulus").next().unwrap_or_default().trim();
-    ensure!(undo.starts_with("restore kv"), "{accepted}");
+    ensure!(undo.contains("restore kv --namespace undo --until"), "{accepted}");
     let undone = shell(format!("{} {undo}", plugin.display())).await?;
     ensure!(client.get::<_, String>("key").await? == "new", "{undone}");
     clean_up(&kvc).await
