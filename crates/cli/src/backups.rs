@@ -6,6 +6,7 @@ mod restore;
 pub use restore::{RestoreArguments, restore};
 
 use crate::cluster::{Kubernetes, Resource};
+use annulus_operator::build::REQUEST_ANNOTATION;
 use annulus_operator::crd::{JobPhase, JobStatus, KeyValueClusterStatus};
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::Pod;
@@ -15,8 +16,6 @@ use serde_json::{Value, json};
 use std::fmt::{Display, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The annotation that carries a request to the operator.
-const REQUEST_ANNOTATION: &str = "annulus.dev/request";
 /// Timeout for the operator to pick up a request. A running operator needs only seconds.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,10 +1,8 @@
 //! The `confirm-loss` command. A cluster reports data loss until an administrator confirms the loss.
 
 use crate::cluster::{Kubernetes, Resource};
+use annulus_planner::GIVE_UP_ANNOTATION;
 use anyhow::Context;
-
-/// The annotation on a `KeyValueCluster` that lists the incarnations whose data is abandoned.
-const GIVE_UP_ANNOTATION: &str = "annulus.dev/give-up";
 
 /// Confirms the data loss that the cluster reports.
 pub async fn confirm(kubernetes: &Kubernetes, cluster: &str) -> anyhow::Result<String> {

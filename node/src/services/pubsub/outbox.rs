@@ -213,22 +213,28 @@ impl Sender {
         Ok(())
     }
 
+    /// Returns an entry's message if it is large, and the member may not need it.
+    fn to_offer<'a>(&self, kind: &'a Kind) -> Option<&'a Publish> {
+        large_message(kind).filter(|(channel, _)| !self.subscribed.contains(channel)).map(|(_, message)| message)
+    }
+
     /// Sends a batch, and returns the deliveries of the entries that the member has taken.
     async fn exchange(&self, peer: &Arc<Peer>, batch: &Batch) -> Result<Vec<u64>, PeerError> {
-        let offer_for = |kind: &Kind| {
-            let (_, message) = large_message(kind).filter(|(channel, _)| !self.subscribed.contains(channel))?;
-            Some(Kind::Offer(Publish { payload: Bytes::new(), ..message.clone() }))
-        };
         let send = |has_offers: bool| {
             let entries = batch.entries.iter().map(|kind| Entry {
-                kind: offer_for(kind).filter(|_| has_offers).or_else(|| Some(Kind::clone(kind))),
+                kind: Some(match has_offers.then(|| self.to_offer(kind)).flatten() {
+                    Some(message) => Kind::Offer(Publish { payload: Bytes::new(), ..message.clone() }),
+                    None => Kind::clone(kind),
+                }),
             });
             let (node, run, Batch { first, follows_gap, .. }) = (self.node.clone(), self.run, batch);
             let messages =
                 Messages { node, run, first: *first, follows_gap: *follows_gap, entries: entries.collect() };
             request(peer, messages)
         };
-        if !(self.may_offer && peer.is_responsive() && batch.entries.iter().any(|kind| offer_for(kind).is_some()))
+        if !(self.may_offer
+            && peer.is_responsive()
+            && batch.entries.iter().any(|kind| self.to_offer(kind).is_some()))
         {
             return send(false).await;
         }
