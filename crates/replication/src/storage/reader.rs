@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
-/// A read that takes longer than this is assumed to have waited for the disk.
+/// A read that takes longer than this is assumed to have waited for the disk, unless its thread is known not to have blocked.
 const SLOW_READ: Duration = Duration::from_micros(200);
 /// A slow read adds this to the score, and a fast read subtracts 1. The score therefore rises if more than about 3% of reads are
 /// slow.
@@ -68,6 +68,15 @@ impl Drop for Shared {
         // Dropping a runtime would block until its threads exit, which is not allowed in an asynchronous task.
         self.pools.take().into_iter().flatten().for_each(Runtime::shutdown_background);
     }
+}
+
+/// Returns how often this thread has blocked, if the system reports that.
+fn thread_waits() -> Option<std::ffi::c_long> {
+    #[cfg(target_os = "linux")]
+    if let Ok(usage) = nix::sys::resource::getrusage(nix::sys::resource::UsageWho::RUSAGE_THREAD) {
+        return Some(usage.voluntary_context_switches()).filter(|&waits| waits > 0);
+    }
+    None
 }
 
 impl Reader {
@@ -125,13 +134,22 @@ impl Reader {
     /// # Errors
     /// Fails if the engine cannot be read.
     pub fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.measure(|| self.0.engine.get(space, key).inspect_err(|_| self.0.latency.record_failure()))
+    }
+
+    fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
+        // On a busy CPU, a slow read has usually been preempted. Prefetching would only add to the load.
+        let is_suspect = self.0.pools.is_some() && self.0.score.load(Relaxed) > 0;
+        let waits_before = is_suspect.then(thread_waits).flatten();
         let timer = self.0.latency.start();
-        let value = self.0.engine.get(space, key).inspect_err(|_| self.0.latency.record_failure());
+        let value = read();
         let score = self.0.score.load(Relaxed);
-        let next = match timer.stop() {
-            time if time > DELAY_TOLERATED => SICK_DISK_SCORE,
-            time if time > SLOW_READ => (score + SLOW_READ_SCORE).min(SCORE_MAX).max(score),
-            _ => score.saturating_sub(1),
+        let time = timer.stop();
+        let has_blocked = time > SLOW_READ && (waits_before.is_none() || thread_waits() != waits_before);
+        let next = match has_blocked {
+            true if time > DELAY_TOLERATED => SICK_DISK_SCORE,
+            true => (score + SLOW_READ_SCORE).min(SCORE_MAX).max(score),
+            false => score.saturating_sub(1),
         };
         // Concurrent updates may be lost, which does not matter for an estimate.
         if next != score {
@@ -183,5 +201,31 @@ impl Reader {
         bytes_max: usize,
     ) -> Result<Page, EngineError> {
         self.run(Work::Scan, move |engine| engine.scan(space, &range, items_max, bytes_max)).await
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use annulus_engine::{FjallEngine, FjallOptions};
+
+    #[test]
+    fn only_reads_that_block_keep_prefetching_on() {
+        let directory = tempfile::tempdir().unwrap();
+        let reader =
+            Reader::new(Arc::new(FjallEngine::open(directory.path(), &FjallOptions::default()).unwrap()), 0)
+                .unwrap();
+        let block = || reader.measure(|| std::thread::sleep(2 * SLOW_READ));
+        let compute = || {
+            let started = Instant::now();
+            while started.elapsed() < 2 * SLOW_READ {}
+        };
+        block();
+        assert!((0..2 * SICK_DISK_SCORE).any(|_| {
+            reader.measure(compute);
+            !reader.is_slow()
+        }));
+        block();
+        assert!(reader.is_slow());
     }
 }
