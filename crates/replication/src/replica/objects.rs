@@ -80,11 +80,14 @@ impl HashedValue {
     }
 }
 
-/// A cache entry: the object's hash and value. The value is `None` if it is too large to cache.
+/// A cache entry.
 #[derive(Clone, Debug)]
-struct Cached {
-    value: Option<Bytes>,
-    hash: u64,
+enum Cached {
+    Value(HashedValue),
+    /// The value is too large to cache.
+    Hash(u64),
+    /// The key does not exist. A transaction that creates a key reads it several times on each replica.
+    Absent,
 }
 
 /// Copies a key and its value into one contiguous allocation. The copy does not retain the larger buffer that the value was
@@ -113,7 +116,7 @@ struct ByteWeighter;
 
 impl Weighter<Bytes, Cached> for ByteWeighter {
     fn weight(&self, key: &Bytes, cached: &Cached) -> u64 {
-        charged_bytes(key, cached.value.as_deref().unwrap_or_default()) as u64
+        charged_bytes(key, if let Cached::Value(hashed) = cached { &hashed.value } else { &[] }) as u64
     }
 }
 
@@ -136,11 +139,12 @@ impl Shard {
         self.finished_changes == finished_before && !self.pending.contains_key(key)
     }
 
-    /// Returns the newest value of a key. `None` means that the engine must be read, and `Some(None)` that a removal is pending.
+    /// Returns the newest value of a key. `None` means that the engine must be read, and `Some(None)` that the key does not exist.
     fn get(&self, key: &[u8]) -> Option<Option<HashedValue>> {
-        let cached = || {
-            let Cached { value, hash } = self.cache.get(key)?;
-            Some(Some(HashedValue { value: value.clone()?, hash: *hash }))
+        let cached = || match self.cache.get(key)? {
+            Cached::Value(hashed) => Some(Some(hashed.clone())),
+            Cached::Hash(_) => None,
+            Cached::Absent => Some(None),
         };
         self.pending.get(key).cloned().or_else(cached)
     }
@@ -148,7 +152,10 @@ impl Shard {
     /// Returns the hash of a key's newest value, without reading the value. `None` and `Some(None)` are as for `get`.
     fn hash(&self, key: &[u8]) -> Option<Option<u64>> {
         let pending = self.pending.get(key).map(|hashed| hashed.as_ref().map(|hashed| hashed.hash));
-        pending.or_else(|| self.cache.get(key).map(|cached| Some(cached.hash)))
+        pending.or_else(|| match self.cache.get(key)? {
+            Cached::Value(HashedValue { hash, .. }) | Cached::Hash(hash) => Some(Some(*hash)),
+            Cached::Absent => Some(None),
+        })
     }
 
     /// Returns whether a change is the newest pending change of its key. Pointers identify a change: each write has its own allocation
@@ -169,9 +176,9 @@ impl Shard {
     /// of a larger buffer, such as a batch of objects from another node, and caching it would retain that buffer.
     fn cache(&mut self, key: Bytes, HashedValue { value, hash }: HashedValue) {
         if charged_bytes(&key, &value) > self.cached_bytes_max {
-            self.cache.insert(Bytes::copy_from_slice(&key), Cached { value: None, hash });
+            self.cache.insert(Bytes::copy_from_slice(&key), Cached::Hash(hash));
         } else if are_contiguous(&key, &value) {
-            self.cache.insert(key, Cached { value: Some(value), hash });
+            self.cache.insert(key, Cached::Value(HashedValue { value, hash }));
         } else {
             self.cache.remove(&key);
         }
@@ -287,7 +294,13 @@ impl Objects {
             }
             (shard.finished_changes, shard.hash(key).flatten(), shard.cached_bytes_max)
         };
-        let Some(value) = self.reader.get(self.overlay.space, key)? else { return Ok(None) };
+        let Some(value) = self.reader.get(self.overlay.space, key)? else {
+            let mut shard = shard.lock();
+            if shard.is_unchanged(key, finished_before) {
+                shard.cache.insert(Bytes::copy_from_slice(key), Cached::Absent);
+            }
+            return Ok(None);
+        };
         // For a large value, the cache may have had the hash. It is valid for `value` only if the key has not changed.
         if let Some(hash) = hash.filter(|_| shard.lock().is_unchanged(key, finished_before)) {
             return Ok(Some(HashedValue { value, hash }));
@@ -310,7 +323,7 @@ impl Objects {
         self.overlay.shard(key).lock().get(key).is_some()
     }
 
-    /// If reads are currently slow, reads the keys on other threads to cache their objects. For nonexistent keys and very large
+    /// If reads are currently slow, reads the keys on other threads to cache their objects. For very large
     /// objects, this warms only the block cache and the page cache. Errors are ignored; the caller's own read will report them.
     pub fn prefetch(&self, keys: impl IntoIterator<Item = Bytes>) -> Prefetch {
         if !self.reader.is_slow() {

@@ -55,6 +55,22 @@ async fn recent_reads_and_commits_are_cached_and_removals_are_visible() {
 }
 
 #[tokio::test]
+async fn absence_is_cached_until_the_key_is_written() {
+    let (objects, engine) = objects(SHARDS << 20);
+    assert!(objects.read(&key(1)).unwrap().is_none());
+    assert!(objects.is_cached(&key(1)));
+    assert_eq!(objects.hash(&key(1)).unwrap(), None);
+    put(&objects, 1, b"one").await.await.unwrap();
+    assert_eq!(objects.read(&key(1)).unwrap().unwrap().value, "one");
+    // A failed commit may have been written anyway.
+    assert!(objects.read(&key(2)).unwrap().is_none());
+    let changes = [Change::Put { space: Keyspace::Data, key: key(2), value: "two".into() }];
+    engine.commit(&changes).unwrap();
+    objects.overlay.committed(&changes, false);
+    assert_eq!(objects.read(&key(2)).unwrap().unwrap().value, "two");
+}
+
+#[tokio::test]
 async fn newest_of_several_pending_changes_wins() {
     let (objects, engine) = objects(SHARDS << 20);
     let first = put(&objects, 1, b"first").await;
