@@ -227,7 +227,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// is admitted only when nothing else is in flight. A command that lacks memory or admission holds up all later commands. An
     /// admitted command holds up only the commands on its own keys, and ordered writes.
     fn start_requests(&mut self, yield_at_number: u64) {
-        let mut now = None;
+        let (mut now, mut order) = (None, None);
         while self.replies.next_number() < yield_at_number
             && self.may_parse_request()
             && let Some(command) = self.deferred_command.take().or_else(|| self.next_command(yield_at_number))
@@ -248,7 +248,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
             let is_answered = reply.is_some();
             self.queue_reply(reply);
             if !is_answered {
-                let is_ordered = sequence::is_ordered(&command, self.server.pipeline_order());
+                let is_ordered =
+                    sequence::is_ordered(&command, *order.get_or_insert_with(|| self.server.pipeline_order()));
                 self.scheduler.admit(command, is_ordered);
             }
         }

@@ -63,6 +63,7 @@ impl<'a> RunningBatches<'a> {
         let is_get = commands[0].spec.id == Id::Get;
         match self.scheduled.front_mut().filter(|gets| is_get && gets.commands[0].spec.id == Id::Get) {
             Some(gets) if gets.commands[0].scope == commands[0].scope && gets.commands.len() < GETS_MAX => {
+                gets.commands.reserve(GETS_MAX - gets.commands.len());
                 gets.commands.append(&mut commands);
             }
             _ if is_get => self.scheduled.push_front(Batch { started, commands }),

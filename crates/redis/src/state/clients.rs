@@ -386,7 +386,7 @@ impl Client {
     }
 }
 
-fn format_address(address: Option<SocketAddr>) -> String {
+pub(super) fn format_address(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| String::from("?:0"), |address| address.to_string())
 }
 

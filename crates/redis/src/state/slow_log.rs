@@ -1,6 +1,6 @@
 //! `SLOWLOG`: the slow commands on this node.
 
-use super::clients::Client;
+use super::clients::{Client, format_address};
 use crate::catalogue::help;
 use crate::catalogue::table::{Id, Spec};
 use crate::protocol::error::CommandError;
@@ -9,6 +9,7 @@ use crate::protocol::reply::Reply;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -53,7 +54,8 @@ struct Entry {
     at_ms: u64,
     duration: Duration,
     command: Vec<Bytes>,
-    address: String,
+    /// Formatted only on request, because a saturated node logs every command.
+    address: Option<SocketAddr>,
     client_name: String,
 }
 
@@ -110,7 +112,7 @@ impl SlowLog {
             let mut inner = self.inner.lock();
             let id = inner.0;
             inner.0 += 1;
-            let (address, client_name) = (client.address(), client.names.lock().name.clone());
+            let (address, client_name) = (client.endpoints.remote, client.names.lock().name.clone());
             let command = loggable_arguments(spec, arguments);
             inner.1.push_front(Entry { id, at_ms: now_ms(), duration, command, address, client_name });
             inner.1.truncate(entries_max);
@@ -170,7 +172,7 @@ impl SlowLog {
                 integer(u128::from(entry.at_ms / 1000)),
                 integer(entry.duration.as_micros()),
                 Reply::Array(entry.command.iter().cloned().map(Reply::Bulk).collect()),
-                Reply::Text(entry.address.clone()),
+                Reply::Text(format_address(entry.address)),
                 Reply::Text(entry.client_name.clone()),
             ])
         });
