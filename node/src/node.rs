@@ -451,6 +451,7 @@ async fn drain_peers(parts: &NodeParts, service: &PeerService) {
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, service.wait_until_closed()).await;
     // `grace_period` tracks this node's own in-flight operations.
     let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.replica.grace_period().wait_for_in_flight()).await;
+    let _ = tokio::time::timeout(PEER_DRAIN_TIMEOUT, parts.peers.flush()).await;
 }
 
 /// Returns the outcome of `server` if it exits before `shutdown` is cancelled. Otherwise never returns: an idle server exits

@@ -267,7 +267,7 @@ impl WriteQuorum {
         let is_hinted = |member: &MemberIndex| self.hinted.iter().any(|(target, _)| target == member);
         let is_down = |member: &MemberIndex| self.failed.contains(member) || is_hinted(member);
         let is_reached = |member: &&MemberIndex| self.stored.contains(member) || !is_down(member);
-        match list.members.iter().filter(is_reached).count() >= list.need {
+        match self.hinted.is_empty() || list.members.iter().filter(is_reached).count() >= list.need {
             true => list.members.iter().filter(|member| has_copy(member)).count(),
             false => self.covered(list, has_copy, may_use_hint).len(),
         }

@@ -79,9 +79,7 @@ impl CommandStore for Dispatcher {
     }
 
     async fn put(&self, key: Bytes, write: Write, options: Consistency) -> Result<Written, RequestError> {
-        // Only the writes of a multi-key command share a timestamp.
-        let shared_timestamp = None;
-        self.coordinator.write(&key, &write, options, shared_timestamp).await
+        self.coordinator.write(&key, &write, options).await
     }
 
     async fn put_all(

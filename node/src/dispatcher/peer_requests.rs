@@ -4,12 +4,13 @@
 use super::Dispatcher;
 use crate::services::handle_hot_keys;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Messages, Request, Stored, failure, reply, request::Operation};
+use annulus_proto::v1::{Messages, Request, Stored, failure, reply, request::Operation, store_all::Item};
 use annulus_replication::coordinator::Coordinator;
 use annulus_replication::fault_injection;
 use annulus_replication::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
 use annulus_replication::ring_state::InstalledRing;
 use annulus_replication::storage::StorageError;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -22,12 +23,25 @@ impl RequestHandler for Dispatcher {
                 self.reply_without_ring(request.operation.as_ref()),
             )));
         };
-        // The requests of transactions have futures of their own, which saves each an allocation.
-        let transactions = || self.coordinator.transactions.clone();
-        match request.operation {
-            Some(Operation::Paxos(paxos)) => transactions().handle_paxos(paxos, request.placement_epoch),
-            Some(Operation::Transact(message)) => transactions().handle_transact(ring, message, caller),
-            _ => Box::pin(async move { self.execute(&ring, request, caller).await.unwrap_or_else(Handled::Done) }),
+        // `placement_epoch` is the version of the key's replica list that the sender used.
+        let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
+        let coordinator @ Coordinator { cluster, transactions } = &self.coordinator;
+        if let Err(error) = cluster.check_key(&key) {
+            return Box::pin(std::future::ready(Handled::Done(invalid_request(error))));
+        }
+        // The frequent requests have futures of their own, which are smaller than that of `execute`.
+        match operation {
+            Some(Operation::Store(object)) => {
+                cluster.clone().handle_store(ring, Item { key, placement_epoch, object }, supports_lease_holders)
+            }
+            Some(Operation::StoreAll(stores)) => cluster.clone().handle_store_all(ring, stores),
+            Some(Operation::Coordinate(message)) => coordinator.clone().handle_coordinate(ring, key, message),
+            Some(Operation::Paxos(paxos)) => transactions.clone().handle_paxos(paxos, placement_epoch),
+            Some(Operation::Transact(message)) => transactions.clone().handle_transact(ring, message, caller),
+            Some(Operation::Read(read)) => coordinator.clone().handle_read(ring, read),
+            _ => Box::pin(async move {
+                self.execute(&ring, key, placement_epoch, operation, caller).await.unwrap_or_else(Handled::Done)
+            }),
         }
     }
 
@@ -67,21 +81,15 @@ impl Dispatcher {
     async fn execute(
         &self,
         ring: &Arc<InstalledRing>,
-        request: Request,
+        key: Bytes,
+        placement_epoch: u64,
+        operation: Option<Operation>,
         caller: Caller,
     ) -> Result<Handled, reply::Result> {
-        // `placement_epoch` is the version of the key's replica list that the sender used.
-        let Request { key, placement_epoch, supports_lease_holders, operation, .. } = request;
         let coordinator @ Coordinator { cluster, transactions } = &self.coordinator;
-        cluster.check_key(&key).map_err(invalid_request)?;
-        let token = ring.view.token(&key);
-        let (replica, error_reply) = (&self.parts.replica, |error| cluster.error_reply(error));
+        let (token, replica) = (ring.view.token(&key), &self.parts.replica);
         // Long-running operations are boxed to keep this future small.
         let response = match operation {
-            Some(Operation::Store(object)) => {
-                let store = coordinator.handle_store(token, &key, object, placement_epoch, supports_lease_holders);
-                return store.await;
-            }
             Some(Operation::RevokeLeases(_)) => {
                 Box::pin(cluster.revoke_leases(token.slot(), /* exempt_holder */ None)).await;
                 Ok(reply::Result::Stored(Stored::default()))
@@ -91,15 +99,10 @@ impl Dispatcher {
                 Ok(reply::Result::Stored(Stored::default()))
             }
             Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(cluster.grant_lease(&lease).await)),
-            Some(Operation::Read(read)) => coordinator.handle_read(ring, &read).await.map_err(error_reply),
             Some(Operation::Hint(hint)) => return coordinator.handle_hint(ring, token, &key, hint).await,
             Some(Operation::ReadHint(hint)) => coordinator.handle_read_hint(token, &key, &hint.incarnation).await,
             Some(Operation::RecoverPartition(partition)) => {
                 transactions.handle_recover_partition(ring, partition, placement_epoch).await
-            }
-            // A plain write, forwarded by a node that is not a replica of the key.
-            Some(Operation::Coordinate(message)) => {
-                Box::pin(coordinator.handle_coordinate(ring, &key, message)).await
             }
             // One step of a cross-slot transaction, in which this node participates.
             Some(Operation::Attempt(attempt)) => transactions.handle_attempt(attempt, &caller).await,
@@ -142,8 +145,16 @@ impl Dispatcher {
             // The first of the two steps of `FLUSHDB` and `FLUSHALL`: transactions must wait for the flush.
             Some(Operation::AnnounceFlush(announced)) => Ok(coordinator.handle_announce_flush(announced)),
             Some(Operation::Flush(flush)) => Ok(Box::pin(coordinator.handle_flush(&flush)).await),
-            // `handle` has taken the first two.
-            Some(Operation::Paxos(_) | Operation::Transact(_)) | None => Err(invalid_request("no operation")),
+            // `handle` has taken these.
+            Some(
+                Operation::Store(_)
+                | Operation::StoreAll(_)
+                | Operation::Coordinate(_)
+                | Operation::Paxos(_)
+                | Operation::Transact(_)
+                | Operation::Read(_),
+            )
+            | None => Err(invalid_request("no operation")),
         };
         response.map(Handled::Done)
     }

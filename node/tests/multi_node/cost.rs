@@ -203,10 +203,11 @@ fn small_commands_stay_within_their_allocations_and_peer_bytes() {
     let mut exceeded = Vec::new();
     for (line, allocations_max, bytes_max) in [
         ("SET key:# @", 40, 150),
-        ("GET key:#", 9, 30),
-        ("INCR key:#", 135, 620),
-        ("HSET key:# field @", 175, 720),
+        ("GET key:#", 6, 30),
+        ("INCR key:#", 110, 580),
+        ("HSET key:# field @", 150, 680),
         ("MSET {#}a @ {#}b @ {#}c @", 145, 530),
+        ("MSET a# @ b# @ c# @ d# @ e# @ f# @ g# @ h# @ i# @ j# @", 290, 1150),
     ] {
         let (allocations, bytes) = cost_under_load(line);
         println!("{line}: {allocations} allocations, {bytes} bytes");

@@ -38,6 +38,8 @@ mod evicting;
 mod exactly_once;
 mod flushed;
 mod garbage_collection;
+mod grouped_reads;
+mod grouped_writes;
 mod guarantees;
 mod hinted;
 mod hot_keys;

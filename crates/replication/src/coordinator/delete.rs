@@ -74,7 +74,8 @@ impl WriteAttempt<'_> {
             let stored = self.store_write(mode, OnClaim::Reject).await?;
             drop(lock);
             let Some(stored) = stored else { return Ok(backdated.map_or(StepResult::Declined, not_found)) };
-            let mut result = self.replicate_write(mode, stored).await?;
+            stored.replication.start();
+            let mut result = self.finish_write(stored).await?;
             if let StepResult::Written(written) = &mut result {
                 written.existed &= backdated.is_none();
             }

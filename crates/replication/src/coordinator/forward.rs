@@ -52,10 +52,13 @@ impl Cluster {
         };
         let (mut last_error, mut may_have_executed) = (None, false);
         for (member, peer) in self.recipients(members) {
-            let mut request = request.clone();
-            if let Some(timestamps) = repeatable {
-                set_timestamp_mode(&mut request, timestamps.start_attempt(&self.replica, limits));
-            }
+            let sent = {
+                let mut request = request.clone();
+                if let Some(timestamps) = repeatable {
+                    set_timestamp_mode(&mut request, timestamps.start_attempt(&self.replica, limits));
+                }
+                peer.start_request(key.clone(), placement_epoch, request)
+            };
             let timed_out = async {
                 sleep(time_limit).await;
                 while is_counted() && peer.is_up() {
@@ -63,7 +66,7 @@ impl Cluster {
                 }
             };
             let sent = async {
-                let sent = peer.request(key.clone(), placement_epoch, request);
+                let sent = sent?;
                 match repeatable {
                     Some(_) => self.unless_demoted(member, slot(key), sent).await.unwrap_or(Err(PeerError::Lost)),
                     None => sent.await,

@@ -1,6 +1,6 @@
 //! Quorum reads. The coordinator reads its local copy, if it has one, and queries other replicas until it has r responses. Each query
-//! contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads). Keys that
-//! are requested together and have the same replicas share these messages.
+//! contains the hash of the local copy, and a replica returns its own copy only if that differs (Cassandra's digest reads). With
+//! `grouped`, the keys of a pipeline share these messages.
 //!
 //! `query` exchanges the messages. On a node that is not a replica, `leaseholder` saves one of them, and `summary` keeps the others
 //! small.
@@ -9,12 +9,14 @@
 //! up. `large` fetches large objects a few at a time.
 
 mod fallbacks;
+mod grouped;
 mod large;
 mod leaseholder;
 mod query;
 mod repair;
 mod summary;
 
+pub(super) use large::SMALL_BYTES_MAX;
 pub(super) use leaseholder::LeasePredictor;
 
 use super::attempt::AttemptError;
@@ -30,9 +32,7 @@ use dynamo::object::{CodecError, Object};
 use dynamo::preference::{MemberIndex, Members};
 use dynamo::quorum::ReadQuorum;
 use dynamo::token::{Token, slot};
-use futures::FutureExt;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 use summary::{Conclusion, Wanted};
@@ -58,17 +58,16 @@ struct KeyRead {
     read_permit: Option<ReadPermit>,
 }
 
-/// A read of keys that have the same replicas, almost always a single key. It lives until the last replica has responded.
+/// A read of one key. It lives until the last replica has responded.
 struct QuorumRead {
     cluster: Arc<Cluster>,
     installed: Arc<InstalledRing>,
-    keys: Vec<KeyRead>,
-    /// Whether fallbacks may respond in place of replicas. Set only in reads of a single key, because keys with the same
-    /// replicas may have different fallbacks.
+    key_read: KeyRead,
+    /// Whether fallbacks may respond in place of replicas.
     sloppy: bool,
     started: Instant,
-    /// The local copy of each key, if this node is a replica. The other replicas send only the copies that differ.
-    local_objects: Option<Vec<HashedValue>>,
+    /// Set if this node is a replica. The other replicas then send their copies only if those differ.
+    local_copy: Option<HashedValue>,
     state: Mutex<State>,
     /// Held until read repair has finished. It delays the removal of tombstones, so that read repair cannot resurrect a value.
     operation: OperationGuard,
@@ -86,9 +85,9 @@ struct State {
     is_leased: bool,
     /// The responses that have a summary instead of the object.
     summaries: Vec<(MemberIndex, found::Summary)>,
-    /// Each member's objects that differ from the local copies.
-    responses: Vec<(MemberIndex, Vec<found::Object>)>,
-    /// The nodes to which the responding replicas have granted a read lease on any of the keys.
+    /// Each member's copy.
+    responses: Vec<(MemberIndex, Bytes)>,
+    /// The nodes to which the responding replicas have granted a read lease on the key.
     lease_holders: Vec<NodeId>,
     /// The name of each failed member with the reason, for the error message.
     failures: Vec<String>,
@@ -114,8 +113,22 @@ struct State {
 
 impl Coordinator {
     /// Reads a key from r replicas, and returns the object as clients see it.
-    pub async fn read(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
-        self.read_object(&key, options, &Wanted::OneObject).await
+    pub fn read(&self, key: Bytes, options: Consistency) -> impl Future<Output = Result<Object, RequestError>> {
+        self.read_since(key, options, None)
+    }
+
+    /// `started` is set if the read has already waited as part of a group. It then queries further replicas sooner.
+    async fn read_since(
+        &self,
+        key: Bytes,
+        options: Consistency,
+        started: Option<Instant>,
+    ) -> Result<Object, RequestError> {
+        let wanted = Wanted::OneObject;
+        match self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, started)).await? {
+            ReadOutcome::Object(object) => Ok(object),
+            ReadOutcome::Reply(_) => Err(decode_error("a replica has replied to a command that was not sent")),
+        }
     }
 
     /// Whether this node is in the list that serves the reads of a key.
@@ -135,19 +148,7 @@ impl Coordinator {
         command: Bytes,
     ) -> Result<ReadOutcome, RequestError> {
         let wanted = Wanted::Reply(command);
-        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted)).await
-    }
-
-    async fn read_object(
-        &self,
-        key: &Bytes,
-        options: Consistency,
-        wanted: &Wanted,
-    ) -> Result<Object, RequestError> {
-        match self.cluster.retry_on_new_ring(|| self.attempt_read(key, options, wanted)).await? {
-            ReadOutcome::Object(object) => Ok(object),
-            ReadOutcome::Reply(_) => Err(decode_error("a replica has replied to a command that was not sent")),
-        }
+        self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, None)).await
     }
 
     /// `wanted` applies unless this node reads its own copy.
@@ -156,6 +157,7 @@ impl Coordinator {
         key: &Bytes,
         options: Consistency,
         wanted: &Wanted,
+        started: Option<Instant>,
     ) -> Result<ReadOutcome, AttemptError> {
         self.cluster.replica.wall.settled().await;
         let mut read_permit = None;
@@ -165,7 +167,7 @@ impl Coordinator {
         }
         self.cluster.check_key(key)?;
         let installed = self.cluster.installed()?;
-        let mut key_read = self.key_read(&installed, key, options, read_permit);
+        let mut key_read = self.key_read(&installed, (installed.view.token(key), key), options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
             return Ok(ReadOutcome::Object(object));
         }
@@ -173,27 +175,32 @@ impl Coordinator {
             key_read.wanted = wanted.clone();
         }
         loop {
-            let quorum_read = QuorumRead::start(&self.cluster, installed.clone(), vec![key_read.clone()], options);
+            let quorum_read =
+                QuorumRead::start(&self.cluster, installed.clone(), key_read.clone(), options, started);
             quorum_read.wait_for_quorum().await?;
-            let key_index = 0;
-            let merged = match quorum_read.conclude() {
-                Conclusion::Objects(responses) => quorum_read.merge(key_index, &responses),
-                Conclusion::Reply(reply) => return Ok(ReadOutcome::Reply(reply)),
-                Conclusion::NeedsObjects => {
-                    key_read.wanted = Wanted::Objects;
-                    continue;
+            match quorum_read.conclude() {
+                Conclusion::Objects(responses) => {
+                    return Ok(ReadOutcome::Object(quorum_read.merge(&responses).await?));
                 }
-            };
-            return Ok(ReadOutcome::Object(merged.finish().await?));
+                Conclusion::Reply(reply) => return Ok(ReadOutcome::Reply(reply)),
+                Conclusion::NeedsObjects => key_read.wanted = Wanted::Objects,
+            }
         }
     }
 
     /// Reads a key locally, if that needs no quorum and no waiting.
     pub fn try_read(&self, key: &Bytes, options: Consistency) -> Option<Object> {
-        let read_permit = self.cluster.replica.wait_until_readable(key).now_or_never()?.ok();
-        self.cluster.check_key(key).ok()?;
-        let read = |installed: &_| {
-            let key_read = self.key_read(installed, key, options, read_permit);
+        let read = |installed: &InstalledRing| {
+            let slot = slot(key);
+            let list = preference_list(installed, slot);
+            // Most keys of a standalone client end here.
+            if read_quorum_size(installed, list, options) > 1 && !self.cluster.replica.read_leases.may_hold(slot) {
+                return None;
+            }
+            let token = installed.view.token(key);
+            let read_permit = self.cluster.replica.try_permit(token, key);
+            self.cluster.check_key(key).ok()?;
+            let key_read = self.key_read(installed, (token, key), options, read_permit);
             if self.cluster.replica.needs_prefetch(key_read.token, key) || self.cluster.replica.wall.is_in_doubt()
             {
                 None
@@ -204,82 +211,6 @@ impl Coordinator {
         self.cluster.ring.with_current(read)?
     }
 
-    /// Reads keys concurrently and independently of each other.
-    pub async fn read_all(&self, keys: Vec<Bytes>, options: Consistency) -> Vec<Result<Object, RequestError>> {
-        if let [key] = &keys[..] {
-            // Most requests have a single key, and need no grouping.
-            return vec![self.read(key.clone(), options).await];
-        }
-        self.cluster.replica.wall.settled().await;
-        let mut read_permits = vec![None; keys.len()];
-        if self.uses_local_copies(options) {
-            self.cluster.replica.prefetch(&keys).await;
-            for (permit, key) in read_permits.iter_mut().zip(&keys) {
-                *permit = self.cluster.replica.wait_until_readable(key).await.ok();
-            }
-        }
-        let mut results: Vec<_> = keys.iter().map(|_| None).collect();
-        let mut merged = Vec::new();
-        for (positions, quorum_read) in self.start_reads(&keys, &read_permits, options, &mut results) {
-            match quorum_read.wait_for_quorum().await {
-                Ok(()) => {
-                    let Conclusion::Objects(responses) = quorum_read.conclude() else { continue };
-                    for (index, position) in positions.into_iter().enumerate() {
-                        merged.push((position, quorum_read.merge(index, &responses)));
-                    }
-                }
-                // The keys remain without a result, so they are retried below.
-                Err(AttemptError::Retry | AttemptError::RingChanged(_) | AttemptError::TimestampRejected(_)) => {}
-                // Any one of the keys may have caused the failure, so each is retried separately.
-                Err(AttemptError::Request(RequestError::Unavailable { .. })) if positions.len() > 1 => {}
-                Err(AttemptError::Request(error)) => {
-                    positions.into_iter().for_each(|position| results[position] = Some(Err(error.clone())));
-                }
-            }
-        }
-        for (position, merged) in merged {
-            results[position] = Some(merged.finish().await);
-        }
-        let remaining: Vec<usize> = (0..keys.len()).filter(|&index| results[index].is_none()).collect();
-        let retried = remaining.iter().map(|&index| self.read_object(&keys[index], options, &Wanted::Objects));
-        for (index, retried) in remaining.iter().zip(futures::future::join_all(retried).await) {
-            results[*index] = Some(retried);
-        }
-        results.into_iter().flatten().collect()
-    }
-
-    /// Reads the keys that need no quorum locally, into `results`, and starts quorum reads for the rest. Returns each quorum read
-    /// with the positions of its keys.
-    ///
-    /// Keys with the same replicas share a quorum read only if this node can read its own copies. The other replicas then send
-    /// only the copies that differ, so their replies stay small.
-    fn start_reads(
-        &self,
-        keys: &[Bytes],
-        read_permits: &[Option<ReadPermit>],
-        options: Consistency,
-        results: &mut [Option<Result<Object, RequestError>>],
-    ) -> Vec<(Vec<usize>, Arc<QuorumRead>)> {
-        let Ok(installed) = self.cluster.installed() else { return Vec::new() };
-        let mut groups: BTreeMap<_, Vec<(usize, KeyRead)>> = BTreeMap::new();
-        for (index, key) in keys.iter().enumerate().filter(|(_, key)| self.cluster.check_key(key).is_ok()) {
-            let key_read = self.key_read(&installed, key, options, read_permits[index]);
-            if let Some(object) = self.read_locally(&installed, &key_read) {
-                results[index] = Some(Ok(object));
-                continue;
-            }
-            // Keys with a local copy share group 0 of their preference list. Any other key gets a group of its own.
-            let group_id = if key_read.read_permit.is_some() { 0 } else { index + 1 };
-            let list = &installed.placement(key_read.token).preference;
-            groups.entry((list, group_id)).or_default().push((index, key_read));
-        }
-        let start = |keys: Vec<(usize, KeyRead)>| {
-            let (positions, keys) = keys.into_iter().unzip();
-            (positions, QuorumRead::start(&self.cluster, installed.clone(), keys, options))
-        };
-        groups.into_values().map(start).collect()
-    }
-
     /// A sick node leaves reads to the other replicas, unless the client has asked for a quorum that may need it.
     fn uses_local_copies(&self, options: Consistency) -> bool {
         options.read.is_some() || !self.cluster.peers.diagnosis().is_dispensable
@@ -288,20 +219,21 @@ impl Coordinator {
     fn key_read(
         &self,
         installed: &InstalledRing,
-        key: &Bytes,
+        (token, key): (Token, &Bytes),
         options: Consistency,
         read_permit: Option<ReadPermit>,
     ) -> KeyRead {
-        let token = installed.view.token(key);
         let placement = installed.placement(token);
         let list = &placement.preference;
-        let needed = read_quorum_size(installed, list, options).clamp(1, list.len());
+        let needed = read_quorum_size(installed, list, options);
         let read_permit = read_permit.filter(|_| installed.me.is_some_and(|me| list.contains(&me)));
         // Use no lease if the client specifies r, or asks for strict reads, which must not rely on clocks. Also use none if the key
         // may have an *unreplicated* write: a write that this node has coordinated and stored, but that no quorum has stored yet.
         let allows_lease = options.read.is_none() && !options.strict && self.cluster.limits.read_leases;
-        let may_use_lease =
-            read_permit.is_some() && allows_lease && !self.cluster.replica.may_be_unreplicated(token);
+        let is_lease_eligible = read_permit.is_some()
+            && allows_lease
+            && self.cluster.is_lease_eligible(installed, list, needed)
+            && !self.cluster.replica.may_be_unreplicated(token);
         let nearby = if read_permit.is_none() && needed > 1 { self.nearby_replica(installed, list) } else { None };
         let is_outsider = installed.me.is_some_and(|me| !list.contains(&me));
         KeyRead {
@@ -309,7 +241,7 @@ impl Coordinator {
             token,
             placement_epoch: placement.epoch,
             needed,
-            is_lease_eligible: may_use_lease && self.cluster.is_lease_eligible(installed, list, needed),
+            is_lease_eligible,
             accepts_lease: allows_lease && needed == 2 && is_outsider && nearby.is_none(),
             wanted: if read_permit.is_some() { Wanted::Objects } else { Wanted::OneObject },
             nearby,
@@ -356,7 +288,7 @@ fn read_quorum_size(installed: &InstalledRing, list: &[MemberIndex], options: Co
         false => quorums.for_list(list.len()).0,
     };
     let r = options.read.map_or_else(scaled, usize::from);
-    if fault_injection::is_enabled("read-quorum-of-1") { 1 } else { r }
+    if fault_injection::is_enabled("read-quorum-of-1") { 1 } else { r.clamp(1, list.len()) }
 }
 
 /// Decodes an object. An empty byte string means that the key is absent.

@@ -1,4 +1,4 @@
-//! Handles requests from peers: replica reads and writes, and forwarded writes. `slot/handlers.rs` handles transactions.
+//! Handles requests from peers: replica reads, hints and forwarded writes. `replicate/` and `slot/` have their own handlers.
 //!
 //! Requests carry the placement epoch, so that a replica can reject a sender that assumes other replicas.
 //!
@@ -6,6 +6,7 @@
 
 use super::attempt::AttemptError;
 use super::forward::decode_required_acks;
+use super::get::SMALL_BYTES_MAX;
 use super::put::WriteAttempt;
 use super::replies::reply_when_durable;
 use super::timestamps::{TimestampFields, Timestamps, outcome_unknown};
@@ -19,10 +20,11 @@ use annulus_proto::v1::{
     Coordinate, Coordinated, Found, Hint, Read, Stored, coordinate, failure, found, read, reply,
 };
 use bytes::Bytes;
-use dynamo::hlc::Hlc;
 use dynamo::object::{Context, Payload};
 use dynamo::timestamping::TimestampMode;
-use dynamo::token::Token;
+use dynamo::token::{Token, slot};
+use futures::future::BoxFuture;
+use std::pin::pin;
 use std::sync::Arc;
 
 /// Maximum number of times that a peer's read is executed. It is repeated if a commit to the local disk fails in the meantime.
@@ -32,30 +34,6 @@ const READ_ATTEMPTS_MAX: usize = 10;
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
 impl Coordinator {
-    /// Merges a write from a coordinator into the local copy. The reply lists the nodes that hold a read lease from this node, so
-    /// that the coordinator can wait for them. An older coordinator does not wait (`supports_lease_holders` is false), so this node
-    /// revokes the leases instead.
-    pub async fn handle_store(
-        &self,
-        token: Token,
-        key: &Bytes,
-        object: Bytes,
-        placement_epoch: u64,
-        supports_lease_holders: bool,
-    ) -> Result<Handled, reply::Result> {
-        let replica = &self.cluster.replica;
-        let durable = replica
-            .merge(token, key, object, placement_epoch)
-            .await
-            .map_err(|error| self.cluster.error_reply(error))?;
-        // The key may have a value from a clock that was ahead. Report that value's timestamp, so that the coordinator can retry
-        // with a later timestamp. An `Hlc` is a timestamp of the hybrid logical clock.
-        let Hlc(future_timestamp) = replica.future_timestamp(token, key, placement_epoch).unwrap_or_default();
-        let lease_holders = self.cluster.lease_holders_after_write(token.slot(), supports_lease_holders).await;
-        let is_claimed = replica.is_claimed(token, key);
-        Ok(reply_when_durable(durable, Stored { lease_holders, future_timestamp, is_claimed }))
-    }
-
     /// Reads the hint that is stored for another member.
     pub async fn handle_read_hint(
         &self,
@@ -95,11 +73,17 @@ impl Coordinator {
     }
 
     /// Returns the local objects that differ from the requester's copies, after waiting for undecided transactions on their keys.
-    pub async fn handle_read(
-        &self,
-        installed: &InstalledRing,
-        read: &Read,
-    ) -> Result<reply::Result, ReplicaError> {
+    pub fn handle_read(self, installed: Arc<InstalledRing>, read: Read) -> BoxFuture<'static, Handled> {
+        Box::pin(async move {
+            Handled::Done(
+                self.read_for_peer(&installed, &read)
+                    .await
+                    .unwrap_or_else(|error| self.cluster.error_reply(error)),
+            )
+        })
+    }
+
+    async fn read_for_peer(&self, installed: &InstalledRing, read: &Read) -> Result<reply::Result, ReplicaError> {
         self.cluster.replica.prefetch(read.items.iter().map(|item| &item.key)).await;
         for _ in 0..READ_ATTEMPTS_MAX {
             let permit = self.cluster.replica.wait_until_all_readable(&read.items, |item| &item.key).await?;
@@ -131,12 +115,7 @@ impl Coordinator {
         permit: ReadPermit,
         local: LocalRead<'_>,
     ) -> Result<Result<(Found, Option<HashedValue>), reply::Result>, ReplicaError> {
-        let leased_key = match &read.items[..] {
-            [read::Item { key, .. }] if read.accepts_lease => {
-                self.has_lease_for_peer(installed, key, permit).then_some(key)
-            }
-            _ => None,
-        };
+        let mut is_leased = false;
         let (replica, mut objects, mut last_copy, mut bytes) = (&self.cluster.replica, Vec::new(), None, 0);
         for (index, read::Item { key, placement_epoch, requester_hash, .. }) in (0..).zip(&read.items) {
             if let Err(error) = self.cluster.check_key(key) {
@@ -149,7 +128,16 @@ impl Coordinator {
             {
                 continue;
             }
+            let wants_lease = read.accepts_lease && requester_hash.is_none();
+            let has_lease = wants_lease && self.has_lease_for_peer(installed, (token, key), permit);
             let object = last_copy.insert(local.object(token, key, *placement_epoch)?).value.clone();
+            let has_lease = has_lease && !replica.may_be_unreplicated(token);
+            let fits = object.len() <= SMALL_BYTES_MAX && bytes + object.len() <= REPLY_BYTES_MAX;
+            if wants_lease && read.items.len() > 1 && !(has_lease && fits) {
+                // The requester reads this key again on its own.
+                continue;
+            }
+            is_leased |= has_lease;
             bytes += object.len();
             if bytes > REPLY_BYTES_MAX && index > 0 {
                 return Ok(Err(failure_reply(
@@ -159,13 +147,24 @@ impl Coordinator {
             }
             objects.push(found::Object { index, object });
         }
-        let lease_holders = self.cluster.lease_holders(read.items.iter().map(|item| &item.key));
-        let is_leased = leased_key.is_some_and(|key| !replica.may_be_unreplicated(installed.view.token(key)));
+        let lease_holders = self.cluster.lease_holders(read.items.iter().map(|item| slot(&item.key)));
         Ok(Ok((Found { objects, lease_holders, is_leased, summary: None }, last_copy)))
     }
 
     /// Coordinates a write that another node has forwarded to this replica.
-    pub async fn handle_coordinate(
+    pub fn handle_coordinate(
+        self,
+        installed: Arc<InstalledRing>,
+        key: Bytes,
+        message: Coordinate,
+    ) -> BoxFuture<'static, Handled> {
+        Box::pin(async move {
+            let (Ok(reply) | Err(reply)) = self.coordinate_for_peer(&installed, &key, message).await;
+            Handled::Done(reply)
+        })
+    }
+
+    async fn coordinate_for_peer(
         &self,
         installed: &Arc<InstalledRing>,
         key: &Bytes,
@@ -176,7 +175,7 @@ impl Coordinator {
             return Err(failure_reply(failure::Code::NotAReplica, "this node is not a replica of the key"));
         }
         if let Some(change) = message.change {
-            return self.transactions.handle_change(key, change, message.required_acks).await;
+            return Box::pin(self.transactions.handle_change(key, change, message.required_acks)).await;
         }
         let Coordinate { after, until, timestamp, is_final, .. } = message;
         let timestamp_mode = TimestampMode::from(TimestampFields { after, until, timestamp, is_final });
@@ -188,7 +187,7 @@ impl Coordinator {
             let (_, w) = installed.view.ring().quorums.for_list(installed.placement(token).preference.len());
             let written = tokio::select! {
                 biased;
-                written = attempt.run(|route| route.coordinate()) => written,
+                written = attempt.run(attempt.route().coordinate(), None) => written,
                 // The sender of a deletion waits for as long as it receives heartbeats, even if this node receives nothing.
                 () = self.cluster.wait_until_cut_off(), if w > 1 && write.payload == Payload::Tombstone => {
                     Err(outcome_unknown().into())
@@ -216,7 +215,7 @@ impl Coordinator {
                 outcome: Bytes::new(),
             })
         };
-        self.cluster.serve_forwarded(written).await
+        self.cluster.serve_forwarded(pin!(written)).await
     }
 }
 

@@ -21,6 +21,7 @@ mod flush;
 mod forward;
 mod get;
 mod handlers;
+mod join;
 mod occupied;
 mod put;
 mod put_all;
@@ -40,6 +41,7 @@ use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::StorageError;
 use annulus_store::config::Limits;
 use annulus_store::{Causality, Consistency, ProgramRunner, RequestError, ScanPage, Write, Written};
+use futures::TryFutureExt;
 use get::LeasePredictor;
 use std::future::Future;
 use std::sync::Arc;
@@ -96,15 +98,14 @@ impl Cluster {
         if bytes > bytes_max { Err(RequestError::ValueTooLong { bytes, bytes_max }) } else { Ok(()) }
     }
 
-    /// Runs `work` within the request timeout.
-    pub async fn with_timeout<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E>
-    where
-        E: From<RequestError>,
-    {
+    /// Runs `work` within the request timeout, which starts now. An `async fn` would have room for `work` twice.
+    pub fn with_timeout<T, E: From<RequestError>>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> impl Future<Output = Result<T, E>> {
         let time_limit = self.limits.request_timeout;
         tokio::time::timeout(time_limit, work)
-            .await
-            .unwrap_or_else(|_| Err(RequestError::TimedOut(time_limit).into()))
+            .unwrap_or_else(move |_| Err(RequestError::TimedOut(time_limit).into()))
     }
 }
 

@@ -7,7 +7,7 @@ use super::attempt::AttemptError;
 use super::forward::unreachable_error;
 use super::get::decode_error;
 use super::replicate::Replication;
-use super::timestamps::{BACKDATING_MS, SharedTimestamp, Timestamps, outcome_unknown};
+use super::timestamps::{BACKDATING_MS, Timestamps, outcome_unknown};
 use super::{Causality, Cluster, Consistency, Coordinator, RequestError, Write, Written};
 use crate::fault_injection;
 use crate::replica::{
@@ -24,11 +24,13 @@ use dynamo::ring::DATA_LEVEL_EXACT_DELETE;
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use dynamo::write::{OnClaim, Route, Step, StepResult};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// One attempt of a plain write, with one ring.
+#[derive(Clone, Copy)]
 pub(super) struct WriteAttempt<'a> {
     pub(super) coordinator: &'a Coordinator,
     pub(super) installed: &'a Arc<InstalledRing>,
@@ -39,13 +41,13 @@ pub(super) struct WriteAttempt<'a> {
     pub(super) timestamps: &'a Timestamps,
 }
 
-/// A write that this node has stored, but has not sent to the other replicas.
+/// A write that this node has stored. Its replication must be started before the task yields.
 pub(super) struct StoredWrite<'a> {
-    coordinated: CoordinatedWrite,
-    /// Completes after the disk sync.
-    durable: Submitted,
-    /// No tombstone is collected while this is held. Otherwise an in-flight copy could resurrect the key.
-    guard: OperationGuard,
+    pub(super) replication: Arc<Replication>,
+    written: Written,
+    /// The latest timestamp in the object after the write.
+    newest: Option<Hlc>,
+    timestamp_mode: TimestampMode,
     /// Until this ends, this node does not serve the key under its read lease, because a quorum may lack the write.
     unreplicated: UnreplicatedWrite<'a>,
     /// Taken before the write.
@@ -54,61 +56,88 @@ pub(super) struct StoredWrite<'a> {
 }
 
 impl Coordinator {
-    /// Executes a client's write. `shared_timestamp` is set if the write must share a timestamp with the command's other writes.
-    pub async fn write(
-        &self,
-        key: &Bytes,
-        write: &Write,
-        options: Consistency,
-        shared_timestamp: Option<SharedTimestamp>,
-    ) -> Result<Written, RequestError> {
-        self.cluster.check_key(key)?;
-        if let Payload::Bytes(value) = &write.payload {
-            self.cluster.check_value(value.len())?;
-        }
-        let Cluster { replica, peers, .. } = &*self.cluster;
+    /// Executes a client's write.
+    pub async fn write(&self, key: &Bytes, write: &Write, options: Consistency) -> Result<Written, RequestError> {
+        let replica = &self.cluster.replica;
         replica.wall.settled().await;
-        let (mark, timestamps) =
-            (replica.wall.mark(), &Timestamps::new(replica, &write.payload, shared_timestamp));
+        let (mark, timestamps) = (replica.wall.mark(), Timestamps::new(replica, &write.payload, None));
+        let installed = &self.cluster.installed()?;
+        let token = installed.view.token(key);
+        WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps: &timestamps }
+            .complete(mark, None)
+            .await
+    }
+}
+
+impl<'a> WriteAttempt<'a> {
+    pub(super) fn check_size(&self) -> Result<(), RequestError> {
+        let cluster = &self.coordinator.cluster;
+        cluster.check_key(self.key)?;
+        if let Payload::Bytes(value) = &self.write.payload { cluster.check_value(value.len()) } else { Ok(()) }
+    }
+
+    pub(super) fn route(&self) -> Route<'a> {
+        let Self { installed, write, token, .. } = *self;
+        Route {
+            write,
+            placement: installed.placement(token),
+            me: installed.me,
+            level: installed.view.ring().level,
+        }
+    }
+
+    /// Returns the first step of a client's write.
+    pub(super) fn first_step(&self) -> Step {
+        let (Cluster { replica, peers, .. }, route) = (&*self.coordinator.cluster, self.route());
+        let may_coordinate = || replica.committer().has_disk_space() && !peers.diagnosis().is_dispensable;
+        route.start(may_coordinate, || peers.first_replica(self.installed, &route.placement.preference))
+    }
+
+    /// Makes this attempt of a client's write, and any further ones. `mark` is from the wall clock. `stored` is set if the attempt has
+    /// already started its replication.
+    pub(super) async fn complete(
+        self,
+        mark: u64,
+        stored: Option<StoredWrite<'a>>,
+    ) -> Result<Written, RequestError> {
+        self.check_size()?;
+        let (cluster, timestamps, stored) = (&self.coordinator.cluster, self.timestamps, Mutex::new(stored));
+        let replica = &cluster.replica;
         let attempt = || async {
-            let written = match &self.cluster.installed() {
-                Ok(installed) => {
-                    let token = installed.view.token(key);
-                    let attempt =
-                        WriteAttempt { coordinator: self, installed, key, token, write, options, timestamps };
-                    let may_coordinate =
-                        || replica.committer().has_disk_space() && !peers.diagnosis().is_dispensable;
-                    let first_replica = || peers.first_replica(installed, &installed.placement(token).preference);
-                    attempt.run(|route| route.start(may_coordinate, first_replica)).await
-                }
-                Err(error) => Err(error.clone().into()),
-            };
+            let stored = stored.lock().take();
+            let current = stored.is_none().then(|| cluster.ring.load()).flatten();
+            let attempt = WriteAttempt { installed: current.as_ref().unwrap_or(self.installed), ..self };
+            let step = if stored.is_some() { Step::Store(OnClaim::Reject) } else { attempt.first_step() };
+            let written = attempt.run(step, stored).await;
             if let Err(AttemptError::TimestampRejected(latest)) = written {
                 timestamps.record_rejection(replica, latest)?;
             }
             written
                 .map_err(|error| if timestamps.may_be_applied() { error.after_unknown_outcome() } else { error })
         };
-        let written = self.cluster.retry_on_new_ring(attempt).await?;
+        let written = cluster.retry_on_new_ring(attempt).await?;
         // Do not acknowledge a write whose timestamp is too old, for example after a long pause of this node. The write may have
         // lost to a transaction that did not see it but has a later timestamp.
         if timestamps.age() >= replica.write_lifetime() {
-            return Err(RequestError::TimedOut(self.cluster.limits.request_timeout));
+            return Err(RequestError::TimedOut(cluster.limits.request_timeout));
         }
         if replica.wall.was_wrong(mark).await { Err(outcome_unknown()) } else { Ok(written) }
     }
-}
 
-impl WriteAttempt<'_> {
     /// Performs steps until the attempt ends. Rare steps are boxed, to keep the future small for the usual one, `Store`.
-    pub(super) async fn run(&self, first_step: impl FnOnce(&Route<'_>) -> Step) -> Result<Written, AttemptError> {
-        let Self { installed, write, .. } = *self;
-        let placement = installed.placement(self.token);
-        let route = Route { write, placement, me: installed.me, level: installed.view.ring().level };
-        let mut step = first_step(&route);
+    pub(super) async fn run(
+        &self,
+        mut step: Step,
+        mut stored: Option<StoredWrite<'_>>,
+    ) -> Result<Written, AttemptError> {
+        let (installed, route) = (self.installed, self.route());
+        let placement = route.placement;
         loop {
             let result = match step {
-                Step::Store(OnClaim::Reject) => self.store(OnClaim::Reject).await?,
+                Step::Store(OnClaim::Reject) => match stored.take() {
+                    Some(stored) => self.finish_write(stored).await?,
+                    None => self.store(OnClaim::Reject).await?,
+                },
                 // An earlier step may have applied the write.
                 Step::Store(on_claim @ OnClaim::Bypass) | Step::StoreAgain(on_claim, _) => {
                     Box::pin(self.store(on_claim)).await.map_err(AttemptError::after_unknown_outcome)?
@@ -134,7 +163,8 @@ impl WriteAttempt<'_> {
     async fn store(&self, on_claim: OnClaim) -> Result<StepResult, AttemptError> {
         let mode = self.timestamps.local_mode();
         let Some(stored) = self.store_write(mode, on_claim).await? else { return Ok(StepResult::Declined) };
-        self.replicate_write(mode, stored).await
+        stored.replication.start();
+        self.finish_write(stored).await
     }
 
     /// Has one of `replicas` coordinate a write.
@@ -161,7 +191,7 @@ impl WriteAttempt<'_> {
         &self,
         timestamp_mode: TimestampMode,
         on_claim: OnClaim,
-    ) -> Result<Option<StoredWrite<'_>>, AttemptError> {
+    ) -> Result<Option<StoredWrite<'a>>, AttemptError> {
         let Self { coordinator, installed, key, token, write, .. } = *self;
         let placement_epoch = installed.view.placement_epoch(token);
         let replica = &coordinator.cluster.replica;
@@ -183,50 +213,55 @@ impl WriteAttempt<'_> {
                 OnTransactionalKey::Overwrite
             }
         };
+        // No tombstone is collected while the guard is held. Otherwise an in-flight copy could resurrect the key.
         let (guard, mark) = (replica.grace_period_guard(), replica.mark_before_write());
         let unreplicated = replica.begin_unreplicated(token);
+        let time_limit = coordinator.cluster.limits.request_timeout;
         // This waits only if the commit queue is full.
-        let coordinated = coordinator.cluster.with_timeout(async {
-            match replica
-                .coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode)
-                .await
-            {
-                Err(ReplicaError::TransactionalKey) => Ok(None),
-                Err(ReplicaError::Undecided) => Err(AttemptError::Retry),
-                coordinated => Ok::<_, AttemptError>(Some(coordinated?)),
+        let coordinated = timeout(
+            time_limit,
+            replica.coordinate(token, key, write, placement_epoch, on_transactional_key, timestamp_mode),
+        )
+        .await;
+        let error = match coordinated {
+            Ok(Ok((CoordinatedWrite { encoded, object, timestamp, existed }, durable))) => {
+                let (written, newest) =
+                    (Written { timestamp, context: object.context(), existed }, object.max_timestamp());
+                let replication = self.replication(encoded, Some(durable), guard);
+                return Ok(Some(StoredWrite {
+                    replication,
+                    written,
+                    newest,
+                    timestamp_mode,
+                    unreplicated,
+                    mark,
+                    on_claim,
+                }));
             }
-        });
-        match coordinated.await {
-            Ok(Some((coordinated, durable))) => {
-                Ok(Some(StoredWrite { coordinated, durable, guard, unreplicated, mark, on_claim }))
-            }
-            not_stored => {
-                unreplicated.end();
-                not_stored.map(|_| None)
-            }
-        }
+            Ok(Err(ReplicaError::TransactionalKey)) => None,
+            Ok(Err(ReplicaError::Undecided)) => Some(AttemptError::Retry),
+            Ok(Err(error)) => Some(error.into()),
+            Err(_) => Some(RequestError::TimedOut(time_limit).into()),
+        };
+        unreplicated.end();
+        error.map_or(Ok(None), Err)
     }
 
-    /// Sends a write to the other replicas, and waits until it may be acknowledged.
-    pub(super) async fn replicate_write(
+    fn replication(
         &self,
-        timestamp_mode: TimestampMode,
-        stored: StoredWrite<'_>,
-    ) -> Result<StepResult, AttemptError> {
-        let Self { coordinator, installed, key, token, write, options, .. } = *self;
-        let StoredWrite { coordinated, durable, guard, unreplicated, mark, on_claim } = stored;
-        let (CoordinatedWrite { encoded, object, timestamp, existed }, replica) =
-            (coordinated, &coordinator.cluster.replica);
-        let written = Written { timestamp, context: object.context(), existed };
-        let replication = Replication::start(
-            &coordinator.cluster,
-            installed.clone(),
-            key.clone(),
-            encoded,
-            options,
-            Some(durable),
-            guard,
-        );
+        object: Bytes,
+        local_commit: Option<Submitted>,
+        guard: OperationGuard,
+    ) -> Arc<Replication> {
+        let (cluster, installed, key) = (&self.coordinator.cluster, self.installed.clone(), self.key.clone());
+        Replication::new(cluster, installed, (self.token, key), object, self.options, local_commit, guard)
+    }
+
+    /// Waits until a write whose replication has started may be acknowledged.
+    pub(super) async fn finish_write(&self, stored: StoredWrite<'_>) -> Result<StepResult, AttemptError> {
+        let Self { coordinator, key, token, write, .. } = *self;
+        let StoredWrite { replication, written, newest, timestamp_mode, unreplicated, mark, on_claim } = stored;
+        let replica = &coordinator.cluster.replica;
         replication.wait_for_quorum().await?;
         unreplicated.end();
         if replica.has_failed_since(mark) && !fault_injection::is_enabled("lease-kept-after-failed-local-write") {
@@ -234,7 +269,7 @@ impl WriteAttempt<'_> {
             replica.read_leases.drop_all_slots();
         }
         // The other replicas may have reported a FLUSHDB with a later timestamp, which would hide the write.
-        if replica.is_timestamp_flushed(key, timestamp) {
+        if written.timestamp <= replication.flush_time() {
             // Clients may have read a slow write before the flush, so it must not take effect again. But it cannot be acknowledged
             // either: if this node's clock is behind, the flush may have come first.
             if replication.started.elapsed() >= coordinator.cluster.limits.replica_timeout / 2
@@ -253,7 +288,7 @@ impl WriteAttempt<'_> {
             Box::pin(self.wait_for_transactions()).await?;
         }
         let future = replication.future_timestamp();
-        if Some(future) > object.max_timestamp()
+        if Some(future) > newest
             && write.causality == Causality::Overwrite
             && !fault_injection::is_enabled("future-timestamp-ignored")
         {
@@ -286,21 +321,14 @@ impl WriteAttempt<'_> {
     /// Stores a write on fallbacks when no replica is reachable. The write is *blind*: this node has no copy of the key, so the
     /// value becomes a sibling of any values that the replicas have.
     async fn store_on_fallbacks(&self) -> Result<StepResult, AttemptError> {
-        let Self { coordinator, installed, key, write, options, timestamps, .. } = *self;
+        let Self { coordinator, installed, key, write, timestamps, .. } = *self;
         let timestamp_mode = timestamps.local_mode();
         let guard = coordinator.cluster.replica.grace_period_guard();
         let CoordinatedWrite { encoded, object, timestamp, .. } =
             coordinator.cluster.replica.coordinate_blind(key, write, timestamp_mode)?;
         let (no_local_copy, timestamped_at) = (None, Instant::now());
-        let replication = Replication::start(
-            &coordinator.cluster,
-            installed.clone(),
-            key.clone(),
-            encoded,
-            options,
-            no_local_copy,
-            guard,
-        );
+        let replication = self.replication(encoded, no_local_copy, guard);
+        replication.start();
         replication.wait_for_quorum().await?;
         if replication.is_claimed() {
             self.wait_for_transactions().await?;

@@ -14,8 +14,9 @@ use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{GrantLease, ReadLease, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
-use dynamo::token::{SLOTS, slot, slots};
+use dynamo::token::{SLOTS, slots};
 use futures::future::join_all;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -186,13 +187,9 @@ impl Cluster {
         Vec::new()
     }
 
-    /// Returns the nodes to which this node has granted a lease on any of these keys.
-    pub(super) fn lease_holders<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> Vec<NodeId> {
-        let (leases, now) = (&self.replica.read_leases, Instant::now());
-        let mut lease_holders: Vec<NodeId> = keys.flat_map(|key| leases.holders(slot(key), now)).collect();
-        lease_holders.sort_unstable();
-        lease_holders.dedup();
-        lease_holders
+    /// Returns the nodes to which this node has granted a lease on any of these slots.
+    pub(super) fn lease_holders(&self, slots: impl Iterator<Item = u16>) -> Vec<NodeId> {
+        self.replica.read_leases.holders_of_any(&SmallVec::<[u16; 16]>::from_iter(slots), Instant::now())
     }
 
     /// Revokes the leases that this node has granted on a slot, except the lease of `exempt_holder`, and waits until they have ended.

@@ -6,6 +6,8 @@
 //! While a partition moves, it has a current and a *pending* preference list of members, and a write needs a quorum in both. These
 //! lists have a placement epoch. Requests carry it, so that a replica can detect an outdated ring.
 
+mod grouped;
+mod handlers;
 mod hints;
 
 use super::{Cluster, Consistency, RequestError};
@@ -17,10 +19,11 @@ use crate::storage::{CommitListener, StorageError, Submitted};
 use annulus_proto::v1::{RevokeLeases, Stored, failure, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::preference::MemberIndex;
+use dynamo::preference::{MemberIndex, Members};
 use dynamo::quorum::{Outcome, Progress, WriteQuorum};
 use dynamo::token::Token;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -51,7 +54,7 @@ struct State {
     installed: Arc<InstalledRing>,
     quorum: WriteQuorum,
     /// Members that have been sent the object.
-    sent: Vec<MemberIndex>,
+    sent: Members,
     /// Members for which a hint has been requested.
     hinted: Vec<MemberIndex>,
     /// Optional hints that were not stored, as (target, fallback). They are requested again if the quorum comes to need hints.
@@ -66,6 +69,8 @@ struct State {
     future_timestamp: Hlc,
     /// Whether another replica has reported that the key is claimed.
     is_claimed: bool,
+    /// See [`Replication::flush_time`].
+    flush_time: Option<Hlc>,
     /// Number of outstanding responses and background tasks.
     outstanding: usize,
     /// Wakes the client's task, if it is waiting.
@@ -97,23 +102,22 @@ enum Event {
 }
 
 impl Replication {
-    /// Starts to replicate an object. The caller must have acquired the `operation` guard before it created the object.
+    /// Prepares to replicate an object. The caller must have acquired the `operation` guard before it created the object.
     /// `local_commit` tracks the commit of the local copy, if there is one.
-    pub(super) fn start(
+    pub(super) fn new(
         cluster: &Arc<Cluster>,
         installed: Arc<InstalledRing>,
-        key: Bytes,
+        (token, key): (Token, Bytes),
         object: Bytes,
         consistency: Consistency,
         local_commit: Option<Submitted>,
         operation: OperationGuard,
     ) -> Arc<Self> {
-        let token = installed.view.token(&key);
         let local_copy_member = installed.me.filter(|_| local_commit.is_some());
         let state = State {
             quorum: write_quorum(&installed, token, consistency),
             installed,
-            sent: Vec::with_capacity(4),
+            sent: local_copy_member.into_iter().collect(),
             hinted: Vec::new(),
             skipped_hints: Vec::new(),
             fallbacks_used: 0,
@@ -121,7 +125,8 @@ impl Replication {
             refused: Vec::new(),
             future_timestamp: Hlc::default(),
             is_claimed: false,
-            outstanding: 0,
+            flush_time: None,
+            outstanding: local_copy_member.iter().len(),
             waker: None,
         };
         let replication = Arc::new(Self {
@@ -135,19 +140,16 @@ impl Replication {
             state: Mutex::new(state),
             _operation: operation,
         });
-        {
-            let mut state = replication.state.lock();
-            if let Some(me) = local_copy_member {
-                state.sent.push(me);
-                state.outstanding += 1;
-            }
-            replication.send_to_replicas(&mut state);
-        }
         if let Some(local_commit) = local_commit {
             // The result for the local copy arrives through `impl CommitListener`, below.
             local_commit.add_listener(replication.clone());
         }
         replication
+    }
+
+    /// Sends the object to the replicas.
+    pub(super) fn start(self: &Arc<Self>) {
+        self.send_to_replicas(&mut self.state.lock());
     }
 
     /// Replicates an object that a read has found, so that later reads find it on any majority. The read must still hold its own
@@ -158,12 +160,23 @@ impl Replication {
         key: &Bytes,
         object: Bytes,
     ) -> Arc<Self> {
-        let replicas = installed.placement(installed.view.token(key)).preference.len();
+        let token = installed.view.token(key);
+        let replicas = installed.placement(token).preference.len();
         let consistency =
             Consistency { write: u8::try_from(replicas / 2 + 1).ok(), strict: true, ..Consistency::default() };
         let operation = cluster.replica.grace_period_guard();
         let local_commit = None;
-        Self::start(cluster, installed.clone(), key.clone(), object, consistency, local_commit, operation)
+        let replication = Self::new(
+            cluster,
+            installed.clone(),
+            (token, key.clone()),
+            object,
+            consistency,
+            local_commit,
+            operation,
+        );
+        replication.start();
+        replication
     }
 
     /// Waits until a majority has the object. Succeeds without a majority if a replica's storage has rejected the object, so that
@@ -177,13 +190,15 @@ impl Replication {
     pub(super) async fn wait_for_quorum(self: &Arc<Self>) -> Result<(), RequestError> {
         let limits = &self.cluster.limits;
         let (deadline, timed_out) =
-            (self.started + limits.request_timeout, RequestError::TimedOut(limits.request_timeout));
-        match timeout_at(self.started + limits.replica_timeout, self.wait_for_outcome()).await {
-            Ok(decided) => decided?,
-            Err(_) => {
-                self.request_hints_for_missing();
-                timeout_at(deadline, self.wait_for_outcome()).await.map_err(|_| timed_out.clone())??;
-            }
+            (self.started + limits.request_timeout, |_| RequestError::TimedOut(limits.request_timeout));
+        if timeout_at(self.started + limits.replica_timeout, self.wait_for_outcome())
+            .await
+            .ok()
+            .transpose()?
+            .is_none()
+        {
+            self.request_hints_for_missing();
+            timeout_at(deadline, self.wait_for_outcome()).await.map_err(timed_out)??;
         }
         // Return if the quorum is safe although no member is confirmed to be down. That is the case if the quorum needs no hints.
         let confirmed_down = [];
@@ -191,7 +206,7 @@ impl Replication {
             return Ok(());
         }
         // Boxed to keep the future small for writes without hints.
-        timeout_at(deadline, Box::pin(self.confirm_outage())).await.map_err(|_| timed_out)
+        timeout_at(deadline, Box::pin(self.confirm_outage())).await.map_err(timed_out)
     }
 
     /// Returns the latest timestamp of the key that a replica has reported as possibly
@@ -199,6 +214,12 @@ impl Replication {
     /// later than this write's timestamp, the write would lose to an older value, so the caller repeats it with a new timestamp.
     pub(super) fn future_timestamp(&self) -> Hlc {
         self.state.lock().future_timestamp
+    }
+
+    /// Returns the time of the last flush of the key's database, as of the moment at which the write had its quorum. The caller may ask
+    /// much later, and a flush in between has simply followed the write.
+    pub(super) fn flush_time(&self) -> Hlc {
+        self.state.lock().flush_time.unwrap_or_else(|| self.cluster.replica.flush_time_of(&self.key))
     }
 
     /// Whether a replica has reported that the key is [claimed](super::claimed).
@@ -279,8 +300,11 @@ impl Replication {
             Event::RingInstalled => self.follow_ring(&mut state),
         }
         self.request_skipped_hints(&mut state);
-        let decided =
-            state.waker.is_some() && (state.outstanding == 0 || state.quorum.progress() == Progress::Done);
+        let is_done = state.quorum.progress() == Progress::Done;
+        if is_done && state.flush_time.is_none() && state.quorum.may_rely_on_hints(&[]) {
+            state.flush_time = Some(self.cluster.replica.flush_time_of(&self.key));
+        }
+        let decided = is_done || state.outstanding == 0;
         if let Some(waker) = state.waker.take_if(|_| decided) {
             drop(state);
             waker.wake();
@@ -482,7 +506,11 @@ impl CommitListener for Replication {
 }
 
 /// Returns the current and any pending preference list of a token's partition, each with its write quorum.
-fn write_lists(installed: &InstalledRing, token: Token, consistency: Consistency) -> Vec<(&[MemberIndex], usize)> {
+fn write_lists(
+    installed: &InstalledRing,
+    token: Token,
+    consistency: Consistency,
+) -> SmallVec<[(&[MemberIndex], usize); 2]> {
     let (placement, quorums) = (installed.placement(token), &installed.view.ring().quorums);
     // `for_list` returns (r, w) for a list of this length.
     let w = |list: &[MemberIndex]| consistency.write.map_or_else(|| quorums.for_list(list.len()).1, usize::from);

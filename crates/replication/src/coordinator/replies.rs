@@ -26,7 +26,7 @@ impl Cluster {
     /// Runs a forwarded request within the request timeout, and returns the reply for the forwarding node.
     pub(super) async fn serve_forwarded(
         &self,
-        work: impl Future<Output = Result<Coordinated, AttemptError>>,
+        work: impl Future<Output = Result<Coordinated, AttemptError>> + Unpin,
     ) -> Result<reply::Result, reply::Result> {
         self.with_timeout(work)
             .await

@@ -360,10 +360,14 @@ impl Transactions {
 
     /// Whether this node has been unable to connect to a replica of a slot for so long that the others would have noticed its failure.
     fn lacks_link(&self, slot: u16) -> bool {
-        let is_unlinked = |&member: &MemberIndex| {
-            self.cluster.peers.by_index(member).is_some_and(|peer| peer.is_unlinked_for(RELAY_AFTER))
-        };
-        self.cluster.installed().is_ok_and(|installed| preference_list(&installed, slot).iter().any(is_unlinked))
+        let peers = &self.cluster.peers;
+        let is_unlinked =
+            |&member: &MemberIndex| peers.by_index(member).is_some_and(|peer| peer.is_unlinked_for(RELAY_AFTER));
+        peers.reports_unlinked_peers()
+            && self
+                .cluster
+                .installed()
+                .is_ok_and(|installed| preference_list(&installed, slot).iter().any(is_unlinked))
     }
 
     /// Executes another node's transaction as the leader of its home slot, or forwards it to the [next hop](Self::next_hop).

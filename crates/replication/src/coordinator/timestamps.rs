@@ -32,7 +32,7 @@ pub(super) struct Timestamps(Mutex<State>);
 
 /// The final timestamp that several writes of one command share.
 #[derive(Clone, Copy, Debug)]
-pub struct SharedTimestamp {
+pub(super) struct SharedTimestamp {
     pub(super) timestamp: Hlc,
     pub(super) chosen_at: Instant,
 }

@@ -9,7 +9,7 @@ use super::caller::PeerClock;
 use super::frames::{FrameError, FrameReader, FrameWriter, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
 use super::pending::{
-    OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply, is_write, request_bytes,
+    NOTICE_ID, OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply, is_write, request_bytes,
 };
 use super::probe::Probe;
 use crate::net::{self, BoxedIo};
@@ -47,10 +47,6 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Maximum total size of the large replies in flight from one peer. This bounds how long they delay the peer's other replies.
 /// A single reply may exceed the limit, but is then the only large reply in flight.
 const LARGE_REPLY_BYTES_MAX: u32 = 2 << 20;
-/// Maximum number of requests in one frame.
-const BATCH_REQUESTS_MAX: usize = 512;
-/// Size at which no more requests are added to a frame. The last request may take the frame beyond this size.
-pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The reason why a request to a peer got no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,7 +71,6 @@ pub struct Peer {
     pub(super) index: MemberIndex,
     name: String,
     address: String,
-    queue: mpsc::Sender<Request>,
     outstanding_bytes: Arc<OutstandingBytes>,
     requests_max: usize,
     /// One permit for each byte of large replies in flight.
@@ -104,20 +99,18 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer, and the receiver of its send queue. `outstanding_bytes` is the counter that all peers share.
+    /// Creates a peer. `outstanding_bytes` is the counter that all peers share.
     pub(super) fn new(
         member: &Member,
         limits: &Limits,
         outstanding_bytes: Arc<AtomicUsize>,
         closed: CancellationToken,
-    ) -> (Arc<Self>, mpsc::Receiver<Request>) {
-        let (queue, queue_rx) = mpsc::channel(limits.peer_requests_max);
-        let peer = Arc::new(Self {
+    ) -> Arc<Self> {
+        Arc::new(Self {
             incarnation: member.incarnation,
             index: member.index,
             name: member.name.clone(),
             address: member.peer_address.clone(),
-            queue,
             outstanding_bytes: OutstandingBytes::new(outstanding_bytes, limits.peer_queue_bytes_max),
             requests_max: limits.peer_requests_max,
             large_reply_permits: Arc::new(Semaphore::new(LARGE_REPLY_BYTES_MAX as usize)),
@@ -134,8 +127,7 @@ impl Peer {
             connect_deadline: parking_lot::Mutex::new(Instant::now() + FIRST_CONNECT_WAIT_MAX),
             probe: Probe::default(),
             closed,
-        });
-        (peer, queue_rx)
+        })
     }
 
     /// Waits, in order of arrival, until the stream has capacity for a large reply. Hold the permit until that reply has arrived.
@@ -202,6 +194,11 @@ impl Peer {
     #[must_use]
     pub fn hello(&self) -> Hello {
         self.hello.lock().clone()
+    }
+
+    /// Returns that flag of the handshake, without copying the rest.
+    pub(crate) fn supports_groups(&self) -> bool {
+        self.hello.lock().supports_groups
     }
 
     /// Returns the failure detector for the peer.
@@ -295,12 +292,12 @@ impl Peer {
         operation: Operation,
         on_reply: impl FnOnce(PeerResult) + Send + 'static,
     ) -> Result<(), PeerError> {
-        if !self.is_connected() && !self.is_connecting() {
+        if !self.accepts_requests() {
             return Err(PeerError::Down);
         }
         // A *prompt* reply is one that a healthy peer sends quickly, because it does not have to wait for other nodes.
         let is_prompt = has_prompt_reply(&operation);
-        // The ID is assigned below, by `register`.
+        // The ID is assigned below, by `push`.
         let request =
             Request { id: 0, key, placement_epoch, supports_lease_holders: true, operation: Some(operation) };
         // Writes leave some of the capacity to reads and Pub/Sub, which a peer with a slow disk can still serve.
@@ -311,17 +308,25 @@ impl Peer {
         // already completed.
         self.health.record_request(is_prompt);
         let pending = Pending { is_prompt, on_reply: Box::new(on_reply), _reservation: reservation };
-        let id = self.pending.register(pending, share(self.requests_max));
-        if id.is_some_and(|id| self.queue.try_send(Request { id, ..request }).is_ok()) {
-            return Ok(());
+        self.pending
+            .push(request, pending, share(self.requests_max))
+            .inspect_err(|_| self.health.record_abandoned(is_prompt))
+    }
+
+    /// Sends a small message that needs no reply, and may be lost.
+    pub(crate) fn notify(self: &Arc<Self>, placement_epoch: u64, operation: Operation) {
+        if !self.supports_groups() {
+            let no_key = Bytes::new();
+            let _ = self.send(no_key, placement_epoch, operation, drop);
+        } else if self.accepts_requests() {
+            let notice =
+                Request { id: NOTICE_ID, placement_epoch, operation: Some(operation), ..Request::default() };
+            self.pending.push_notice(notice, self.requests_max);
         }
-        self.health.record_abandoned(is_prompt);
-        // The request was not queued. If it was registered but is no longer pending, the stream has closed and `on_reply` has
-        // received that error, so no second error is returned.
-        match id {
-            Some(id) if self.pending.take(id).is_none() => Ok(()),
-            _ => Err(PeerError::Overloaded),
-        }
+    }
+
+    fn accepts_requests(&self) -> bool {
+        self.is_connected() || self.is_connecting()
     }
 
     /// Passes a reply to the callback of its request.
@@ -347,8 +352,7 @@ impl Peer {
     }
 
     /// Fails all outstanding requests, including those that are still queued.
-    fn fail_all(&self, queue_rx: &mut mpsc::Receiver<Request>, error: &PeerError) {
-        while queue_rx.try_recv().is_ok() {}
+    fn fail_all(&self, error: &PeerError) {
         let ended = self.pending.take_all();
         // Reset the failure detector first, because the callbacks may resend their requests.
         self.health.reset();
@@ -359,15 +363,16 @@ impl Peer {
 }
 
 /// Maintains a stream to the peer, reconnecting as needed, until the peer is closed.
-pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>, mut queue_rx: mpsc::Receiver<Request>) {
-    peer.closed.run_until_cancelled(maintain_stream(&peer, &peers, &mut queue_rx)).await;
-    peer.fail_all(&mut queue_rx, &PeerError::Lost);
+pub(super) async fn run(peer: Arc<Peer>, peers: Arc<Peers>) {
+    peer.closed.run_until_cancelled(maintain_stream(&peer, &peers)).await;
+    peer.pending.close();
+    peer.fail_all(&PeerError::Lost);
 }
 
-async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mpsc::Receiver<Request>) {
+async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) {
     let mut backoff = BACKOFF_MIN;
     loop {
-        let result = run_stream(peer, peers, queue_rx).await;
+        let result = run_stream(peer, peers).await;
         if peer.has_stream() {
             tracing::info!(peer = peer.name, "peer is unreachable");
             *peer.connect_deadline.lock() = Instant::now() + RECONNECT_WAIT_MAX;
@@ -376,7 +381,7 @@ async fn maintain_stream(peer: &Arc<Peer>, peers: &Arc<Peers>, queue_rx: &mut mp
             peers.set_standing(peer, Standing { is_unfit: peer.is_unfit(), ..Standing::default() });
             // A peer that shut down gracefully has replied to everything that it was sent, so the remaining requests were never sent.
             let has_shut_down = matches!(result, Err(StreamError::ShutDown));
-            peer.fail_all(queue_rx, if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
+            peer.fail_all(if has_shut_down { &PeerError::Down } else { &PeerError::Lost });
             backoff = BACKOFF_MIN;
         }
         if let Err(error) = result {
@@ -419,13 +424,8 @@ struct Stream {
 }
 
 /// Runs one stream, from connecting until it closes.
-async fn run_stream(
-    peer: &Arc<Peer>,
-    peers: &Arc<Peers>,
-    queue_rx: &mut mpsc::Receiver<Request>,
-) -> Result<(), StreamError> {
-    let Stream { mut incoming, outgoing, hello, standing, epochs } =
-        open_or_fail_queued(peer, peers, queue_rx).await?;
+async fn run_stream(peer: &Arc<Peer>, peers: &Arc<Peers>) -> Result<(), StreamError> {
+    let Stream { mut incoming, outgoing, hello, standing, epochs } = open_or_fail_queued(peer, peers).await?;
     let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
     *peer.hello.lock() = hello;
     peer.health.record_connect(idle_mode);
@@ -439,24 +439,20 @@ async fn run_stream(
     // Run both directions in one task. A queued request then also wakes `receive_frames`, whose timeout depends on
     // whether a reply is outstanding.
     tokio::select! {
-        ended = send_frames(peer, peers, queue_rx, outgoing, idle_mode, epochs, ring_wanted) => ended,
+        ended = send_frames(peer, peers, outgoing, idle_mode, epochs, ring_wanted) => ended,
         ended = receive_frames(peer, peers, &mut incoming, idle_mode, &ring_wanted_tx) => ended,
     }
 }
 
 /// Opens a stream. If the stream is not open by `connect_deadline`, fails the queued requests and keeps trying to connect.
-async fn open_or_fail_queued(
-    peer: &Peer,
-    peers: &Peers,
-    queue_rx: &mut mpsc::Receiver<Request>,
-) -> Result<Stream, StreamError> {
+async fn open_or_fail_queued(peer: &Peer, peers: &Peers) -> Result<Stream, StreamError> {
     let opening = peer.probe.connect_with_restarts(|| open(peer, peers));
     tokio::pin!(opening);
     let connect_deadline = *peer.connect_deadline.lock();
     tokio::select! {
         opened = &mut opening => opened,
         () = tokio::time::sleep_until(connect_deadline) => {
-            peer.fail_all(queue_rx, &PeerError::Down);
+            peer.fail_all(&PeerError::Down);
             opening.await
         }
     }
@@ -492,7 +488,6 @@ async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, St
 async fn send_frames<W: AsyncWrite + Unpin>(
     peer: &Peer,
     peers: &Peers,
-    queue_rx: &mut mpsc::Receiver<Request>,
     mut outgoing: FrameWriter<W>,
     idle_mode: IdleMode,
     mut epochs: watch::Receiver<u64>,
@@ -504,21 +499,10 @@ async fn send_frames<W: AsyncWrite + Unpin>(
         tokio::select! {
             biased;
             Some(()) = ring_wanted.recv() => frame = ring_frame(&peers.ring),
-            request = queue_rx.recv() => {
-                let Some(request) = request else { return Err(StreamError::Ended) };
+            () = peer.pending.wait_until_due() => {
                 // Yield, so that other tasks on this thread can add requests. A larger batch costs less per request.
                 tokio::task::yield_now().await;
-                let mut batch = Vec::with_capacity(BATCH_REQUESTS_MAX.min(queue_rx.len() + 1));
-                batch.push(request);
-                let mut bytes = 0;
-                while batch.len() < BATCH_REQUESTS_MAX && bytes < BATCH_BYTES_MAX {
-                    bytes += batch.last().map_or(0, request_bytes);
-                    let Ok(request) = queue_rx.try_recv() else { break };
-                    batch.push(request);
-                }
-                // Drop requests that have already failed. That can happen if they were queued while the previous stream was closing.
-                peer.pending.retain_waiting(&mut batch);
-                frame.requests = batch;
+                frame.requests = peer.pending.next_batch();
                 peer.clock.stamp(&mut frame, peers.clock, peer.health.outstanding_since());
             }
             // Every frame carries the epoch. Send a frame as soon as the epoch changes, so that an outdated peer requests the ring.

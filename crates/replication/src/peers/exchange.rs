@@ -4,10 +4,9 @@
 //! request's placement epoch.
 
 use super::caller::{Caller, Inbound};
-use super::client::BATCH_BYTES_MAX;
 use super::frames::{FrameReader, FrameWriter, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, SILENCE_MAX};
-use super::pending::is_write;
+use super::pending::{BATCH_BYTES_MAX, NOTICE_ID, is_write};
 use super::write_budget::WriteBudget;
 use super::{Peer, Peers, failure_reply};
 use crate::net::BoxedIo;
@@ -26,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::AsyncRead;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -264,8 +264,8 @@ impl Session {
             let caller = session.inbound.caller_of(&frame);
             let (requests, need_new_ring) = split_by_epoch(frame.requests, session.peers.ring.epoch());
             let requests_guard =
-                Arc::new(RequestsGuard { _grace_period: grace_period_guard, _outstanding: outstanding.clone() });
-            let frame_guard = FrameGuard { _permit: permit.map(Arc::new), requests_guard, caller };
+                Arc::new(RequestsGuard { grace_period: grace_period_guard, _outstanding: outstanding.clone() });
+            let frame_guard = FrameGuard { permit: permit.map(Arc::new), requests_guard, caller };
             session.start_requests(requests, &writes_tx, &frame_guard).await;
             if !need_new_ring.is_empty() {
                 tokio::spawn(session.clone().start_after_new_ring(need_new_ring, writes_tx.clone(), frame_guard));
@@ -374,7 +374,9 @@ impl Session {
             }
             let (id, is_write) = (request.id, is_write(&request));
             let mut handled = self.handler.clone().handle(request, frame_guard.caller.clone());
-            match (&mut handled).now_or_never() {
+            // The frame bounds this work. Once the task's budget is used up, each request would have to wait in another task.
+            match unconstrained(&mut handled).now_or_never() {
+                Some(_) if id == NOTICE_ID => {}
                 Some(Handled::Done(result)) => {
                     done_bytes += match &result {
                         reply::Result::Found(Found { summary: Some(summary), .. }) => summary.reply.len(),
@@ -389,6 +391,7 @@ impl Session {
                     }
                 }
                 Some(Handled::Storing(submitted, ack)) => committing.push((id, submitted, ack)),
+                None if id == NOTICE_ID => frame_guard.finish_notice(handled),
                 None if is_write => waiting_writes.push((id, handled)),
                 None => waiting_non_writes.push((id, handled)),
             }
@@ -456,9 +459,8 @@ impl Session {
             return;
         }
         let replies = std::mem::take(replies);
-        let stale = |reply: &Reply| matches!(reply.result, Some(reply::Result::StaleEpoch(_)));
         let mut frame = self.empty_frame();
-        if replies.iter().any(stale) {
+        if replies.iter().any(is_stale) {
             let newest = ring_frame(&self.peers.ring);
             // The sender's ring is stale. Attach the current ring, because the sender cannot request it on this stream. Sending
             // each ring once per stream is enough, because a frame is lost only if the stream closes.
@@ -467,6 +469,14 @@ impl Session {
             }
         }
         let _ = self.replies.send(Frame { replies, ..frame }).await;
+    }
+}
+
+/// Whether a reply says that the sender's ring is outdated.
+fn is_stale(reply: &Reply) -> bool {
+    match &reply.result {
+        Some(reply::Result::Replies(all)) => all.replies.iter().any(is_stale),
+        result => matches!(result, Some(reply::Result::StaleEpoch(_))),
     }
 }
 
@@ -491,13 +501,21 @@ struct PendingWrites {
 /// Held until all writes of a frame are stored.
 #[derive(Clone)]
 struct FrameGuard {
-    _permit: Option<Arc<OwnedSemaphorePermit>>,
+    permit: Option<Arc<OwnedSemaphorePermit>>,
     requests_guard: Arc<RequestsGuard>,
     caller: Caller,
 }
 
+impl FrameGuard {
+    /// Completes a notice in the background. It does not count as outstanding, because its sender may send no heartbeats meanwhile.
+    fn finish_notice(&self, handled: BoxFuture<'static, Handled>) {
+        let guards = (self.permit.clone(), self.requests_guard.grace_period.clone());
+        tokio::spawn(handled.map(|_| drop(guards)));
+    }
+}
+
 /// Held until all requests of a frame have completed.
 struct RequestsGuard {
-    _grace_period: OperationGuard,
+    grace_period: OperationGuard,
     _outstanding: Arc<()>,
 }

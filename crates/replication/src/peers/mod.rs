@@ -190,6 +190,11 @@ impl Peers {
         self.leaving.cancel();
     }
 
+    /// Waits until the connected peers have received what this node has queued for them. The caller must apply a timeout.
+    pub async fn flush(&self) {
+        join_all(self.all().iter().filter(|peer| peer.is_connected()).map(Peer::ping)).await;
+    }
+
     /// Whether this node is shutting down, so that peers send it no more requests.
     pub(crate) fn is_leaving(&self) -> bool {
         self.leaving.is_cancelled()
@@ -317,8 +322,8 @@ impl Peers {
         for member in others.filter(|member| member.incarnation != self.ring.incarnation()) {
             peers.entry(member.incarnation).or_insert_with(|| {
                 let (outstanding_bytes, closed) = (self.outstanding_bytes.clone(), self.shutdown.child_token());
-                let (peer, queue_rx) = Peer::new(member, &self.limits, outstanding_bytes, closed);
-                tokio::spawn(client::run(peer.clone(), self.clone(), queue_rx));
+                let peer = Peer::new(member, &self.limits, outstanding_bytes, closed);
+                tokio::spawn(client::run(peer.clone(), self.clone()));
                 peer
             });
         }

@@ -1,14 +1,30 @@
-//! Tracks the requests that were sent to a peer and are *pending*: still waiting for their replies.
+//! Queues the requests to a peer, and tracks those that are *pending*: still waiting for their replies. A *notice* gets no reply.
 
 use super::PeerError;
 use super::frames::FRAME_BYTES_MAX;
 use annulus_proto::v1::{Request, reply, request::Operation};
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxBuildHasher;
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum number of requests in one frame.
+const BATCH_REQUESTS_MAX: usize = 512;
+/// Size at which no more requests are added to a frame. The last request may take the frame beyond this size.
+pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The approximate memory of each write in a `StoreAll`, in addition to its data. The limit on requests does not bound their number.
+const GROUPED_WRITE_BYTES: usize = 512;
+/// The ID of every notice.
+pub(super) const NOTICE_ID: u64 = 0;
+/// How long a notice waits to share a frame. It may delay reads on the peer by as much.
+const NOTICE_DELAY: Duration = Duration::from_millis(1);
+/// A notice waits only if this many requests are pending, and at most until none is.
+const BUSY_REQUESTS_MIN: usize = 2;
 
 /// A peer's reply, or the reason why there is none.
 pub type PeerResult = Result<reply::Result, PeerError>;
@@ -31,7 +47,10 @@ pub(super) fn has_prompt_reply(operation: &Operation) -> bool {
 /// run. Any other request may be waiting for a later message on the same stream, so counting it could block the stream and
 /// cause a deadlock. Only the sender limits the number of those other requests.
 pub(super) fn is_write(request: &Request) -> bool {
-    matches!(request.operation, Some(Operation::Store(_) | Operation::Hint(_) | Operation::Paxos(_)))
+    matches!(
+        request.operation,
+        Some(Operation::Store(_) | Operation::StoreAll(_) | Operation::Hint(_) | Operation::Paxos(_))
+    )
 }
 
 /// Estimates the encoded size of a request, with its patches applied. The literals are rough allowances for fixed-size fields.
@@ -39,6 +58,9 @@ pub(super) fn request_bytes(request: &Request) -> usize {
     let bytes = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
     let operation = match &request.operation {
         Some(Operation::Store(object)) => object.len(),
+        Some(Operation::StoreAll(all)) => {
+            all.items.iter().map(|item| item.key.len() + item.object.len() + GROUPED_WRITE_BYTES).sum()
+        }
         Some(Operation::Hint(hint)) => hint.object.len() + 16,
         Some(Operation::Coordinate(write)) => bytes(&write.value) + bytes(&write.change) + 64,
         Some(Operation::Publish(message) | Operation::HasSubscribers(message)) => {
@@ -121,45 +143,121 @@ impl Drop for Reservation {
     }
 }
 
-/// Pending requests, by ID.
+/// The pending requests by ID, and the queue of the requests and notices that have not been sent.
 #[derive(Default)]
 pub(super) struct PendingRequests {
     inner: Mutex<Inner>,
+    /// Notified when the queue becomes due earlier.
+    is_due_earlier: Notify,
 }
 
 #[derive(Default)]
 struct Inner {
-    next_id: u64,
+    last_id: u64,
     waiting: HashMap<u64, Pending, FxBuildHasher>,
+    queue: VecDeque<Request>,
+    due: Due,
+    is_closed: bool,
+}
+
+/// When the queue must be sent.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Due {
+    Now,
+    At(Instant),
+    #[default]
+    Never,
 }
 
 impl PendingRequests {
-    /// Registers a request and returns its ID, or `None` if `requests_max` requests are already pending.
-    pub(super) fn register(&self, pending: Pending, requests_max: usize) -> Option<u64> {
+    /// Gives a request its ID and queues it, unless `requests_max` requests are pending.
+    pub(super) fn push(
+        &self,
+        mut request: Request,
+        pending: Pending,
+        requests_max: usize,
+    ) -> Result<(), PeerError> {
         let mut inner = self.inner.lock();
-        if inner.waiting.len() >= requests_max {
-            return None;
+        if inner.is_closed {
+            return Err(PeerError::Down);
         }
-        inner.next_id += 1;
-        let id = inner.next_id;
-        inner.waiting.insert(id, pending);
-        Some(id)
+        if inner.waiting.len() >= requests_max {
+            return Err(PeerError::Overloaded);
+        }
+        inner.last_id += 1;
+        request.id = inner.last_id;
+        inner.waiting.insert(request.id, pending);
+        inner.queue.push_back(request);
+        self.send_by(inner, Due::Now);
+        Ok(())
     }
 
-    /// Removes a request that has its reply or could not be sent. Returns `None` if there is no request with this ID.
+    /// Queues a notice, or drops it if the queue has `requests_max` entries. On a busy stream, it waits briefly for the next request.
+    pub(super) fn push_notice(&self, notice: Request, requests_max: usize) {
+        let mut inner = self.inner.lock();
+        if inner.queue.len() < requests_max {
+            inner.queue.push_back(notice);
+            let is_busy = inner.waiting.len() >= BUSY_REQUESTS_MIN;
+            self.send_by(inner, if is_busy { Due::At(Instant::now() + NOTICE_DELAY) } else { Due::Now });
+        }
+    }
+
+    fn send_by(&self, mut inner: MutexGuard<'_, Inner>, due: Due) {
+        if due < inner.due {
+            inner.due = due;
+            drop(inner);
+            self.is_due_earlier.notify_one();
+        }
+    }
+
+    /// Waits until the queue must be sent. Cancel-safe.
+    pub(super) async fn wait_until_due(&self) {
+        loop {
+            let due = self.inner.lock().due;
+            match due {
+                Due::Never => self.is_due_earlier.notified().await,
+                Due::At(due) if Instant::now() < due => _ = timeout_at(due, self.is_due_earlier.notified()).await,
+                Due::At(_) | Due::Now => return,
+            }
+        }
+    }
+
+    /// Removes the requests for the next frame from the queue.
+    pub(super) fn next_batch(&self) -> Vec<Request> {
+        let (mut inner, mut bytes) = (self.inner.lock(), 0);
+        let fits = |request: &&Request| {
+            let has_room = bytes < BATCH_BYTES_MAX;
+            bytes += request_bytes(request);
+            has_room
+        };
+        let count = inner.queue.iter().take(BATCH_REQUESTS_MAX).take_while(fits).count();
+        if count < inner.queue.len() {
+            return inner.queue.drain(..count).collect();
+        }
+        inner.due = Due::Never;
+        std::mem::replace(&mut inner.queue, VecDeque::with_capacity(count)).into()
+    }
+
+    /// Removes a request that has its reply. Returns `None` if there is no request with this ID.
     pub(super) fn take(&self, id: u64) -> Option<Pending> {
-        self.inner.lock().waiting.remove(&id)
+        let mut inner = self.inner.lock();
+        let pending = inner.waiting.remove(&id);
+        if inner.waiting.is_empty() && !inner.queue.is_empty() {
+            self.send_by(inner, Due::Now);
+        }
+        pending
     }
 
-    /// Removes from `requests` those that are no longer pending.
-    pub(super) fn retain_waiting(&self, requests: &mut Vec<Request>) {
-        let inner = self.inner.lock();
-        requests.retain(|request| inner.waiting.contains_key(&request.id));
-    }
-
-    /// Removes and returns all requests. Call it when none of them can get a reply any more.
+    /// Removes and returns all requests, also the queued ones. Call it when none of them can get a reply any more.
     pub(super) fn take_all(&self) -> impl Iterator<Item = Pending> + use<> {
-        std::mem::take(&mut self.inner.lock().waiting).into_values()
+        let mut inner = self.inner.lock();
+        (inner.queue, inner.due) = Default::default();
+        std::mem::take(&mut inner.waiting).into_values()
+    }
+
+    /// Rejects all further requests.
+    pub(super) fn close(&self) {
+        self.inner.lock().is_closed = true;
     }
 
     /// Returns the number of pending requests.
@@ -171,6 +269,34 @@ impl PendingRequests {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn notice_waits_only_on_a_busy_stream_and_only_for_the_next_request() {
+        let (requests, bytes) = (PendingRequests::default(), OutstandingBytes::new(Arc::default(), 1000));
+        let push = || {
+            let _reservation = bytes.reserve(1, |free| free).unwrap();
+            requests.push(
+                Request::default(),
+                Pending { is_prompt: true, on_reply: Box::new(drop), _reservation },
+                9,
+            )
+        };
+        let notice_and = async |then: &dyn Fn()| {
+            let started = Instant::now();
+            requests.push_notice(Request::default(), 9);
+            then();
+            requests.wait_until_due().await;
+            (started.elapsed(), Vec::from_iter(requests.next_batch().iter().map(|request| request.id)))
+        };
+        assert_eq!(notice_and(&|| ()).await, (Duration::ZERO, vec![NOTICE_ID]));
+        for id in 1..=3 {
+            assert_eq!(notice_and(&|| push().unwrap()).await, (Duration::ZERO, vec![NOTICE_ID, id]));
+        }
+        assert_eq!(notice_and(&|| ()).await, (NOTICE_DELAY, vec![NOTICE_ID]));
+        assert_eq!(notice_and(&|| (1..=3).for_each(|id| drop(requests.take(id)))).await.0, Duration::ZERO);
+        requests.close();
+        assert_eq!(push(), Err(PeerError::Down));
+    }
 
     #[test]
     fn slow_peer_leaves_queue_capacity_for_other_peers() {

@@ -6,6 +6,7 @@ use annulus_proto::v1 as proto;
 use dynamo::fitness::Cause;
 use dynamo::preference::{MemberIndex, Members};
 use dynamo::ranking::{Ranking, Standing};
+use dynamo::ring::Member;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,9 @@ impl Peers {
     /// Whether a member is this node, or a peer that [is up](Peer::is_up).
     #[must_use]
     pub fn is_up(&self, installed: &InstalledRing, member: MemberIndex) -> bool {
-        installed.me == Some(member) || self.by_index(member).is_some_and(|peer| peer.is_up())
+        let is_peer_up =
+            |member: &Member| self.peers.read().get(&member.incarnation).is_some_and(|peer| peer.is_up());
+        installed.me == Some(member) || installed.view.member(member).is_some_and(is_peer_up)
     }
 
     /// Returns the best replica in `list` that is up, which may be this node.
@@ -46,6 +49,11 @@ impl Peers {
     /// Returns all replicas in `list`, the best first, whether or not they are up.
     pub(crate) fn ranked(&self, list: &[MemberIndex]) -> Members {
         self.ranking.load().order(list)
+    }
+
+    /// Whether this node reports that it cannot connect to some member.
+    pub(crate) fn reports_unlinked_peers(&self) -> bool {
+        !self.own_standing.borrow().unlinked.is_empty()
     }
 
     /// Records what a peer has reported.

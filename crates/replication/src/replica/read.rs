@@ -30,6 +30,12 @@ impl Replica {
         self.wait_until_key_is_decided(key).await.map(|()| ReadPermit(mark))
     }
 
+    /// Returns the permit of [`Replica::wait_until_readable`] if that would not wait.
+    pub(crate) fn try_permit(&self, token: Token, key: &[u8]) -> Option<ReadPermit> {
+        let mark = RollbackMark(self.committer().finished_rollbacks()?);
+        (!self.is_written_by_undecided(token, key)).then_some(ReadPermit(mark))
+    }
+
     /// Like [`Replica::wait_until_readable`], for the key of each item.
     pub(crate) async fn wait_until_all_readable<T>(
         &self,
@@ -38,7 +44,7 @@ impl Replica {
     ) -> Result<ReadPermit, ReplicaError> {
         let mark = self.wait_for_rollbacks().await;
         for item in items {
-            self.wait_until_readable(key_of(item)).await?;
+            self.wait_until_key_is_decided(key_of(item)).await?;
         }
         Ok(ReadPermit(mark))
     }

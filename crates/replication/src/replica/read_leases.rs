@@ -141,8 +141,14 @@ impl ReadLeases {
 
     /// Returns the nodes that hold a lease for a slot from this node.
     pub fn holders(&self, slot: u16, now: Instant) -> Vec<NodeId> {
+        self.holders_of_any(&[slot], now)
+    }
+
+    pub(crate) fn holders_of_any(&self, slots: &[u16], now: Instant) -> Vec<NodeId> {
         let granted = self.granted.lock();
-        let covers_slot = |(_, lease): &(&NodeId, &GrantedLease)| lease.until >= now && lease.slots.contains(slot);
+        let covers_slot = |(_, lease): &(&NodeId, &GrantedLease)| {
+            lease.until >= now && slots.iter().any(|&slot| lease.slots.contains(slot))
+        };
         granted.iter().filter(covers_slot).map(|(holder, _)| *holder).collect()
     }
 
@@ -175,6 +181,11 @@ impl ReadLeases {
                 LeaseStatus::RenewalDue(lease.grantor)
             }
         }
+    }
+
+    /// Whether any lease of this node covers a slot, even an invalid one.
+    pub(crate) fn may_hold(&self, slot: u16) -> bool {
+        self.held.lock().0.iter().any(|lease| lease.slots.contains(slot))
     }
 
     /// Records a lease miss: a read had to query a replica that could have granted a lease. Returns whether to request a lease

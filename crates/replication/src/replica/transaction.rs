@@ -525,7 +525,8 @@ impl Replica {
             && self.records.inspect(slot, Record::condition)?.is_some();
         if self.records.may_be_undecided(slot) && !skips_wait {
             let undecided = || Ok(self.undecided_item(slot, key)?.map(|(id, _)| id));
-            self.wait_while_undecided(slot, Instant::now() + self.undecided_timeout, undecided).await?;
+            // Boxed to keep the futures of all reads small.
+            Box::pin(self.wait_while_undecided(slot, Instant::now() + self.undecided_timeout, undecided)).await?;
         }
         Ok(())
     }

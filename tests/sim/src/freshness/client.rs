@@ -191,14 +191,17 @@ impl Client {
 
     /// Sends a command to the database that contains `key`.
     async fn call(&mut self, node: usize, key: &Bytes, arguments: &[&[u8]]) -> Option<Reply> {
+        // The `GET`s of a pipeline are read as a group.
+        let copies = if arguments[0] == b"GET" { self.rng.random_range(1..=2) } else { 1 };
+        let commands = vec![arguments.to_vec(); copies];
         if !key.starts_with(FLUSHED_PREFIX.as_bytes()) {
-            return self.connections.call(node, arguments).await;
+            return self.connections.pipeline(node, &commands).await?.pop();
         }
         // Send the command only if `SELECT` succeeds. The command then uses the same connection as `SELECT`.
         let Reply::Simple(_) = self.flushed_database.call(node, &[b"SELECT", b"1"]).await? else {
             return None;
         };
-        self.flushed_database.call(node, arguments).await
+        self.flushed_database.pipeline(node, &commands).await?.pop()
     }
 
     async fn write(&mut self, node: usize, key: Bytes, command: Command) {
@@ -216,7 +219,10 @@ impl Client {
             requests.len() - 1
         };
         let (value, item, target) = (value_of(id).to_string(), item_of(id), rename_target(&key, id));
+        let neighbor = [&key[..], b"-neighbor"].concat();
         let arguments: &[&[u8]] = match command {
+            // The keys of an `MSET` are replicated together.
+            Command::Set if id % 3 == 0 => &[b"MSET", &key, value.as_bytes(), &neighbor, b"1"],
             Command::Set => &[b"SET", &key, value.as_bytes()],
             Command::Delete => &[b"DEL", &key],
             Command::Increment => &[b"INCR", &key],

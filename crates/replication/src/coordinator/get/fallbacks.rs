@@ -3,14 +3,12 @@
 //! A fallback usually has no hint for a key, even if the key exists. Its empty response still counts towards the quorum, so the read
 //! may miss the value. Fallbacks are therefore queried only when every replica that has not responded is confirmed to be down. A
 //! replica that delays its response until a transaction is decided counts as up.
-//!
-//! Only reads of a single key use fallbacks, so this module accesses only `keys[0]`.
 
 use super::QuorumRead;
 use crate::fault_injection;
 use crate::peers::Outage;
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{ReadHint, found, reply, request::Operation};
+use annulus_proto::v1::{ReadHint, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::Progress;
@@ -21,7 +19,7 @@ impl QuorumRead {
     /// sloppy, the partition has no fallback, or this node is itself a replica that has not responded.
     pub(super) async fn check_outage(&self) -> Option<Outage> {
         let view = &self.installed.view;
-        view.fallbacks(view.partition(self.keys[0].token)).next().filter(|_| self.sloppy)?;
+        view.fallbacks(view.partition(self.key_read.token)).next().filter(|_| self.sloppy)?;
         // A deliberate bug that the simulation tests must detect. It is compiled out of shipped builds.
         if fault_injection::is_enabled("fallbacks-for-live-replicas") {
             return Some(Outage::Confirmed);
@@ -40,15 +38,15 @@ impl QuorumRead {
     /// Queries the fallbacks one at a time, each in place of a replica that has not responded. Returns whether the quorum was reached.
     pub(super) async fn query_fallbacks(&self) -> bool {
         let view = &self.installed.view;
-        let mut fallbacks = view.fallbacks(view.partition(self.keys[0].token));
+        let mut fallbacks = view.fallbacks(view.partition(self.key_read.token));
         let missing = self.state.lock().quorum.missing();
         for replica in missing {
             while self.state.lock().quorum.progress() != Progress::Done {
                 let Some(fallback) = fallbacks.next() else { return false };
                 if let Some(object) = self.read_hint(fallback, replica).await {
                     let mut state = self.state.lock();
-                    // Count the hint as the missing replica's response. `index` is the key's position in `keys`.
-                    state.responses.push((replica, vec![found::Object { index: 0, object }]));
+                    // Count the hint as the missing replica's response.
+                    state.responses.push((replica, object));
                     state.quorum.add_response(replica);
                     state.has_fallbacks = true;
                     break;
@@ -61,7 +59,7 @@ impl QuorumRead {
     /// Returns the hint that `fallback` stores for the key on behalf of the `target` replica. Returns empty bytes if the fallback has
     /// no such hint, and `None` if it cannot be read.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
-        let (cluster, key_read) = (&self.cluster, &self.keys[0]);
+        let (cluster, key_read) = (&self.cluster, &self.key_read);
         // Hints are stored under their target's incarnation: the ID of its data directory.
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {

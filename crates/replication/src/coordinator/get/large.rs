@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::time::timeout_at;
 
 /// A replica sends objects up to this size immediately. For larger objects, the extra round trip is short compared with the transfer.
-pub(super) const SMALL_BYTES_MAX: usize = 128 << 10;
+pub(in crate::coordinator) const SMALL_BYTES_MAX: usize = 128 << 10;
 /// In a request, this size limit means that the replica must send objects of any size.
 const NO_SIZE_LIMIT: u64 = 0;
 

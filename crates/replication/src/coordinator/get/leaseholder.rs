@@ -9,12 +9,13 @@ use crate::replica::{HolderState, ReadPermit};
 use crate::ring_state::InstalledRing;
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
+use dynamo::token::Token;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Number of consecutive responses under a lease after which the next one is predicted to be under a lease too. Of sequential reads,
+/// Number of consecutive responses under a lease after which the next one is predicted to be under a lease too. Of single reads,
 /// at most one in nine can therefore take a second round trip.
 const STREAK_MIN: u8 = 8;
 /// No lease is predicted after this long without a read, because leases are renewed only while they are used.
@@ -48,7 +49,7 @@ impl Coordinator {
     pub(in crate::coordinator) fn has_lease_for_peer(
         &self,
         installed: &InstalledRing,
-        key: &Bytes,
+        key: (Token, &Bytes),
         permit: ReadPermit,
     ) -> bool {
         let key_read = self.key_read(installed, key, Consistency::default(), Some(permit));

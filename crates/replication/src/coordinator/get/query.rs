@@ -7,7 +7,7 @@ use crate::coordinator::attempt::AttemptError;
 use crate::coordinator::{Cluster, Consistency, RequestError};
 use crate::fault_injection;
 use crate::peers::{Outage, Peer, PeerError, PeerResult, RESENDS_MAX};
-use crate::replica::ReplicaError;
+use crate::replica::{HashedValue, ReplicaError};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::{Found, Read, failure, read, reply, request::Operation};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// Interval between checks for a stalled replica. A stall triggers a hedged read from another replica.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a query must contribute to a read that accepts summaries. At most r − 1 queries only confirm, so a quorum includes another one.
 #[derive(Clone, Copy, PartialEq)]
@@ -36,12 +36,13 @@ impl QuorumRead {
     pub(super) fn start(
         cluster: &Arc<Cluster>,
         installed: Arc<InstalledRing>,
-        keys: Vec<KeyRead>,
+        key_read: KeyRead,
         options: Consistency,
+        started: Option<Instant>,
     ) -> Arc<Self> {
         // Take the guard before reading anything. The read may see a deleted value, whose tombstone must outlive read repair.
-        let operation = cluster.replica.grace_period_guard();
-        let KeyRead { token, needed, read_permit, nearby, .. } = keys[0];
+        let (operation, now) = (cluster.replica.grace_period_guard(), Instant::now());
+        let KeyRead { token, needed, read_permit, nearby, .. } = key_read;
         let list = &installed.placement(token).preference;
         let mut unqueried = cluster.peers.ranked(list);
         unqueried.retain(|member| installed.me != Some(*member));
@@ -66,16 +67,16 @@ impl QuorumRead {
             newer_epoch: None,
             waker: None,
         };
-        let local_objects = installed.me.zip(read_permit).and_then(|(me, permit)| {
-            let read = cluster.replica.read(permit, |local| {
-                keys.iter().map(|read| local.object(read.token, &read.key, read.placement_epoch)).collect()
-            });
-            match read {
-                Ok(Some(local_objects)) => {
-                    state.lease_holders = cluster.lease_holders(keys.iter().map(|key_read| &key_read.key));
-                    state.responses.push((me, Vec::new()));
+        let local_copy = installed.me.zip(read_permit).and_then(|(me, permit)| {
+            match cluster
+                .replica
+                .read(permit, |local| local.object(token, &key_read.key, key_read.placement_epoch))
+            {
+                Ok(Some(copy)) => {
+                    state.lease_holders = cluster.replica.read_leases.holders(token.slot(), Instant::now());
+                    state.responses.push((me, copy.value.clone()));
                     state.quorum.add_response(me);
-                    return Some(local_objects);
+                    return Some(copy);
                 }
                 // After a failed commit, restart the read as after a ring change.
                 Ok(None) | Err(ReplicaError::RingChanged | ReplicaError::RingBehind) => {
@@ -89,14 +90,16 @@ impl QuorumRead {
             }
             None
         });
-        let sloppy = installed.view.ring().quorums.sloppy && keys.len() == 1;
+        let sloppy = installed.view.ring().quorums.sloppy;
         let quorum_read = Arc::new(Self {
             cluster: cluster.clone(),
             installed,
-            keys,
-            started: Instant::now(),
+            key_read,
+            started: now
+                - started
+                    .map_or(Duration::ZERO, |started| (now - started).min(cluster.limits.replica_timeout / 2)),
             sloppy: sloppy && (!options.strict || fault_injection::is_enabled("strict-ignored-by-reads")),
-            local_objects,
+            local_copy,
             state: Mutex::new(state),
             operation,
         });
@@ -105,7 +108,7 @@ impl QuorumRead {
     }
 
     fn send_first_queries(self: &Arc<Self>) {
-        let (mut state, KeyRead { needed, accepts_lease, .. }) = (self.state.lock(), &self.keys[0]);
+        let (mut state, KeyRead { needed, accepts_lease, .. }) = (self.state.lock(), &self.key_read);
         let is_likely_leased = |member| self.cluster.lease_predictor.predicts_lease(member, self.started);
         for _ in state.responses.len()..*needed {
             state.expects_lease = *accepts_lease && state.first_queried.is_some_and(is_likely_leased);
@@ -195,7 +198,7 @@ impl QuorumRead {
         let Some(peer) = peer else {
             return self.record_failure(state, member, &PeerError::Down);
         };
-        if self.keys[0].is_lease_eligible {
+        if self.key_read.is_lease_eligible {
             // With a lease from this peer, the query would be unnecessary. After repeated misses, the coordinator requests a lease.
             self.cluster.record_lease_miss(&peer);
         }
@@ -204,7 +207,7 @@ impl QuorumRead {
             Ok(reply::Result::TooLarge(bytes)) => quorum_read.fetch_large(member, queried, bytes),
             response => quorum_read.on_response(member, response),
         };
-        let read = match (&self.keys[0].wanted, role) {
+        let read = match (&self.key_read.wanted, role) {
             // A hash under a lease would not complete the read.
             (Wanted::OneObject | Wanted::Reply(_), Role::Confirmation) => {
                 Read { accepts_summary: true, accepts_lease: false, ..self.request() }
@@ -227,15 +230,10 @@ impl QuorumRead {
         }
     }
 
-    /// Returns a request for the objects. If they are large, the replica returns only their size.
+    /// Returns a request for the object. If that is large, the replica returns only its size.
     pub(super) fn request(&self) -> Read {
-        let item = |(index, key_read): (usize, &KeyRead)| read::Item {
-            key: key_read.key.clone(),
-            placement_epoch: key_read.placement_epoch,
-            requester_hash: self.local_objects.as_ref().map(|local_objects| local_objects[index].hash),
-        };
-        let items = self.keys.iter().enumerate().map(item).collect();
-        let (bytes_max, accepts_lease) = (large::SMALL_BYTES_MAX as u64, self.keys[0].accepts_lease);
+        let items = vec![self.key_read.item(self.local_copy.as_ref())];
+        let (bytes_max, accepts_lease) = (large::SMALL_BYTES_MAX as u64, self.key_read.accepts_lease);
         Read { items, bytes_max, accepts_lease, ..Read::default() }
     }
 
@@ -245,9 +243,8 @@ impl QuorumRead {
         read: Read,
         on_reply: impl FnOnce(PeerResult) + Send + 'static,
     ) -> Result<(), PeerError> {
-        let placement_epoch = self.keys.iter().map(|key_read| key_read.placement_epoch).max().unwrap_or_default();
-        // The keys are in the items, so the request's own key is empty.
-        peer.send(Bytes::new(), placement_epoch, Operation::Read(read), on_reply)
+        // The key is in the item, so the request's own key is empty.
+        peer.send(Bytes::new(), self.key_read.placement_epoch, Operation::Read(read), on_reply)
     }
 
     /// Records that a member has failed, and queries the next one.
@@ -257,11 +254,11 @@ impl QuorumRead {
         self.query_next(state, Role::Content);
     }
 
-    /// Whether a response covers all keys. A replica omits the objects that equal the local copies.
+    /// Whether a response has what was requested. A replica omits an object that equals the local copy.
     fn is_complete(&self, found: &Found) -> bool {
         match found.summary {
-            Some(_) => !matches!(self.keys[0].wanted, Wanted::Objects),
-            None => self.local_objects.is_some() || found.objects.len() == self.keys.len(),
+            Some(_) => !matches!(self.key_read.wanted, Wanted::Objects),
+            None => self.local_copy.is_some() || !found.objects.is_empty(),
         }
     }
 
@@ -269,7 +266,7 @@ impl QuorumRead {
     pub(super) fn on_response(self: &Arc<Self>, member: MemberIndex, response: PeerResult) {
         let mut state = self.state.lock();
         state.outstanding -= 1;
-        let accepts_lease = self.keys[0].accepts_lease;
+        let accepts_lease = self.key_read.accepts_lease;
         let is_leased = accepts_lease && matches!(&response, Ok(reply::Result::Found(found)) if found.is_leased);
         if accepts_lease && state.first_queried == Some(member) {
             self.cluster.lease_predictor.record(member, is_leased, self.started);
@@ -278,7 +275,7 @@ impl QuorumRead {
             return;
         }
         match response {
-            Ok(reply::Result::Found(found)) if self.is_complete(&found) => {
+            Ok(reply::Result::Found(mut found)) if self.is_complete(&found) => {
                 if is_leased {
                     // Another replica's newer value would need a write-back. It is not acknowledged yet, so it can be ignored.
                     state.responses.clear();
@@ -288,7 +285,12 @@ impl QuorumRead {
                 }
                 match found.summary {
                     Some(summary) => state.summaries.push((member, summary)),
-                    None => state.responses.push((member, found.objects)),
+                    None => {
+                        let local_copy = || self.local_copy.clone().unwrap_or_default().value;
+                        state
+                            .responses
+                            .push((member, found.objects.pop().map_or_else(local_copy, |found| found.object)));
+                    }
                 }
                 state.lease_holders.extend(found.lease_holders);
                 state.quorum.add_response(member);
@@ -320,6 +322,13 @@ impl QuorumRead {
             drop(state);
             waker.wake();
         }
+    }
+}
+
+impl KeyRead {
+    pub(super) fn item(&self, local_copy: Option<&HashedValue>) -> read::Item {
+        let requester_hash = local_copy.map(|copy| copy.hash);
+        read::Item { key: self.key.clone(), placement_epoch: self.placement_epoch, requester_hash }
     }
 }
 

@@ -12,16 +12,15 @@ use annulus_proto::v1::{found, request::Operation};
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::MemberIndex;
-use std::sync::Arc;
 
 /// The responses that make up a quorum.
 pub(super) struct Responses {
-    /// Each responder, with those of its objects that differ from this node's copies. Identical objects are omitted.
-    pub(super) objects: Vec<(MemberIndex, Vec<found::Object>)>,
+    /// Each responder, with its copy.
+    pub(super) objects: Vec<(MemberIndex, Bytes)>,
     /// Whether the read quorum is at least two and includes no fallback. Any other read is not linearizable anyway, and needs no
     /// write-back.
     is_strict: bool,
-    /// Whether a node with a read lease on one of the keys has not responded. That node may lack a write that all the
+    /// Whether a node with a read lease on the key has not responded. That node may lack a write that all the
     /// responders have.
     is_lease_holder_missing: bool,
 }
@@ -31,21 +30,20 @@ impl Responses {
     pub(super) fn may_need_write_back(&self) -> bool {
         self.is_strict && self.is_lease_holder_missing
     }
-}
 
-/// The result of reading one key.
-pub(super) struct Merged {
-    object: Result<Object, RequestError>,
-    write_back: Option<Arc<Replication>>,
-}
-
-impl Merged {
-    /// Waits for the write-back, if there is one, and returns the object.
-    pub(super) async fn finish(self) -> Result<Object, RequestError> {
-        if let Some(write_back) = self.write_back {
-            Box::pin(write_back.wait_for_write_back()).await?;
+    /// Returns the merged object and the stale replicas.
+    fn compare(&self) -> Result<(Object, Vec<MemberIndex>), CodecError> {
+        let copies = &self.objects;
+        let first = copies.first().map(|(_, object)| object.clone()).unwrap_or_default();
+        if copies.iter().all(|(_, object)| object.as_ptr_range() == first.as_ptr_range() || *object == first) {
+            return Ok((decode_object(first)?, Vec::new()));
         }
-        self.object
+        let mut merged = Object::default();
+        for (_, object) in copies {
+            merged = merged.merge(&decode_object(object.clone())?);
+        }
+        let encoded = merged.encode();
+        Ok((merged, copies.iter().filter(|(_, object)| *object != encoded).map(|(member, _)| *member).collect()))
     }
 }
 
@@ -62,63 +60,36 @@ impl QuorumRead {
             .lease_holders
             .iter()
             .any(|&holder| responders().all(|member| member.incarnation.as_u64_pair().1 != holder));
-        let read_quorum = self.keys[0].needed;
+        let read_quorum = self.key_read.needed;
         let is_strict = read_quorum > 1 && !state.has_fallbacks;
         (Responses { objects, is_strict, is_lease_holder_missing }, summaries)
     }
 
-    /// Merges the responses for the key at `index`, and starts read repair of stale replicas.
-    pub(super) fn merge(&self, index: usize, responses: &Responses) -> Merged {
-        let key_read = &self.keys[index];
-        let (object, stale) = match self.compare(index, responses) {
-            Ok(compared) => compared,
-            Err(error) => return Merged { object: Err(decode_error(error)), write_back: None },
-        };
+    /// Merges the responses, starts read repair of stale replicas, and waits for any write-back.
+    pub(super) async fn merge(&self, responses: &Responses) -> Result<Object, RequestError> {
+        let (key, (object, stale)) = (&self.key_read.key, responses.compare().map_err(decode_error)?);
         let mut write_back = None;
         // Only ring members repair. `installed.me` is `None` in a non-member, such as a backup job. Tombstone collection does not
         // wait for non-members, so if they repaired, they could resurrect deleted keys.
         if (!stale.is_empty() || responses.is_lease_holder_missing) && self.installed.me.is_some() {
             let encoded = object.encode();
             if responses.is_strict && object.is_winner_plain_write() {
-                write_back = Some(Replication::write_back(&self.cluster, &self.installed, &key_read.key, encoded));
+                write_back = Some(Replication::write_back(&self.cluster, &self.installed, key, encoded));
             } else {
-                stale.into_iter().for_each(|member| self.repair(member, key_read, encoded.clone()));
+                stale.into_iter().for_each(|member| self.repair(member, encoded.clone()));
             }
         }
         // Hide the values that `FLUSHDB` or `FLUSHALL` has deleted, but that are still stored.
-        Merged { object: Ok(self.cluster.replica.without_flushed(&key_read.key, object)), write_back }
-    }
-
-    /// Returns the merged object and the stale replicas.
-    fn compare(&self, index: usize, responses: &Responses) -> Result<(Object, Vec<MemberIndex>), CodecError> {
-        let local_copy = self
-            .local_objects
-            .as_ref()
-            .map(|local_objects| local_objects[index].value.clone())
-            .unwrap_or_default();
-        if responses.objects.iter().all(|(_, objects)| objects.is_empty()) {
-            return Ok((decode_object(local_copy)?, Vec::new()));
+        let object = self.cluster.replica.without_flushed(key, object);
+        if let Some(write_back) = write_back {
+            Box::pin(write_back.wait_for_write_back()).await?;
         }
-        let copy_of = |(member, objects): &(MemberIndex, Vec<found::Object>)| {
-            let differing = objects.iter().find(|found| found.index as usize == index);
-            (*member, differing.map_or_else(|| local_copy.clone(), |found| found.object.clone()))
-        };
-        let copies: Vec<(MemberIndex, Bytes)> = responses.objects.iter().map(copy_of).collect();
-        let first = copies.first().map(|(_, object)| object.clone()).unwrap_or_default();
-        if copies.iter().all(|(_, object)| object.as_ptr() == first.as_ptr() || *object == first) {
-            return Ok((decode_object(first)?, Vec::new()));
-        }
-        let mut merged = Object::default();
-        for (_, object) in &copies {
-            merged = merged.merge(&decode_object(object.clone())?);
-        }
-        let encoded = merged.encode();
-        Ok((merged, copies.iter().filter(|(_, object)| *object != encoded).map(|(member, _)| *member).collect()))
+        Ok(object)
     }
 
     /// Sends the merged object to a stale replica in the background.
-    fn repair(&self, member: MemberIndex, key_read: &KeyRead, merged: Bytes) {
-        let &KeyRead { ref key, token, placement_epoch, .. } = key_read;
+    fn repair(&self, member: MemberIndex, merged: Bytes) {
+        let KeyRead { ref key, token, placement_epoch, .. } = self.key_read;
         // The guard delays tombstone collection until the repair ends, so that the repair cannot resurrect a deleted key.
         let (key, guard) = (key.clone(), self.operation.clone());
         if self.installed.me == Some(member) {

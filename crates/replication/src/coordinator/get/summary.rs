@@ -8,7 +8,7 @@ use super::repair::Responses;
 use super::{QuorumRead, decode_object};
 use crate::coordinator::Coordinator;
 use crate::replica::{HashedValue, Replica, storage_key};
-use annulus_proto::v1::found::{self, Summary};
+use annulus_proto::v1::found::Summary;
 use annulus_store::{Objects, Snapshot, is_page, placeholder_actor, referenced_collections};
 use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
@@ -101,10 +101,9 @@ impl QuorumRead {
         let Some(hash) = summaries.first().map(|(_, summary)| summary.hash) else {
             return Conclusion::Objects(responses);
         };
-        // Only reads of a single key request summaries.
-        let (key, token) = (&self.keys[0].key, self.keys[0].token);
-        let objects = || responses.objects.iter().flat_map(|(_, objects)| objects);
-        let has_hash = |found: &found::Object| item_hash(&storage_key(token, key), &found.object) == hash;
+        let (key, token) = (&self.key_read.key, self.key_read.token);
+        let objects = || responses.objects.iter().map(|(_, object)| object);
+        let has_hash = |object: &Bytes| item_hash(&storage_key(token, key), object) == hash;
         let are_equal = summaries.iter().all(|(_, summary)| summary.hash == hash) && objects().all(has_hash);
         if !are_equal {
             return Conclusion::NeedsObjects;
@@ -116,7 +115,7 @@ impl QuorumRead {
             return Conclusion::Reply(summary.reply.clone());
         }
         let Some(object) = objects().next().cloned() else { return Conclusion::NeedsObjects };
-        responses.objects.extend(summaries.into_iter().map(|(member, _)| (member, vec![object.clone()])));
+        responses.objects.extend(summaries.into_iter().map(|(member, _)| (member, object.clone())));
         Conclusion::Objects(responses)
     }
 }

@@ -393,15 +393,11 @@ impl<'a> Leader<'a> {
             cluster.replica.read_leases.drop_slot(placement.slot);
         }
         let decided = placement.paxos_message(&Message::Decided(batch), cluster.replica.now());
-        // This guard makes a shutdown of this node wait for the replies.
-        let guard = cluster.replica.grace_period_guard();
         for member in self.proposer.replicas().into_iter().filter(|&member| placement.installed.me != Some(member))
         {
             if let Some(peer) = cluster.peers.by_index(member) {
                 // If this message is lost, the replica learns the decision from the next proposal or through recovery.
-                let (guard, no_key) = (guard.clone(), Bytes::new());
-                let _ = peer
-                    .send(no_key, placement.placement_epoch, Operation::Paxos(decided.clone()), |_| drop(guard));
+                peer.notify(placement.placement_epoch, Operation::Paxos(decided.clone()));
             }
         }
         match immediate_result {

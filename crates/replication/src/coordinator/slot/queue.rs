@@ -165,7 +165,8 @@ impl Transactions {
     /// Runs the next batch in a separate task, so that a client's disconnection does not cancel it. This function is neither generic
     /// nor `async`, so that the code of batches is generated only in this crate.
     fn spawn_batch(self: &Arc<Self>, slot: u16) {
-        tokio::spawn(self.clone().run_next_batch(slot));
+        // Without the box, the runtime would copy the large future several times.
+        tokio::spawn(Box::pin(self.clone().run_next_batch(slot)));
     }
 
     /// Puts transactions back at the front of their queue.

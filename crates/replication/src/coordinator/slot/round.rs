@@ -188,7 +188,7 @@ impl<'a> Round<'a> {
         let (slot, placement_epoch) = (self.placement.slot, self.placement.placement_epoch);
         // This guard keeps garbage collection from removing tombstones while the task may still store an older value of a key.
         let operation = transactions.cluster.replica.grace_period_guard();
-        tokio::spawn(async move {
+        tokio::spawn(Box::pin(async move {
             let _operation = operation;
             let answered = match transactions.answer_as_replica(slot, message, placement_epoch).await {
                 Ok((answer, Some(durable))) => durable.await.map(|()| answer).map_err(ReplicaError::from),
@@ -196,7 +196,7 @@ impl<'a> Round<'a> {
             };
             let refusal = |error| Response::Refusal(transactions.cluster.error_reply(error).into());
             inbox.push(me, answered.map_or_else(refusal, Response::Answer));
-        });
+        }));
     }
 
     /// Waits for the next response. `Err` holds a reply that is not a Paxos answer. Returns `None` once all replicas have responded.

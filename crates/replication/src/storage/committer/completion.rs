@@ -82,6 +82,11 @@ impl Submitted {
         completion.wait()
     }
 
+    /// Whether both have the same outcome, because they are part of one commit.
+    pub(crate) fn shares_commit_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.completion, &other.completion)
+    }
+
     /// Registers a listener for the outcome. Calls it immediately if the outcome is already known.
     pub(crate) fn add_listener(self, listener: Arc<dyn CommitListener>) {
         let mut waiters = self.completion.waiters.lock();

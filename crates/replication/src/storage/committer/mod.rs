@@ -265,12 +265,17 @@ impl Committer {
     /// and `failed_batches` after it. If the number has grown, the value that was read may have been rolled back.
     pub async fn wait_for_rollbacks(&self) -> u64 {
         loop {
-            let rolled_back = self.0.shared.rolled_back.load(Ordering::Acquire);
-            if rolled_back == self.failed_batches() {
+            if let Some(rolled_back) = self.finished_rollbacks() {
                 return rolled_back;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Like [`Self::wait_for_rollbacks`], but returns `None` instead of waiting.
+    pub(crate) fn finished_rollbacks(&self) -> Option<u64> {
+        Some(self.0.shared.rolled_back.load(Ordering::Acquire))
+            .filter(|&rolled_back| rolled_back == self.failed_batches())
     }
 
     /// Returns whether the disk is believed to have space for new data. Costs one atomic load unless the disk is full.

@@ -21,6 +21,6 @@ impl Transactions {
             let outcome = self.run_transaction(vec![key.clone()], transaction).await?;
             Ok(Coordinated { outcome, ..Coordinated::default() })
         };
-        self.cluster.serve_forwarded(execution).await
+        self.cluster.serve_forwarded(Box::pin(execution)).await
     }
 }
