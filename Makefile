@@ -359,7 +359,7 @@ crds: ## Generate the chart's CRDs, which crds/ links to, from the operator's ty
 		{ print > ("charts/annulus/files/" kind ".annulus.dev.yaml") }'
 
 .PHONY: bench
-bench: ## All figures of docs/performance.md, in one run of over an hour. Needs root
+bench: ## All figures of docs/performance.md, in one run of about two hours. Needs root
 	$(BENCH_TOOLS)
 	$(BUILD) --profile fast --bin annulus-node --bin annulus-bench
 	bench/run.sh '$(CARGO_TARGET_DIR)/fast/annulus-bench'
@@ -379,7 +379,8 @@ bench-short: ## Smoke-test the benchmarks with the debug binaries; does not meas
 	$(BUILD) --bin annulus-node --bin annulus-bench
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' compare --keys 5000 --seconds 0.5 --rounds 1 --strict
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' commands --keys 2000 --seconds 0.2 --rounds 1
-	'$(CARGO_TARGET_DIR)/debug/annulus-bench' growth --nodes 4 --cpu-percent 25 --keys 2000 --seconds 0.5 --rounds 1
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' growth --nodes 3,4 --clients 24 --cpu-percent 25 --keys 2000 --seconds 0.5 --rounds 1
+	'$(CARGO_TARGET_DIR)/debug/annulus-bench' ycsb "$$(bench/ycsb/install.sh)" --sync group --records 200 --warm-up-seconds 0 --seconds 0.5 --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' archive --clients 4 --keys 500 --interval 0.5 --intervals 2 --rounds 1 --megabytes 1 --worker-megabytes 2
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' trips --rounds 1
 	'$(CARGO_TARGET_DIR)/debug/annulus-bench' queues --workers 20 --jobs 50 --consumers 200 --keys 2000 --rounds 1

@@ -5,7 +5,7 @@
 set -euo pipefail
 
 program=$1 failed=()
-# `demand overload` opens thousands of connections.
+# `growth` and `demand overload` open thousands of connections.
 ulimit -Sn hard
 data=$(mktemp -d)
 trap 'rm -rf "$data"' EXIT
@@ -18,8 +18,9 @@ run() {
 run commands
 run commands --clients 1 --seconds 1 --only GET,SET,INCR
 run compare --only 'put,50/50,get,put ×16,get ×16'
-run compare --only put,get --systems annulus,insecure,large --any-node --keys 20000
-run growth --svg docs/growth.svg
+run compare --only put,get --systems annulus,insecure --keys 20000
+run ycsb "$(bench/ycsb/install.sh)"
+run growth
 run trips
 run transactions --seconds 3
 run pipelines

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints the shell and Python scripts, and type-checks the ring page's JavaScript. Also checks the Go code in tests/checker with gofmt,
+# Lints the shell and Python scripts, and type-checks the ring page's JavaScript. Also checks the Go code of the checker and the YCSB client with gofmt,
 # go vet and go test. Installs missing tools, except for Go.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
@@ -26,10 +26,11 @@ command -v go >/dev/null || {
   echo 'tests/checker needs Go 1.25 or newer (https://go.dev/dl)' >&2
   exit 1
 }
-unformatted=$(gofmt -d tests/checker) && [[ -z $unformatted ]] || {
+unformatted=$(gofmt -d tests/checker bench/ycsb) && [[ -z $unformatted ]] || {
   echo "$unformatted"
   exit_code=1
 }
 go vet -C tests/checker . || exit_code=1
+go vet -C bench/ycsb . || exit_code=1
 go test -C tests/checker . || exit_code=1
 exit "$exit_code"

@@ -3,7 +3,7 @@
 //! The archiver shares the machine with the nodes and the clients, and its bucket is a local directory.
 
 use crate::report::{median, median_and_range};
-use crate::ring::Ring;
+use crate::ring::{Launcher, Ring};
 use crate::rounds::Rounds;
 use crate::systems::{Process, node_binary};
 use crate::transactions::connect;
@@ -236,11 +236,10 @@ struct Cluster {
 impl Cluster {
     /// Starts the ring with this index in `PORTS`. Only the first one logs changed keys.
     fn start(index: usize, nodes: u8) -> Result<Self> {
-        let (directory, port, mut command) = (tempfile::tempdir()?, PORTS[index], Command::new(node_binary()?));
-        command
-            .args(format!("dev --nodes {nodes} --replication-factor {nodes} --resp-port {port} --dir").split(' '));
-        command.arg(directory.path()).args((index == 0).then_some("--key-log"));
-        Ok(Self { ring: Ring::supervise(directory.path().to_owned(), &command)?, port, directory })
+        let (directory, port) = (tempfile::tempdir()?, PORTS[index]);
+        let launcher =
+            Launcher::new(directory.path(), port).option("--nodes", nodes).option("--replication-factor", nodes);
+        Ok(Self { ring: launcher.flags((index == 0).then_some("--key-log")).start()?, port, directory })
     }
 
     /// Writes data of this size, and returns the number of keys.

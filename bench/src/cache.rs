@@ -4,8 +4,8 @@
 use crate::keys::KeySpace;
 use crate::process::{cpu_time, wait_until_idle};
 use crate::report::median;
-use crate::ring::Ring;
-use crate::systems::{Process, connect, node_binary, wait_until_ready};
+use crate::ring::{Launcher, Ring};
+use crate::systems::{Process, connect, wait_until_ready};
 use anyhow::{Context, ensure};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -152,13 +152,11 @@ pub fn run_eviction(arguments: &EvictionArguments) -> anyhow::Result<()> {
 
 impl Writers {
     fn start(directory: &Path, value_bytes: usize, flags: &[&str]) -> anyhow::Result<Self> {
-        let mut command = Command::new(node_binary()?);
-        command.args(["dev", "--resp-port", &PORT.to_string(), "--dir"]).arg(directory).args(flags);
-        let ring = Ring::supervise(directory.to_owned(), &command)?;
-        let nodes = ring.status()?.nodes;
+        let ring = Launcher::new(directory, PORT).flags(flags.iter().copied()).start()?;
+        let status = ring.status()?;
         Ok(Self {
-            addresses: nodes.iter().map(|node| node.resp.clone()).collect(),
-            pids: nodes.iter().filter_map(|node| node.pid).collect(),
+            addresses: status.addresses(),
+            pids: status.pids(),
             values: KeySpace::new(1, value_bytes),
             written: 0,
             _ring: ring,

@@ -1,15 +1,17 @@
-//! Compares the throughput of Annulus, Redis and Kvrocks for common commands. Each of these *systems* runs as three servers. The
+//! Compares the throughput of Annulus, Redis and Kvrocks for common commands. Each of these *systems* keeps three copies. The
 //! client is `redis-benchmark`, connected to the first server.
 
+use crate::load::wait_command;
 use crate::process::cpu_time;
-use crate::report::{median, median_and_range};
-use crate::ring::Ring;
+use crate::report::{median, median_and_range, ratio_and_range};
+use crate::ring::Launcher;
 use crate::rounds::Rounds;
 use crate::systems::{Process, connect, is_installed, node_binary};
 use anyhow::{Context, ensure};
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Instant;
 
@@ -17,7 +19,7 @@ use std::time::Instant;
 const PORT: u16 = 17701;
 const VALUE_BYTES: usize = 200;
 /// Stands for a random number without leading zeros, which `redis-benchmark` cannot generate.
-const OFFSET: &str = "__offset__";
+const NUMBER: &str = "__number__";
 const DOCUMENTS: u32 = 10_000;
 /// The *probe*, the first run of a workload, sends at most this many requests times the pipeline depth. The probe only estimates the rate,
 /// which determines how many requests the next run needs to last `--seconds`.
@@ -28,6 +30,9 @@ const RATE_LIMIT_SCRIPT: &str =
 /// Arguments of `commands`.
 #[derive(clap::Args)]
 pub struct Arguments {
+    /// Number of nodes in each ring of Annulus.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=10))]
+    nodes: u16,
     /// Number of connections.
     #[arg(long, default_value_t = 64)]
     clients: u16,
@@ -67,9 +72,11 @@ struct Workload {
     keys: Option<u32>,
     /// Replaces `--clients`.
     clients: Option<u16>,
+    /// Whether each command is pipelined with a `WAIT` for one replica. It must contain [`NUMBER`].
+    waits: bool,
 }
 
-/// Three servers, each with a copy of all data.
+/// The servers of one store.
 struct System {
     name: String,
     port: u16,
@@ -127,7 +134,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         });
         let ratios = systems[1..].iter().map(|system| {
             let Some(system) = column(system) else { return String::from(" |") };
-            format!(" {} |", median_and_range(rounds.iter().map(|round| round[0].rate / round[system].rate), 2))
+            format!(" {} |", ratio_and_range(rounds.iter().map(|round| (round[0].rate, round[system].rate))))
         });
         println!("| {} |{}", workload.name, cells.chain(ratios).collect::<String>());
     }
@@ -136,6 +143,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 
 fn workloads() -> Vec<Workload> {
     let value = random_value();
+    // A store may skip a write that changes nothing.
+    let changing_value = format!("{:.VALUE_BYTES$}", format!("__rand_int__{value}"));
     let pairs: String = (0..10).map(|at| format!(" m{at}:__rand_int__ v")).collect();
     let script = ["EVAL", RATE_LIMIT_SCRIPT, "1", "limit:__rand_int__"].map(String::from).to_vec();
     let item = |id| format!(r#"{{"id":{id},"price":9.95,"tags":["a","b"],"name":"{}"}}"#, &random_value()[..50]);
@@ -152,7 +161,17 @@ fn workloads() -> Vec<Workload> {
         Workload::new("SET ×16", 16, &format!("SET key:__rand_int__ {value}")),
         Workload::new("MSET of 10 keys", 1, &format!("MSET{pairs}")),
         Workload::new("INCR", 1, "INCR counter:__rand_int__"),
-        Workload::new("HSET", 1, &format!("HSET hash:__rand_int__ field {value}")),
+        Workload {
+            // Let the replicas catch up with the earlier rows.
+            setup: ["INCR counter", "WAIT 2 60000"].map(String::from).into(),
+            waits: true,
+            ..Workload::new("INCR and WAIT 1", 1, &format!("INCR counter:{NUMBER}"))
+        },
+        Workload::new("HSET", 1, &format!("HSET hash:__rand_int__ field {changing_value}")),
+        Workload {
+            keys: Some(1 << 30),
+            ..Workload::new("HSET of new keys", 1, &format!("HSET new:__rand_int__ field {value}"))
+        },
         Workload::new("HGETALL", 1, "HGETALL hash:__rand_int__"),
         Workload::new("LPUSH to one key", 1, &format!("LPUSH queue {value}")),
         Workload::new("ZADD to one key", 1, "ZADD board __rand_int__ member:__rand_int__"),
@@ -162,7 +181,7 @@ fn workloads() -> Vec<Workload> {
         Workload {
             setup: vec![format!("SETBIT bitmap {} 1", 1 << 30)],
             keys: Some(1 << 30),
-            ..Workload::new("SETBIT below 2³⁰", 1, &format!("SETBIT bitmap {OFFSET} 1"))
+            ..Workload::new("SETBIT below 2³⁰", 1, &format!("SETBIT bitmap {NUMBER} 1"))
         },
         // Kvrocks rewrites the whole filter for each item. Many requests would fill the disk, and its compactions would disturb later rows.
         Workload {
@@ -188,6 +207,7 @@ impl Workload {
             setup: Vec::new(),
             keys: None,
             clients: None,
+            waits: false,
         }
     }
 
@@ -206,14 +226,14 @@ impl Workload {
 
 impl Arguments {
     fn start_all(&self, directory: &Path) -> anyhow::Result<Vec<System>> {
-        let mut systems = vec![System::annulus("Annulus", &node_binary()?, directory, PORT)?];
+        let mut systems = vec![System::annulus("Annulus", &node_binary()?, self.nodes, directory, PORT)?];
         let next_port = |systems: &[System]| systems.last().map_or(PORT, |last| last.port + 10);
         for program in &self.baseline {
             let name = program.file_name().unwrap_or_default().to_string_lossy();
-            systems.push(System::annulus(&name, program, directory, next_port(&systems))?);
+            systems.push(System::annulus(&name, program, self.nodes, directory, next_port(&systems))?);
         }
         if is_installed(&self.kvrocks) {
-            let options = ["--rocksdb.write_options.sync", "yes"];
+            let options = ["--rocksdb.write_options.sync", "yes", "--replication-group-sync", "yes"];
             systems.push(System::replicated("Kvrocks", &self.kvrocks, &options, directory, next_port(&systems))?);
         }
         if is_installed(&self.redis) {
@@ -264,7 +284,7 @@ impl Arguments {
     fn measure(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<Measurement> {
         let requests = requests.max(f64::from(u32::from(self.clients_for(workload)) * workload.pipeline)).round();
         let before = cpu_time(&system.pids)?;
-        let rate = match workload.command.iter().any(|word| word == OFFSET) {
+        let rate = match workload.command.iter().any(|word| word.contains(NUMBER)) {
             true => self.run_threads(system, workload, requests)?,
             false => self.run_redis_benchmark(system, workload, requests)?,
         };
@@ -275,20 +295,29 @@ impl Arguments {
     /// Sends requests from one thread for each connection, without pipelining. Returns the rate.
     fn run_threads(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<f64> {
         let (sent, started, address) = (AtomicU32::new(0), Instant::now(), address(system.port));
+        // Stop the clock with the first client, because the last `WAIT` of Kvrocks may take until its next ping.
+        let elapsed = OnceLock::new();
         let client = || -> anyhow::Result<()> {
             let mut connection = connect(&address)?;
             while f64::from(sent.fetch_add(1, Relaxed)) < requests {
-                let offset = rand::random_range(0..workload.keys.unwrap_or(self.keys)).to_string();
-                let words = workload.command.iter().map(|word| if word == OFFSET { &offset } else { word });
-                redis::Cmd::new().arg(Vec::from_iter(words)).exec(&mut connection)?;
+                let number = rand::random_range(0..workload.keys.unwrap_or(self.keys)).to_string();
+                let words = workload.command.iter().map(|word| word.replace(NUMBER, &number));
+                let mut pipeline = redis::pipe();
+                pipeline.add_command(redis::Cmd::new()).arg(Vec::from_iter(words)).ignore();
+                if workload.waits {
+                    pipeline.add_command(wait_command());
+                }
+                ensure!(pipeline.query::<Vec<u32>>(&mut connection)? != [0], "{address}: WAIT timed out");
             }
+            elapsed.get_or_init(|| started.elapsed());
             Ok(())
         };
         std::thread::scope(|scope| {
             let threads: Vec<_> = (0..self.clients_for(workload)).map(|_| scope.spawn(client)).collect();
             threads.into_iter().try_for_each(|thread| thread.join().ok().context("a client panicked")?)
         })?;
-        Ok(requests / started.elapsed().as_secs_f64())
+        let completed = requests + 1.0 - f64::from(self.clients_for(workload));
+        Ok(completed / elapsed.get().context("there are no clients")?.as_secs_f64())
     }
 
     /// Returns the rate that `redis-benchmark` reports.
@@ -307,13 +336,12 @@ impl Arguments {
 }
 
 impl System {
-    /// Starts three Annulus nodes with `annulus-node dev`, and waits until they are ready.
-    fn annulus(name: &str, program: &Path, directory: &Path, port: u16) -> anyhow::Result<Self> {
-        let (mut command, directory) = (Command::new(program), directory.join(port.to_string()));
-        command.args(["dev", "--nodes", "3", "--resp-port", &port.to_string(), "--dir"]).arg(&directory);
-        let ring = Ring::supervise(directory, &command)?;
-        let pids = ring.status()?.nodes.iter().filter_map(|node| node.pid).collect();
-        Ok(Self { name: name.to_owned(), port, pids, _owner: Box::new(ring) })
+    fn annulus(name: &str, program: &Path, nodes: u16, directory: &Path, port: u16) -> anyhow::Result<Self> {
+        let ring = Launcher::new(directory.join(port.to_string()), port)
+            .program(program)
+            .option("--nodes", nodes)
+            .start()?;
+        Ok(Self { name: name.to_owned(), port, pids: ring.status()?.pids(), _owner: Box::new(ring) })
     }
 
     /// Starts a primary and two replicas of Redis or Kvrocks.

@@ -6,8 +6,9 @@
 use crate::keys::KeySpace;
 use crate::load::{self, Distribution, Mix, Outcome, RunSettings, Workload, WriteCommand};
 use crate::report::{self, Row};
+use crate::ring::Launcher;
 use crate::rounds::Rounds;
-use crate::systems::{self, Annulus, FsyncPolicy, System, WaitMode};
+use crate::systems::{self, FsyncPolicy, System, WaitMode};
 use anyhow::Context;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,14 +24,6 @@ const ANNULUS: &str = "Annulus";
 const READ_ONE: &str = "Annulus, r = 1";
 /// Port of the first node of the ring without TLS between its nodes.
 const INSECURE_PORT: u16 = 17121;
-/// Port of the first node of the twelve-node ring.
-const LARGE_PORT: u16 = 17141;
-/// Name of the twelve-node ring.
-const LARGE: &str = "Annulus, 12 nodes";
-/// Name of the default ring when it is used by non-cluster clients.
-const ANY_NODE: &str = "Annulus, any node";
-/// Name of the twelve-node ring when it is used by non-cluster clients.
-const LARGE_ANY_NODE: &str = "Annulus, 12 nodes, any node";
 
 /// Arguments of `compare`.
 #[derive(clap::Args)]
@@ -53,8 +46,8 @@ pub struct Arguments {
     /// Workloads to run, by name. Default: all.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Systems to run: annulus, redis (appendfsync always), everysec (Redis with appendfsync everysec), etcd, insecure (Annulus
-    /// without TLS between nodes), or large (Annulus with twelve nodes).
+    /// Systems to run: annulus, redis (appendfsync always), everysec (Redis with appendfsync everysec), etcd, or insecure (Annulus
+    /// without TLS between nodes).
     #[arg(long, value_delimiter = ',', default_values_t = ["annulus", "redis", "everysec", "etcd"].map(String::from))]
     systems: Vec<String>,
     /// Number of replicas for each of Redis Cluster's three primaries: 1 or 2.
@@ -64,9 +57,6 @@ pub struct Arguments {
     /// times out.
     #[arg(long)]
     one_node_down: bool,
-    /// Also measure Annulus with non-cluster clients, each of which sends all requests to one node.
-    #[arg(long)]
-    any_node: bool,
     /// Directory for the data, on the disk to measure. Default: the system's temporary directory.
     #[arg(long)]
     directory: Option<PathBuf>,
@@ -133,20 +123,12 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
         std::fs::write(path, pids.join(","))?;
     }
     add_pipelined_wait(&mut systems);
-    if arguments.any_node {
-        let non_cluster =
-            |(ring, name)| Some(systems.iter().find(|system| system.name == ring)?.with_non_cluster_clients(name));
-        let variants: Vec<System> =
-            [(ANNULUS, ANY_NODE), (LARGE, LARGE_ANY_NODE)].into_iter().filter_map(non_cluster).collect();
-        systems.extend(variants);
-    }
     let mut rows = Vec::new();
     for &load in &loads {
         measure_alternately(&systems, &keys, load, settings, arguments.rounds, &mut rows).await?;
     }
     report::print_table(&rows);
     report::print_ratios(&rows);
-    report::print_scaling_efficiency(&rows, [(ANNULUS, LARGE), (ANY_NODE, LARGE_ANY_NODE)]);
     if let Some(path) = &arguments.svg {
         std::fs::write(path, report::chart(&rows)).with_context(|| format!("writing {}", path.display()))?;
     }
@@ -206,25 +188,17 @@ fn start(
     keys: &KeySpace,
     with_read_one: bool,
 ) -> anyhow::Result<Vec<System>> {
-    let directory = data_dir.join("annulus");
-    let annulus = Annulus { directory, nodes: 3, port: PORT, r: 2, n: 3, insecure: false, name: ANNULUS };
+    let annulus = |name, port: u16, flag: Option<&str>| {
+        Launcher::new(data_dir.join(port.to_string()), port).flags(flag).start()?.into_system(name, keys)
+    };
     let mut started = Vec::new();
     for system in &arguments.systems {
         if system == "annulus" && with_read_one {
-            let directory = data_dir.join("annulus-single");
-            let read_one = Annulus { directory, port: READ_ONE_PORT, r: 1, name: READ_ONE, ..annulus.clone() };
-            started.push(read_one.start(keys)?);
+            started.push(annulus(READ_ONE, READ_ONE_PORT, Some("--read=1"))?);
         }
         started.push(match system.as_str() {
-            "annulus" => annulus.start(keys)?,
-            "insecure" => {
-                let (directory, name) = (data_dir.join("insecure"), "Annulus, no TLS");
-                Annulus { directory, port: INSECURE_PORT, insecure: true, name, ..annulus.clone() }.start(keys)?
-            }
-            "large" => {
-                let directory = data_dir.join("large");
-                Annulus { directory, nodes: 12, port: LARGE_PORT, name: LARGE, ..annulus.clone() }.start(keys)?
-            }
+            "annulus" => annulus(ANNULUS, PORT, None)?,
+            "insecure" => annulus("Annulus, no TLS", INSECURE_PORT, Some("--insecure"))?,
             "redis" => systems::redis_cluster(data_dir, keys, arguments.redis_replicas, FsyncPolicy::Always)?,
             "everysec" => {
                 systems::redis_cluster(data_dir, keys, arguments.redis_replicas, FsyncPolicy::EverySecond)?
@@ -256,8 +230,7 @@ async fn measure_alternately(
             let is_irrelevant = system.name == READ_ONE && load.mix != Mix::Get;
             // etcd has neither pipelining nor scripts.
             let is_unsupported = system.name == "etcd" && (load.pipeline_depth > 1 || load.mix.is_atomic());
-            let is_non_cluster = [ANY_NODE, LARGE_ANY_NODE].contains(&system.name);
-            if is_duplicate || is_irrelevant || is_unsupported || (is_non_cluster && load.mix.is_atomic()) {
+            if is_duplicate || is_irrelevant || is_unsupported {
                 continue;
             }
             let outcome = load::run(system, keys, load, settings).await?;

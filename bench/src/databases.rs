@@ -3,12 +3,11 @@
 
 use crate::keys::KeySpace;
 use crate::report::median;
-use crate::ring::Ring;
-use crate::systems::{connect, node_binary};
+use crate::ring::{Launcher, Ring};
+use crate::systems::connect;
 use anyhow::{Context, ensure};
 use redis::{Connection, cmd};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Instant;
 
 /// RESP ports of the first nodes of the measured ring and of the baseline.
@@ -73,12 +72,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 
 /// Starts a ring, writes the keys that it lacks, and returns it with a client of the small database.
 fn start(directory: &Path, port: u16, keys: u32, other_keys: u32) -> anyhow::Result<(Ring, Connection)> {
-    // The status of an earlier run would say that the ring is ready.
-    let _ = std::fs::remove_file(directory.join("status.json"));
-    let mut command = Command::new(node_binary()?);
-    command.arg("dev").arg("--dir").arg(directory);
-    command.args(["--nodes", "3", "--partitions", "1024", "--resp-port", &port.to_string()]);
-    let ring = Ring::supervise(directory.to_owned(), &command)?;
+    let ring = Launcher::new(directory, port).option("--partitions", 1024).start()?;
     let (mut client, values) = (connect(&ring.status()?.nodes[0].resp)?, KeySpace::new(0, VALUE_BYTES));
     for (database, count) in [(0, other_keys), (SMALL_DATABASE, keys)] {
         cmd("SELECT").arg(database).exec(&mut client)?;

@@ -5,8 +5,8 @@
 
 use crate::process::peak_resident_bytes;
 use crate::report::median;
-use crate::ring::Ring;
-use crate::systems::{Process, node_binary};
+use crate::ring::{Launcher, Ring};
+use crate::systems::Process;
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use redis::{Connection, cmd};
@@ -216,12 +216,12 @@ fn start_ring(directory: &Path, memory_bytes: usize) -> anyhow::Result<(Ring, Ta
     let acl_file = directory.join("default.acl");
     std::fs::write(&acl_file, "user default on nopass ~* &* +@all\n")?;
     let directory = directory.join("ring");
-    let mut command = Command::new("env");
-    command.arg(format!("ANNULUS_MEMORY_BYTES={memory_bytes}")).arg(node_binary()?);
-    command.arg("dev").arg("--dir").arg(&directory).arg("--acl-file").arg(acl_file);
-    command.args(["--nodes", "4", "--partitions", "16", "--resp-port", &PORT.to_string()]);
     let users_file = directory.join("tls/users.acl");
-    let ring = Ring::supervise(directory, &command)?;
+    let ring = Launcher::new(directory, PORT)
+        .variable("ANNULUS_MEMORY_BYTES", memory_bytes)
+        .option("--acl-file", acl_file.display())
+        .flags(["--nodes", "4", "--partitions", "16"])
+        .start()?;
     let address = ring.status()?.nodes.first().context("the ring has no nodes")?.resp.clone();
     let large_key = find_remote_key(&mut connect(&address)?)?;
     Ok((ring, Target::populate(address, large_key, Some(users_file))?))

@@ -30,6 +30,7 @@ mod sizes;
 mod systems;
 mod transactions;
 mod trips;
+mod ycsb;
 
 use clap::{Parser, Subcommand};
 use std::process::ExitCode;
@@ -51,6 +52,8 @@ enum Benchmark {
     Commands(commands::Arguments),
     /// Compare Annulus with Redis Cluster and etcd under the same workloads.
     Compare(compare::Arguments),
+    /// Compare with Apache Cassandra under the workloads of YCSB.
+    Ycsb(ycsb::Arguments),
     /// Compare job queue and cache workloads with Redis: blocked workers, a large consumer group, and FLUSHDB.
     Queues(queues::Arguments),
     /// Compare atomic cross-slot transactions with slot-by-slot execution, and with keys that share a hash tag.
@@ -65,7 +68,7 @@ enum Benchmark {
     Sizes(sizes::Arguments),
     /// Count the round trips between nodes and the disk syncs for which a client waits.
     Trips(trips::Arguments),
-    /// Measure throughput and CPU time by ring size, for plain, sidecar and cluster clients. Needs root.
+    /// Measure throughput and CPU time by ring size, for standalone, sidecar and cluster clients. Needs root.
     Growth(growth::Arguments),
     /// Scale a ring under load, and measure the bytes moved, the transfer rate and the clients' latency.
     Moves(moves::Arguments),
@@ -97,6 +100,7 @@ fn main() -> ExitCode {
 fn run(benchmark: Benchmark) -> anyhow::Result<()> {
     match benchmark {
         Benchmark::Commands(arguments) => commands::run(&arguments),
+        Benchmark::Ycsb(arguments) => ycsb::run(&arguments),
         Benchmark::Archive(arguments) => archive::run(&arguments),
         Benchmark::Moves(arguments) => moves::run(&arguments),
         Benchmark::Sessions(arguments) => sessions::run(&arguments),

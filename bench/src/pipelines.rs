@@ -5,7 +5,7 @@
 
 use crate::keys::KeySpace;
 use crate::report::median;
-use crate::ring::Ring;
+use crate::ring::{Launcher, Ring};
 use crate::systems::node_binary;
 use anyhow::{Context, anyhow, bail, ensure};
 use rand::rngs::SmallRng;
@@ -13,7 +13,6 @@ use rand::{Rng, SeedableRng};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// RESP ports of the first nodes of the measured ring and of the baseline.
@@ -114,10 +113,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 fn start_ring(program: &Path, order: &str, directory: &Path, port: u16) -> anyhow::Result<Ring> {
-    let (directory, mut command) = (directory.join(order), Command::new("env"));
-    command.arg(format!("ANNULUS_PIPELINE_ORDER={order}")).arg(program).arg("dev").arg("--dir").arg(&directory);
-    command.args(["--nodes", "3", "--resp-port", &port.to_string()]);
-    Ring::supervise(directory, &command)
+    Launcher::new(directory.join(order), port).program(program).variable("ANNULUS_PIPELINE_ORDER", order).start()
 }
 
 impl Workload {

@@ -3,7 +3,8 @@
 use crate::keys::KeySpace;
 use crate::load;
 use crate::report::median;
-use crate::systems::{self, Annulus, FsyncPolicy, RespTarget, System, Target};
+use crate::ring::Launcher;
+use crate::systems::{self, FsyncPolicy, RespTarget, System, Target};
 use anyhow::{Context, bail, ensure};
 use redis::{Connection, cmd};
 use std::sync::Arc;
@@ -57,10 +58,8 @@ pub struct Arguments {
 pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
     let keys = KeySpace::new(arguments.keys, VALUE_BYTES);
-    let (directory, name) = (data_dir.path().join("annulus"), "Annulus");
-    let annulus = Annulus { directory, nodes: 3, port: PORT, r: 2, n: 3, insecure: false, name };
     let systems = [
-        annulus.start(&keys)?,
+        Launcher::new(data_dir.path().join("annulus"), PORT).start()?.into_system("Annulus", &keys)?,
         systems::redis_cluster(data_dir.path(), &keys, REDIS_REPLICAS, FsyncPolicy::Always)?,
     ];
     println!(

@@ -15,7 +15,8 @@ pub struct CpuQuota {
 }
 
 impl CpuQuota {
-    pub fn new(pid: u32, percent: u32) -> anyhow::Result<Self> {
+    /// Limits a process. Up to 100%, also [pins](Self::pin) it to `cpu`.
+    pub fn new(pid: u32, percent: u32, cpu: usize) -> anyhow::Result<Self> {
         // As for memory in `large`, the parent is this process's own cgroup in version 1, and the root in version 2.
         let own_cgroups = fs::read_to_string("/proc/self/cgroup")?;
         let version_1 =
@@ -32,12 +33,15 @@ impl CpuQuota {
             fs::write(quota.path.join("cpu.max"), format!("{micros} {PERIOD_MICROS}"))?;
         }
         fs::write(quota.path.join("cgroup.procs"), pid.to_string())?;
+        if percent <= 100 {
+            quota.pin(cpu)?;
+        }
         Ok(quota)
     }
 
     /// Runs all threads on one CPU, modulo their number. The kernel gives a CPU 5 ms of the quota at a time, so with a smaller quota,
     /// one busy thread would starve those on other CPUs.
-    pub fn pin(&self, cpu: usize) -> anyhow::Result<()> {
+    fn pin(&self, cpu: usize) -> anyhow::Result<()> {
         let cpu = cpu % std::thread::available_parallelism()?;
         let output = Command::new("taskset").args(["-acp", &cpu.to_string(), &self.pid.to_string()]).output()?;
         ensure!(output.status.success(), "taskset: {}", String::from_utf8_lossy(&output.stderr));

@@ -1,8 +1,10 @@
 //! Runs a ring on this machine, and scales it. `annulus-node dev` is the *supervisor*, which starts one process per node.
 
+use crate::keys::KeySpace;
 use crate::process::wait_until_idle;
-use crate::systems::{Process, node_binary};
-use anyhow::{bail, ensure};
+use crate::systems::{Process, System, node_binary};
+use anyhow::{Context, bail, ensure};
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -10,10 +12,19 @@ use std::time::{Duration, Instant};
 /// Timeout for a rebalance, and for the nodes to become idle.
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// The settings of a ring. Those that are not set have the defaults of `annulus-node dev`.
+#[must_use]
+pub struct Launcher {
+    wrapper: Command,
+    program: Option<PathBuf>,
+    directory: PathBuf,
+    flags: Vec<String>,
+}
+
 /// A running ring.
 pub struct Ring {
     directory: PathBuf,
-    _supervisor: Process,
+    supervisor: Process,
 }
 
 /// The contents of the supervisor's `status.json`.
@@ -73,38 +84,72 @@ impl Status {
     pub fn pids(&self) -> Vec<u32> {
         self.nodes.iter().filter_map(|node| node.pid).collect()
     }
+
+    /// Returns the nodes' addresses for Redis clients.
+    pub fn addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.resp.clone()).collect()
+    }
 }
 
-impl Ring {
-    /// Starts a ring with `nodes` nodes and the replication factor `n`. `port` is the client port of the first node.
-    /// `bytes_per_second_max` limits the rate of rebalancing, and `insecure` disables TLS.
-    pub fn start(
-        directory: PathBuf,
-        (nodes, n): (usize, u8),
-        port: u16,
-        partitions: u32,
-        bytes_per_second_max: u64,
-        insecure: bool,
-    ) -> anyhow::Result<Self> {
-        let mut command = Command::new(node_binary()?);
-        command.arg("dev").arg("--dir").arg(&directory);
-        command.args(["--nodes", &nodes.to_string(), "--resp-port", &port.to_string()]);
-        command.args(["--replication-factor", &n.to_string(), "--partitions", &partitions.to_string()]);
-        command.args(["--max-bytes-per-second", &bytes_per_second_max.to_string()]);
-        command.args(insecure.then_some("--insecure"));
-        Self::supervise(directory, &command)
+impl Launcher {
+    /// `port` is the Redis port of the first node. The ring serves any data that the directory already contains.
+    pub fn new(directory: impl Into<PathBuf>, port: u16) -> Self {
+        Self::within(Command::new("env"), directory, port)
     }
 
-    /// Runs a command that starts `annulus-node dev` in the directory, and waits until the ring has settled.
-    pub fn supervise(directory: PathBuf, command: &Command) -> anyhow::Result<Self> {
+    /// Like [`Self::new`], through a command that takes the same arguments as `env`.
+    pub fn within(wrapper: Command, directory: impl Into<PathBuf>, port: u16) -> Self {
+        Self { wrapper, program: None, directory: directory.into(), flags: Vec::new() }.option("--resp-port", port)
+    }
+
+    /// Replaces the [default binary](node_binary).
+    pub fn program(self, program: &Path) -> Self {
+        Self { program: Some(program.to_owned()), ..self }
+    }
+
+    pub fn variable(mut self, name: &str, value: impl Display) -> Self {
+        self.wrapper.arg(format!("{name}={value}"));
+        self
+    }
+
+    pub fn option(self, name: &str, value: impl Display) -> Self {
+        self.flags([name, &value.to_string()])
+    }
+
+    pub fn flags<'a>(mut self, flags: impl IntoIterator<Item = &'a str>) -> Self {
+        self.flags.extend(flags.into_iter().map(String::from));
+        self
+    }
+
+    /// Returns the command that runs the supervisor.
+    pub fn command(self) -> anyhow::Result<Command> {
+        let Self { mut wrapper, program, directory, flags } = self;
+        wrapper.arg(program.map_or_else(node_binary, Ok)?).args(["dev", "--dir"]).arg(directory).args(flags);
+        Ok(wrapper)
+    }
+
+    /// Starts the ring, and waits until it has settled.
+    pub fn start(self) -> anyhow::Result<Ring> {
+        let directory = self.directory.clone();
         std::fs::create_dir_all(&directory)?;
-        let mut supervisor = Process::start(command, &directory.join("supervisor.log"))?;
+        // The status of an earlier run would say that the ring is ready.
+        let _ = std::fs::remove_file(directory.join("status.json"));
+        let mut supervisor = Process::start(&self.command()?, &directory.join("supervisor.log"))?;
         supervisor.wait_until_ready("the ring", || {
-            let status = Self::read_status(&directory)?;
+            let status = Ring::read_status(&directory)?;
             ensure!(status.settled && status.nodes.iter().all(|node| node.answers), "the ring has not settled");
             Ok(())
         })?;
-        Ok(Self { directory, _supervisor: supervisor })
+        Ok(Ring { directory, supervisor })
+    }
+}
+
+impl Ring {
+    /// Turns the ring into a target for the load generator.
+    pub fn into_system(self, name: &'static str, keys: &KeySpace) -> anyhow::Result<System> {
+        let status = self.status()?;
+        let seed = status.nodes.first().context("the ring has no nodes")?;
+        System::annulus(name, self.supervisor, &seed.resp, status.pids(), keys)
     }
 
     pub fn status(&self) -> anyhow::Result<Status> {

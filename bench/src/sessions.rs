@@ -1,10 +1,9 @@
 //! Models a session store: writes new, expiring keys as fast as the ring accepts them. Disk use must level off.
 
 use crate::report::disk_chart;
-use crate::ring::Ring;
+use crate::ring::Launcher;
 use crate::systems::connect;
 use anyhow::{Context, ensure};
-use dynamo::ring::COPY_BYTES_PER_SECOND;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use std::os::unix::fs::MetadataExt;
@@ -62,15 +61,11 @@ struct Sample {
 /// Fails if the ring does not start, or a connection fails.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
-    let insecure = false;
-    let ring = Ring::start(
-        data_dir.path().to_owned(),
-        (NODES, REPLICATION_FACTOR),
-        PORT,
-        PARTITIONS,
-        COPY_BYTES_PER_SECOND,
-        insecure,
-    )?;
+    let ring = Launcher::new(data_dir.path(), PORT)
+        .option("--nodes", NODES)
+        .option("--replication-factor", REPLICATION_FACTOR)
+        .option("--partitions", PARTITIONS)
+        .start()?;
     let (nodes, written, failed) = (ring.status()?.nodes, AtomicU64::new(0), AtomicU64::new(0));
     let is_stopped = AtomicBool::new(false);
     let samples = std::thread::scope(|threads| {

@@ -2,10 +2,9 @@
 //! machine does not affect the results.
 
 use crate::process::{cpu_time, resident_bytes};
-use crate::ring::{NodeStatus, Ring};
+use crate::ring::{Launcher, NodeStatus, Ring};
 use crate::systems::{connect, wait_until_ready};
 use anyhow::{Context, ensure};
-use dynamo::ring::COPY_BYTES_PER_SECOND;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::time::{Duration, Instant};
@@ -49,15 +48,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     for &nodes in &arguments.nodes {
         let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
         let started = Instant::now();
-        let insecure = false;
-        let ring = Ring::start(
-            data_dir.path().to_owned(),
-            (nodes, REPLICATION_FACTOR),
-            PORT,
-            arguments.partitions,
-            COPY_BYTES_PER_SECOND,
-            insecure,
-        )?;
+        let ring = Launcher::new(data_dir.path(), PORT)
+            .option("--nodes", nodes)
+            .option("--replication-factor", REPLICATION_FACTOR)
+            .option("--partitions", arguments.partitions)
+            .start()?;
         let (ready_seconds, pids) = (started.elapsed().as_secs_f64(), pids(&ring)?);
         let startup_cpu = cpu_time(&pids)?.as_secs_f64();
         std::thread::sleep(SETTLE_TIME);

@@ -3,12 +3,11 @@
 //! Most baselines run the same workload on a second local cluster (a `Ring`) in `Batch` mode, where `EXEC` is not atomic across
 //! hash slots. The baselines of the scripts run a different workload on the atomic cluster.
 
-use crate::ring::Ring;
+use crate::ring::{Launcher, Ring};
 use crate::systems::{self, node_binary};
 use anyhow::{Context, anyhow, ensure};
 use redis::{Connection, Pipeline, cmd, pipe};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// RESP port of the atomic ring's first node.
@@ -113,11 +112,8 @@ impl Arguments {
         nodes: u16,
         port: u16,
     ) -> anyhow::Result<Ring> {
-        let mut command = Command::new("env");
-        command.arg(format!("ANNULUS_CROSS_SLOT_TRANSACTIONS={}", mode.to_lowercase()));
-        command.arg(program).arg("dev").arg("--dir").arg(directory);
-        command.args(["--nodes", &nodes.to_string(), "--resp-port", &port.to_string()]);
-        let ring = Ring::supervise(directory.to_owned(), &command)?;
+        let launcher = Launcher::new(directory, port).program(program).option("--nodes", nodes);
+        let ring = launcher.variable("ANNULUS_CROSS_SLOT_TRANSACTIONS", mode.to_lowercase()).start()?;
         let mut connection = connect(&ring, 1)?.remove(0);
         for keys in key_names("counter", self.keys).chunks(FILL_BATCH) {
             increment_pipeline(keys).exec(&mut connection)?;

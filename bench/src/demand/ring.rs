@@ -6,10 +6,9 @@ use super::service::Service;
 use crate::keys::KeySpace;
 use crate::moves::fill;
 use crate::quota::CpuQuota;
-use crate::ring::{Ring, Status};
+use crate::ring::{Launcher, Ring, Status};
 use crate::systems::connect;
 use anyhow::ensure;
-use dynamo::ring::COPY_BYTES_PER_SECOND;
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
@@ -48,9 +47,8 @@ pub struct LimitedRing {
 impl LimitedRing {
     /// Starts a ring, and writes all keys. The quotas apply from the first [`Self::poll`].
     pub fn start(arguments: &Arguments, port: u16) -> anyhow::Result<Self> {
-        let (directory, nodes, insecure) = (tempfile::tempdir_in("/dev/shm")?, usize::from(N), false);
-        let path = directory.path().to_owned();
-        let ring = Ring::start(path, (nodes, N), port, PARTITIONS, COPY_BYTES_PER_SECOND, insecure)?;
+        let (directory, nodes) = (tempfile::tempdir_in("/dev/shm")?, usize::from(N));
+        let ring = Launcher::new(directory.path(), port).option("--partitions", PARTITIONS).start()?;
         let mut connection = connect(&format!("127.0.0.1:{port}"))?;
         (0..COUNTERS).try_for_each(|number| redis::Cmd::incr(counter_key(number), 1).exec(&mut connection))?;
         let (keys, cpu_percent) = (KeySpace::new(arguments.keys, arguments.value_bytes), arguments.cpu_percent);
@@ -69,10 +67,7 @@ impl LimitedRing {
         let status = self.ring.status()?;
         for (index, node) in status.nodes.iter().enumerate() {
             if let Some(Entry::Vacant(entry)) = node.pid.map(|pid| self.quotas.entry(pid)) {
-                let quota = CpuQuota::new(*entry.key(), self.cpu_percent)?;
-                if self.cpu_percent <= 100 {
-                    quota.pin(index)?;
-                }
+                let quota = CpuQuota::new(*entry.key(), self.cpu_percent, index)?;
                 entry.insert(quota);
             }
             let is_serving = self.service.addresses().contains(&node.resp);

@@ -9,8 +9,8 @@ mod clients;
 use crate::keys::KeySpace;
 use crate::process::{cpu_time, wait_until_idle};
 use crate::report::median;
-use crate::ring::Ring;
-use crate::systems::{Process, connect, is_installed, node_binary};
+use crate::ring::Launcher;
+use crate::systems::{Process, connect, is_installed};
 use anyhow::{Context, ensure};
 use cgroup::{Cgroup, Disk};
 use clients::{Load, Outcome, VALUE_BYTES};
@@ -160,7 +160,8 @@ impl Server<'_> {
     fn start(&self, disk: Disk, syncs: bool) -> anyhow::Result<Process> {
         let (mut command, data) = (self.cgroup.command(disk), self.directory.join("data"));
         if self.system == System::Annulus {
-            add_ring_arguments(&mut command, self.arguments, self.arguments.keep.as_ref().unwrap_or(&data))?;
+            command =
+                launcher(command, self.arguments, self.arguments.keep.as_ref().unwrap_or(&data)).command()?;
         } else {
             command.arg(&self.arguments.kvrocks).args(["--bind", "127.0.0.1", "--port", &PORT.to_string()]);
             command.args(["--workers", "8", "--rocksdb.write_options.sync", if syncs { "yes" } else { "no" }]);
@@ -203,13 +204,7 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     let data_dir = tempfile::tempdir().context("creating a directory for the data")?;
     let cgroup = Cgroup::new(data_dir.path(), 5 * (arguments.memory_mib << 20))?;
     let data = arguments.keep.clone().unwrap_or_else(|| data_dir.path().join("data"));
-    let start = |disk| {
-        let mut command = cgroup.command(disk);
-        add_ring_arguments(&mut command, arguments, &data)?;
-        // Remove the status file that an earlier start has left, so that it is not mistaken for the new ring's status.
-        let _ = std::fs::remove_file(data.join("status.json"));
-        Ring::supervise(data.clone(), &command)
-    };
+    let start = |disk| launcher(cgroup.command(disk), arguments, &data).start();
     let is_loaded = data.exists();
     let ring = start(Disk::Local)?;
     // Load the keys into one node and then scale to three nodes, which is faster than writing three replicas.
@@ -255,11 +250,11 @@ fn scale(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Appends the arguments that start an Annulus ring. A new ring has one node. `command` runs `env`, so a variable comes first.
-fn add_ring_arguments(command: &mut Command, arguments: &Arguments, data: &Path) -> anyhow::Result<()> {
-    command.arg(format!("ANNULUS_MEMORY_BYTES={}", arguments.memory_mib << 20)).arg(node_binary()?);
-    command.args(["dev", "--replication-factor", "1", "--resp-port", &PORT.to_string(), "--dir"]).arg(data);
-    Ok(())
+/// A new ring has one node.
+fn launcher(wrapper: Command, arguments: &Arguments, data: &Path) -> Launcher {
+    Launcher::within(wrapper, data, PORT)
+        .variable("ANNULUS_MEMORY_BYTES", arguments.memory_mib << 20)
+        .option("--replication-factor", 1)
 }
 
 fn address(node: u16) -> String {

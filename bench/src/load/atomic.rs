@@ -1,14 +1,13 @@
-//! Benchmark clients for atomic operations: locks, transactions and read-modify-write commands. Like a Redis Cluster client, each
-//! has a connection to every node, and sends a command to the node that owns its key. `Mix` selects the operation.
+//! Benchmark clients for atomic operations: locks, transactions and read-modify-write commands. `Mix` selects the operation.
 
 use super::resp::wait_command;
-use super::{MEASURING, Mix, RequestGenerator, STOPPED, Shared, Stats, WriteCommand};
+use super::{Connections, MEASURING, Mix, RequestGenerator, STOPPED, Shared, Stats, WriteCommand};
 use crate::keys::KeySpace;
-use crate::systems::{self, RespTarget, WaitMode};
+use crate::systems::{RespTarget, WaitMode};
 use redis::{Connection, Pipeline, Value};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::task::JoinHandle;
 
 /// The usual script for releasing a lock: it deletes the key only if the client still holds the lock.
@@ -16,8 +15,6 @@ const RELEASE_SCRIPT: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
 /// Expiry of locks and other temporary keys.
 const LOCK_TTL_MS: usize = 2000;
-/// Timeout for each reply.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Numbers the clients of all measurements, so that a client never finds an unexpired lock from an earlier measurement.
 static NEXT_CLIENT_ID: AtomicUsize = AtomicUsize::new(0);
@@ -28,13 +25,8 @@ pub(super) fn start(
     target: &RespTarget,
     clients: usize,
 ) -> anyhow::Result<Vec<JoinHandle<anyhow::Result<()>>>> {
-    let connect = |address: &String| -> anyhow::Result<Connection> {
-        let connection = systems::connect(address)?;
-        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        Ok(connection)
-    };
-    let connect_to_all_nodes = || target.addresses.iter().map(connect).collect::<anyhow::Result<Vec<_>>>();
-    let connections = (0..clients).map(|_| connect_to_all_nodes()).collect::<anyhow::Result<Vec<_>>>()?;
+    let connections =
+        (0..clients).map(|client| Connections::open(target, client)).collect::<anyhow::Result<Vec<_>>>()?;
     let start = |(client, connections)| {
         let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, Some(target));
         let (shared, target) = (shared.clone(), target.clone());
@@ -50,14 +42,13 @@ fn run_client(
     target: &RespTarget,
     client_id: usize,
     mut generator: RequestGenerator,
-    mut connections: Vec<Connection>,
+    mut connections: Connections,
 ) -> anyhow::Result<()> {
     let (mut stats, mut key_numbers) = (Stats::new()?, Vec::new());
     for number in 0_u64.. {
         // The generator chooses the keys for a whole pipeline. Only the first key is used.
         generator.next_batch(&mut key_numbers);
-        let node = target.node_by_key.get(key_numbers[0] as usize).copied().unwrap_or(0);
-        let connection = &mut connections[usize::from(node)];
+        let connection = connections.for_key(key_numbers[0]);
         // A unique key in the same hash slot as the chosen key.
         let unique_key = format!("{{{}}}:{client_id}:{number}", KeySpace::key(key_numbers[0]));
         let sent_at = Instant::now();
@@ -92,7 +83,7 @@ fn build_command(command: WriteCommand, shared_key: &str, unique_key: &str, numb
     match command {
         WriteCommand::Set => pipe.cmd("SET").arg(unique_key).arg("1").arg("PX").arg(LOCK_TTL_MS),
         WriteCommand::SetNx => pipe.cmd("SET").arg(unique_key).arg("1").arg("NX").arg("PX").arg(LOCK_TTL_MS),
-        WriteCommand::Incr => pipe.cmd("INCR").arg(format!("{{{shared_key}}}:number")),
+        WriteCommand::Incr => pipe.cmd("INCR").arg(counter_beside(shared_key)),
         WriteCommand::Expire => pipe.cmd("EXPIRE").arg(shared_key).arg(1_000_000 + number),
         WriteCommand::Hset => pipe.cmd("HSET").arg(format!("{{{shared_key}}}:hash")).arg(element).arg(number),
         WriteCommand::Sadd => pipe.cmd("SADD").arg(format!("{{{shared_key}}}:set")).arg(element),
@@ -100,6 +91,11 @@ fn build_command(command: WriteCommand, shared_key: &str, unique_key: &str, numb
         WriteCommand::Lpush => pipe.cmd("LPUSH").arg(format!("{{{shared_key}}}:list")).arg(number),
     };
     pipe
+}
+
+/// Returns the key that `INCR` uses in the hash slot of `key`.
+pub fn counter_beside(key: &str) -> String {
+    format!("{{{key}}}:number")
 }
 
 /// Runs a transaction for `Mix::Multi`. Otherwise acquires a lock, and also releases it for `Mix::LockAndRelease`.

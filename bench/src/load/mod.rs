@@ -2,10 +2,15 @@
 //! each client waits for a reply before it sends its next request.
 
 mod atomic;
+mod connections;
 mod etcd;
 mod generator;
 mod resp;
 
+pub use atomic::counter_beside;
+pub use resp::wait_command;
+
+use connections::Connections;
 use generator::RequestGenerator;
 
 use crate::keys::KeySpace;

@@ -3,13 +3,11 @@
 //! Keys are identified by number, and `KeySpace::key` returns a key's name. The target's `WaitMode` says whether writes are followed
 //! by a `WAIT` for replication, and whether the `WAIT` is pipelined with the write or sent after the write's reply.
 
-use super::{MEASURING, RequestGenerator, STOPPED, Shared, Stats};
+use super::{Connections, MEASURING, RequestGenerator, STOPPED, Shared, Stats};
 use crate::keys::KeySpace;
-use crate::systems::{self, RespTarget, WaitMode};
-use anyhow::{Context, bail};
-use redis::cluster::{ClusterClient, ClusterConnection};
-use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
-use redis::{Cmd, ConnectionLike, Value};
+use crate::systems::{RespTarget, WaitMode};
+use anyhow::bail;
+use redis::{Cmd, Connection, ConnectionLike, Value};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -24,8 +22,8 @@ pub(super) fn start(
     target: &RespTarget,
     clients: usize,
 ) -> anyhow::Result<Vec<JoinHandle<anyhow::Result<()>>>> {
-    let connections: Vec<Connection> =
-        (0..clients).map(|client| Connection::open(target, client)).collect::<anyhow::Result<_>>()?;
+    let connections: Vec<Connections> =
+        (0..clients).map(|client| Connections::open(target, client)).collect::<anyhow::Result<_>>()?;
     let spawn_client = |(client, connection)| {
         let generator = RequestGenerator::new(shared.keys.clone(), shared.workload, client, Some(target));
         let (shared, target) = (shared.clone(), target.clone());
@@ -34,34 +32,11 @@ pub(super) fn start(
     Ok(connections.into_iter().enumerate().map(spawn_client).collect())
 }
 
-/// How a client reaches the nodes.
-enum Connection {
-    /// Sends each request to the node that owns the key.
-    Cluster(Box<ClusterConnection>),
-    /// Sends all requests to one node.
-    Single(Box<redis::Connection>),
-}
-
-impl Connection {
-    fn open(target: &RespTarget, client: usize) -> anyhow::Result<Self> {
-        if target.is_cluster_aware {
-            return Ok(Self::Cluster(Box::new(connect_to_cluster(target)?)));
-        }
-        let address = &target.addresses[client % target.addresses.len()];
-        Ok(Self::Single(Box::new(systems::connect(address)?)))
-    }
-}
-
-fn connect_to_cluster(target: &RespTarget) -> anyhow::Result<ClusterConnection> {
-    let client = ClusterClient::new(target.addresses.iter().map(|address| format!("redis://{address}")))?;
-    client.get_connection().context("connecting to the cluster")
-}
-
 fn run_client(
     shared: &Shared,
     target: &RespTarget,
     mut generator: RequestGenerator,
-    mut connection: Connection,
+    mut connections: Connections,
 ) -> anyhow::Result<()> {
     let mut stats = Stats::new()?;
     let mut batch = Vec::new();
@@ -80,10 +55,10 @@ fn run_client(
         if is_write && wait == WaitMode::Pipelined {
             request.append_wait();
         }
-        let sent_at = Instant::now();
-        let mut result = request.send(&mut connection, shared.keys.value_bytes());
+        let (connection, sent_at) = (connections.for_key(batch[0]), Instant::now());
+        let mut result = request.send(connection, shared.keys.value_bytes());
         if is_write && wait == WaitMode::AfterReply && result.is_ok() {
-            result = wait_for_replication(&mut connection, batch[0]);
+            result = wait_for_replication(connection);
         }
         match shared.phase.load(Ordering::Relaxed) {
             MEASURING => stats.record(batch_operations, sent_at, result),
@@ -98,7 +73,7 @@ fn run_client(
 
 /// Writes every key once, node by node.
 pub(super) fn fill(keys: &KeySpace, target: &RespTarget) -> anyhow::Result<()> {
-    let mut connection = Connection::Cluster(Box::new(connect_to_cluster(target)?));
+    let mut connections = Connections::open(target, 0)?;
     let mut keys_by_node: Vec<Vec<u32>> = vec![Vec::new(); target.addresses.len().max(1)];
     for key in 0..keys.count() as u32 {
         let node = target.node_by_key.get(key as usize).copied().unwrap_or(0);
@@ -111,7 +86,7 @@ pub(super) fn fill(keys: &KeySpace, target: &RespTarget) -> anyhow::Result<()> {
         if target.wait != WaitMode::No {
             request.append_wait();
         }
-        if let Err(error) = request.send(&mut connection, keys.value_bytes()) {
+        if let Err(error) = request.send(connections.for_key(batch[0]), keys.value_bytes()) {
             bail!("filling: {error}");
         }
     }
@@ -119,21 +94,14 @@ pub(super) fn fill(keys: &KeySpace, target: &RespTarget) -> anyhow::Result<()> {
 }
 
 /// Returns a `WAIT` for one replica, with a timeout of five seconds.
-pub(super) fn wait_command() -> Cmd {
+pub fn wait_command() -> Cmd {
     let mut command = redis::cmd("WAIT");
     command.arg(1).arg(5000);
     command
 }
 
-/// Sends `WAIT` to the node that owns a key.
-fn wait_for_replication(connection: &mut Connection, key: u32) -> Result<(), String> {
-    let route = Route::new(dynamo::token::slot(KeySpace::key(key).as_bytes()), SlotAddr::Master);
-    let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::SpecificNode(route));
-    let reply = match connection {
-        Connection::Cluster(connection) => connection.route_command(&wait_command(), routing),
-        Connection::Single(connection) => connection.req_command(&wait_command()),
-    };
-    match reply {
+fn wait_for_replication(connection: &mut Connection) -> Result<(), String> {
+    match connection.req_command(&wait_command()) {
         Ok(Value::Int(1..)) => Ok(()),
         Ok(reply) => Err(format!("unexpected reply {reply:?}")),
         Err(error) => Err(error.to_string()),
@@ -181,10 +149,6 @@ impl Request {
 
     /// Sends the pipeline in one round trip. Fails on any unexpected reply.
     fn send(&self, connection: &mut Connection, value_bytes: usize) -> Result<(), String> {
-        let connection: &mut dyn ConnectionLike = match connection {
-            Connection::Cluster(connection) => connection.as_mut(),
-            Connection::Single(connection) => connection.as_mut(),
-        };
         let replies_to_skip = 0;
         let replies = connection.req_packed_commands(&self.packed, replies_to_skip, self.expected.len());
         let replies = replies.map_err(|error| error.to_string())?;

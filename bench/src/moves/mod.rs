@@ -4,7 +4,7 @@
 mod clients;
 
 use crate::keys::KeySpace;
-use crate::ring::Ring;
+use crate::ring::{Launcher, Ring};
 use crate::systems::{connect, wait_until_ready};
 use anyhow::Context;
 use clients::{ClientImpact, Clients, P99_HEADINGS};
@@ -60,14 +60,13 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let keys = KeySpace::new(arguments.keys, arguments.value_bytes);
     let (&initial_size, later_sizes) = arguments.sizes.split_first().context("--sizes is empty")?;
     let limit = arguments.max_bytes_per_second;
-    let ring = Ring::start(
-        data_dir.path().to_owned(),
-        initial_size,
-        PORT,
-        arguments.partitions,
-        limit,
-        arguments.insecure,
-    )?;
+    let ring = Launcher::new(data_dir.path(), PORT)
+        .option("--nodes", initial_size.0)
+        .option("--replication-factor", initial_size.1)
+        .option("--partitions", arguments.partitions)
+        .option("--max-bytes-per-second", limit)
+        .flags(arguments.insecure.then_some("--insecure"))
+        .start()?;
     fill(&ring, &keys)?;
     // Clients connect only to the first three nodes, which the default `--sizes` never remove. `resp` is a node's Redis address.
     let addresses: Vec<String> = ring.status()?.nodes.iter().take(3).map(|node| node.resp.clone()).collect();

@@ -106,33 +106,6 @@ pub fn disk_chart(points: &[[f64; 3]]) -> String {
     svg + "</svg>\n"
 }
 
-/// Draws the throughput of rings of several sizes, with one column of bars for each of two commands. Each row has the kind of
-/// client, the number of nodes, and the rate of each command.
-#[must_use]
-pub fn growth_chart(commands: [&str; 2], rows: &[(&str, usize, [f64; 2])]) -> String {
-    let (mut body, mut y, columns) = (String::new(), 22.0, [LABEL_WIDTH - 60.0, RIGHT_CHART_X - 60.0]);
-    for (x, command) in columns.into_iter().zip(commands) {
-        let _ = writeln!(body, "<text x=\"{x}\" y=\"24\" font-weight=\"bold\">{command} per second</text>");
-    }
-    for group in rows.chunk_by(|a, b| a.0 == b.0) {
-        y += LINE_HEIGHT + 10.0;
-        let _ = writeln!(body, "<text x=\"10\" y=\"{y}\" font-weight=\"bold\">{} clients</text>", group[0].0);
-        for (_, nodes, rates) in group {
-            y += LINE_HEIGHT;
-            let _ = writeln!(body, "<text x=\"24\" y=\"{y}\">{nodes} nodes</text>");
-            for (column, (x, rate)) in columns.into_iter().zip(rates).enumerate() {
-                let rate_max = rows.iter().map(|row| row.2[column]).fold(1.0, f64::max);
-                bar(&mut body, x, y, rate / rate_max, &format!("{rate:.0}"), "Annulus");
-            }
-        }
-    }
-    format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {}\" font-family=\"sans-serif\" font-size=\"12\">\n\
-         <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n{body}</svg>\n",
-        y + LINE_HEIGHT
-    )
-}
-
 /// Draws a bar in the colour of `system`. Its length is the fraction `share` of `BAR_WIDTH_MAX`.
 fn bar(svg: &mut String, x: f64, y: f64, share: f64, label: &str, system: &str) {
     let colour = match system {

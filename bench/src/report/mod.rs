@@ -3,7 +3,7 @@
 
 mod chart;
 
-pub use chart::{chart, disk_chart, growth_chart};
+pub use chart::{chart, disk_chart};
 
 use crate::load::{Outcome, Workload};
 
@@ -28,8 +28,18 @@ pub fn median(mut values: Vec<f64>) -> f64 {
 /// Formats the median of some values with their range, as in `12 (10–15)`.
 pub fn median_and_range(values: impl IntoIterator<Item = f64>, decimals: usize) -> String {
     let values: Vec<f64> = values.into_iter().collect();
+    with_range(median(values.clone()), &values, decimals)
+}
+
+/// Formats the ratio of two medians, with the range of the ratios of the rounds. Each item is a round's numerator and denominator.
+pub fn ratio_and_range(rounds: impl Iterator<Item = (f64, f64)>) -> String {
+    let (numerators, denominators, ratios): (_, _, Vec<_>) = rounds.map(|(a, b)| (a, b, a / b)).collect();
+    with_range(median(numerators) / median(denominators), &ratios, 2)
+}
+
+fn with_range(figure: f64, values: &[f64], decimals: usize) -> String {
     let [min, max] = [f64::min, f64::max].map(|pick| values.iter().copied().fold(f64::NAN, pick));
-    format!("{:.decimals$} ({min:.decimals$}–{max:.decimals$})", median(values))
+    format!("{figure:.decimals$} ({min:.decimals$}–{max:.decimals$})")
 }
 
 /// Prints the parameters of the run and the number of CPUs.
@@ -99,21 +109,11 @@ pub fn print_ratios(rows: &[Row]) {
     }
 }
 
-/// Prints the throughput per CPU of a larger ring relative to the default three-node ring. Each pair holds two system names: first the
-/// default ring, then the larger ring.
-pub fn print_scaling_efficiency(rows: &[Row], pairs: [(&str, &str); 2]) {
-    for (default_ring, larger_ring) in pairs {
-        for row in rows.iter().filter(|row| row.system == larger_ring) {
-            if let Some(baseline) =
-                rows.iter().find(|baseline| baseline.load == row.load && baseline.system == default_ring)
-            {
-                // The baseline is the numerator, because CPU time per operation is the inverse of throughput per CPU.
-                let ratio = baseline.outcome.server_cpu_micros_per_op() / row.outcome.server_cpu_micros_per_op();
-                println!(
-                    "\n{}: {larger_ring} has {ratio:.2} times the throughput per CPU of {default_ring}",
-                    row.load.name()
-                );
-            }
-        }
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn ratio_agrees_with_the_medians_beside_it() {
+        let rounds = [(10.0, 10.0), (20.0, 40.0), (50.0, 50.0)];
+        assert_eq!(super::ratio_and_range(rounds.into_iter()), "0.50 (0.50–1.00)");
     }
 }

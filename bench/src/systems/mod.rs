@@ -1,6 +1,7 @@
 //! Starts the systems under test. Each listens on loopback and has its own data directories, all on the same disk.
 
 mod annulus;
+mod cassandra;
 mod child;
 mod etcd;
 mod redis;
@@ -14,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::redis::FsyncPolicy;
-pub use annulus::{Annulus, node_binary, start_sidecar};
+pub use annulus::{node_binary, start_sidecar};
+pub use cassandra::{Cassandra, CommitLogSync};
 pub use child::{Process, is_installed, wait_until_ready};
 
 /// A node that does not reply to `PING` within this time counts as down.
@@ -98,6 +100,25 @@ pub enum WaitMode {
 }
 
 impl System {
+    /// Waits until a ring of Annulus serves, and looks up the node of each key. Its clients send no `WAIT`, because an acknowledged write
+    /// is already replicated.
+    ///
+    /// # Errors
+    /// Fails if the ring does not become ready.
+    pub fn annulus(
+        name: &'static str,
+        mut supervisor: Process,
+        seed: &str,
+        servers: Vec<u32>,
+        keys: &KeySpace,
+    ) -> anyhow::Result<Self> {
+        let target = supervisor.wait_until_ready("Annulus to serve", || {
+            ::redis::Cmd::set("ready", 1).exec(&mut connect(seed)?)?;
+            discover_target(seed, keys, WaitMode::No)
+        })?;
+        Ok(Self { name, target: Target::Resp(target), servers, _processes: vec![supervisor] })
+    }
+
     /// Returns a view of this system whose clients use another `WAIT` mode. `self` still owns the processes.
     #[must_use]
     pub fn with_wait_mode(&self, wait: WaitMode, name: &'static str) -> Self {

@@ -4,12 +4,11 @@
 mod delays;
 
 use crate::report::median;
-use crate::ring::Ring;
-use crate::systems::{connect, node_binary, start_sidecar};
+use crate::ring::Launcher;
+use crate::systems::{connect, start_sidecar};
 use anyhow::Context;
 use delays::{DELAY, Delays, Slow};
 use redis::Connection;
-use std::process::Command;
 use std::time::Instant;
 
 /// The client port and the peer port of the first node.
@@ -57,11 +56,9 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let directory = tempfile::tempdir_in("/dev/shm").context("creating a directory for the data")?;
     let library_directory = tempfile::tempdir()?;
     let delays = Delays::start(library_directory.path(), PEER_PORT, NODES)?;
-    let mut command = Command::new("env");
-    command.arg(format!("LD_PRELOAD={}", delays.library.display())).arg(node_binary()?);
-    command.args(["dev", "--nodes", &NODES.to_string(), "--resp-port", &PORT.to_string(), "--dir"]);
-    let ring = Ring::supervise(directory.path().to_owned(), command.arg(directory.path()))?;
-    let addresses: Vec<String> = ring.status()?.nodes.into_iter().map(|node| node.resp).collect();
+    let launcher = Launcher::new(directory.path(), PORT).option("--nodes", NODES);
+    let ring = launcher.variable("LD_PRELOAD", delays.library.display()).start()?;
+    let addresses = ring.status()?.addresses();
     let _sidecar = start_sidecar(directory.path(), &addresses, SIDECAR_PORT, &["--route-writes"])?;
     let mut direct = addresses.iter().map(|address| connect(address)).collect::<anyhow::Result<Vec<_>>>()?;
     let proxied = (0..NODES).map(|_| connect(&format!("127.0.0.1:{SIDECAR_PORT}")));
