@@ -296,10 +296,10 @@ impl Arguments {
     fn run_threads(&self, system: &System, workload: &Workload, requests: f64) -> anyhow::Result<f64> {
         let (sent, started, address) = (AtomicU32::new(0), Instant::now(), address(system.port));
         // Stop the clock with the first client, because the last `WAIT` of Kvrocks may take until its next ping.
-        let elapsed = OnceLock::new();
+        let (elapsed, in_flight_at_end) = (OnceLock::new(), f64::from(self.clients_for(workload)) - 1.0);
         let client = || -> anyhow::Result<()> {
             let mut connection = connect(&address)?;
-            while f64::from(sent.fetch_add(1, Relaxed)) < requests {
+            while f64::from(sent.fetch_add(1, Relaxed)) < requests + in_flight_at_end {
                 let number = rand::random_range(0..workload.keys.unwrap_or(self.keys)).to_string();
                 let words = workload.command.iter().map(|word| word.replace(NUMBER, &number));
                 let mut pipeline = redis::pipe();
@@ -316,8 +316,7 @@ impl Arguments {
             let threads: Vec<_> = (0..self.clients_for(workload)).map(|_| scope.spawn(client)).collect();
             threads.into_iter().try_for_each(|thread| thread.join().ok().context("a client panicked")?)
         })?;
-        let completed = requests + 1.0 - f64::from(self.clients_for(workload));
-        Ok(completed / elapsed.get().context("there are no clients")?.as_secs_f64())
+        Ok(requests / elapsed.get().context("there are no clients")?.as_secs_f64())
     }
 
     /// Returns the rate that `redis-benchmark` reports.
