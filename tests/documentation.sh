@@ -2,7 +2,7 @@
 # Runs the commands in the documentation verbatim, page by page, on a real Kubernetes cluster with three hosts.
 # The script supplies what the pages assume, such as an application or a host name.
 #
-#   documentation.sh [PAGE...]    pages in docs/, without .md (default: all). try-check.sh covers the first half of quick-start
+#   documentation.sh [PAGE...]    pages in docs/, without .md (default: see `pages`). try-check.sh covers the first half of quick-start
 set -euo pipefail
 tests_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
