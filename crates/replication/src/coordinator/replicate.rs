@@ -191,12 +191,9 @@ impl Replication {
         let limits = &self.cluster.limits;
         let (deadline, timed_out) =
             (self.started + limits.request_timeout, |_| RequestError::TimedOut(limits.request_timeout));
-        if timeout_at(self.started + limits.replica_timeout, self.wait_for_outcome())
-            .await
-            .ok()
-            .transpose()?
-            .is_none()
-        {
+        if let Ok(outcome) = timeout_at(self.started + limits.replica_timeout, self.wait_for_outcome()).await {
+            outcome?;
+        } else {
             self.request_hints_for_missing();
             timeout_at(deadline, self.wait_for_outcome()).await.map_err(timed_out)??;
         }
