@@ -8,6 +8,7 @@ use crate::ring::Launcher;
 use crate::rounds::Rounds;
 use crate::systems::{Process, connect, is_installed, node_binary};
 use anyhow::{Context, ensure};
+use rand::seq::SliceRandom;
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -269,7 +270,10 @@ impl Arguments {
         let mut latest = systems.iter().copied().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
         let mut rounds = Rounds::start(self.rounds as usize)?;
         while rounds.needs_more() {
-            for (system, latest) in systems.iter().zip(&mut latest) {
+            // A system's background work, such as rewriting its log, slows down the next one. That must not always be the same one.
+            let mut turns: Vec<_> = systems.iter().zip(&mut latest).collect();
+            turns.shuffle(&mut rand::rng());
+            for (system, latest) in turns {
                 *latest = self.measure(system, workload, latest.rate * self.seconds)?;
             }
             rounds.record(latest.clone())?;
