@@ -83,7 +83,7 @@ pub fn disk_chart(points: &[[f64; 3]]) -> String {
         let _ = writeln!(
             svg,
             "<path d=\"M{LEFT} {top:.0}H{right:.0}\" stroke=\"#ddd\"/><text x=\"6\" y=\"{top:.0}\">{megabytes} MB</text>\
-             <text x=\"{left:.0}\" y=\"300\" text-anchor=\"middle\">{:.0} min</text>",
+             <text x=\"{left:.0}\" y=\"300\" text-anchor=\"middle\">{:.1} min</text>",
             seconds / 60.0
         );
     }
