@@ -51,6 +51,20 @@ async fn scaling_out_and_in_under_load_loses_nothing() -> anyhow::Result<()> {
     ring.stop()
 }
 
+#[test]
+fn only_client_ports_leave_loopback_and_only_on_request() -> anyhow::Result<()> {
+    for (flags, expected) in [(&[][..], [false; 4]), (&["--all-interfaces"], [true, true, false, true])] {
+        let mut ring = Ring::start(&[&["--replication-factor", "1", "--partitions", "64"], flags].concat())?;
+        let port = ring.address(0).parse::<std::net::SocketAddr>()?.port();
+        // RESP, gRPC, peers and HTTP. A socket that is bound to 127.0.0.1 does not accept connections to this address.
+        let open =
+            [0, 1000, 2000, 3000].map(|offset| std::net::TcpStream::connect(("127.0.0.2", port + offset)).is_ok());
+        ensure!(open == expected, "{flags:?}: {open:?}");
+        ring.stop()?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_node_loses_nothing_and_catches_up() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "256"])?;

@@ -17,6 +17,9 @@ pub struct Settings {
     pub cluster: Uuid,
     /// RESP port of node 0. All other ports are derived from it.
     pub resp_port: u16,
+    /// Whether the ports for clients listen on all addresses instead of loopback.
+    #[serde(skip)]
+    pub all_interfaces: bool,
     pub partitions: u32,
     /// Initial replication factor.
     pub n: u8,
@@ -114,7 +117,7 @@ pub struct Ports {
 }
 
 impl Settings {
-    /// Returns the addresses on which node `ordinal` listens.
+    /// Returns the loopback addresses of node `ordinal`.
     pub fn ports(&self, ordinal: u32) -> anyhow::Result<Ports> {
         let address = |offset: u32| {
             let port = u32::from(self.resp_port) + offset + ordinal;

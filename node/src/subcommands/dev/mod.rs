@@ -64,6 +64,10 @@ struct Run {
     /// RESP port of node 0. Node i uses this port + i, and adds 1000 for gRPC, 2000 for peers and 3000 for HTTP.
     #[arg(long, default_value_t = 7001)]
     resp_port: u16,
+    /// Accept clients on all IPv4 addresses, as a container with published ports requires. Without --acl-file, anyone who can reach
+    /// them has all permissions. The peer ports, and the addresses that cluster clients are given, stay on loopback.
+    #[arg(long)]
+    all_interfaces: bool,
     /// Directory for the data of all nodes. It is created if it does not exist.
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -145,6 +149,7 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
     let settings = Settings {
         cluster: uuid::Uuid::new_v4(),
         resp_port: run.resp_port,
+        all_interfaces: run.all_interfaces,
         partitions: run.partitions,
         n,
         r: run.read.unwrap_or(majority),

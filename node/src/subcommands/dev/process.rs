@@ -95,6 +95,10 @@ fn name(ordinal: u32) -> String {
 fn spawn(directory: &Directory, settings: &Settings, ordinal: u32, ports: Ports) -> anyhow::Result<Child> {
     let log = std::fs::OpenOptions::new().create(true).append(true).open(directory.node_log(ordinal))?;
     let credentials = (!settings.insecure).then(|| directory.credentials());
+    let [resp, grpc, http] = [ports.resp, ports.grpc, ports.http].map(|address| match settings.all_interfaces {
+        true => format!("0.0.0.0:{}", address.port()),
+        false => address.to_string(),
+    });
     Command::new(std::env::current_exe()?)
         .env("TOKIO_WORKER_THREADS", worker_threads(directory).to_string())
         .env("ANNULUS_MEMORY_BYTES", memory_bytes(directory))
@@ -104,8 +108,7 @@ fn spawn(directory: &Directory, settings: &Settings, ordinal: u32, ports: Ports)
         .arg("--ring-file")
         .arg(directory.ring_file())
         .args(["--cluster", &settings.cluster.to_string(), "--name", &name(ordinal), "--end-with-stdin"])
-        .args(["--resp", &ports.resp.to_string(), "--grpc", &ports.grpc.to_string()])
-        .args(["--peer", &ports.peer.to_string(), "--http", &ports.http.to_string()])
+        .args(["--resp", &resp, "--grpc", &grpc, "--http", &http, "--peer", &ports.peer.to_string()])
         .args(credentials.iter().flat_map(|path| [OsStr::new("--peer-tls"), path.as_os_str()]))
         .args(settings.acl_file.iter().flat_map(|path| [OsStr::new("--acl-file"), path.as_os_str()]))
         // With `--end-with-stdin`, the node exits when this pipe closes, so it cannot outlive the supervisor.

@@ -71,9 +71,10 @@ fn print_introduction(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
         "\n{KEY_COUNT} keys were written, and a client keeps reading and writing. Ring status: http://{}/ui\n\n\
          Try in another terminal:\n  \
          redis-cli -p {} set greeting hello\n  \
-         redis-cli -p {} get greeting\n  \
+         redis-cli -p {} get greeting\n\n\
+         To add nodes, run this on the machine or in the container of the ring:\n  \
          {} dev scale 5 --dir {}\n\n\
-         Ctrl+C stops the ring; its data remains in {}.",
+         Ctrl+C stops the ring. Its data is in {}.",
         first.http,
         first.resp.port(),
         last.resp.port(),
