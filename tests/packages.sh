@@ -54,14 +54,15 @@ install_packages() {
   done
 }
 
-[[ -n $(missing_packages "$@") ]] || exit 0
+missing=$(missing_packages "$@")
+[[ -n $missing ]] || exit 0
+((EUID == 0)) && command -v apt-get >/dev/null ||
+  die "install these Debian packages or their equivalents as root, then run it again: ${missing//$'\n'/ }"
 mkdir -p "${log%/*}"
 exec 8>"$log.lock"
 flock 8
 # Check again, because a concurrent run may have installed the packages while this run waited for the lock.
 missing=$(missing_packages "$@")
 [[ -n $missing ]] || exit 0
-((EUID == 0)) && command -v apt-get >/dev/null ||
-  die "install these Debian packages or their equivalents as root, then run it again: ${missing//$'\n'/ }"
 # shellcheck disable=SC2086 # one word for each package
 install_packages $missing

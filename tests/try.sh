@@ -7,9 +7,11 @@ cd "${BASH_SOURCE[0]%/*}/.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}
 
-[[ $(uname) == Linux ]] || { echo "make try needs Linux; on another system, run it in a virtual machine" >&2; exit 1; }
+# A node may keep 900 files open, and macOS allows 256 by default.
+[[ $(ulimit -Sn) == unlimited ]] || (($(ulimit -Sn) >= 1024)) || ulimit -Sn 1024
 # Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
-tests/packages.sh cc=build-essential redis-cli=redis-tools || echo "the build needs a C compiler; any Redis client can replace redis-cli" >&2
+tests/packages.sh cc=build-essential redis-cli=redis-tools ||
+  echo "continuing anyway: only the C compiler is required, and any Redis client can replace redis-cli" >&2
 [[ -x $CARGO_TARGET_DIR/try/annulus-node ]] || echo "building the node: the first build takes about 5 minutes on two cores" >&2
 cargo build --locked --profile try --package annulus-node
 exec "$CARGO_TARGET_DIR/try/annulus-node" dev --resp-port "${PORT:-7001}" --dir "$cache/try" --sample-load

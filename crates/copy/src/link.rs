@@ -288,6 +288,7 @@ impl Link {
             let keepalive =
                 TcpKeepalive::new().with_time(UNRESPONSIVE_TIMEOUT / 3).with_interval(UNRESPONSIVE_TIMEOUT / 3);
             SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+            #[cfg(target_os = "linux")]
             SockRef::from(&stream).set_tcp_user_timeout(Some(UNRESPONSIVE_TIMEOUT))?;
             let Some(tls) = config.tls.clone() else { return Ok(Either::Left(stream)) };
             let name = ServerName::try_from(address.host.clone()).map_err(io::Error::other)?;

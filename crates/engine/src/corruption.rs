@@ -1,6 +1,7 @@
 //! Corruption of stored data: classifies errors, and maintains a marker file, so that detected corruption is still known
 //! after a restart.
 
+use crate::platform::CORRUPTION_ERRORS;
 use nix::errno::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -33,9 +34,7 @@ pub(super) fn read_error(path: &Path) -> impl FnOnce(io::Error) -> OpenError {
 /// Returns whether an I/O error means that a file is corrupt or missing.
 fn is_io_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
-        || error
-            .raw_os_error()
-            .is_some_and(|errno| matches!(Errno::from_raw(errno), Errno::EIO | Errno::EUCLEAN | Errno::EBADMSG))
+        || error.raw_os_error().is_some_and(|errno| CORRUPTION_ERRORS.contains(&Errno::from_raw(errno)))
 }
 
 /// Returns whether an error from fjall, the LSM engine, means that the engine's files are corrupt.

@@ -10,10 +10,10 @@ use crate::engine::DiskSpace;
 use crate::inspection::list_keyspaces;
 use crate::lifecycle::Lifecycle;
 use crate::manifest;
+use crate::platform;
 use fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
 };
-use nix::fcntl::{FallocateFlags, fallocate};
 use std::collections::HashMap;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -37,7 +37,7 @@ const CLOSING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum size of a compaction whose output is synced early, by `CompactionGuard::finish`.
 const SYNC_AHEAD_BYTES_MIN: usize = 4 << 20;
 /// Size of the file that `update_ballast_file` creates.
-const BALLAST_BYTES: i64 = 2 << 20;
+const BALLAST_BYTES: u32 = 2 << 20;
 
 /// The disk space requirements of a store, computed from its files before it is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,12 +89,13 @@ pub(super) fn leveled_output_bytes(tables: impl IntoIterator<Item = (u8, u64)>) 
 }
 
 /// Returns the free and total bytes of the file system.
+#[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
 pub(super) fn disk_space(directory: &Path) -> io::Result<DiskSpace> {
     let stat = nix::sys::statvfs::statvfs(directory)?;
     let fragment_bytes = stat.fragment_size();
     Ok(DiskSpace {
-        bytes_free: stat.blocks_available() * fragment_bytes,
-        bytes_total: stat.blocks() * fragment_bytes,
+        bytes_free: u64::from(stat.blocks_available()) * fragment_bytes,
+        bytes_total: u64::from(stat.blocks()) * fragment_bytes,
     })
 }
 
@@ -112,8 +113,7 @@ pub(super) fn update_ballast_file(directory: &Path, has_space: bool) {
     } else if path.exists() {
         Ok(())
     } else {
-        let (offset, length) = (0, BALLAST_BYTES);
-        fs::File::create(&path).and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), offset, length)?))
+        fs::File::create(&path).and_then(|file| platform::allocate(&file, BALLAST_BYTES))
     };
     if let Err(error) =
         result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })

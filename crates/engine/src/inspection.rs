@@ -11,7 +11,7 @@ use super::last_sync::{SyncedCommit, encode_numbers, read_numbers};
 use super::manifest::{self, Table};
 use super::needed_journal::NeededJournal;
 use crate::engine::Keyspace;
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use crate::platform;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -197,8 +197,7 @@ fn open_on_disk(path: &Path) -> io::Result<File> {
     if let Err(error) = file.sync_data() {
         tracing::warn!(path = %path.display(), %error, "cannot flush a file before reading it");
     }
-    // An offset and a length of 0 select the whole file.
-    posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+    platform::evict_from_page_cache(&file)?;
     Ok(file)
 }
 

@@ -28,6 +28,7 @@ mod manifest;
 mod memory_engine;
 mod needed_journal;
 mod open;
+mod platform;
 mod reclaim;
 mod snapshot;
 mod split;

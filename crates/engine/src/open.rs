@@ -8,6 +8,7 @@ use crate::engine::Keyspace;
 use crate::headroom::CompactionGuard;
 use crate::layout::{BOUNDARY_KEY, SHARDS, SplitBoundary};
 use crate::lifecycle::Lifecycle;
+use crate::platform;
 use crate::store::OpenedTrees;
 use crate::tree::{Tree, shard_name};
 use fjall::compaction::filter::Factory;
@@ -36,7 +37,7 @@ pub(super) fn create(directory: &Path) -> Result<(), fjall::Error> {
     let database = builder(&staging).open()?;
     drop(open_keyspaces(&database)?);
     drop(database);
-    nix::unistd::syncfs(File::open(&staging)?).map_err(std::io::Error::from)?;
+    platform::sync_recursively(&staging)?;
     fs::rename(&staging, directory)?;
     Ok(File::open(directory.parent().unwrap_or(Path::new("/")))?.sync_all()?)
 }

@@ -370,6 +370,7 @@ impl ConnectionPool {
         let socket = SockRef::from(&stream);
         let keepalive = TcpKeepalive::new().with_time(DEAD_PEER_TIMEOUT / 3).with_interval(DEAD_PEER_TIMEOUT / 3);
         socket.set_tcp_keepalive(&keepalive)?;
+        #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
         let mut tls = self.tls_for(address, &settings.tls);
         if acceptable == Acceptable::Healthy {
