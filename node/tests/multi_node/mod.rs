@@ -21,6 +21,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 mod atomic;
+mod availability;
 mod backlog;
 mod blocked;
 mod caching;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Long enough for idle nodes to notice a partition, or to deliver their hints after it.
-const SETTLING_TIME: Duration = Duration::from_secs(30);
+pub const SETTLING_TIME: Duration = Duration::from_secs(30);
 
 /// Divides five nodes into a side with two replicas of the hash tag `a`, and a side with one replica and one other node. Returns a client
 /// of each side.
@@ -32,7 +32,7 @@ async fn heal(ring: &VirtualRing) {
 }
 
 /// Returns which of a read, a plain write and a transaction succeed.
-async fn available(client: &mut MultiplexedConnection) -> Vec<&'static str> {
+pub async fn available(client: &mut MultiplexedConnection) -> Vec<&'static str> {
     let mut names = Vec::new();
     for (name, arguments) in [("GET", "{a}plain"), ("SET", "{a}plain 1"), ("INCR", "{a}counter")] {
         names.extend(command(&format!("{name} {arguments}")).exec_async(client).await.is_ok().then_some(name));
