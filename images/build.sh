@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Builds container images without a container engine, as archives that containerd, Docker or kind can load.
 #
-#   build.sh [node] [operator] [pause] [shell]    default: all four
+#   build.sh [node] [operator] [pause] [shell] [redis]    default: the first four
 #
 #   node, operator   Annulus: localhost/annulus-node:dev, localhost/annulus-operator:dev
 #   pause, shell     for the local Kubernetes cluster of the tests: localhost/pause:1, localhost/shell:1 (BusyBox)
+#   redis            BusyBox and redis-cli. That cluster has no registry, so this substitutes for the image of examples/sidecar.yaml
 #
 # The archives are written to ~/.cache/annulus/images/NAME.tar (XDG_CACHE_HOME is honoured). An archive is not rewritten if its
 # contents are unchanged. The Annulus images contain the binary, without debug information, and its shared libraries.
@@ -30,12 +31,11 @@ main() {
   local name programs=()
   (($#)) || set -- node operator pause shell
   for name; do
-    [[ -f $script_dir/$name/Containerfile ]] || die "unknown image: $name"
+    declare -F "add_files_of_$name" >/dev/null || die "unknown image: $name"
     [[ $name != node && $name != operator ]] || programs+=("annulus-$name")
   done
   # Install missing tools. Each argument is COMMAND_OR_FILE=DEBIAN_PACKAGE.
   "$checkout/tests/packages.sh" buildah=buildah gcc=gcc strip=binutils /usr/include/stdio.h=libc6-dev
-  [[ " $* " != *" shell "* ]] || "$checkout/tests/packages.sh" busybox=busybox-static
   mkdir -p "$images"
   # Not a local variable, because the trap that removes the directory runs after main returns.
   work=$(mktemp -d)
@@ -43,7 +43,6 @@ main() {
   [[ -n $binaries || ${#programs[@]} == 0 ]] || compile "$arch" "${ANNULUS_PROFILE:-dev}" "${programs[@]}"
   for name; do
     mkdir -p "$work/$name"
-    cp "$script_dir/$name/Containerfile" "$work/$name/"
     "add_files_of_$name" "$work/$name"
     write_archive "$name"
   done
@@ -52,32 +51,40 @@ main() {
 tag_of() {
   case $1 in
     node | operator) echo "${ANNULUS_REGISTRY:-localhost}/annulus-$1:${ANNULUS_VERSION:-dev}" ;;
+    redis) sed -n 's/^ *image: //p' "$checkout/examples/sidecar.yaml" ;;
     *) echo "localhost/$1:1" ;;
   esac
 }
 
-# add_files_of_NAME DIRECTORY: puts the files of an image into its build context.
-add_files_of_node() { install_program "$binaries/annulus-node" "$1/rootfs/usr/local/bin"; }
-add_files_of_operator() { install_program "$binaries/annulus-operator" "$1/rootfs/usr/local/bin"; }
-add_files_of_pause() { gcc -Os -static -Wall -Werror -o "$1/pause" "$script_dir/pause/pause.c"; }
+# add_files_of_NAME DIRECTORY: puts the Containerfile and the files of an image into its build context.
+add_files_of_node() { add_annulus node "$1"; }
+add_files_of_operator() { add_annulus operator "$1"; }
+
+add_annulus() {
+  cp "$checkout/Dockerfile" "$2/Containerfile"
+  "$script_dir/rootfs.sh" "$binaries" "$2/rootfs" "$1"
+}
+
+add_files_of_pause() {
+  cp "$script_dir/pause/Containerfile" "$1"
+  gcc -Os -static -Wall -Werror -o "$1/pause" "$script_dir/pause/pause.c"
+}
 
 add_files_of_shell() {
   local applet
+  "$checkout/tests/packages.sh" busybox=busybox-static
+  cp "$script_dir/shell/Containerfile" "$1"
   install -d -m 1777 "$1/rootfs/tmp"
-  install_program "$(command -v busybox)" "$1/rootfs/bin"
+  install_program "$arch" "$(command -v busybox)" "$1/rootfs" /bin
   for applet in $(busybox --list); do
     [[ $applet == busybox ]] || ln -s busybox "$1/rootfs/bin/$applet"
   done
 }
 
-# install_program FILE DIRECTORY: copies a binary into a root file system, together with its shared libraries.
-install_program() {
-  local library
-  copy_stripped "$arch" "$1" "$2"
-  while read -r library; do
-    # The libraries of another architecture are below /usr/CPU-linux-gnu on this machine.
-    install -D "$library" "${2%%/rootfs*}/rootfs${library#"/usr/$(cpu_of "$arch")-linux-gnu"}"
-  done < <(libraries_of "$arch" "$1")
+add_files_of_redis() {
+  add_files_of_shell "$1"
+  "$checkout/tests/packages.sh" redis-cli=redis-tools
+  install_program "$arch" "$(command -v redis-cli)" "$1/rootfs" /bin
 }
 
 # Prints one hash of all inputs of an image.
@@ -96,14 +103,16 @@ is_up_to_date() { [[ -f $images/$1.tar && $(cat "$images/$1.key" 2>/dev/null) ==
 # write_archive NAME: builds an image and writes its archive, unless it is up to date. That check comes before the lock is taken, so
 # an unchanged image never waits for another build.
 write_archive() {
-  local tag hash flags=(--quiet --signature-policy "$script_dir/policy.json")
+  local tag hash stage=() flags=(--quiet --signature-policy "$script_dir/policy.json")
   tag=$(tag_of "$1")
   hash=$(input_hash "$1")
   is_up_to_date "$1" "$hash" && return
   exec 8>"$images/.lock"
   flock 8
   rm -f "$images/$1.key"
-  isolated_buildah "$work" build "${flags[@]}" --arch "$arch" --isolation chroot --layers=false --timestamp 0 --tag "$tag" "$work/$1" >/dev/null
+  [[ $1 != node && $1 != operator ]] || stage=(--target "$1" --build-context "compiled=$work/$1")
+  isolated_buildah "$work" build "${flags[@]}" "${stage[@]}" --pull-never --arch "$arch" --isolation chroot --layers=false --timestamp 0 \
+    --tag "$tag" "$work/$1" >/dev/null
   isolated_buildah "$work" push "${flags[@]}" "$tag" "docker-archive:$work/$1.tar:$tag"
   mv "$work/$1.tar" "$images/$1.tar.new"
   mv "$images/$1.tar.new" "$images/$1.tar"

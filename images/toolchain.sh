@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Compiles and inspects binaries for amd64 and arm64. The machine's own architecture uses its ordinary tools, and the other one
-# uses Debian's cross tools. Needs $checkout and $cache from tests/cluster/parts/settings.sh.
+# uses Debian's cross tools. Compiling needs $checkout and $cache from tests/cluster/parts/settings.sh.
 
 host_arch=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 
@@ -59,6 +59,16 @@ libraries_of() {
   root=/usr/$(cpu_of "$1")-linux-gnu
   LC_ALL=C readelf --program-headers --dynamic "$2" |
     sed -n "s|.*program interpreter: \(.*\)]|$root\1|p; s|.*Shared library: \[\(.*\)]|$root/lib/\1|p"
+}
+
+# install_program ARCH FILE ROOT DIRECTORY: copies a binary into a directory of a root file system, and adds its shared libraries.
+install_program() {
+  local library
+  copy_stripped "$1" "$2" "$3$4"
+  while read -r library; do
+    # The libraries of another architecture are below /usr/CPU-linux-gnu on this machine.
+    install -D "$library" "$3${library#"/usr/$(cpu_of "$1")-linux-gnu"}"
+  done < <(libraries_of "$1" "$2")
 }
 
 # isolated_buildah DIRECTORY ARGUMENT...: runs buildah with its storage in DIRECTORY, so that the host's container storage is not affected.

@@ -4,6 +4,7 @@
 # cluster. All other output goes to standard error.
 # NODES=K creates K Kubernetes nodes, each in its own zone. It is ignored if CONTEXT selects an existing cluster.
 # RELEASED=VERSION installs that release instead. The current images are loaded too, for an upgrade.
+# PREBUILT=DIRECTORY takes the images from its node.tar and operator.tar instead of building them.
 set -euo pipefail
 tests_directory=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 checkout=$(cd "$tests_directory/.." && pwd)
@@ -12,10 +13,11 @@ checkout=$(cd "$tests_directory/.." && pwd)
 source "$tests_directory/cluster/parts/settings.sh"
 namespace=${OPERATOR_NAMESPACE:-annulus-system}
 
-"$checkout/images/build.sh" node operator >&2
+images=${PREBUILT:-$images}
+[[ -n ${PREBUILT-} ]] || "$checkout/images/build.sh" node operator >&2
 cluster_variables=$("$tests_directory/cluster/target.sh" --up --nodes "${NODES:-1}")
 eval "$cluster_variables"
-"$checkout/images/load.sh" >&2
+ANNULUS_IMAGES=$images "$checkout/images/load.sh" >&2
 
 chart=$checkout/charts/annulus tag=dev
 if [[ -n ${RELEASED-} ]]; then
@@ -29,11 +31,10 @@ if [[ -n ${RELEASED-} ]]; then
 fi
 
 say "installing the operator with Helm"
-# The image tag does not change. To replace a running operator when its image changes, the pod is annotated with operator.key, a hash
-# of the image's contents.
+# The image tag does not change. To replace a running operator when its image changes, the pod is annotated with a hash of the image.
 $IN helm upgrade --install annulus "$chart" --namespace "$namespace" --create-namespace \
   --set image.repository=localhost/annulus-operator --set "image.tag=$tag" --set image.pullPolicy=IfNotPresent \
   --set nodeImage.repository=localhost/annulus-node --set "nodeImage.tag=$tag" \
-  --set-string "podAnnotations.built=$(<"$images/operator.key")" \
+  --set-string "podAnnotations.built=$(sha256sum <"$images/operator.tar" | cut -d' ' -f1)" \
   --wait --timeout 600s >&2
 printf '%s\n' "$cluster_variables"
