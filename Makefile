@@ -1,4 +1,5 @@
 # Annulus. `make try` starts a local ring, `make demo` runs a demo on Kubernetes, `make test` runs the tests that need no root.
+# `make try` must work with the Make 3.81 and Bash 3.2 of macOS.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -29,7 +30,7 @@ endif
 
 # The wrapper's path keeps the artifacts of different checkouts apart. The following targets compile without it. Cargo relies on
 # modification times, so they touch the sources if another checkout ran one of them last.
-try demo docs bench profile repair-figure release push release-check arm64: own-artifacts
+try demo docs bench profile repair-figure release push release-check arm64 macos-check dockerfile-check: own-artifacts
 .PHONY: own-artifacts
 own-artifacts:
 	@mkdir -p '$(CARGO_TARGET_DIR)'
@@ -91,7 +92,7 @@ ci: ## The CI suite: try-check, test and test-system, with 50 simulations
 
 # The targets that CI omits, or runs only in a short form.
 NIGHTLY := docs sim unit-long planted faults faults-planted sick outage linearizability upgrade-oldest cluster-check e2e provider versions \
-	upgrade-chart arm64 release-check compat documentation page bench-short
+	upgrade-chart arm64 macos-check dockerfile-check release-check compat documentation page bench-short
 
 .PHONY: test-all
 test-all: ## All tests except `make soak` and `make advisories`; takes hours
@@ -330,6 +331,14 @@ upgrade-chart: ## Upgrade the previous release with Helm under load, roll back, 
 .PHONY: arm64
 arm64: ## Test an arm64 node under emulation: in a ring of x86-64 nodes, and on the data of each release
 	tests/arm64.sh
+
+.PHONY: macos-check
+macos-check: ## Check that the node and the kubectl plugin compile for macOS
+	tests/macos.sh
+
+.PHONY: dockerfile-check
+dockerfile-check: ## Build the Dockerfile, run a ring in a container, and run the lifecycle test with the images
+	tests/dockerfile.sh
 
 .PHONY: e2e
 e2e: ## End-to-end tests on a real Kubernetes: all, or those whose names contain ONLY

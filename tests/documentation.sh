@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Runs the commands in the documentation verbatim, page by page, on a real Kubernetes cluster with three hosts.
+# Runs the commands in the documentation verbatim, page by page, on a real Kubernetes cluster.
 # The script supplies what the pages assume, such as an application or a host name.
 #
-#   documentation.sh [PAGE...]    pages in docs/, without .md (default: see `pages`). try-check.sh covers the first half of quick-start
+#   documentation.sh [PAGE...]    pages in docs/, without .md (default: see `pages`)
+#
+# try-check.sh and dockerfile.sh cover the parts of quick-start that need no Kubernetes.
 set -euo pipefail
 tests_dir=$(cd "${BASH_SOURCE[0]%/*}" && pwd)
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
@@ -27,13 +29,13 @@ run_page() {
       *' &') eval "$command" && sleep 3 ;;
       # 124 is the exit code after a timeout.
       *--watch* | *port-forward*) eval "timeout --foreground 20 $command" || (($? == 124)) ;;
-      # Skipped: the images and the plugin were built locally.
-      'make push '* | 'cargo install '*) continue ;;
+      # Skipped: the images were built locally.
+      'docker build '*) continue ;;
       # This script takes the place of the interactive shell.
       *'in-cluster.sh bash') "${command% bash}" "$tests_dir/documentation.sh" --quick-start-shell ;;
       # redis-cli exits with 0 even after an error reply.
-      'redis-cli '*'set greeting hello') eval "$command" | diff - <(echo OK) ;;
-      'redis-cli '*'get greeting') eval "$command" | diff - <(echo hello) ;;
+      *'redis-cli '*'set greeting hello') eval "$command" | diff - <(echo OK) ;;
+      *'redis-cli '*'get greeting') eval "$command" | diff - <(echo hello) ;;
       # Skipped: `demo` is not a standby. The end-to-end tests cover failover.
       */spec/restore/follow*) continue ;;
       *) eval "$command" ;;
@@ -42,25 +44,26 @@ run_page() {
 }
 
 quick_start_on_kubernetes() {
-  local page
-  # The pages must show the manifest that their commands apply.
-  for page in README.md docs/quick-start.md; do
-    awk '/^```/ { inside = /yaml/; next } inside && !/^#/' "$page" | diff - <(grep -v '^#' examples/cluster.yaml)
-  done
+  # The README must show the manifest that its commands apply.
+  awk '/^```/ { inside = /yaml/; next } inside && !/^#/' README.md | diff - <(grep -v '^#' examples/cluster.yaml)
   if [[ $("$tests_dir/cluster/target.sh") == *TARGET=local* ]]; then
-    run_page quick-start '/^### Get a cluster/,/^### Install the operator/'
+    run_page quick-start '/^### Without Docker/,$'
+    make down
   else
     echo 'quick-start: needs ANNULUS_TARGET=local' >&2
     return 1
   fi
 }
 
-# Runs the steps that the quick start has in the cluster's shell. Kubernetes then stays up for the other pages.
+# Runs the steps that the quick start has in the cluster's shell. They are the same with kind.
 quick_start_shell() {
   # This page sets the images itself.
   unset -f helm
   remove_annulus
   run_page quick-start '/^### Install the operator/,/^### Clean up/'
+  # The scale-out must have added capacity.
+  kubectl wait kvc/demo --for=condition=Balanced --timeout=1m
+  kubectl get pods --selector app.kubernetes.io/instance=demo -o jsonpath='{.items[*].spec.nodeName}' | xargs -n 1 | sort -u | wc -l | diff - <(echo 5)
 }
 
 # Removes the operator, and the clusters and volumes of earlier tests.

@@ -74,7 +74,7 @@ sed 1d <<<"$readme" | replay | diff <(sed 1d <<<"$readme") - || die "the README'
 [[ $(curl --silent --fail "$page") == *'<title>'* ]] || die "$page is not served"
 await 30 page_has_members 3
 
-console_of docs/quick-start.md '^## On Kubernetes' | replay &
+console_of docs/quick-start.md '^## With Docker' | replay &
 await 300 has_exited $!
 wait $!
 is_serving 7005 || die "a new node does not serve reads after the kill"

@@ -64,6 +64,7 @@ fn chart_and_documentation_name_the_current_version() -> anyhow::Result<()> {
         ("charts/annulus/Chart.yaml", format!("\nversion: {VERSION}\nappVersion: {VERSION}\n"), 1),
         ("charts/annulus/values.yaml", format!("\n  tag: \"{VERSION}\"\n"), 2),
         ("docs/install.md", format!("annulus-node-{VERSION}.tar docker://REGISTRY/annulus-node:{VERSION}`"), 1),
+        ("docs/install.md", format!(":{VERSION} --push"), 2),
         ("docs/upgrade.md", format!("\n| {VERSION} |"), 1),
         ("CHANGELOG.md", format!("\n## {VERSION} "), 1),
     ] {

@@ -26,7 +26,7 @@ pub fn check_compatibility(name: &str, offered: &BTreeSet<String>) {
     assert!(
         removed.is_empty(),
         "{} lists released items that no longer exist: {removed:#?}\nUsers rely on them. Keep accepting them, and document \
-         their replacements. If one must go, turn its line into a comment with the reason, and explain it in docs/upgrade.md.",
+         their replacements. If one must go, turn its line into a comment with the reason, and explain it in CHANGELOG.md.",
         path.display()
     );
     // An item is either a whole line (`kubectl-annulus backup`), or the first word of a line that also gives a type (`spec.auth object`).

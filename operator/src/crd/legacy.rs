@@ -1,5 +1,5 @@
 //! Reads the status that operator version 0.1.0 wrote, in which the `targetEpoch` of a rebalance is named `since`. This module is
-//! needed as long as upgrades from 0.1.0 are supported: see "Deprecated and removed" in `docs/upgrade.md`.
+//! needed as long as upgrades from 0.1.0 are supported: see "Deprecated and removed" in `docs/reference/earlier-versions.md`.
 
 use super::KeyValueClusterStatus;
 
