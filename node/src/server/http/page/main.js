@@ -62,7 +62,7 @@ async function poll() {
     recentSamples.add(ring);
     if (ring.epoch && view.walk?.epoch !== ring.epoch) await lookUp();
     drawHeadline(summarize(ring, recentSamples));
-    drawFacts(ring);
+    drawFacts(ring, recentSamples);
     if (busiest) drawTop(busiest);
     draw();
     select("main").classList.remove("stale");

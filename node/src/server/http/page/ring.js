@@ -118,12 +118,9 @@ function summarize(ring, samples) {
   const rate = sum(ring.members.map(member => samples.rates(member).movedBytes ?? 0));
   const left = samples.secondsLeft();
   const details = [formatCount(ring.members.length, "node"), rate && `${formatBytes(rate)}/s`, left && `about ${formatDuration(left)} left`];
-  const title = ring.rebalance ? `Moving data: ${Math.floor(fractionMoved(ring) * 100)}%` : "Moving data";
+  const title = ring.rebalance ? `Moving data: ${Math.floor(samples.fractionMoved() * 100)}%` : "Moving data";
   return { title, detail: details.filter(Boolean).join(", "), kind: "move" };
 }
-
-/** @param {Ring} ring */
-const fractionMoved = ({ rebalance }) => rebalance?.copies ? Math.max(0, 1 - rebalance.copies_left / rebalance.copies) : 0;
 
 /** @param {Headline} headline */
 function drawHeadline({ title, detail, kind }) {
@@ -131,11 +128,14 @@ function drawHeadline({ title, detail, kind }) {
   update(select("#detail"), [detail]);
 }
 
-/** @param {Ring} ring */
-function drawFacts(ring) {
+/**
+ * @param {Ring} ring
+ * @param {Samples} samples
+ */
+function drawFacts(ring, samples) {
   const [n, r, w] = ring.quorums;
   const facts = `${formatCount(n, "copy", "copies")} of each key · r = ${r}, w = ${w} · epoch ${ring.epoch} · seen from ${ring.node}`;
   update(select("#facts"), ring.epoch ? [facts] : []);
   select("#progress").hidden = !ring.rebalance;
-  select("#progress").setAttribute("value", String(fractionMoved(ring)));
+  select("#progress").setAttribute("value", String(samples.fractionMoved()));
 }
