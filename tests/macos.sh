@@ -6,12 +6,10 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/annulus
 target=aarch64-apple-darwin
 
 rust=$(tests/conda.sh rust 1.96.0 "rust-std-$target")
-# Zig compiles the C code of dependencies. Debian's Python cannot create virtual environments without this package.
-python3 -c 'import ensurepip' 2>/dev/null || tests/packages.sh /usr/share/python-wheels=python3-venv
-[[ -x $cache/zig/bin/pip ]] || python3 -m venv "$cache/zig"
-"$cache/zig/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.1 ziglang==0.16.0
+# Zig compiles the C code of dependencies.
+zig=$(tests/pip.sh zig cargo-zigbuild==0.24.1 ziglang==0.16.0)
 
-export PATH=$cache/zig/bin:$rust:$PATH CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}/macos RUSTFLAGS='-D warnings'
+export PATH=$zig:$rust:$PATH CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$cache/target}/macos RUSTFLAGS='-D warnings'
 unset RUSTC_WORKSPACE_WRAPPER
 cargo-zigbuild check --locked --quiet --profile try --target "$target" --package annulus-node --package kubectl-annulus
 echo "annulus-node and kubectl-annulus compile for $target"

@@ -4,21 +4,15 @@
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 ruff_version=0.17.8
-ruff_venv=${XDG_CACHE_HOME:-$HOME/.cache}/annulus/ruff-$ruff_version
 typescript_version=5.9.3
 exit_code=0
 
 # Each argument is COMMAND=PACKAGE: the Debian package is installed if the command is missing.
 tests/packages.sh shellcheck=shellcheck npx=npm
-# Debian's Python cannot create virtual environments without this package.
-python3 -c 'import ensurepip' 2>/dev/null || tests/packages.sh /usr/share/python-wheels=python3-venv
 git ls-files -z '*.sh' | xargs -0 shellcheck --severity=warning || exit_code=1
 
-if [[ ! -x $ruff_venv/bin/ruff ]]; then
-  python3 -m venv "$ruff_venv"
-  "$ruff_venv/bin/pip" install --quiet --disable-pip-version-check "ruff==$ruff_version"
-fi
-git ls-files -z '*.py' | xargs -0 "$ruff_venv/bin/ruff" check --quiet || exit_code=1
+programs=$(tests/pip.sh ruff "ruff==$ruff_version")
+git ls-files -z '*.py' | xargs -0 "$programs/ruff" check --quiet || exit_code=1
 
 npx --yes --prefer-offline --package "typescript@$typescript_version" tsc --project node/src/server/http/page || exit_code=1
 
