@@ -53,7 +53,7 @@ docker() {
 # run_documented SUBCOMMAND: runs the commands of the quick start that start with `docker SUBCOMMAND`.
 run_documented() {
   local commands
-  commands=$(sed -nE ':a; /\\$/ { N; s/\\\n *//; ta }; s/^\$ //p' docs/quick-start.md | grep "^docker $1 " | uniq)
+  commands=$(tests/commands-of.sh quick-start | grep "^docker $1 " | uniq)
   eval "$commands"
 }
 

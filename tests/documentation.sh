@@ -11,12 +11,6 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annu
 export PATH=$CARGO_TARGET_DIR/debug:$PATH
 cd "$tests_dir/.."
 
-# commands_of PAGE [LINES]: prints the commands in a page's console blocks, one per line. LINES is a range in the syntax of sed.
-commands_of() {
-  sed -n "${2-}p" "docs/$1.md" | awk '/^ *```/ { inside = /console/; next } inside' |
-    sed -nE ':a; /\\$/ { N; s/\\\n *//; ta }; s/^ *\$ //p'
-}
-
 # Prints the contents of a page's sh blocks, which are run as one script.
 scripts_of() { awk '/^```/ { inside = /sh$/; next } inside' "docs/$1.md"; }
 
@@ -40,7 +34,7 @@ run_page() {
       */spec/restore/follow*) continue ;;
       *) eval "$command" ;;
     esac
-  done 3< <(commands_of "$@" | sed "s/HOST/${HOST-}/g")
+  done 3< <(tests/commands-of.sh "$@" | sed "s/HOST/${HOST-}/g")
 }
 
 quick_start_on_kubernetes() {
