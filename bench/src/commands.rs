@@ -5,10 +5,9 @@ use crate::load::wait_command;
 use crate::process::cpu_time;
 use crate::report::{median, median_and_range, ratio_and_range};
 use crate::ring::Launcher;
-use crate::rounds::Rounds;
+use crate::rounds::{Rounds, turns};
 use crate::systems::{Process, connect, is_installed, node_binary};
 use anyhow::{Context, ensure};
-use rand::seq::SliceRandom;
 use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -270,11 +269,8 @@ impl Arguments {
         let mut latest = systems.iter().copied().map(probe).collect::<anyhow::Result<Vec<_>>>()?;
         let mut rounds = Rounds::start(self.rounds as usize)?;
         while rounds.needs_more() {
-            // A system's background work, such as rewriting its log, slows down the next one. That must not always be the same one.
-            let mut turns: Vec<_> = systems.iter().zip(&mut latest).collect();
-            turns.shuffle(&mut rand::rng());
-            for (system, latest) in turns {
-                *latest = self.measure(system, workload, latest.rate * self.seconds)?;
+            for (index, system) in turns(systems) {
+                latest[index] = self.measure(system, workload, latest[index].rate * self.seconds)?;
             }
             rounds.record(latest.clone())?;
         }

@@ -7,7 +7,7 @@ use crate::keys::KeySpace;
 use crate::load::{self, Distribution, Mix, Outcome, RunSettings, Workload, WriteCommand};
 use crate::report::{self, Row};
 use crate::ring::Launcher;
-use crate::rounds::Rounds;
+use crate::rounds::{Rounds, turns};
 use crate::systems::{self, FsyncPolicy, System, WaitMode};
 use anyhow::Context;
 use std::path::PathBuf;
@@ -222,7 +222,7 @@ async fn measure_alternately(
     let (mut rounds, mut failures) = (Rounds::start(rounds)?, vec![(0, None); systems.len()]);
     while rounds.needs_more() {
         let mut outcomes = vec![None; systems.len()];
-        for (index, system) in systems.iter().enumerate() {
+        for (index, system) in turns(systems) {
             // Skip the second Redis variant where it is redundant: reads send no `WAIT`, and pipelined workloads always pipeline it.
             let is_duplicate =
                 system.name == systems::REDIS_PIPELINED_WAIT && (load.mix == Mix::Get || load.pipeline_depth > 1);

@@ -6,9 +6,10 @@ use crate::load::{self, Distribution, Mix, Outcome, RunSettings, Workload, Write
 use crate::quota::CpuQuota;
 use crate::report::{median, median_and_range, ratio_and_range};
 use crate::ring::Launcher;
-use crate::rounds::Rounds;
+use crate::rounds::{Rounds, turns};
 use crate::systems::{Process, RespTarget, System, connect, start_sidecar};
 use anyhow::ensure;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -71,11 +72,11 @@ pub async fn run(arguments: &Arguments) -> anyhow::Result<()> {
         for (command, mix) in COMMANDS {
             let mut rounds = Rounds::start(arguments.rounds)?;
             while rounds.needs_more() {
-                let mut round = Vec::new();
-                for ring in &rings {
-                    round.push(arguments.measure(&ring.systems[kind], &keys, mix).await?);
+                let mut round = BTreeMap::new();
+                for (index, ring) in turns(&rings) {
+                    round.insert(index, arguments.measure(&ring.systems[kind], &keys, mix).await?);
                 }
-                rounds.record(round)?;
+                rounds.record(round.into_values().collect::<Vec<_>>())?;
             }
             let rounds = rounds.finish(command);
             for (ring, nodes) in arguments.nodes.iter().enumerate() {

@@ -1,11 +1,22 @@
 //! Repeats a measurement, and discards the rounds in which the hypervisor gave much of the CPU time to other machines.
 
 use anyhow::Context;
+use rand::seq::SliceRandom;
 
 /// A round is disturbed if *steal time* exceeds this share of the CPU time that the machine wanted to use.
 const STEAL_SHARE_MAX: f64 = 0.05;
 /// At most this many times the wanted number of rounds are run.
 const ATTEMPTS_FACTOR: usize = 2;
+
+/// Returns the systems with their indexes, in a random order for one round.
+///
+/// A system's background work, such as rewriting its log, slows down the next one. Among three or more, that must not always be the
+/// same one.
+pub fn turns<S>(systems: &[S]) -> Vec<(usize, &S)> {
+    let mut turns: Vec<_> = systems.iter().enumerate().collect();
+    turns.shuffle(&mut rand::rng());
+    turns
+}
 
 /// The results of the rounds so far. Each round measures all systems, so that they are compared at the same times.
 pub struct Rounds<T> {
