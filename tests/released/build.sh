@@ -18,10 +18,10 @@ if [[ ! -x $binary ]]; then
   git archive "$release" | tar -x --touch -C "$source"
   # CARGO_BUILD_BUILD_DIR shares this checkout's intermediate artifacts, so that unchanged dependencies are not compiled again.
   # CARGO_TARGET_DIR receives only the binary.
-  # RUSTC_WORKSPACE_WRAPPER is a wrapper that does nothing. Cargo hashes its path into the names of workspace artifacts, so the
-  # release's crates do not overwrite this checkout's. It also overrides Clippy as the wrapper, because old code may fail new lints.
+  # Cargo hashes the path of RUSTC_WORKSPACE_WRAPPER into the names of workspace artifacts, so the release's crates do not
+  # overwrite this checkout's. The wrapper also replaces Clippy, because old code may fail new lints.
   # Releases up to 0.7.0 request debug information, with which they could share no dependency.
-  CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/released RUSTC_WORKSPACE_WRAPPER=/usr/bin/env \
+  CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/released RUSTC_WORKSPACE_WRAPPER=$PWD/tests/released/rustc.sh \
     CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
     cargo build --workspace --locked --bin "$program" --manifest-path "$source/Cargo.toml" >&2
   install -D "$target/released/debug/$program" "$binary"
