@@ -157,7 +157,7 @@ unit: ## Fast unit, property and process tests, or a selection: ONLY="--test pro
 
 .PHONY: unit-system unit-long
 unit-system: ## Tests that are slow, or need root or redis-server (which this installs). Takes ONLY too
-unit-long: ## The slowest tests of backups, standbys, caches and full disks. Takes ONLY too
+unit-long: ## The slowest tests of backups, standbys, migrations, caches and full disks. Takes ONLY too
 unit-system unit-long:
 	tests/packages.sh redis-server=redis-server age=age strace=strace script=bsdutils
 	$(BUILD) -q $(PROGRAMS)

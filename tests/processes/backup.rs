@@ -316,7 +316,7 @@ fn failed_restore_starts_over_from_another_backup() -> anyhow::Result<()> {
 
 /// Models recovery after all replicas of some keys were lost: clients keep using the cluster, and write during the restore.
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn restore_only_missing_preserves_newer_writes() -> anyhow::Result<()> {
     const KEYS: u64 = 1500;
     const CLIENTS: u64 = 4;
@@ -406,7 +406,7 @@ fn backup_to_a_full_disk_fails_immediately_with_a_clear_error() -> anyhow::Resul
 
 /// The nodes have no space to retain snapshots. The backup succeeds nevertheless, with a warning.
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
     let mut ring = Ring::start(&["--nodes", "3", "--partitions", "16"])?;
     let directory = tempfile::tempdir()?;
@@ -425,7 +425,7 @@ fn a_cluster_with_full_disks_is_backed_up() -> anyhow::Result<()> {
 
 /// Backups taken after a data loss lack the lost data, so retention must keep the last backup from before the loss.
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn backups_after_data_loss_do_not_displace_the_last_good_backup() -> anyhow::Result<()> {
     let (mut ring, mut target) = (Ring::start(&["--nodes", "3"])?, Ring::start(&["--nodes", "3"])?);
     let directory = tempfile::tempdir()?;

@@ -101,7 +101,7 @@ async fn check_points(url: &str, wanted: usize) -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn recovery_point_has_the_old_key_or_the_new_one() -> Result<()> {
     let ring = Ring::start(&["--nodes", &NODES.to_string(), "--partitions", "16", "--key-log"])?;
     let mut connections = (0..CLIENTS).map(|node| connect(&ring, node)).collect::<Result<Vec<_>>>()?;

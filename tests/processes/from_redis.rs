@@ -81,7 +81,7 @@ fn killed_copy_resumes_and_loses_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs redis-server: make unit-system"]
+#[ignore = "needs redis-server: make unit-long"]
 fn copy_continues_after_source_restart_and_flushall() -> anyhow::Result<()> {
     let (mut source, mut ring) = (RedisServer::start(&["--appendonly", "yes"])?, start_ring()?);
     fill(&mut source.connect()?, KEYS)?;
@@ -125,7 +125,7 @@ fn copy_uses_keyspace_notifications_without_psync() -> anyhow::Result<()> {
 /// Models the restart of a source without persistence. Only the cluster then has the data, so the copy must delete nothing. The
 /// test uses database 3, to check that this protection is not limited to database 0.
 #[test]
-#[ignore = "needs redis-server: make unit-system"]
+#[ignore = "needs redis-server: make unit-long"]
 fn data_loss_at_the_source_deletes_nothing_in_the_cluster() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
     let (mut source_client, mut ring_client) = (source.connect()?, connect(&ring)?);
@@ -150,7 +150,7 @@ fn data_loss_at_the_source_deletes_nothing_in_the_cluster() -> anyhow::Result<()
 /// The copy reads from a Redis replica of `source`. The replica forwards the primary's replication stream, so the cutover is as fast
 /// as when the copy reads from the primary.
 #[test]
-#[ignore = "needs redis-server: make unit-system"]
+#[ignore = "needs redis-server: make unit-long"]
 fn copy_follows_the_replication_stream_of_a_replica() -> anyhow::Result<()> {
     let (source, mut ring) = (RedisServer::start(&[])?, start_ring()?);
     let replica = RedisServer::start(&["--replicaof", "127.0.0.1", &source.port.to_string()])?;

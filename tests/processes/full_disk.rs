@@ -186,7 +186,7 @@ fn a_cache_accepts_writes_of_five_times_its_disk_size() -> anyhow::Result<()> {
 
 /// The memtables of a node with much memory can hold more than a small disk. They must neither displace keys nor fill the disk.
 #[test]
-#[ignore = "needs root, to mount a file system: make unit-system"]
+#[ignore = "needs root, to mount a file system: make unit-long"]
 fn a_cache_with_more_memory_than_disk_space_retains_its_keys() -> anyhow::Result<()> {
     const MEGABYTE: u64 = 1_000_000;
     let environment = [("ANNULUS_MEMORY_BYTES", "4294967296")];

@@ -77,7 +77,7 @@ fn recreated_cluster_hides_nothing_and_a_restored_one_continues_its_parent() -> 
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn restore_to_a_time_is_not_repeated_over_the_data_of_its_successor() -> Result<()> {
     let (first, second, bucket) =
         (Ring::start(&one_logging_node())?, Ring::start(&one_logging_node())?, Bucket::new()?);
@@ -96,7 +96,7 @@ fn restore_to_a_time_is_not_repeated_over_the_data_of_its_successor() -> Result<
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn restore_after_the_loss_of_three_volumes_needs_a_time() -> Result<()> {
     let (primary, bucket) = (Ring::start(&["--nodes", "5", "--partitions", "32", "--key-log"])?, Bucket::new()?);
     fill(&primary, "key", 1000)?;
@@ -214,7 +214,7 @@ fn archiver_heals_a_deleted_segment_and_an_empty_one() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn promotion_with_the_directory_of_another_cluster_is_refused() -> Result<()> {
     let (primary, standby, bucket) = (Ring::start(&one_logging_node())?, Ring::start(&ONE_NODE)?, Bucket::new()?);
     fill(&primary, "key", 1)?;

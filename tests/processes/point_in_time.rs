@@ -188,7 +188,7 @@ fn restore_to_before_flushall_has_all_transfers_despite_scaling_and_a_killed_nod
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn all_types_survive_bases_segments_and_a_new_encryption_key() -> Result<()> {
     let (primary, standby) = (Ring::start(&one_logging_node())?, Ring::start(&ONE_NODE)?);
     let (bucket, mut connection) = (Bucket::new()?.with_keys(PUBLIC_KEY, SECRET_KEY), connect(&primary, 0)?);
@@ -222,7 +222,7 @@ fn all_types_survive_bases_segments_and_a_new_encryption_key() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn standby_retains_the_pages_of_a_hash_that_has_expired_only_there() -> Result<()> {
     let (primary, standby, bucket) = (Ring::start(&one_logging_node())?, Ring::start(&ONE_NODE)?, Bucket::new()?);
     let mut connection = connect(&primary, 0)?;
@@ -240,7 +240,7 @@ fn standby_retains_the_pages_of_a_hash_that_has_expired_only_there() -> Result<(
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn standby_is_promoted_after_its_last_segment_has_expired() -> Result<()> {
     let (primary, standby, bucket) = (Ring::start(&one_logging_node())?, Ring::start(&ONE_NODE)?, Bucket::new()?);
     let _: () = connect(&primary, 0)?.set("key", 1)?;
@@ -306,7 +306,7 @@ fn unavailable_bucket_and_full_log_fail_no_write() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn standby_at_a_gap_is_promoted_with_a_warning_until_there_is_a_new_base() -> Result<()> {
     let primary = Ring::start_with_env(&[("ANNULUS_KEY_LOG_BYTES_MAX", "20000")], &one_logging_node())?;
     let (standby, bucket, mut connection) = (Ring::start(&ONE_NODE)?, Bucket::new()?, connect(&primary, 0)?);
@@ -334,7 +334,7 @@ fn standby_at_a_gap_is_promoted_with_a_warning_until_there_is_a_new_base() -> Re
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn rolled_back_volume_causes_a_gap_and_undoes_a_flush() -> Result<()> {
     let (mut primary, bucket) = (Ring::start(&one_logging_node())?, Bucket::new()?);
     let (volume, snapshot) = (primary.dir.path().join("node-0"), primary.dir.path().join("snapshot"));
@@ -360,7 +360,7 @@ fn rolled_back_volume_causes_a_gap_and_undoes_a_flush() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn failovers_lose_nothing_before_up_to_and_the_old_primary_archives_the_rest() -> Result<()> {
     let mut primary = Ring::start(&one_logging_node())?;
     fill_hash(&mut connect(&primary, 0)?, "large")?;
@@ -396,7 +396,7 @@ fn failovers_lose_nothing_before_up_to_and_the_old_primary_archives_the_rest() -
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn interrupted_base_and_restore_are_resumed_and_corruption_is_detected() -> Result<()> {
     let (primary, restored, bucket) = (Ring::start(&one_logging_node())?, Ring::start(&ONE_NODE)?, Bucket::new()?);
     set_all(&mut connect(&primary, 0)?, (0..400).map(|number| (format!("key:{number}"), vec![7; 1000])))?;
@@ -422,7 +422,7 @@ fn interrupted_base_and_restore_are_resumed_and_corruption_is_detected() -> Resu
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn restore_deletes_the_pages_of_an_abandoned_one() -> Result<()> {
     let (first, second) = (Ring::start(&one_logging_node())?, Ring::start(&one_logging_node())?);
     let (restored, corrupt, empty) = (Ring::start(&ONE_NODE)?, Bucket::new()?, Bucket::new()?);

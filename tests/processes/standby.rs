@@ -14,7 +14,7 @@ pub(crate) const NEW_SECRET_KEY: &str =
     "AGE-SECRET-KEY-1SZLGZGNYPHARZQ3LN9QE7NLVRLH5DQFFAQCPA3KPC6FVQEQYCHVSVGTQ6W";
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn standby_skips_a_backup_without_a_consistent_cut() -> anyhow::Result<()> {
     let (mut primary, standby, directory) =
         (Ring::start(&ONE_NODE)?, Ring::start(&ONE_NODE)?, tempfile::tempdir()?);

@@ -155,7 +155,7 @@ fn flushed_database_is_restored_with_all_types_and_nothing_else_changes() -> Res
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn interrupted_restore_does_not_overwrite_keys_again_but_a_repetition_does() -> Result<()> {
     let fixture = Fixture::start(&ONE_NODE)?;
     let mut client = fixture.connect(0)?;
@@ -201,7 +201,7 @@ fn interrupted_restore_does_not_overwrite_keys_again_but_a_repetition_does() -> 
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn expired_keys_are_counted_and_only_missing_replaces_nothing() -> Result<()> {
     let fixture = Fixture::start(&ONE_NODE)?;
     let mut client = fixture.connect(0)?;
@@ -231,7 +231,7 @@ fn expired_keys_are_counted_and_only_missing_replaces_nothing() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn pattern_replaces_keys_in_several_databases_only_if_they_are_named() -> Result<()> {
     let fixture = Fixture::start(&ONE_NODE)?;
     let set = |value: &str| {

@@ -56,7 +56,7 @@ fn application(mut client: Connection, seed: u64, is_done: &AtomicBool) -> Resul
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn each_value_that_a_restore_replaces_beside_a_writing_application_is_recoverable() -> Result<()> {
     let fixture = Fixture::start(&["--nodes", "3", "--partitions", "16"])?;
     let mut client = fixture.connect(0)?;
@@ -138,7 +138,7 @@ fn restore_warns_of_a_newer_archive_and_replaces_nothing_without_consent() -> Re
 }
 
 #[test]
-#[ignore = "slow: make unit-system"]
+#[ignore = "slow: make unit-long"]
 fn flush_during_a_restore_fails_it() -> Result<()> {
     let fixture = Fixture::start(&ONE_NODE)?;
     let mut client = fixture.connect(0)?;
