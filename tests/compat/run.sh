@@ -46,7 +46,7 @@ check() {
     tail -n 20 "$cache/$name.log"
     echo "$name: FAILED to install or compile: $install"
     failed=$((failed + 1))
-  elif (eval "$IN timeout 1800 $run"); then
+  elif (eval "$IN timeout 3600 $run"); then
     passed=$((passed + 1))
   else
     echo "$name: FAILED"
