@@ -33,8 +33,6 @@ cd annulus-*-linux-*/
 registry=localhost:5000/team
 echo "{version: 0.1, storage: {filesystem: {rootdirectory: $run/registry}}, http: {addr: '127.0.0.1:5000'}}" >"$run/registry.yaml"
 spawn registry daemons docker-registry serve "$run/registry.yaml"
-# down.sh kills it, which Bash would report as if it were an error.
-disown
 await registry 30 listening in_netns bash -c 'exec 3<>/dev/tcp/127.0.0.1/5000'
 PUSH_FLAGS=--dest-tls-verify=false in_netns "$checkout/images/push.sh" "$registry" "$release"
 version=$(sed -n 's/^appVersion: //p' "$checkout/charts/annulus/Chart.yaml")

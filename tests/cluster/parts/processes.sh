@@ -101,6 +101,8 @@ spawn() {
     exec setsid sh -c '{ echo -8 >/proc/self/autogroup; } 2>/dev/null; exec "$@"' sh nsenter --net="$netns" -- "$@"
   ) </dev/null >>"$run/log/$name.log" 2>&1 &
   printf '%s %s\n' $! "$(start_time $!)" >"$run/pids/$name"
+  # Otherwise Bash prints "Killed" when down.sh ends the process. This fails if the process has already exited.
+  disown $! 2>/dev/null || true
 }
 
 # stop SIGNAL NAME...: sends the signal to each named process that is running.
