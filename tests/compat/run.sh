@@ -38,15 +38,16 @@ kubernetes) source "$here/kubernetes.sh" ;;
 esac
 
 passed=0 failed=0
-# check NAME INSTALL RUN: runs the command INSTALL, whose output is shown only if it fails, and then the test command RUN.
+# check NAME INSTALL RUN [MINUTES]: runs the command INSTALL, whose output is shown only if it fails, and then the test command RUN,
+# for at most MINUTES.
 check() {
-  local name=$1 install=$2 run=$3
+  local name=$1 install=$2 run=$3 minutes=${4:-30}
   if [[ -n $only && " $only " != *" $name "* ]]; then return; fi
   if ! (eval "$install") >"$cache/$name.log" 2>&1; then
     tail -n 20 "$cache/$name.log"
     echo "$name: FAILED to install or compile: $install"
     failed=$((failed + 1))
-  elif (eval "$IN timeout 3600 $run"); then
+  elif (eval "$IN timeout --verbose ${minutes}m $run"); then
     passed=$((passed + 1))
   else
     echo "$name: FAILED"
@@ -131,7 +132,7 @@ if [ "$where" = loopback ]; then
   check redis-tests "$here/../packages.sh redis-server=redis-server tclsh=tcl" \
     "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
   check bullmq-tests "$here/../packages.sh ip=iproute2 && '$here/bullmq.sh' install" \
-    "env ANNULUS_NODE='$target/debug/annulus-node' '$here/bullmq.sh'"
+    "env ANNULUS_NODE='$target/debug/annulus-node' '$here/bullmq.sh'" 60
   # The test suites of other projects also run only on loopback.
   for suite in rq asynq redisson redis-py fakeredis redis-py-modules fakeredis-modules jsonpath redis-8; do
     check "$suite-tests" "python3 '$here/suites.py' install $suite" "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite"
