@@ -211,8 +211,12 @@ fn survive(workload: Workload, nodes: usize) -> anyhow::Result<()> {
     // Writes must also succeed while the node catches up.
     outage.write_for(outage.duration / 4, |_| Ok(()))?;
     (0..nodes).try_for_each(|node| eventually(TIMEOUT, || outage.check_recovered(node)))?;
+    // Sessions expire while the client is busy with `DELETED_KEYS`, so their lowest count says nothing about the ring.
+    if workload == Workload::Cache {
+        println!("{keys_before} keys before the outage, and at least {keys_min} during it");
+    }
     println!(
-        "{workload:?}, {nodes} nodes, down for {took:.0?}: no write failed; {keys_before} keys before, and at least {keys_min}; \
+        "{workload:?}, {nodes} nodes, down for {took:.0?}: no write failed; \
          bytes for each dead key: {dead_key_bytes:?}; space freed {:.0?} after the node returned",
         returned.elapsed()
     );
