@@ -3,6 +3,9 @@
 #
 # Nodes are started by another process, so the kernel must run the emulator. It is registered in a private user namespace, which
 # needs Linux 6.7, and leaves the host unchanged.
+#
+# Run this on an idle machine. The emulator translates a command's code when it is first executed, which can take a second of CPU time.
+# If a node sends no heartbeat for that long, its peers disconnect, and the command fails.
 set -euo pipefail
 cd "${BASH_SOURCE[0]%/*}/.."
 source tests/cluster/parts/settings.sh
