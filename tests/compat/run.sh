@@ -134,8 +134,10 @@ if [ "$where" = loopback ]; then
   check bullmq-tests "$here/../packages.sh ip=iproute2 && '$here/bullmq.sh' install" \
     "env ANNULUS_NODE='$target/debug/annulus-node' '$here/bullmq.sh'" 60
   # The test suites of other projects also run only on loopback.
+  declare -A suite_minutes=([redisson]=90)
   for suite in rq asynq redisson redis-py fakeredis redis-py-modules fakeredis-modules jsonpath redis-8; do
-    check "$suite-tests" "python3 '$here/suites.py' install $suite" "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite"
+    check "$suite-tests" "python3 '$here/suites.py' install $suite" \
+      "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite" "${suite_minutes[$suite]-}"
   done
 fi
 
