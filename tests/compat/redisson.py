@@ -24,12 +24,19 @@ EXECUTORS = "ExecutorService ScheduledExecutorService"
 # The classes that each process runs. Tests of anything but plain structures leave tasks running that change the keys of other classes.
 PROCESSES = [STRUCTURES.split(), *([name] for name in f"{CACHES} {LOCKS} {QUEUES} {EXECUTORS}".split())]
 CLASSES = {name: f"org.redisson{'.executor' * ('Executor' in name)}.Redisson{name}Test" for names in PROCESSES for name in names}
-# Replacements in the base class of the tests.
+# Replacements in the sources, by file.
 PATCHES = {
-    r"GenericContainer<\?> CONTAINER = createContainer\(\)": "Server CONTAINER = new Server()",
-    r"createConfig\(CONTAINER\)": "CONTAINER.config()",
-    r"(void testWithParams.*?\{).*?\n    \}": r"\1 CONTAINER.testWith(redissonCallback, params); }",
-    r"(Data create(Cluster|Replicated)\(\) \{)": r"\1 org.junit.jupiter.api.Assumptions.abort();",
+    # The base class of the tests.
+    "RedisDockerTest.java": {
+        r"GenericContainer<\?> CONTAINER = createContainer\(\)": "Server CONTAINER = new Server()",
+        r"createConfig\(CONTAINER\)": "CONTAINER.config()",
+        r"(void testWithParams.*?\{).*?\n    \}": r"\1 CONTAINER.testWith(redissonCallback, params); }",
+        r"(Data create(Cluster|Replicated)\(\) \{)": r"\1 org.junit.jupiter.api.Assumptions.abort();",
+    },
+    # On slow CPUs, the subscriber needs more than the second that the test allows. A lost or repeated message still fails the test.
+    "RedissonReliableTopicTest.java": {
+        r"(void testConcurrency.*?)(Thread\.sleep\(1000\))": r"\1 Awaitility.await().until(() -> ii.get() >= 500); \2",
+    },
 }
 
 
@@ -49,12 +56,14 @@ class Redisson:
             subprocess.run(["micromamba", "create", "-qy", "-p", self.jdk, "-c", "conda-forge", "openjdk=25"], check=True)
         subprocess.run(["mvn", "-q", "-B", "dependency:copy-dependencies", f"-DoutputDirectory={self.home}/lib"], check=True, cwd=ADAPTER)
         tests = source / "redisson/src/test/java"
-        text = (tests / "org/redisson/RedisDockerTest.java").read_text()
-        for pattern, replacement in PATCHES.items():
-            text, count = re.subn(pattern, replacement, text, flags=re.DOTALL)
-            assert count, pattern
-        (self.home / "RedisDockerTest.java").write_text(text)
-        files = ["RedisDockerTest.java", *ADAPTER.glob("*.java"), *(tests / f"{name.replace('.', '/')}.java" for name in CLASSES.values())]
+        for file, patches in PATCHES.items():
+            text = (tests / "org/redisson" / file).read_text()
+            for pattern, replacement in patches.items():
+                text, count = re.subn(pattern, replacement, text, flags=re.DOTALL)
+                assert count, pattern
+            (self.home / file).write_text(text)
+        originals = [tests / f"{name.replace('.', '/')}.java" for name in CLASSES.values()]
+        files = [*PATCHES, *ADAPTER.glob("*.java"), *(file for file in originals if file.name not in PATCHES)]
         javac = [self.jdk / "bin/javac", *(f"-J{option}" for option in JVM_OPTIONS), "-g", "-nowarn", "-cp", "lib/*", "-d", "classes"]
         subprocess.run([*javac, "-sourcepath", tests, *files], check=True, cwd=self.home)
 
