@@ -24,6 +24,7 @@ UNITS = """type/string type/incr type/list type/list-2 type/list-3 type/set type
     introspection-2 slowlog latency-monitor quit"""
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".cache")) / "annulus/compat/redis-tests"
 SOURCE = "redis-7.0.15"
+ARCHIVE = CACHE / f"{SOURCE.replace('-', '_')}.orig.tar.gz"
 DIFFERENCES = pathlib.Path(__file__).with_suffix(".txt")
 RING_PORT, REDIS_PORT = 17700, 17699
 SKIPPED_TAGS = "-needs:debug -needs:pfdebug -needs:repl -needs:save -needs:config-maxmemory"
@@ -36,6 +37,9 @@ PATCHES = [
     ("unit/latency-monitor.tcl", "    r config set latency-monitor-threshold 200\n", "    catch {r config set latency-monitor-threshold 200}\n"),
     # Reconnect after a test aborts with an exception, so that the state of its connection does not affect the next test.
     ("support/test.tcl", "            if {$::stop_on_failure} {", "            if {!$assertion} {catch {reconnect}}\n            if {$::stop_on_failure} {"),
+    # The previous test closes a blocked client that has pipelined another command. A node counts it until its next poll, and this test
+    # would take it for its own client.
+    ("unit/type/list.tcl", '"client unblock tests" {\n', '"client unblock tests" {\n        wait_for_blocked_clients_count 0 500\n'),
     # Run fewer iterations, because each write waits for two nodes.
     ("unit/type/list-2.tcl", "$i < 1000", "$i < 50"),
     ("unit/type/list-3.tcl", "set cycles 1000\n", "set cycles 200\n"),
@@ -53,7 +57,7 @@ PATCHES = [
 
 
 def fetch():
-    """Downloads the tests in Debian's source package from apt's configured mirror, and patches them."""
+    """Downloads the tests in Debian's source package from apt's configured mirror."""
     shutil.rmtree(CACHE, ignore_errors=True)
     (CACHE / "lists/partial").mkdir(parents=True)
     targets = ["apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages", "Component: main"]
@@ -64,7 +68,11 @@ def fetch():
     apt = ["apt-get", "-qq", "-oAPT::Sandbox::User=root", *(f"-oDir::{name}={value}" for name, value in settings.items())]
     subprocess.run([*apt, "update"], check=True, cwd=CACHE)
     subprocess.run([*apt, "source", "--download-only", "redis"], check=True, cwd=CACHE)
-    subprocess.run(["tar", "xf", f"{SOURCE.replace('-', '_')}.orig.tar.gz", f"{SOURCE}/tests"], check=True, cwd=CACHE)
+
+
+def extract():
+    """Extracts the tests and patches them."""
+    subprocess.run(["tar", "xf", ARCHIVE, f"{SOURCE}/tests"], check=True, cwd=CACHE)
     for name, before, after in PATCHES:
         file = CACHE / SOURCE / "tests" / name
         text = file.read_text()
@@ -120,6 +128,7 @@ def compare(units, directory):
 def main():
     if not (CACHE / SOURCE).exists():
         fetch()
+    extract()
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         log = pathlib.Path(directory, "log")
         ring = [os.environ["ANNULUS_NODE"], "dev", "--nodes", "3", "--partitions", "256", "--dir", f"{directory}/ring", "--resp-port", str(RING_PORT)]
