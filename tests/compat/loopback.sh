@@ -13,10 +13,10 @@ echo 'user default on >swordfish allkeys allchannels +@all' >"$scripts/users.acl
 ring=$scripts/ring
 "$node" dev --nodes 3 --partitions 256 --dir "$ring" --resp-port "$ANNULUS_PORT" --acl-file "$scripts/users.acl" >"$scripts/log" 2>&1 &
 supervisor=$!
-trap 'kill "$supervisor" 2>/dev/null || true; wait "$supervisor" 2>/dev/null || true; rm -rf "$scripts"' EXIT
+trap 'kill "$supervisor" 2>/dev/null || true; wait "$supervisor" 2>/dev/null || cat "$scripts/log" >&2; rm -rf "$scripts"' EXIT
 for _ in $(seq 300); do
   grep -q '^ready' "$scripts/log" && break
-  kill -0 "$supervisor" 2>/dev/null || { cat "$scripts/log" >&2; exit 1; }
+  kill -0 "$supervisor" 2>/dev/null || exit 1
   sleep 0.1
 done
 export ANNULUS_NODES="127.0.0.1:$ANNULUS_PORT 127.0.0.1:$((ANNULUS_PORT + 1)) 127.0.0.1:$((ANNULUS_PORT + 2))"

@@ -3,7 +3,7 @@
 
 use annulus_tests::capacity::eventually;
 use annulus_tests::kvc::sibling_binary;
-use annulus_tests::ring::{Ring, signal, supervise};
+use annulus_tests::ring::{Ring, free_ports, node_binary, signal, supervise, supervise_with};
 use annulus_tests::workload::{self, Shape, Workload};
 use anyhow::{Context, ensure};
 use std::process::Command;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 const WORKLOAD_SIZE: Shape = Shape { writers: 4, keys: 2_000, value_bytes: 1_000 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const ONE_NODE: [&str; 4] = ["--replication-factor", "1", "--partitions", "64"];
 
 /// Writes every key once, and then starts background reads and writes through the first three nodes. Returns their addresses too.
 async fn start_workload(ring: &Ring) -> anyhow::Result<(Vec<String>, Workload)> {
@@ -54,7 +55,7 @@ async fn scaling_out_and_in_under_load_loses_nothing() -> anyhow::Result<()> {
 #[test]
 fn only_client_ports_leave_loopback_and_only_on_request() -> anyhow::Result<()> {
     for (flags, expected) in [(&[][..], [false; 4]), (&["--all-interfaces"], [true, true, false, true])] {
-        let mut ring = Ring::start(&[&["--replication-factor", "1", "--partitions", "64"], flags].concat())?;
+        let mut ring = Ring::start(&[&ONE_NODE, flags].concat())?;
         let port = ring.address(0).parse::<std::net::SocketAddr>()?.port();
         // RESP, gRPC, peers and HTTP. A socket that is bound to 127.0.0.1 does not accept connections to this address.
         let open =
@@ -99,6 +100,34 @@ fn sample_keys_are_loaded_although_their_node_is_killed() -> anyhow::Result<()> 
     signal(ring.pid_of(0)?, nix::sys::signal::Signal::SIGKILL)?;
     wait_for_keys(20_000)?;
     ring.stop()
+}
+
+#[test]
+fn a_ring_scales_after_its_executable_was_rebuilt() -> anyhow::Result<()> {
+    let original = node_binary()?;
+    let bin = tempfile::tempdir_in(original.parent().context("no directory")?)?;
+    let program = bin.path().join("annulus-node");
+    std::fs::hard_link(&original, &program)?;
+    let (dir, resp_port) = (tempfile::tempdir()?, free_ports()?);
+    let supervisor = supervise_with(&program, dir.path(), resp_port, &[], &ONE_NODE)?;
+    let mut ring = Ring { supervisor, dir, resp_port };
+    std::fs::remove_file(&program)?;
+    std::fs::hard_link(&original, &program)?;
+    ring.scale(2)?;
+    ring.stop()
+}
+
+#[test]
+fn status_and_scale_fail_if_the_ring_is_not_running() -> anyhow::Result<()> {
+    let mut ring = Ring::start(&ONE_NODE)?;
+    ring.supervisor.kill()?;
+    ring.supervisor.wait()?;
+    for arguments in [&["dev", "status"][..], &["dev", "scale", "1"], &["dev", "scale", "2"]] {
+        let output = Command::new(node_binary()?).args(arguments).arg("--dir").arg(ring.dir.path()).output()?;
+        let is_explained = String::from_utf8_lossy(&output.stderr).contains("no ring is running");
+        ensure!(!output.status.success() && is_explained, "{arguments:?}: {output:?}");
+    }
+    Ok(())
 }
 
 #[test]
@@ -387,7 +416,7 @@ fn an_invalid_acl_file_is_reported_with_its_line() -> anyhow::Result<()> {
     let users = directory.path().join("users.acl");
     std::fs::write(&users, "user default off\nuser app on +nonsense\n")?;
     let mut command = Command::new(sibling_binary("annulus-node")?);
-    command.args(["dev", "--resp-port", &annulus_tests::ring::free_ports()?.to_string(), "--acl-file"]).arg(users);
+    command.args(["dev", "--resp-port", &free_ports()?.to_string(), "--acl-file"]).arg(users);
     let output = command.arg("--dir").arg(directory.path().join("ring")).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(!output.status.success() && stderr.contains("line 2: rule 2, '+nonsense'"), "{stderr}");

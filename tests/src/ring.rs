@@ -144,7 +144,21 @@ pub fn supervise(
     environment: &[(&str, &str)],
     flags: &[&str],
 ) -> anyhow::Result<Child> {
-    let mut supervisor = Command::new(node_binary()?)
+    supervise_with(&node_binary()?, dir, resp_port, environment, flags)
+}
+
+/// Like [`supervise`], with the given executable.
+///
+/// # Errors
+/// Fails if the ring cannot be started.
+pub fn supervise_with(
+    program: &Path,
+    dir: &Path,
+    resp_port: u16,
+    environment: &[(&str, &str)],
+    flags: &[&str],
+) -> anyhow::Result<Child> {
+    let mut supervisor = Command::new(program)
         .args(["dev", "--resp-port", &resp_port.to_string(), "--dir", &dir.display().to_string()])
         .args(flags)
         .env("RUST_LOG", "info,annulus_node::ring_state=debug")

@@ -4,12 +4,16 @@
 //! it through these files.
 
 use annulus_proto::v1::SignedRing;
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use uuid::Uuid;
+
+const LOCK_ATTEMPTS: u32 = 10;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Settings that do not change while the ring runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -148,12 +152,24 @@ impl Directory {
     }
 
     /// Locks the directory, so that only one supervisor runs in it.
-    pub fn lock(&self) -> anyhow::Result<fs::File> {
+    pub async fn lock(&self) -> anyhow::Result<fs::File> {
         let file = fs::File::create(self.root.join("lock"))?;
-        if file.try_lock().is_err() {
-            bail!("a ring is already running in {}", self.root.display());
+        // `check_running` holds the lock for a moment.
+        for _ in 0..LOCK_ATTEMPTS {
+            if file.try_lock().is_ok() {
+                return Ok(file);
+            }
+            tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
         }
-        Ok(file)
+        bail!("a ring is already running in {}", self.root.display())
+    }
+
+    /// Fails unless a supervisor holds the lock. The status cannot tell, because its file outlives the supervisor.
+    pub fn check_running(&self) -> anyhow::Result<()> {
+        let not_running = || format!("no ring is running in {}", self.root.display());
+        let file = fs::File::open(self.root.join("lock")).with_context(not_running)?;
+        ensure!(file.try_lock_shared().is_err(), not_running());
+        Ok(())
     }
 
     /// Returns the data directory of a node.

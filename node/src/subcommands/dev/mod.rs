@@ -143,7 +143,7 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         annulus_redis::check_acl_file(path).with_context(|| format!("reading the ACL file {}", path.display()))?;
     }
     let directory = Directory::create(dir).context("creating the directory")?;
-    let _lock = directory.lock()?;
+    let _lock = directory.lock().await?;
     let n = run.replication_factor;
     let majority = n / 2 + 1;
     let settings = Settings {

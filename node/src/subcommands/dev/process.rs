@@ -11,7 +11,9 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 use tonic::transport::Channel;
@@ -88,6 +90,12 @@ impl Node {
     }
 }
 
+/// Returns the path of this executable. It is resolved only once, because Linux appends ` (deleted)` after a build replaces the file.
+pub fn executable() -> anyhow::Result<&'static Path> {
+    static PATH: LazyLock<std::io::Result<PathBuf>> = LazyLock::new(std::env::current_exe);
+    Ok(PATH.as_deref()?)
+}
+
 fn name(ordinal: u32) -> String {
     format!("node-{ordinal}")
 }
@@ -99,7 +107,7 @@ fn spawn(directory: &Directory, settings: &Settings, ordinal: u32, ports: Ports)
         true => format!("0.0.0.0:{}", address.port()),
         false => address.to_string(),
     });
-    Command::new(std::env::current_exe()?)
+    Command::new(executable()?)
         .env("TOKIO_WORKER_THREADS", worker_threads(directory).to_string())
         .env("ANNULUS_MEMORY_BYTES", memory_bytes(directory))
         .arg("serve")

@@ -18,6 +18,10 @@ const UNACKNOWLEDGED_POLLS_MAX: u32 = 100;
 /// Writes the desired size and, unless `no_wait` is set, waits until the ring has reached it. `n` is the new replication
 /// factor; `None` keeps the current one.
 pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: bool) -> anyhow::Result<()> {
+    // A stopped ring takes the size when it starts again, but there is nothing to wait for.
+    if !no_wait {
+        directory.check_running()?;
+    }
     let Some(before) = directory.status()?.requested else { bail!("the ring has not started yet") };
     let requested = RequestedSize { nodes, n: n.unwrap_or(before.n) };
     if requested.n == 0 || nodes < usize::from(requested.n) {
@@ -31,14 +35,13 @@ pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: 
     let (mut last_line, mut unacknowledged_polls, mut unchanged_polls) = (String::new(), 0, 0);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+        directory.check_running()?;
         let status = directory.status()?;
         if status.requested != Some(requested) {
             unacknowledged_polls += 1;
             if unacknowledged_polls > UNACKNOWLEDGED_POLLS_MAX {
                 let RequestedSize { nodes, n } = status.requested.unwrap_or(before);
-                bail!(
-                    "the ring was not scaled: it is still set to {nodes} nodes, n = {n}; is `annulus-node dev` running?"
-                );
+                bail!("the ring was not scaled: it is still set to {nodes} nodes, n = {n}");
             }
             continue;
         }
@@ -59,6 +62,7 @@ pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: 
 
 /// Prints the nodes and the progress of rebalancing.
 pub fn status(directory: &Directory, json: bool) -> anyhow::Result<()> {
+    directory.check_running()?;
     let status = directory.status()?;
     if json {
         return Ok(writeln!(stdout(), "{}", serde_json::to_string_pretty(&status)?)?);

@@ -78,7 +78,7 @@ fn print_introduction(dir: &Path, settings: &Settings) -> anyhow::Result<()> {
         first.http,
         first.resp.port(),
         last.resp.port(),
-        std::env::current_exe()?.display(),
+        super::process::executable()?.display(),
         dir.display(),
         dir.display(),
     );
