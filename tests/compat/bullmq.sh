@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs BullMQ's own tests twice against a three-node ring. The first run uses the key prefix {bull}, a hash tag that puts all keys
-# into one hash slot. The second run uses the default prefix, bull. Fails if a test passes only with {bull}.
+# into one hash slot. The second run uses the default prefix, bull. Each test must pass in both runs, unless suites/bullmq.txt lists it.
 #
 #   bullmq.sh install             fetches the tests from BULLMQ_REPOSITORY, and installs their dependencies
 #   bullmq.sh [FILE...]           runs all test files, or the given ones, against the binary ANNULUS_NODE
@@ -48,25 +48,34 @@ fi
 # run PREFIX NAME [VITEST_ARGUMENT...]: runs the `ring` subcommand in a new network namespace, because some tests hard-code port 6379.
 run() { unshare --map-root-user --net "$0" ring "$@"; }
 
-# passed NAME...: prints the tests that passed in any of the named runs.
-passed() {
-  (cd "$source" && node -e 'for (const name of process.argv.slice(1))
+# names STATUS NAME...: prints the tests whose status matches the pattern STATUS in any of the named runs.
+names() {
+  (cd "$source" && node -e 'for (const name of process.argv.slice(2))
     for (const test of require("./" + name + ".json").testResults.flatMap((file) => file.assertionResults))
-      if (test.status === "passed") console.log(test.fullName);' "$@") | sort -u
+      if (test.status.match(process.argv[1])) console.log(test.fullName);' "$@") | sort -u
+}
+
+# check PREFIX NAME [FILE...]: reports the required tests that have not passed in the run NAME.
+check() {
+  local passed missing
+  passed=$(names passed "$2")
+  missing=$(comm -23 <(echo "$required") <(echo "$passed"))
+  # Rerun them first. They may have been delayed by requests that an earlier, timed-out test left in flight.
+  if [ -n "$missing" ]; then
+    # shellcheck disable=SC2001,SC2016 # sed escapes the characters that are special in a regular expression.
+    run "$1" "$2-again" "${@:3}" -t "$(sed 's/[][\.*+?^$(){}|]/\\&/g' <<<"$missing" | paste -sd '|')"
+    passed=$(names passed "$2" "$2-again")
+    missing=$(comm -23 <(echo "$required") <(echo "$passed"))
+  fi
+  echo "bullmq: $(grep -c . <<<"$passed") tests passed with the prefix $1; see $source/$2*.log"
+  [ -z "$missing" ] || { printf 'These fail:\n%s\n' "$missing" && result=1; }
 }
 
 run '{bull}' tagged "$@"
 run bull default "$@"
-tagged=$(passed tagged)
-default=$(passed default)
-echo "bullmq: $(grep -c . <<<"$tagged") tests passed with {bull}, $(grep -c . <<<"$default") with the default prefix; see $source/*.log"
-[ -n "$tagged" ]
-missing=$(comm -23 <(echo "$tagged") <(echo "$default"))
-# Rerun the tests that passed only with {bull}. They may have been delayed by requests that an earlier, timed-out test left in flight.
-if [ -n "$missing" ]; then
-  # shellcheck disable=SC2001,SC2016 # sed escapes the characters that are special in a regular expression.
-  run bull again "$@" -t "$(sed 's/[][\.*+?^$(){}|]/\\&/g' <<<"$missing" | paste -sd '|')"
-  default=$(passed default again)
-  missing=$(comm -23 <(echo "$tagged") <(echo "$default"))
-fi
-[ -z "$missing" ] || { printf 'These pass only with {bull}:\n%s\n' "$missing"; exit 1; }
+required=$(names 'passed|failed' tagged default | grep -vxFf <(sed -n 's/^~ //p' "$(dirname "$0")/suites/bullmq.txt")) ||
+  { echo "bullmq: no test has run; see $source/*.log" >&2 && exit 1; }
+result=0
+check '{bull}' tagged "$@"
+check bull default "$@"
+exit "$result"
