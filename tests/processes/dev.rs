@@ -103,6 +103,7 @@ fn sample_keys_are_loaded_although_their_node_is_killed() -> anyhow::Result<()> 
 }
 
 #[test]
+#[ignore = "slow: make unit-system"]
 fn a_ring_scales_after_its_executable_was_rebuilt() -> anyhow::Result<()> {
     let original = node_binary()?;
     let bin = tempfile::tempdir_in(original.parent().context("no directory")?)?;
@@ -118,7 +119,8 @@ fn a_ring_scales_after_its_executable_was_rebuilt() -> anyhow::Result<()> {
 }
 
 #[test]
-fn status_and_scale_fail_if_the_ring_is_not_running() -> anyhow::Result<()> {
+#[ignore = "slow: make unit-system"]
+fn the_state_of_a_stopped_ring_is_not_reported() -> anyhow::Result<()> {
     let mut ring = Ring::start(&ONE_NODE)?;
     ring.supervisor.kill()?;
     ring.supervisor.wait()?;
@@ -127,7 +129,23 @@ fn status_and_scale_fail_if_the_ring_is_not_running() -> anyhow::Result<()> {
         let is_explained = String::from_utf8_lossy(&output.stderr).contains("no ring is running");
         ensure!(!output.status.success() && is_explained, "{arguments:?}: {output:?}");
     }
-    Ok(())
+    let (dir, port) = (ring.dir.path().to_owned(), ring.resp_port);
+    let stored =
+        Command::new(node_binary()?).args(["dev", "scale", "2", "--no-wait", "--dir"]).arg(&dir).output()?;
+    ensure!(stored.status.success(), "{stored:?}");
+    // The supervisor's first poll waits for this port, which is the peer port of node 1.
+    let silent = std::net::TcpListener::bind(("127.0.0.1", port + 2001))?;
+    let restart = std::thread::spawn(move || supervise(&dir, port, &[], &[]));
+    let mut status = ring.status();
+    while status.is_err() && !restart.is_finished() {
+        std::thread::sleep(Duration::from_millis(100));
+        status = ring.status();
+    }
+    drop(silent);
+    ring.supervisor = restart.join().unwrap()?;
+    let status = status?;
+    ensure!(status["pid"] == ring.supervisor.id() && status["nodes"][1].is_object(), "{status}");
+    ring.stop()
 }
 
 #[test]

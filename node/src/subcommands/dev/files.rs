@@ -156,7 +156,7 @@ impl Directory {
         let file = fs::File::create(self.root.join("lock"))?;
         // `check_running` holds the lock for a moment.
         for _ in 0..LOCK_ATTEMPTS {
-            if file.try_lock().is_ok() {
+            if is_acquired(file.try_lock())? {
                 return Ok(file);
             }
             tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
@@ -168,7 +168,7 @@ impl Directory {
     pub fn check_running(&self) -> anyhow::Result<()> {
         let not_running = || format!("no ring is running in {}", self.root.display());
         let file = fs::File::open(self.root.join("lock")).with_context(not_running)?;
-        ensure!(file.try_lock_shared().is_err(), not_running());
+        ensure!(!is_acquired(file.try_lock_shared())?, not_running());
         Ok(())
     }
 
@@ -244,6 +244,14 @@ impl Directory {
         Ok(serde_json::from_slice(&text)?)
     }
 
+    /// Removes the status of an earlier run, whose PIDs may now belong to other processes.
+    pub fn remove_status(&self) -> std::io::Result<()> {
+        match fs::remove_file(self.root.join("status.json")) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
     pub fn set_status(&self, status: &Status) -> anyhow::Result<()> {
         self.replace("status.json", &serde_json::to_vec_pretty(status)?)
     }
@@ -256,5 +264,13 @@ impl Directory {
         fs::rename(&temporary, self.root.join(name))?;
         fs::File::open(&self.root)?.sync_all()?;
         Ok(())
+    }
+}
+
+fn is_acquired(attempt: Result<(), fs::TryLockError>) -> anyhow::Result<bool> {
+    match attempt {
+        Ok(()) => Ok(true),
+        Err(fs::TryLockError::WouldBlock) => Ok(false),
+        Err(error) => Err(std::io::Error::from(error)).context("locking the ring's directory"),
     }
 }

@@ -143,6 +143,10 @@ async fn supervise(run: Run) -> anyhow::Result<()> {
         annulus_redis::check_acl_file(path).with_context(|| format!("reading the ACL file {}", path.display()))?;
     }
     let directory = Directory::create(dir).context("creating the directory")?;
+    // Once the lock is held, the status counts as current.
+    if directory.check_running().is_err() {
+        directory.remove_status()?;
+    }
     let _lock = directory.lock().await?;
     let n = run.replication_factor;
     let majority = n / 2 + 1;

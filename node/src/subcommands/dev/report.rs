@@ -18,7 +18,7 @@ const UNACKNOWLEDGED_POLLS_MAX: u32 = 100;
 /// Writes the desired size and, unless `no_wait` is set, waits until the ring has reached it. `n` is the new replication
 /// factor; `None` keeps the current one.
 pub async fn scale(directory: &Directory, nodes: usize, n: Option<u8>, no_wait: bool) -> anyhow::Result<()> {
-    // A stopped ring takes the size when it starts again, but there is nothing to wait for.
+    // `no_wait` only stores the size. A stopped ring takes it at its next start, unless `--nodes` overrides it.
     if !no_wait {
         directory.check_running()?;
     }
