@@ -56,6 +56,8 @@ pub struct Reader(Arc<Shared>);
 struct Shared {
     engine: Arc<dyn Engine>,
     score: AtomicU32,
+    /// Whether any read has taken longer than `DELAY_TOLERATED`. From then on, each read is checked for whether it has blocked.
+    has_stalled: AtomicBool,
     latency: Latency,
     has_queued: AtomicBool,
     /// One runtime for each kind of [`Work`], in the order of its variants. The runtimes serve only as pools of blocking threads.
@@ -94,8 +96,14 @@ impl Reader {
             |threads| Builder::new_current_thread().max_blocking_threads(threads).thread_name("reader").build();
         let pools = engine.simulated_read_time().is_none().then(|| threads_max.into_iter().map(pool).collect());
         let pools = pools.transpose().map_err(|error: std::io::Error| EngineError::Read(error.to_string()))?;
-        let (score, has_queued) = (AtomicU32::new(SCORE_MAX), AtomicBool::new(false));
-        Ok(Self(Arc::new(Shared { engine, score, latency: Latency::default(), has_queued, pools })))
+        Ok(Self(Arc::new(Shared {
+            engine,
+            score: AtomicU32::new(SCORE_MAX),
+            has_stalled: AtomicBool::new(false),
+            latency: Latency::default(),
+            has_queued: AtomicBool::new(false),
+            pools,
+        })))
     }
 
     /// Returns the size of the pool for [`Work::LongProgram`], which equals the number of runtime threads.
@@ -139,7 +147,8 @@ impl Reader {
 
     fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
         // On a busy CPU, a slow read has usually been preempted. Prefetching would only add to the load.
-        let is_suspect = self.0.pools.is_some() && self.0.score.load(Relaxed) > 0;
+        let is_suspect =
+            self.0.pools.is_some() && (self.0.score.load(Relaxed) > 0 || self.0.has_stalled.load(Relaxed));
         let waits_before = is_suspect.then(thread_waits).flatten();
         let timer = self.0.latency.start();
         let value = read();
@@ -147,7 +156,11 @@ impl Reader {
         let time = timer.stop();
         let has_blocked = time > SLOW_READ && (waits_before.is_none() || thread_waits() != waits_before);
         let next = match has_blocked {
-            true if time > DELAY_TOLERATED => SICK_DISK_SCORE,
+            true if time > DELAY_TOLERATED => {
+                self.0.has_stalled.store(true, Relaxed);
+                // A read that was not checked may only have been preempted.
+                if is_suspect { SICK_DISK_SCORE } else { SCORE_MAX.max(score) }
+            }
             true => (score + SLOW_READ_SCORE).min(SCORE_MAX).max(score),
             false => score.saturating_sub(1),
         };
@@ -204,25 +217,43 @@ impl Reader {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
     use annulus_engine::{FjallEngine, FjallOptions};
 
+    fn open() -> (tempfile::TempDir, Reader) {
+        let directory = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(directory.path(), &FjallOptions::default()).unwrap();
+        (directory, Reader::new(Arc::new(engine), 0).unwrap())
+    }
+
+    /// Takes time without blocking, as a preempted thread does.
+    fn compute(time: Duration) {
+        let started = Instant::now();
+        while started.elapsed() < time {}
+    }
+
+    #[test]
+    fn a_preempted_read_does_not_mark_the_disk_as_sick() {
+        let (_directory, reader) = open();
+        reader.0.score.store(0, Relaxed);
+        reader.measure(|| compute(2 * DELAY_TOLERATED));
+        assert_eq!(reader.0.score.load(Relaxed), SCORE_MAX);
+        // A sick disk is still detected if its slow reads are far apart.
+        reader.0.score.store(0, Relaxed);
+        reader.measure(|| std::thread::sleep(2 * DELAY_TOLERATED));
+        assert_eq!(reader.0.score.load(Relaxed), SICK_DISK_SCORE);
+    }
+
     #[test]
     fn only_reads_that_block_keep_prefetching_on() {
-        let directory = tempfile::tempdir().unwrap();
-        let reader =
-            Reader::new(Arc::new(FjallEngine::open(directory.path(), &FjallOptions::default()).unwrap()), 0)
-                .unwrap();
+        let (_directory, reader) = open();
         let block = || reader.measure(|| std::thread::sleep(2 * SLOW_READ));
-        let compute = || {
-            let started = Instant::now();
-            while started.elapsed() < 2 * SLOW_READ {}
-        };
         block();
         assert!((0..2 * SICK_DISK_SCORE).any(|_| {
-            reader.measure(compute);
+            reader.measure(|| compute(2 * SLOW_READ));
             !reader.is_slow()
         }));
         block();
