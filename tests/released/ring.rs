@@ -1,16 +1,15 @@
 //! Runs a ring (a cluster) of any Annulus release on loopback, and provides a client for it. The release's `annulus-node dev` command
 //! acts as the *supervisor*: it starts the node processes, and restarts those that exit.
 
-use annulus_tests::ring::free_ports;
+use annulus_tests::ring::{free_ports, supervise_with};
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redis::{Cmd, Parser, Value};
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 /// Number of nodes in each ring.
@@ -38,37 +37,12 @@ impl Ring {
 
     /// Like [`Ring::start`], with more flags.
     pub fn start_with(program: &Path, dir: &Path, flags: &[&str]) -> anyhow::Result<Self> {
-        let port = free_ports()?;
-        let supervisor = Command::new(program)
-            .args(["dev", "--partitions", "64", "--resp-port", &port.to_string(), "--dir"])
-            .arg(dir)
-            .arg("--acl-file")
-            .arg(dir.join(USERS))
-            .args(flags)
-            .env("RUST_LOG", "info,annulus_node::coordinator=debug")
-            .stdout(Stdio::piped())
-            .spawn()
+        let (port, users) = (free_ports()?, dir.join(USERS).display().to_string());
+        let flags = [&["--partitions", "64", "--acl-file", &users], flags].concat();
+        let environment = [("RUST_LOG", "info,annulus_node::coordinator=debug")];
+        let supervisor = supervise_with(program, dir, port, &environment, &flags)
             .with_context(|| format!("starting {}", program.display()))?;
-        let mut ring = Self { program: program.to_owned(), dir: dir.to_owned(), port, supervisor };
-        let output = ring.supervisor.stdout.take().context("no output")?;
-        let (sender, lines) = mpsc::channel();
-        // Keep draining the output, so that the pipe never fills up.
-        std::thread::spawn(move || BufReader::new(output).lines().for_each(|line| _ = sender.send(line.ok())));
-        // The line may never come: if a node cannot open its data, the supervisor keeps restarting the node and does not exit.
-        let first_line = lines.recv_timeout(WAIT_TIMEOUT).ok().flatten();
-        ensure!(
-            first_line.as_deref() == Some("ready"),
-            "the ring did not become ready; node-0 logged: {}",
-            ring.exit_error(0)
-        );
-        Ok(ring)
-    }
-
-    /// Returns the error with which a node last exited, from its log.
-    fn exit_error(&self, node: u16) -> String {
-        let log = std::fs::read_to_string(self.dir.join(format!("node-{node}.log"))).unwrap_or_default();
-        let error = log.rfind("\nError: ").map_or("", |at| &log[at..]);
-        error.lines().take(8).collect::<Vec<_>>().join("\n")
+        Ok(Self { program: program.to_owned(), dir: dir.to_owned(), port, supervisor })
     }
 
     /// Returns the log of each node.

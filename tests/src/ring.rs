@@ -10,6 +10,10 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::mpsc;
+use std::time::Duration;
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running ring. When it is dropped, its supervisor is stopped with SIGTERM.
 pub struct Ring {
@@ -166,12 +170,24 @@ pub fn supervise_with(
         .stdout(Stdio::piped())
         .spawn()?;
     let stdout = supervisor.stdout.take().context("no output")?;
-    let mut lines = BufReader::new(stdout).lines();
-    let first = lines.next().context("the supervisor exited before the ring was ready")??;
-    ensure!(first == "ready", "the supervisor printed {first:?} instead of ready");
+    let (sender, lines) = mpsc::channel();
     // Keep draining the output, so that the pipe never fills up.
-    std::thread::spawn(move || lines.for_each(drop));
+    std::thread::spawn(move || BufReader::new(stdout).lines().for_each(|line| _ = sender.send(line)));
+    // The line may never come: if a node cannot open its data, the supervisor keeps restarting the node and does not exit.
+    let first = lines.recv_timeout(START_TIMEOUT);
+    if !matches!(&first, Ok(Ok(line)) if line == "ready") {
+        signal(supervisor.id().try_into()?, Signal::SIGTERM)?;
+        supervisor.wait()?;
+        bail!("the ring did not become ready ({first:?}); node-0 logged: {}", exit_error(dir));
+    }
     Ok(supervisor)
+}
+
+/// Returns the error with which node 0 last exited, from its log.
+fn exit_error(dir: &Path) -> String {
+    let log = std::fs::read_to_string(dir.join("node-0.log")).unwrap_or_default();
+    let error = log.rfind("\nError: ").map_or("", |at| &log[at..]);
+    error.lines().take(8).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the node binary to test: `ANNULUS_NODE`, or else the one of this workspace.
