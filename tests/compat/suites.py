@@ -22,6 +22,7 @@ import tempfile
 import time
 from xml.etree import ElementTree
 
+from bullmq import BullMq
 from redis_8 import Redis8
 from redisson import Redisson
 
@@ -160,6 +161,8 @@ SUITES = {
     "jsonpath": JsonPath(),
     "redis-8": Redis8(CACHE),
     "redisson": Redisson(CACHE),
+    "bullmq": BullMq(CACHE, prefix="bull"),
+    "bullmq-tagged": BullMq(CACHE, prefix="{bull}"),
     "asynq": GoTest("github.com/hibiken/asynq@v0.26.0", [".", "./internal/rdb"]),
 }
 
@@ -168,7 +171,7 @@ def expectations(name):
     """Parses the lines `MARK PATTERN` of suites/NAME.txt, and returns the mark of each pattern.
 
     `-` marks an expected failure, and `~` a flaky test. `!` skips the tests whose names contain the pattern."""
-    return {pattern: mark for mark, pattern in re.findall(r"^([-~!]) (\S+)$", (SUITES_DIRECTORY / f"{name}.txt").read_text(), re.MULTILINE)}
+    return {pattern: mark for mark, pattern in re.findall(r"^([-~!]) (.+)$", (SUITES_DIRECTORY / f"{name}.txt").read_text(), re.MULTILINE)}
 
 
 def unexpected_results(results, marks, ran_whole_suite):
