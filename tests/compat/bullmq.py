@@ -57,6 +57,8 @@ class BullMq:
         report.unlink(missing_ok=True)
         # Many tests depend on timing, so each gets three tries.
         options = ["--no-file-parallelism", "--retry=2", "--reporter=verbose", "--reporter=json", f"--outputFile={report}", "-t", pattern]
+        # After one test, a hook deletes 7,000 jobs. With a debug build, that can exceed the default timeout of 10 s.
+        options.append("--hookTimeout=30000")
         environment = {**os.environ, "BULLMQ_TEST_PREFIX": self.prefix, "REDIS_HOST": "127.0.0.1"}
         subprocess.run(["npx", "vitest", "run", *options, *files], cwd=self.source, env=environment, stdout=log, stderr=log, check=False)
         outcomes: dict[tuple[str, str], bool] = {}

@@ -131,7 +131,7 @@ check other-servers "[ -x '$cache/python/bin/python' ] || python3 -m venv '$cach
 if [ "$where" = loopback ]; then
   check redis-tests "$here/../packages.sh redis-server=redis-server tclsh=tcl" \
     "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/redis_tests.py'"
-  declare -A suite_minutes=([redisson]=90)
+  declare -A suite_minutes=([bullmq]=45 [redisson]=90)
   for suite in bullmq bullmq-tagged rq asynq redisson redis-py fakeredis redis-py-modules fakeredis-modules jsonpath redis-8; do
     check "$suite-tests" "$here/../packages.sh ip=iproute2 && python3 '$here/suites.py' install $suite" \
       "env ANNULUS_NODE='$target/debug/annulus-node' python3 '$here/suites.py' run $suite" "${suite_minutes[$suite]-}"
