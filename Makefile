@@ -284,7 +284,7 @@ linearizability-short: ## The shortest linearizability run: both controls, and e
 	$(MAKE) --no-print-directory linearizability MINUTES=0
 
 # The version to upgrade from: the previous release, or another one from docs/upgrade.md.
-FROM ?= 0.8.0
+FROM ?= 0.9.0
 # The commit to record as a release, or to upgrade from instead.
 COMMIT ?=
 

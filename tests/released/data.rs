@@ -37,6 +37,7 @@ const V0_5_0: &str = "4ae61ed2";
 const V0_6_0: &str = "796adca0";
 pub(super) const V0_7_0: &str = "0ce90443";
 pub(super) const V0_8_0: &str = "502d35e4";
+pub(super) const V0_9_0: &str = "58c15f53";
 
 /// Returns the directory of a release.
 pub(super) fn release_directory(release: &str) -> PathBuf {
@@ -299,6 +300,12 @@ fn data_of_version_0_7_0_is_intact() -> anyhow::Result<()> {
 #[ignore = "slow: make unit-system"]
 fn data_of_version_0_8_0_is_intact() -> anyhow::Result<()> {
     check_archive(V0_8_0)
+}
+
+#[test]
+#[ignore = "slow: make unit-system"]
+fn data_of_version_0_9_0_is_intact() -> anyhow::Result<()> {
+    check_archive(V0_9_0)
 }
 
 #[test]
