@@ -288,6 +288,7 @@ fn start_background(dispatcher: &Arc<Dispatcher>, stop: &CancellationToken) -> J
     // Exchanges the invalidations for `CLIENT TRACKING` with the other nodes.
     start(dispatcher.tracking.clone().exchange_changes().boxed());
     start(dispatcher.wait_queues.clone().wake_blocked_clients().boxed());
+    start(dispatcher.scripts.clone().copy_to_successor().boxed());
     tasks
 }
 
@@ -405,6 +406,7 @@ async fn serve(
     if !grpc_server.is_finished() {
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, grpc_server).await;
     }
+    dispatcher.scripts.hand_over().await;
     // Disconnect from the peers only after the last client is done, because the clients' requests may depend on the peers.
     futures::join!(dispatcher.keyspace_events.close(), drain_peers(parts, &peer_streams));
     clients_done.cancel();

@@ -134,6 +134,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
                 "broker",
                 "json",
                 "hot_keys",
+                "script_cache",
                 "store",
                 "protocol",
                 "catalogue",

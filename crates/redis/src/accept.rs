@@ -65,7 +65,7 @@ pub async fn serve<I, IO>(
     let server = Arc::new(Server {
         started_ms: store.now_ms(),
         acl,
-        scripts: Scripts::default(),
+        scripts: Scripts::new(store.script_cache()),
         hot_keys: store.hot_keys().clone(),
         slow_log: SlowLog::default(),
         monitors: Monitors::default(),

@@ -23,6 +23,7 @@ mod keyspace;
 mod local_commands;
 pub mod protocol;
 pub mod rdb;
+pub mod script_cache;
 mod scripting;
 mod state;
 pub mod store;

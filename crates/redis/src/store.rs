@@ -7,6 +7,7 @@ use crate::broker::{Broker, Message, NameFilter, Subscription};
 use crate::config::Limits;
 use crate::database::{Database, ScanFilter};
 use crate::hot_keys::HotKeys;
+use crate::script_cache::{Digest, ScriptCache};
 use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -189,6 +190,19 @@ pub trait KeyValue: CommandStore {
 
     /// Returns this node's samples of requests.
     fn hot_keys(&self) -> &Arc<HotKeys>;
+
+    /// Returns this node's cache of scripts. The default suits a store without other nodes, whose front end calls this once.
+    fn script_cache(&self) -> Arc<ScriptCache> {
+        Arc::default()
+    }
+
+    /// Copies a script into this node's cache, if another reachable node has it.
+    async fn fetch_script(&self, _digest: Digest) {}
+
+    /// Empties this node's script cache, and those of all other nodes. Unreachable nodes empty theirs when they return.
+    async fn flush_scripts(&self, cache: &ScriptCache) {
+        cache.flush(cache.next_flush_ms(self.now_ms()));
+    }
 
     /// Returns the registry of watched keys, if the store garbage-collects tombstones.
     fn watchers(&self) -> Option<Arc<Watchers>> {

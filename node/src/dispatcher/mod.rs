@@ -9,14 +9,15 @@ mod peer_requests;
 use crate::config::Limits;
 use crate::parts::NodeParts;
 use crate::services::{
-    ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, Statistics, Tracking, WaitQueues,
-    connect_hot_keys,
+    ClientLists, ClusterStatistics, KeyCounter, KeyspaceEvents, PubSub, SharedScripts, Statistics, Tracking,
+    WaitQueues, connect_hot_keys,
 };
 use annulus_proto::v1::{NodeStatistics, PodLocation};
 use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::broker::{Broker, Message, NameFilter, Subscription};
 use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::hot_keys::HotKeys;
+use annulus_redis::script_cache::{Digest, ScriptCache};
 use annulus_redis::store::{
     AwaitedKey, CommandStore, Consistency, Health, KeyValue, Overview, ProgramOutcome, ReadOutcome, RequestError,
     ScanPage, Snapshot, WaitPosition, Write, Written,
@@ -40,6 +41,7 @@ pub struct Dispatcher {
     /// Collects `CLIENT LIST` from the other nodes.
     client_lists: ClientLists,
     hot_keys: Arc<HotKeys>,
+    pub(crate) scripts: Arc<SharedScripts>,
     pub(crate) keyspace_events: Arc<KeyspaceEvents>,
     /// Implements `CLIENT TRACKING` across nodes.
     pub(crate) tracking: Arc<Tracking>,
@@ -58,6 +60,7 @@ impl Dispatcher {
             client_lists: ClientLists::new(&parts),
             hot_keys: Arc::new(connect_hot_keys(parts.peers.clone())),
             keyspace_events: Arc::new(KeyspaceEvents::new(&parts, pubsub.clone())),
+            scripts: Arc::new(SharedScripts::new(&parts)),
             tracking: Arc::new(Tracking::new(&parts)),
             wait_queues: Arc::new(WaitQueues::new(&parts)),
             statistics: Arc::new(Statistics::new(&parts, key_counter.clone())),
@@ -195,6 +198,18 @@ impl KeyValue for Dispatcher {
 
     fn hot_keys(&self) -> &Arc<HotKeys> {
         &self.hot_keys
+    }
+
+    fn script_cache(&self) -> Arc<ScriptCache> {
+        self.scripts.cache.clone()
+    }
+
+    async fn fetch_script(&self, digest: Digest) {
+        self.scripts.fetch(digest).await;
+    }
+
+    async fn flush_scripts(&self, _cache: &ScriptCache) {
+        self.scripts.flush().await;
     }
 
     fn broker(&self) -> Arc<Broker> {

@@ -117,6 +117,8 @@ impl Dispatcher {
             Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
             Some(Operation::HotKeys(request)) => handle_hot_keys(&self.hot_keys, request),
+            Some(Operation::Scripts(scripts)) => Ok(self.scripts.handle_scripts(scripts)),
+            Some(Operation::FindScript(digest)) => Ok(self.scripts.handle_find(&digest)),
             Some(Operation::ReadClock(request)) => Ok(self.parts.peers.handle_read_clock(request)),
             Some(Operation::GetIdleTimes(request)) => Ok(self.parts.evictor.handle_idle_times(&request)),
             Some(Operation::DelayWrites(_)) => {

@@ -61,6 +61,7 @@ mod rebalancing;
 mod rollout;
 mod round_trips;
 mod scans;
+mod scripts;
 mod sender;
 mod sick;
 mod slow_disk;

@@ -205,6 +205,14 @@ impl VirtualRing {
         node.await.unwrap();
     }
 
+    /// Stops the first `count` nodes at the same time.
+    pub async fn stop_first(&mut self, count: usize) {
+        self.running[..count].iter().for_each(|(stop, _)| stop.cancel());
+        for (_, node) in self.running.drain(..count) {
+            node.await.unwrap();
+        }
+    }
+
     pub fn now_ms(&self) -> u64 {
         wall_ms(self.started)
     }

@@ -169,6 +169,32 @@ fn connections_outlive_a_rolling_restart_without_duplicate_requests() -> anyhow:
     })
 }
 
+/// Like ioredis, each client sends the text of its script only once. The script returns the client's number.
+fn check_scripts_after(sidecar: &Sidecar, disruption: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let (mut connections, mut digests) = (connections_to_all_nodes(sidecar)?, Vec::new());
+    for (number, (_, connection)) in connections.iter_mut().enumerate() {
+        redis::cmd("EVAL").arg(format!("return {number}")).arg(0).exec(connection)?;
+        let digest =
+            redis::cmd("EVAL").arg("return redis.sha1hex('return ' .. ARGV[1])").arg(0).arg(number).clone();
+        digests.push(digest.query::<String>(connection)?);
+    }
+    disruption()?;
+    for (number, ((node, connection), digest)) in connections.iter_mut().zip(digests).enumerate() {
+        let mut transaction = redis::pipe();
+        transaction.atomic().incr(number, 1).cmd("EVALSHA").arg(digest).arg(0);
+        let replies: (u8, usize) = transaction.query(connection).with_context(|| format!("from node {node}"))?;
+        ensure!(replies == (1, number), "{replies:?}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "slow: make unit-system"]
+fn scripts_outlive_a_rolling_restart() -> anyhow::Result<()> {
+    let (_acl_directory, ring, sidecar) = ring_and_sidecar()?;
+    check_scripts_after(&sidecar, || (0..3).try_for_each(|node| restart(&ring, node)))
+}
+
 /// Stops a node gracefully, and waits until the supervisor has restarted it, the node responds, and the ring is stable.
 pub(super) fn restart(ring: &Ring, node: usize) -> anyhow::Result<()> {
     std::thread::sleep(Duration::from_secs(1));

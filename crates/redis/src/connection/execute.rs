@@ -126,7 +126,8 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     let Command { spec, arguments, scope, .. } = &*command;
     match spec.id {
         Id::Script | Id::Function => {
-            return Box::pin(scripts::execute(&server.scripts, &*server.store, arguments)).await;
+            let user = command.user.as_deref();
+            return Box::pin(scripts::execute(&server.scripts, &*server.store, user, arguments)).await;
         }
         Id::Hotkeys => return Box::pin(hot_keys::answer(server, command.user.as_deref(), arguments)).await,
         Id::Config => return Box::pin(config::answer_cluster_wide(server, arguments)).await,

@@ -2,10 +2,9 @@
 //!
 //! SCRIPT LOAD stores a script as a key in an internal database, so every node can find it, even after a restart. That database also
 //! holds the libraries of FUNCTION LOAD. A script that was only run with EVAL is not stored: the node that received it caches it,
-//! and EVALSHA fails with NOSCRIPT on other nodes.
+//! and other nodes fetch it from there.
 
 use super::functions::Functions;
-use super::lua::sha1_hex;
 use crate::catalogue::help;
 use crate::catalogue::table::{Id, Spec};
 use crate::commands::concurrent_reads::read_each;
@@ -15,86 +14,70 @@ use crate::keyspace::Store;
 use crate::protocol::error::{CommandError, excerpt};
 use crate::protocol::reply::Reply;
 use crate::protocol::unsupported;
+use crate::script_cache::{Script, ScriptCache, parse_digest};
 use crate::store::KeyValue;
+use crate::users::user::{User, tenant_name};
 use bytes::Bytes;
 use dynamo::object::Change;
-use parking_lot::Mutex;
-use std::collections::HashMap;
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// Maximum total size of a node's script cache, in bytes. When a new script would exceed it, the whole cache is cleared.
-const CACHE_BYTES_MAX: usize = 8 << 20;
-/// How long a node uses a cached script before checking that it is still stored. The check detects a SCRIPT FLUSH on another node.
-const REVALIDATE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Values for the `is_stored` parameter of `Scripts::insert`.
-const STORED: bool = true;
-const NOT_STORED: bool = false;
+use std::sync::Arc;
 
 /// This node's caches of function libraries and of scripts.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Scripts {
     functions: Functions,
-    cache: Mutex<ScriptCache>,
-}
-
-#[derive(Debug, Default)]
-struct ScriptCache {
-    /// The scripts, by SHA-1.
-    scripts: HashMap<String, Script>,
-    bytes: usize,
-}
-
-#[derive(Debug)]
-struct Script {
-    text: Bytes,
-    /// When the script was last found in the store, or `None` if it was only run with EVAL.
-    validated_at: Option<Instant>,
+    cache: Arc<ScriptCache>,
 }
 
 impl Scripts {
-    /// Caches a script that was run with EVAL.
-    pub(crate) fn cache_evaluated(&self, text: &Bytes) {
-        self.insert(sha1_hex(text), text, NOT_STORED);
+    pub(crate) fn new(cache: Arc<ScriptCache>) -> Self {
+        Self { functions: Functions::default(), cache }
     }
 
-    fn insert(&self, sha: String, text: &Bytes, is_stored: bool) {
-        let mut cache = self.cache.lock();
-        if !is_stored && cache.scripts.contains_key(&sha) {
-            return;
+    /// Looks up a script by its SHA-1: in the cache, then in the store, and then on the other nodes.
+    async fn find(
+        &self,
+        store: &dyn KeyValue,
+        user: Option<&User>,
+        sha: &[u8],
+    ) -> Result<Option<Bytes>, CommandError> {
+        let (Some(digest), tenant) = (parse_digest(sha), tenant_name(user)) else { return Ok(None) };
+        if let Some(text) = self.cache.get(digest, &tenant, store.now_ms()) {
+            return Ok(Some(text));
         }
-        if cache.bytes + text.len() > CACHE_BYTES_MAX {
-            *cache = ScriptCache::default();
+        let loaded_ms = self.load_time_ms(store);
+        let read = scripts_database(store).read(&Bytes::from(digest.to_string())).await;
+        let stored = read.map_err(CommandError::from).and_then(|found| found.string());
+        if let Ok(Some(text)) = &stored {
+            self.cache.insert_stored(Script::new(tenant, text.clone(), loaded_ms));
+            return stored;
         }
-        // Copy the script, because a slice would retain the client's whole request buffer.
-        let script = Script { text: Bytes::copy_from_slice(text), validated_at: is_stored.then(Instant::now) };
-        if cache.scripts.insert(sha, script).is_none() {
-            cache.bytes += text.len();
-        }
+        store.fetch_script(digest).await;
+        self.cache.get(digest, &tenant, store.now_ms()).map_or(stored, |text| Ok(Some(text)))
     }
 
-    /// Looks up a script by its SHA-1, case-insensitively.
-    pub(crate) async fn find(&self, store: &dyn KeyValue, sha: &Bytes) -> Result<Option<Bytes>, CommandError> {
-        let sha = String::from_utf8_lossy(sha).to_ascii_lowercase();
-        if let Some(script) = self.cache.lock().scripts.get(&sha)
-            && script.validated_at.is_none_or(|seen| seen.elapsed() < REVALIDATE_INTERVAL)
-        {
-            return Ok(Some(script.text.clone()));
-        }
-        let text = scripts_database(store).read(&Bytes::from(sha.clone())).await?.string()?;
-        match &text {
-            Some(text) => self.insert(sha, text, STORED),
-            None => self.remove(&sha),
-        }
-        Ok(text)
+    /// Returns a time after the latest flush. Call it before accessing the store, so that a concurrent flush removes the script.
+    fn load_time_ms(&self, store: &dyn KeyValue) -> u64 {
+        store.now_ms().max(self.cache.flushed_ms() + 1)
     }
 
-    fn remove(&self, sha: &str) {
-        let mut cache = self.cache.lock();
-        if let Some(script) = cache.scripts.remove(sha) {
-            cache.bytes -= script.text.len();
+    async fn flush(&self, store: &dyn KeyValue) -> Result<(), CommandError> {
+        let database = scripts_database(store);
+        let sets: Vec<Bytes> = (0..=u8::MAX).map(|first| index_key(&format!("{first:02x}"))).collect();
+        let mut keys = Vec::new();
+        read_each(&database, sets.iter(), |index, set| {
+            // `visible` is `None` if the set does not exist.
+            if let Some(set) = set.visible() {
+                keys.extend(set.members().cloned());
+                keys.push(sets[index].clone());
+            }
+            Ok(())
+        })
+        .await?;
+        for key in keys {
+            database.delete(key).await?;
         }
+        store.flush_scripts(&self.cache).await;
+        Ok(())
     }
 }
 
@@ -114,6 +97,7 @@ fn index_key(sha: &str) -> Bytes {
 pub(crate) async fn translate(
     scripts: &Scripts,
     store: &dyn KeyValue,
+    user: Option<&User>,
     spec: &Spec,
     mut arguments: Vec<Bytes>,
 ) -> Result<Vec<Bytes>, CommandError> {
@@ -121,14 +105,14 @@ pub(crate) async fn translate(
         Id::Evalsha => "eval",
         Id::EvalshaRo => "eval_ro",
         Id::Eval | Id::EvalRo => {
-            scripts.cache_evaluated(&arguments[1]);
+            scripts.cache.insert_evaluated(tenant_name(user), arguments[1].clone(), store.now_ms());
             return Ok(arguments);
         }
         Id::Fcall | Id::FcallRo => return scripts.functions.translate_fcall(store, spec.id, arguments).await,
         Id::Geoadd => return Ok(as_zadd(arguments)),
         _ => return Ok(arguments),
     };
-    let text = scripts.find(store, &arguments[1]).await?;
+    let text = scripts.find(store, user, &arguments[1]).await?;
     arguments[1] = text.ok_or(CommandError::Fixed("NOSCRIPT No matching script. Please use EVAL."))?;
     arguments[0] = Bytes::from(eval);
     Ok(arguments)
@@ -138,6 +122,7 @@ pub(crate) async fn translate(
 pub(crate) async fn execute(
     scripts: &Scripts,
     store: &dyn KeyValue,
+    user: Option<&User>,
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
     if arguments[0].eq_ignore_ascii_case(b"function") {
@@ -148,19 +133,20 @@ pub(crate) async fn execute(
         (b"load", [text]) => {
             // Reject a script that does not compile.
             super::lua::check(text)?;
-            let sha = sha1_hex(text);
+            let script = Script::new(tenant_name(user), text.clone(), scripts.load_time_ms(store));
+            let sha = script.digest.to_string();
             let store = scripts_database(store);
             // Add the SHA-1 to its index set first, so that SCRIPT FLUSH can find every stored script.
             store.change(&index_key(&sha), Change::AddMembers(vec![Bytes::from(sha.clone())])).await?;
             let expires_at_ms = None;
             store.overwrite(Bytes::from(sha.clone()), text.clone(), expires_at_ms).await?;
-            scripts.insert(sha.clone(), text, STORED);
+            scripts.cache.insert_stored(script);
             Ok(Reply::Text(sha))
         }
         (b"exists", shas @ [_, ..]) => {
             let mut found = Vec::with_capacity(shas.len());
             for sha in shas {
-                found.push(Reply::Integer(i64::from(scripts.find(store, sha).await?.is_some())));
+                found.push(Reply::Integer(i64::from(scripts.find(store, user, sha).await?.is_some())));
             }
             Ok(Reply::Array(found))
         }
@@ -170,23 +156,7 @@ pub(crate) async fn execute(
             if !arguments[2..].iter().all(is_valid_mode) {
                 return Err(CommandError::Fixed("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
-            let store = scripts_database(store);
-            let sets: Vec<Bytes> = (0..=u8::MAX).map(|first| index_key(&format!("{first:02x}"))).collect();
-            let mut keys = Vec::new();
-            read_each(&store, sets.iter(), |index, set| {
-                // `visible` is `None` if the set does not exist.
-                if let Some(set) = set.visible() {
-                    keys.extend(set.members().cloned());
-                    keys.push(sets[index].clone());
-                }
-                Ok(())
-            })
-            .await?;
-            for key in keys {
-                store.delete(key).await?;
-            }
-            *scripts.cache.lock() = ScriptCache::default();
-            Ok(Reply::OK)
+            scripts.flush(store).await.map(|()| Reply::OK)
         }
         (b"kill", []) => Err(CommandError::Fixed("NOTBUSY No scripts in execution right now.")),
         (b"debug", _) => Err(CommandError::Unsupported {
@@ -194,20 +164,5 @@ pub(crate) async fn execute(
             reason: unsupported::DEBUGGER,
         }),
         _ => help::or_unknown("SCRIPT", arguments),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rerunning_a_cached_script_evicts_no_other() {
-        let scripts = Scripts::default();
-        let [long, short] = [CACHE_BYTES_MAX - 10, 9].map(|bytes| Bytes::from(vec![b' '; bytes]));
-        for text in [&long, &short, &short] {
-            scripts.cache_evaluated(text);
-        }
-        assert_eq!(scripts.cache.lock().scripts.len(), 2);
     }
 }

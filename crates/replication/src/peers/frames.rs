@@ -76,6 +76,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_has_subscribers: true,
         supports_hot_keys: true,
         supports_groups: true,
+        supports_scripts: true,
         run: ring.run(),
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }

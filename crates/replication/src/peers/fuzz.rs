@@ -180,6 +180,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_has_subscribers: rng.one_in(2),
             supports_hot_keys: rng.one_in(2),
             supports_groups: rng.one_in(2),
+            supports_scripts: rng.one_in(2),
             run: rng.one_in(2).into(),
         }),
         requests: (0..rng.below(4)).map(|_| random_request(rng)).collect(),

@@ -72,6 +72,7 @@ pub(super) fn request_bytes(request: &Request) -> usize {
             keys + transact.program.len() + bytes(&transact.change) + transact.acknowledged.len() * 24
         }
         Some(Operation::Messages(messages)) => prost::Message::encoded_len(messages),
+        Some(Operation::Scripts(scripts)) => prost::Message::encoded_len(scripts),
         Some(Operation::Attempt(attempt)) => prost::Message::encoded_len(attempt),
         Some(Operation::Paxos(paxos)) => paxos.message.len() + (paxos.saved_bytes as usize).min(FRAME_BYTES_MAX),
         Some(Operation::Read(read)) => {

@@ -195,7 +195,8 @@ pub(super) fn are_in_same_slot(keys: &[Bytes]) -> bool {
 /// Returns the arguments of a command in a form that every node of the ring can execute. For example, EVALSHA becomes EVAL.
 async fn portable_arguments(server: &Server, command: &Command) -> Result<Vec<Bytes>, CommandError> {
     check_level(&*server.store, command.spec, &command.arguments)?;
-    scripts::translate(&server.scripts, &*server.store, command.spec, command.arguments.clone()).await
+    let user = command.user.as_deref();
+    scripts::translate(&server.scripts, &*server.store, user, command.spec, command.arguments.clone()).await
 }
 
 /// Returns the permissions of the script's caller as a line of an ACL file. An empty string means unrestricted.
