@@ -21,7 +21,7 @@ use annulus_proto::v1::{
 };
 use annulus_redis::BackupRegistry;
 use annulus_redis::database::Database;
-use annulus_redis::store::{CommandStore, KeyValue};
+use annulus_redis::store::{CommandStore, Consistency, KeyValue};
 use annulus_replication::fault_injection;
 use annulus_replication::net::{self, ChannelError, Connector};
 use annulus_replication::peers::{CallError, call};
@@ -279,8 +279,9 @@ impl KeyLogs for Guest {
     }
 
     async fn count_keys(&self) -> Option<u64> {
-        let counts = join_all(Database::of_clients().map(|database| self.dispatcher.key_count(database))).await;
-        counts.into_iter().map(|count| count.ok().flatten()).sum()
+        let any_replica = Consistency { read: Some(1), strict: true, ..Consistency::default() };
+        let counts = Database::of_clients().map(|database| self.dispatcher.key_count(database, any_replica));
+        join_all(counts).await.into_iter().map(|count| count.ok().flatten()).sum()
     }
 
     async fn read_log(&self, member: MemberIndex, snapshot: u64, position: u64) -> Result<LogPage, String> {

@@ -215,12 +215,17 @@ pub trait KeyValue: CommandStore {
         false
     }
 
-    /// Returns a page of one partition's keys and objects in token order, as stored on a single replica.
+    /// Returns a page of one partition's keys and objects in token order. It fails where a read with these options would.
     ///
     /// To continue a scan, pass the previous page's [`ScanPage::next`] as `after`. Tombstones and expired values are included, and the
     /// caller filters them.
-    async fn scan(&self, partition: u32, after: Option<Bytes>, items_max: usize)
-    -> Result<ScanPage, RequestError>;
+    async fn scan(
+        &self,
+        partition: u32,
+        after: Option<Bytes>,
+        items_max: usize,
+        options: Consistency,
+    ) -> Result<ScanPage, RequestError>;
 
     /// Like [`scan`](KeyValue::scan), but may omit the keys that the filter does not select.
     async fn scan_filtered(
@@ -229,13 +234,14 @@ pub trait KeyValue: CommandStore {
         after: Option<Bytes>,
         items_max: usize,
         _filter: &ScanFilter,
+        options: Consistency,
     ) -> Result<ScanPage, RequestError> {
-        self.scan(partition, after, items_max).await
+        self.scan(partition, after, items_max, options).await
     }
 
     /// Returns which hash slots may contain keys of a database, or of any database for `None`, so that a scan can skip the others.
     /// Returns `None` if that is unknown.
-    async fn occupied_slots(&self, _database: Option<Database>) -> Option<Vec<bool>> {
+    async fn occupied_slots(&self, _database: Option<Database>, _options: Consistency) -> Option<Vec<bool>> {
         None
     }
 
@@ -246,8 +252,8 @@ pub trait KeyValue: CommandStore {
 
     /// Returns the number of keys in a database across the cluster, as counted by the first responding replica of each partition.
     /// Tombstones are excluded, and expired keys count until they are garbage-collected. Returns `None` if a node of version 0.6.0 or
-    /// earlier would have to count a database other than 0.
-    async fn key_count(&self, database: Database) -> Result<Option<u64>, RequestError>;
+    /// earlier would have to count a database other than 0. Fails if a read of some key with these options would.
+    async fn key_count(&self, database: Database, options: Consistency) -> Result<Option<u64>, RequestError>;
 
     /// Returns this node's current ring, or `None` until it has received one.
     fn ring(&self) -> Option<Arc<RingView>>;

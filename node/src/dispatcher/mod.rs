@@ -229,8 +229,9 @@ impl KeyValue for Dispatcher {
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
+        options: Consistency,
     ) -> Result<ScanPage, RequestError> {
-        self.coordinator.scan(partition, after, items_max, &ScanFilter::default()).await
+        self.coordinator.scan(partition, after, items_max, &ScanFilter::default(), options).await
     }
 
     async fn scan_filtered(
@@ -239,20 +240,21 @@ impl KeyValue for Dispatcher {
         after: Option<Bytes>,
         items_max: usize,
         filter: &ScanFilter,
+        options: Consistency,
     ) -> Result<ScanPage, RequestError> {
-        self.coordinator.scan(partition, after, items_max, filter).await
+        self.coordinator.scan(partition, after, items_max, filter, options).await
     }
 
-    async fn occupied_slots(&self, database: Option<Database>) -> Option<Vec<bool>> {
-        self.coordinator.find_occupied_slots(database).await
+    async fn occupied_slots(&self, database: Option<Database>, options: Consistency) -> Option<Vec<bool>> {
+        self.coordinator.find_occupied_slots(database, options).await
     }
 
     fn is_sparse(&self, database: Database) -> bool {
         self.parts.replica.counters().is_sparse(database)
     }
 
-    async fn key_count(&self, database: Database) -> Result<Option<u64>, RequestError> {
-        self.coordinator.cluster.with_timeout(self.key_counter.count_keys(database)).await
+    async fn key_count(&self, database: Database, options: Consistency) -> Result<Option<u64>, RequestError> {
+        self.coordinator.cluster.with_timeout(self.key_counter.count_keys(database, options)).await
     }
 
     fn ring(&self) -> Option<Arc<RingView>> {

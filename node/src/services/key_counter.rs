@@ -6,8 +6,8 @@ use crate::parts::NodeParts;
 use crate::reclamation::Collector;
 use annulus_proto::v1::{GetStatistics, reply, request::Operation};
 use annulus_redis::database::Database;
-use annulus_redis::store::RequestError;
-use annulus_replication::coordinator::Coordinator;
+use annulus_redis::store::{Consistency, RequestError};
+use annulus_replication::coordinator::{Coordinator, QUORUM_RETRY_DELAY, Responses};
 use annulus_replication::peers::{PeerError, Peers};
 use annulus_replication::replica::{Replica, ReplicaError, slot_token};
 use annulus_replication::ring_state::{InstalledRing, RingState};
@@ -18,11 +18,21 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a count waits for undecided transactions. A client gets the reply to a cross-slot transaction before all slots have
 /// applied its writes.
 const UNDECIDED_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The sum of the members' counts.
+struct Count {
+    /// `None` if a member's version has no count for the database.
+    keys: Option<u64>,
+    /// The members that have not counted. The sum lacks the partitions that have no other replica.
+    down: BTreeSet<MemberIndex>,
+    /// The reasons, for an error message.
+    failures: Vec<String>,
+}
 
 /// Counts the keys of this node and of the cluster.
 pub(crate) struct KeyCounter {
@@ -46,37 +56,76 @@ impl KeyCounter {
         }
     }
 
-    /// Sums the key counts from the owners of all partitions. If a member does not respond, starts again with that member
-    /// marked as down, so that its partitions are counted by their next replicas. Returns `None` if a member's version has no count for
-    /// this database.
-    pub(crate) async fn count_keys(&self, database: Database) -> Result<Option<u64>, RequestError> {
-        let (installed_ring, ranking) = (&self.ring.load().ok_or(RequestError::NoRing)?, self.peers.ranking());
-        // An unfit member may have refused writes, so it counts only as a last resort.
+    /// Returns the number of keys in a database, or `None` if a member's version has no count for it. Fails if a read of some key
+    /// would. The caller must limit the time.
+    pub(crate) async fn count_keys(
+        &self,
+        database: Database,
+        options: Consistency,
+    ) -> Result<Option<u64>, RequestError> {
+        loop {
+            let installed_ring = &self.ring.load().ok_or(RequestError::NoRing)?;
+            let count = self.count_on_best_replicas(installed_ring, database).await;
+            if count.keys.is_none() || self.has_read_quorums(installed_ring, &count, options).await? {
+                return Ok(count.keys);
+            }
+            sleep(QUORUM_RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns whether each partition has a read quorum. Once one replica has counted it, the others only need to be up.
+    async fn has_read_quorums(
+        &self,
+        installed_ring: &InstalledRing,
+        count: &Count,
+        options: Consistency,
+    ) -> Result<bool, RequestError> {
         let members = installed_ring.view.ring().members.iter().map(|member| member.index);
+        let up: BTreeSet<_> = members.filter(|&member| self.peers.is_up(installed_ring, member)).collect();
+        let mut responses = Responses { failures: count.failures.clone(), ..Responses::default() };
+        for (partition, placement) in (0..).zip(&installed_ring.view.ring().partitions) {
+            responses.succeeded.clear();
+            if counting_member(&placement.preference, &count.down).is_some() {
+                responses.succeeded.extend(placement.preference.iter().filter(|member| up.contains(member)));
+            }
+            if !self.coordinator.is_read_quorum(installed_ring, partition, &responses, options).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// An unfit member may have refused writes, so it counts only as a last resort.
+    async fn count_on_best_replicas(&self, installed_ring: &InstalledRing, database: Database) -> Count {
+        let (ring, ranking) = (installed_ring.view.ring(), self.peers.ranking());
+        let members = ring.members.iter().map(|member| member.index);
         let unfit: BTreeSet<_> = members.filter(|&member| ranking.is_unfit(member)).collect();
-        if !unfit.is_empty()
-            && let Ok(keys) = self.count_keys_without(installed_ring, database, unfit).await
-        {
-            return Ok(keys);
+        if !unfit.is_empty() {
+            let count = self.count_keys_without(installed_ring, database, unfit).await;
+            if ring
+                .partitions
+                .iter()
+                .all(|placement| counting_member(&placement.preference, &count.down).is_some())
+            {
+                return count;
+            }
         }
         self.count_keys_without(installed_ring, database, BTreeSet::new()).await
     }
 
+    /// Sums the key counts from the owners of all partitions. If a member does not respond, starts again with that member
+    /// marked as down, so that its partitions are counted by their next replicas.
     async fn count_keys_without(
         &self,
         installed_ring: &InstalledRing,
         database: Database,
         mut down: BTreeSet<MemberIndex>,
-    ) -> Result<Option<u64>, RequestError> {
+    ) -> Count {
         let mut failures = Vec::new();
         loop {
             let placements = &installed_ring.view.ring().partitions;
-            let counting_members: Option<BTreeSet<MemberIndex>> =
-                placements.iter().map(|placement| counting_member(&placement.preference, &down)).collect();
-            let Some(counting_members) = counting_members else {
-                // All replicas of some partition are down.
-                return Err(RequestError::Unavailable { got: 0, need: 1, missing: failures.join(", ") });
-            };
+            let counting_members: BTreeSet<MemberIndex> =
+                placements.iter().filter_map(|placement| counting_member(&placement.preference, &down)).collect();
             let requests = counting_members.into_iter().map(|member| {
                 let down = &down;
                 async move { (member, self.count_keys_on(installed_ring, member, database, down).await) }
@@ -85,7 +134,7 @@ impl KeyCounter {
             for (member, keys) in join_all(requests).await {
                 match keys {
                     Ok(Some(keys)) => sum += keys,
-                    Ok(None) => return Ok(None),
+                    Ok(None) => return Count { keys: None, down, failures },
                     Err(reason) => {
                         failures.push(format!("{} ({reason})", installed_ring.name(member)));
                         down.insert(member);
@@ -93,7 +142,7 @@ impl KeyCounter {
                 }
             }
             if down.len() == down_count_before {
-                return Ok(Some(sum));
+                return Count { keys: Some(sum), down, failures };
             }
         }
     }

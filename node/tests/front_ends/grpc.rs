@@ -201,7 +201,7 @@ async fn a_partition_is_scanned_page_by_page() {
     let partition = u32::from(dynamo::token::slot(b"{tag}")) / SLOTS_PER_PARTITION;
     let (mut after, mut keys, mut pages) = (bytes::Bytes::new(), BTreeSet::new(), 0);
     loop {
-        let request = ScanRequest { partition, after, items_max: 100, keys_only: pages == 0 };
+        let request = ScanRequest { partition, after, items_max: 100, keys_only: pages == 0, quorum: None };
         let page = client.scan(request).await.unwrap().into_inner();
         assert!(page.items.iter().all(|item| item.siblings[0].value.is_empty() == (pages == 0)));
         keys.extend(page.items.into_iter().map(|item| item.key));

@@ -49,6 +49,7 @@ mod large;
 mod large_replies;
 mod leaving;
 mod linearizable;
+mod listing;
 mod newer_ring;
 mod outage;
 mod partitions;

@@ -5,6 +5,7 @@ use super::cluster::{CLUSTER, incarnation};
 use annulus_node::config::Limits;
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_proto::v1::control_client::ControlClient;
+use annulus_proto::v1::key_value_client::KeyValueClient;
 use annulus_proto::v1::{SignedRing, StatusRequest};
 use annulus_replication::net::{self, BoxedIo, Connector, Incoming};
 use annulus_replication::replica::storage_key;
@@ -58,6 +59,7 @@ pub struct VirtualRing {
     pub accept_client: fn(DuplexStream) -> BoxedIo,
     started: Instant,
     client_ports: Vec<Port>,
+    grpc_ports: Vec<Port>,
     peer_ports: Vec<Port>,
     http_ports: Vec<Port>,
     running: Vec<(CancellationToken, JoinHandle<()>)>,
@@ -136,6 +138,7 @@ impl VirtualRing {
             accept_client: BoxedIo::new,
             started: Instant::now(),
             client_ports: (0..nodes).map(|_| Port::default()).collect(),
+            grpc_ports: (0..nodes).map(|_| Port::default()).collect(),
             peer_ports: (0..nodes).map(|_| Port::default()).collect(),
             http_ports: (0..nodes).map(|_| Port::default()).collect(),
             running: Vec::new(),
@@ -180,7 +183,7 @@ impl VirtualRing {
                 Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
             let listeners = Listeners {
                 resp: listen(&self.client_ports[node], self.accept_client),
-                grpc: Box::pin(futures::stream::pending()),
+                grpc: listen(&self.grpc_ports[node], BoxedIo::new),
                 peer: listen(&self.peer_ports[node], BoxedIo::new),
                 http: listen(&self.http_ports[node], BoxedIo::new),
             };
@@ -265,10 +268,11 @@ impl VirtualRing {
 
     /// Opens a channel to a node's peer port for any service, outside the `Network`.
     pub async fn channel(&self, node: usize) -> Channel {
-        let port = self.peer_ports[node].clone();
-        let connector: Connector =
-            Arc::new(move |_| Box::pin(std::future::ready(connect(&port).map(BoxedIo::new))));
-        net::channel(&connector, &format!("peer:{node}"), Duration::from_secs(5)).await.unwrap()
+        channel_to(self.peer_ports[node].clone()).await
+    }
+
+    pub async fn grpc(&self, node: usize) -> KeyValueClient<Channel> {
+        KeyValueClient::new(channel_to(self.grpc_ports[node].clone()).await)
     }
 
     fn resources(&self, node: usize, limits: &Limits) -> Resources {
@@ -305,6 +309,11 @@ impl VirtualRing {
             Box::pin(std::future::ready(connected))
         })
     }
+}
+
+async fn channel_to(port: Port) -> Channel {
+    let connector: Connector = Arc::new(move |_| Box::pin(std::future::ready(connect(&port).map(BoxedIo::new))));
+    net::channel(&connector, "node:0", Duration::from_secs(5)).await.unwrap()
 }
 
 fn wall_ms(started: Instant) -> u64 {

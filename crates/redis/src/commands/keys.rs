@@ -58,7 +58,7 @@ pub(crate) async fn key_type(store: &Store<'_>, key: &Bytes) -> Result<Reply, Co
 
 /// `DBSIZE`: uses the nodes' key counts, or a scan if some node has no count for the database.
 pub(crate) async fn dbsize(store: &Store<'_>) -> Result<Reply, CommandError> {
-    Ok(match store.cluster()?.key_count(store.scope.database).await? {
+    Ok(match store.cluster()?.key_count(store.scope.database, store.scope.consistency).await? {
         Some(keys) => Reply::number(keys),
         None => Reply::count(scan::count(store).await?),
     })

@@ -13,7 +13,7 @@ use crate::keyspace::{Store, kind_name};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::store::{KeyValue, OPERATIONS_MAX, RequestError};
+use crate::store::{Consistency, KeyValue, OPERATIONS_MAX, RequestError};
 use crate::users::user::User;
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamo::object::Kind;
@@ -69,7 +69,8 @@ pub(crate) async fn scan_page(
     let (mut found, mut examined) = (Vec::new(), 0);
     let (mut next, mut count) = (Some(cursor), options.count);
     while let Some(from) = next {
-        let page = walk(store.cluster()?, database, &view, from, count, PARTITIONS_MAX).await?;
+        let page =
+            walk(store.cluster()?, database, store.scope.consistency, &view, from, count, PARTITIONS_MAX).await?;
         let keys = page.matching_readable_keys(store.user, options.pattern, options.kind);
         examined += page.items.len();
         next = page.next;
@@ -102,7 +103,9 @@ pub(crate) async fn matching_keys(
     let bytes_max = store.limits().connection_reply_bytes_max;
     let (mut found, mut bytes, mut block) = (Vec::new(), 0, Some(cursor));
     while let Some(from) = block {
-        let page = walk(store.cluster()?, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
+        let page =
+            walk(store.cluster()?, database, store.scope.consistency, &view, from, COUNT_MAX, PARTITIONS_MAX)
+                .await?;
         let any_kind = None;
         let keys = page.matching_readable_keys(store.user, Some(pattern), any_kind);
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
@@ -120,7 +123,9 @@ pub(crate) async fn count(store: &Store<'_>) -> Result<usize, CommandError> {
     let (view, database) = (store.cluster()?.ring().ok_or(RequestError::NoRing)?, Some(store.scope.database));
     let (mut found, mut block) = (0, Some(0));
     while let Some(from) = block {
-        let page = walk(store.cluster()?, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
+        let page =
+            walk(store.cluster()?, database, store.scope.consistency, &view, from, COUNT_MAX, PARTITIONS_MAX)
+                .await?;
         found += page.live_encoded_keys().count();
         block = page.next;
     }
@@ -135,7 +140,9 @@ pub(crate) async fn random_key(store: &Store<'_>) -> Result<Reply, CommandError>
     for first in [start, 0] {
         let mut block = Some(first);
         while let Some(from) = block {
-            let page = walk(store.cluster()?, database, &view, from, count, PARTITIONS_MAX).await?;
+            let page =
+                walk(store.cluster()?, database, store.scope.consistency, &view, from, count, PARTITIONS_MAX)
+                    .await?;
             let (any_pattern, any_kind) = (None, None);
             if let Some(key) = page.matching_readable_keys(store.user, any_pattern, any_kind).into_iter().next() {
                 return Ok(Reply::Bulk(key));
@@ -166,9 +173,10 @@ pub(crate) async fn flush(
         return Ok(Reply::OK);
     }
     let view = store.cluster()?.ring().ok_or(RequestError::NoRing)?;
-    let mut block = Some(0);
+    // A sloppy scan could miss keys.
+    let (mut block, strict) = (Some(0), Consistency { strict: true, ..store.scope.consistency });
     while let Some(from) = block {
-        let page = walk(store.cluster()?, database, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
+        let page = walk(store.cluster()?, database, strict, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
         let live = page.items.into_iter().filter(|item| item.kind.is_some());
         let keys = live.map(|item| item.key);
         let mut deletes = stream::iter(keys).map(|key| store.delete_stored(key)).buffer_unordered(OPERATIONS_MAX);
@@ -258,6 +266,7 @@ impl Page {
 pub(crate) async fn walk(
     store: &dyn KeyValue,
     database: Option<Database>,
+    options: Consistency,
     view: &RingView,
     mut block: u64,
     count: usize,
@@ -269,7 +278,7 @@ pub(crate) async fn walk(
         u32::from(partitions_max == 1 || !database.is_some_and(|database| store.is_sparse(database)));
     while visited < partitions_max {
         if visited == partitions_before_skipping {
-            occupied = store.occupied_slots(database).await;
+            occupied = store.occupied_slots(database, options).await;
         }
         let partitions = next_partitions(view, block, concurrency, occupied.as_deref());
         if partitions.is_empty() {
@@ -284,6 +293,7 @@ pub(crate) async fn walk(
                 scan_partition(
                     store,
                     ScanFilter { database, slots },
+                    options,
                     view,
                     partition,
                     from.max(first_block(view, partition)),
@@ -336,6 +346,7 @@ struct PartitionPage {
 async fn scan_partition(
     store: &dyn KeyValue,
     filter: ScanFilter,
+    options: Consistency,
     view: &RingView,
     partition: u32,
     from: u64,
@@ -346,7 +357,7 @@ async fn scan_partition(
     let (mut items, mut bytes) = (Vec::new(), 0);
     loop {
         // Request one extra key, because the keys of the last block are dropped below: that block may be incomplete.
-        let page = store.scan_filtered(partition, after, count + 1, &filter).await?;
+        let page = store.scan_filtered(partition, after, count + 1, &filter, options).await?;
         let now_ms = store.now_ms();
         bytes += page.items.iter().map(|(key, object)| key.len() + object.encoded_len()).sum::<usize>();
         let in_range = page.items.iter().filter(|(key, _)| block_of(key) >= from);

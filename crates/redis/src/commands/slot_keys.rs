@@ -72,7 +72,8 @@ async fn scan_slot(store: &Store<'_>, slot: u16, from: u64, count: usize) -> Res
     // The ring is divided into partitions, each made of whole slots. Scan the partition that contains this slot, and drop the keys of
     // its other slots.
     let partitions_max = 1;
-    let mut page = walk(store.cluster()?, Some(store.scope.database), &view, from, count, partitions_max).await?;
+    let (database, options) = (Some(store.scope.database), store.scope.consistency);
+    let mut page = walk(store.cluster()?, database, options, &view, from, count, partitions_max).await?;
     page.items.retain(|item| view.token(&item.key).slot() == slot);
     page.next = page.next.filter(|&next| next < first_block_of_slot(slot + 1));
     Ok(page)

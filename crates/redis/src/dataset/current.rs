@@ -97,8 +97,9 @@ pub async fn remove(store: &dyn KeyValue, key: &Key) -> Result<(), RequestError>
 /// Returns the store's [`RequestError`].
 pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, RequestError> {
     let ring = store.ring().ok_or(RequestError::NoRing)?;
-    let all_databases = None;
-    let page = scan::walk(store, all_databases, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
+    // A sloppy scan could miss keys.
+    let (all_databases, strict) = (None, Consistency { strict: true, ..Consistency::default() });
+    let page = scan::walk(store, all_databases, strict, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
     let client_data = page
         .live_encoded_keys()
         .filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));

@@ -400,6 +400,7 @@ impl KeyValue for MemoryStore {
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
+        _: Consistency,
     ) -> Result<ScanPage, RequestError> {
         self.simulate(|| {
             let first = Bytes::copy_from_slice(&first_token(partition, self.view.count()).0.to_be_bytes());
@@ -420,7 +421,7 @@ impl KeyValue for MemoryStore {
         .await
     }
 
-    async fn key_count(&self, database: Database) -> Result<Option<u64>, RequestError> {
+    async fn key_count(&self, database: Database, _: Consistency) -> Result<Option<u64>, RequestError> {
         let now_ms = self.now_ms();
         let count = || {
             let objects = self.objects.lock().unwrap();

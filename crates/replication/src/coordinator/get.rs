@@ -280,7 +280,7 @@ impl Coordinator {
 }
 
 /// Returns the read quorum for a preference list.
-fn read_quorum_size(installed: &InstalledRing, list: &[MemberIndex], options: Consistency) -> usize {
+pub(super) fn read_quorum_size(installed: &InstalledRing, list: &[MemberIndex], options: Consistency) -> usize {
     let quorums = &installed.view.ring().quorums;
     // `for_list` returns `(r, w)`, scaled if the length of the list differs from the ring's replication factor.
     let scaled = || match fault_injection::is_enabled("quorums-of-another-list-length") {

@@ -27,12 +27,14 @@ mod put;
 mod put_all;
 mod read_leases;
 mod read_only;
+mod read_quorums;
 mod replicate;
 mod replies;
 mod scan;
 mod slot;
 mod timestamps;
 
+pub use read_quorums::{QUORUM_RETRY_DELAY, Responses};
 pub use slot::{Transactions, preference_list, recover_pending_transactions};
 
 use crate::peers::Peers;

@@ -1,6 +1,7 @@
 //! Finds the hash slots that contain keys, so that scans can skip the rest. A nearly empty cluster has thousands of empty slots.
 
-use super::Coordinator;
+use super::get::read_quorum_size;
+use super::{Consistency, Coordinator};
 use crate::peers::Peer;
 use annulus_proto::v1::{OccupiedSlots, reply, request::Operation};
 use annulus_store::database::Database;
@@ -15,7 +16,11 @@ impl Coordinator {
     /// Returns, for each hash slot, whether it may contain keys. A slot counts as empty only if at least a read quorum of its
     /// replicas responds, and all that respond report it as empty. Returns `None` if this node has not received a ring yet.
     /// If `database` is set, only its keys count.
-    pub async fn find_occupied_slots(&self, database: Option<Database>) -> Option<Vec<bool>> {
+    pub async fn find_occupied_slots(
+        &self,
+        database: Option<Database>,
+        options: Consistency,
+    ) -> Option<Vec<bool>> {
         let installed_ring = self.cluster.ring.load()?;
         let peers = self.cluster.peers.all();
         // Version 0.4.0 and earlier do not report their occupied slots.
@@ -35,8 +40,7 @@ impl Coordinator {
             let replicas = placement.preference.iter().filter_map(|&replica| view.member(replica));
             let bitmaps: Vec<&Bytes> =
                 replicas.filter_map(|replica| bitmaps_by_node.get(&replica.incarnation)).collect();
-            let (read_quorum, _) = ring.quorums.for_list(placement.preference.len());
-            if bitmaps.len() >= read_quorum.max(1) {
+            if bitmaps.len() >= read_quorum_size(&installed_ring, &placement.preference, options) {
                 let partition_count = view.count();
                 for slot in slots(partition, partition_count) {
                     let has_keys =

@@ -3,12 +3,14 @@
 //! Keys are ordered by *storage key*: the key's token, followed by the key. The cursor `after` is the storage key at which the
 //! previous page ended.
 
-use super::get::decode_error;
-use super::{Coordinator, RequestError, ScanPage};
+use super::get::{decode_error, read_quorum_size};
+use super::read_quorums::{QUORUM_RETRY_DELAY, Responses};
+use super::{Consistency, Coordinator, RequestError, ScanPage};
+use crate::peers::CallError;
 use crate::replica::{split_storage_key, storage_key};
 use crate::ring_state::InstalledRing;
 use crate::storage::{Page, ScanRange};
-use crate::sync;
+use crate::sync::{self, PageError};
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::PageRequest;
 use annulus_store::database::ScanFilter;
@@ -20,74 +22,94 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 const PAGE_BYTES_MAX: usize = 4 << 20;
 /// How long to wait for a replica before also querying another replica.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
 
+/// Why a replica has returned no page.
+struct ReplicaFailure {
+    reason: String,
+    /// Whether it cannot read its disk.
+    is_storage: bool,
+}
+
 impl Coordinator {
-    /// Returns one page of a partition, without the values that `FLUSHDB` or `FLUSHALL` has deleted but that are still stored.
+    /// Returns one page of a partition, without the values that `FLUSHDB` or `FLUSHALL` has deleted but that are still stored. It fails
+    /// if a read of one of the partition's keys would.
     pub async fn scan(
         &self,
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
         filter: &ScanFilter,
+        options: Consistency,
     ) -> Result<ScanPage, RequestError> {
-        let mut page = self.cluster.with_timeout(self.scan_partition(partition, after, items_max, filter)).await?;
+        let pages = self.cluster.with_timeout(async {
+            loop {
+                match self.scan_partition(partition, after.clone(), items_max, filter, options).await? {
+                    Some(pages) => return Ok::<_, RequestError>(pages),
+                    None => sleep(QUORUM_RETRY_DELAY).await,
+                }
+            }
+        });
+        let mut page = merge_pages(pages.await?, items_max).map_err(decode_error)?;
         for (key, object) in &mut page.items {
             *object = self.cluster.replica.without_flushed(key, std::mem::take(object));
         }
         Ok(page)
     }
 
-    /// Reads one page of a partition from r replicas and merges the results, so that the page includes all previously
-    /// acknowledged writes. If fewer than r replicas respond, it uses the responses that it has, and fails only if it has none.
+    /// Reads one page of a partition from r replicas, which together have all previously acknowledged writes. A sloppy quorum may
+    /// have fewer pages. Returns `None` if too few replicas have responded, but another attempt may succeed.
     async fn scan_partition(
         &self,
         partition: u32,
         after: Option<Bytes>,
         items_max: usize,
         filter: &ScanFilter,
-    ) -> Result<ScanPage, RequestError> {
-        let installed = self.cluster.installed()?;
+        options: Consistency,
+    ) -> Result<Option<Vec<Page>>, RequestError> {
+        let installed = &self.cluster.installed()?;
         let Some(placement) = installed.view.placement(partition) else {
             return Err(RequestError::Invalid(format!("there is no partition {partition}")));
         };
         // Learn from peers about any `FLUSHDB` or `FLUSHALL` that this node has missed.
-        self.catch_up_on_flushes(&installed).await;
-        let replicas = &placement.preference;
-        let (read_quorum, _write_quorum) = installed.view.ring().quorums.for_list(replicas.len());
-        let needed = read_quorum.max(1);
+        self.catch_up_on_flushes(installed).await;
+        let needed = read_quorum_size(installed, &placement.preference, options);
         let read = |member: MemberIndex| {
-            self.scan_replica(&installed, member, partition, after.clone(), items_max, filter)
+            let page = self.scan_replica(installed, member, partition, after.clone(), items_max, filter);
+            async move { (member, page.await) }
         };
-        let mut unqueried = self.query_order(&installed, replicas).into_iter();
+        let mut unqueried = self.query_order(installed, &placement.preference).into_iter();
         let mut reads: FuturesUnordered<_> = unqueried.by_ref().take(needed).map(read).collect();
-        let (mut pages, mut failures) = (Vec::new(), Vec::new());
-        let (started, mut hedge_at) = (Instant::now(), Instant::now() + HEDGE_DELAY);
-        while pages.len() < needed && !reads.is_empty() {
-            match timeout_at(hedge_at, reads.next()).await {
-                Ok(Some(Ok(page))) => {
+        let (mut pages, mut responses) = (Vec::new(), Responses::default());
+        loop {
+            match timeout(HEDGE_DELAY, reads.next()).await {
+                Ok(Some((member, Ok(page)))) => {
                     pages.push(page);
+                    responses.succeeded.push(member);
+                    if pages.len() == needed {
+                        return Ok(Some(pages));
+                    }
                     continue;
                 }
-                Ok(Some(Err(error))) => failures.push(error),
-                Ok(None) => break,
-                // Stop waiting for the remaining replicas after three replica timeouts, provided that one replica has responded.
-                Err(_) if !pages.is_empty() && started.elapsed() >= self.cluster.limits.replica_timeout * 3 => {
-                    break;
+                Ok(Some((member, Err(ReplicaFailure { reason, is_storage })))) => {
+                    responses.failures.push(format!("{} ({reason})", installed.name(member)));
+                    responses.storage_failed.extend(is_storage.then_some(member));
                 }
-                Err(_) => hedge_at += HEDGE_DELAY,
+                Ok(None) | Err(_) => {}
             }
             // Query the next replica, either to replace a failed replica or to hedge against a slow one.
             reads.extend(unqueried.next().map(read));
+            match self.is_read_quorum(installed, partition, &responses, options).await {
+                Ok(true) => return Ok(Some(pages)),
+                outcome if reads.is_empty() => return outcome.map(|_| None),
+                _ => {}
+            }
         }
-        if pages.is_empty() {
-            return Err(RequestError::Unavailable { got: 0, need: 1, missing: failures.join(", ") });
-        }
-        merge_pages(pages, items_max).map_err(decode_error)
     }
 
     /// Returns the replicas in query order. The list is rotated so that this node comes first, if it is a replica. Replicas that
@@ -100,7 +122,7 @@ impl Coordinator {
         members
     }
 
-    /// Reads one page from one replica. The page contains storage keys. An error describes why the read failed.
+    /// Reads one page from one replica. The page contains storage keys.
     async fn scan_replica(
         &self,
         installed: &InstalledRing,
@@ -109,7 +131,7 @@ impl Coordinator {
         after: Option<Bytes>,
         items_max: usize,
         filter: &ScanFilter,
-    ) -> Result<Page, String> {
+    ) -> Result<Page, ReplicaFailure> {
         let partition_count = installed.view.count();
         let (first, last) =
             (token::first_token(partition, partition_count), token::last_token(partition, partition_count));
@@ -117,12 +139,12 @@ impl Coordinator {
             // Before the first page, wait until all acknowledged writes have reached the storage engine, which the scan reads.
             if after.is_none() {
                 let stored = sync::wait_until_stored(&self.cluster.replica, first, last).await;
-                stored.map_err(|error| error.to_string())?;
+                stored.map_err(|error| ReplicaFailure { reason: error.to_string(), is_storage: false })?;
             }
             let range = ScanRange { after, ..ScanRange::tokens(first.0, last.0) };
             let page =
                 sync::read_page(&self.cluster.replica, range, filter.clone(), items_max, PAGE_BYTES_MAX).await;
-            return page.map_err(|error| error.to_string());
+            return page.map_err(|error| ReplicaFailure { reason: error.to_string(), is_storage: true });
         }
         let request = PageRequest {
             cluster: uuid_bytes(self.cluster.ring.cluster()),
@@ -138,7 +160,10 @@ impl Coordinator {
             slots: filter.slots.iter().copied().map(u32::from).collect(),
         };
         let page = sync::fetch_page(&self.cluster.peers, member, request).await;
-        let mut page = page.map_err(|error| error.to_string())?;
+        let mut page = page.map_err(|error| ReplicaFailure {
+            reason: error.to_string(),
+            is_storage: matches!(&error, PageError::Call(CallError::Status(status)) if status.code() == Code::Internal),
+        })?;
         // A peer returns keys without their tokens.
         for (key, _) in &mut page.items {
             *key = storage_key(installed.view.token(key), key);

@@ -35,6 +35,6 @@ pub use handover::{Handover, Leftovers};
 pub use hinted::HintedHandoff;
 pub use page::serve_page;
 pub(crate) use page::wait_until_stored;
-pub(crate) use page::{fetch_page, read_page};
+pub(crate) use page::{PageError, fetch_page, read_page};
 pub use pull::{PullError, Pulled, Puller};
 pub use snapshot::Snapshots;

@@ -4,7 +4,7 @@
 //! message `Decided` then tells the node to apply the transaction. `is_stored` checks that a response is an acknowledgement.
 
 use super::{TIMEOUT, TestNode, is_stored, paxos_request};
-use annulus_redis::store::{KeyValue, ScanPage};
+use annulus_redis::store::{Consistency, KeyValue, ScanPage};
 use annulus_replication::net;
 use dynamo::transaction::Message;
 use futures::FutureExt;
@@ -15,8 +15,9 @@ use std::time::Duration;
 async fn scan_during(node: &TestNode, unblock: impl AsyncFnOnce()) -> ScanPage {
     let partition = node.view.partition(node.view.token(b"a"));
     let dispatcher = node.dispatcher.clone();
-    let (after, items_max) = (None, 10);
-    let scan = tokio::spawn(async move { dispatcher.scan(partition, after, items_max).await });
+    // The other replicas do not run.
+    let (after, items_max, options) = (None, 10, Consistency { read: Some(1), ..Consistency::default() });
+    let scan = tokio::spawn(async move { dispatcher.scan(partition, after, items_max, options).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     unblock().await;
     tokio::time::timeout(TIMEOUT, scan).await.unwrap().unwrap().unwrap()

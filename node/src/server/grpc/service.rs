@@ -234,9 +234,9 @@ impl Service {
             Some((token, key)) if readable_key(&key).is_none() => Some(storage_key(token, &[])),
             _ => (!request.after.is_empty()).then_some(request.after),
         };
-        let mut count = items_max as usize;
+        let (mut count, options) = (items_max as usize, consistency(request.quorum)?);
         let page = loop {
-            let page = self.store.scan(request.partition, after.clone(), count).await;
+            let page = self.store.scan(request.partition, after.clone(), count, options).await;
             let page = page.map_err(|error| to_status(&error))?;
             // A chunked string gets a page of its own, because the store does not count its size.
             match page.items.iter().position(|(_, object)| self.is_chunked(object)) {

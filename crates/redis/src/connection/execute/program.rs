@@ -11,7 +11,7 @@ use crate::commands::legacy::check_level;
 use crate::commands::scan::{self, ScanOptions};
 use crate::connection::memory::{MEMORY_WAIT_DIVISOR, RETRY_INTERVAL};
 use crate::database::Database;
-use crate::keyspace::{ATTEMPTS_MAX, Store, read_majority};
+use crate::keyspace::{ATTEMPTS_MAX, Scope, Store, read_majority};
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::scripting::scripts;
@@ -292,7 +292,7 @@ async fn run_program(
             return Err(CommandError::Aborted(String::from("ERR a script that lists keys must execute alone")));
         }
         for listing in result.missing_listings {
-            program.options.listings.push(list_keys(server, listing, user).await?);
+            program.options.listings.push(list_keys(server, listing, consistency, user).await?);
         }
     }
     Err(CommandError::Aborted(format!(
@@ -302,12 +302,17 @@ async fn run_program(
 }
 
 /// Lists the keys that match a script's pattern. The listing is not part of the transaction.
-async fn list_keys(server: &Server, listing: Listing, user: Option<&User>) -> Result<Listing, CommandError> {
+async fn list_keys(
+    server: &Server,
+    listing: Listing,
+    consistency: Consistency,
+    user: Option<&User>,
+) -> Result<Listing, CommandError> {
     if server.refuses_cross_slot() {
         return Err(CommandError::CrossSlot);
     }
     let database = Database::from_number(listing.database).unwrap_or_default();
-    let store = Store { user, ..Store::for_database(&*server.store, database) };
+    let store = Store { user, ..Store::new(&*server.store, Scope { consistency, database, ..Scope::default() }) };
     let (keys, next) = match usize::try_from(listing.count).unwrap_or(usize::MAX).min(scan::COUNT_MAX) {
         // A count of 0 requests all matching keys. The next cursor is then 0, which ends the scan.
         0 => (scan::matching_keys(&store, &listing.pattern, listing.cursor).await?, 0),

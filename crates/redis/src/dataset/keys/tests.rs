@@ -157,11 +157,11 @@ impl KeyValue for TransactionStore {
         unimplemented!()
     }
 
-    async fn scan(&self, _: u32, _: Option<Bytes>, _: usize) -> Result<ScanPage, RequestError> {
+    async fn scan(&self, _: u32, _: Option<Bytes>, _: usize, _: Consistency) -> Result<ScanPage, RequestError> {
         unimplemented!()
     }
 
-    async fn key_count(&self, _: Database) -> Result<Option<u64>, RequestError> {
+    async fn key_count(&self, _: Database, _: Consistency) -> Result<Option<u64>, RequestError> {
         unimplemented!()
     }
 
