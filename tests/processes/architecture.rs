@@ -140,6 +140,7 @@ fn modules_depend_only_on_lower_layers() -> anyhow::Result<()> {
                 "catalogue",
                 "clients",
                 "users",
+                "siblings",
                 "keyspace",
                 "types",
                 "rdb",

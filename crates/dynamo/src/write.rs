@@ -33,8 +33,8 @@ pub enum Causality {
 pub struct Written {
     /// Timestamp the write was given.
     pub timestamp: Hlc,
-    /// The causal context after the write, at the coordinating replica. If the write ran as a transaction, the context is empty
-    /// and the timestamp is zero. The caller then has to read the object to get both.
+    /// Covers the written value and the context of the request, and no other live value. It is empty if the write ran as a
+    /// transaction or was superseded, and the timestamp may then be zero. The caller has to read the object to get both.
     pub context: Context,
     /// Whether the coordinating replica had a live value before the write.
     pub existed: bool,

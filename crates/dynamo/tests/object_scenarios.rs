@@ -259,3 +259,18 @@ fn flush_removes_older_siblings_and_keeps_newer_ones() {
     };
     assert_eq!([remaining(2), remaining(3), remaining(4), remaining(5)], [vec![3, 5], vec![5], vec![5], vec![]]);
 }
+
+/// Each put that reaches no replica has its own actor, so an object can have more actors than a context.
+#[test]
+fn siblings_of_any_number_of_actors_can_be_merged() {
+    let actors = (1..=2 * Context::ACTORS_MAX as u64).map(|birth| Actor { birth: birth << 50, ..A });
+    let mut object =
+        actors.fold(Object::default(), |object, actor| object.put(actor, &Context::default(), value("x", 1)));
+    for expected in [Context::ACTORS_MAX + 1, 2, 1] {
+        let shown = object.show(&Context::default(), NOW_MS, |_| true);
+        let context = Context::decode(&shown.context.encode()).unwrap();
+        object = object.put(B, &context, value("merged", 2));
+        assert!(object.sibling_count() <= expected + 1, "{} siblings", object.sibling_count());
+    }
+    assert_eq!(sibling_texts(&object), ["merged"]);
+}

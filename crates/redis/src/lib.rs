@@ -1,7 +1,8 @@
 //! The Redis front end of Annulus. It serves any Redis or Redis Cluster client on top of a [store](store::KeyValue).
 //!
 //! Each connection is served by one task, and the module `connection` describes the path of a request. Each family of commands
-//! has its own file. The node's gRPC front end shares the client limits ([`clients`]) and the user accounts ([`Acl`]).
+//! has its own file. The node's gRPC front end shares get and put ([`siblings`]), the client limits ([`clients`]) and the user
+//! accounts ([`Acl`]).
 #![forbid(unsafe_code)]
 
 mod accept;
@@ -25,6 +26,7 @@ pub mod protocol;
 pub mod rdb;
 pub mod script_cache;
 mod scripting;
+pub mod siblings;
 mod state;
 pub mod store;
 mod transaction;

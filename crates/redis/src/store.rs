@@ -105,6 +105,9 @@ pub trait KeyValue: CommandStore {
         None
     }
 
+    /// Like [`get`](CommandStore::get), and also reports whether fallbacks have responded.
+    async fn find(&self, key: Bytes, options: Consistency) -> Result<Found, RequestError>;
+
     /// If only other nodes store a key, returns a future that reads it, and offers one of them to execute `command`. That is a program
     /// which only reads the key.
     fn read_remotely(

@@ -33,6 +33,8 @@ pub struct Limits {
     /// How long a client may take to log in, to finish sending a request, to read its replies, or to continue a `MULTI` that has
     /// queued more than 16 KiB. While a client sends a request or reads replies, each 16 KiB of progress restarts the timer.
     pub stalled_client_timeout: Duration,
+    /// A gRPC connection is asked to reconnect after one to two times this age, so that its client also uses new nodes.
+    pub grpc_connection_age: Duration,
     /// Maximum number of arguments of one RESP command.
     pub command_arguments_max: usize,
     /// Maximum size of the writes that are waiting for the next group commit, in bytes.
@@ -144,6 +146,7 @@ impl Default for Limits {
             client_bytes_max: 512 << 20,
             client_eviction_delay: Duration::from_millis(500),
             stalled_client_timeout: Duration::from_secs(60),
+            grpc_connection_age: Duration::from_secs(60),
             command_arguments_max: 1 << 20,
             commit_queue_bytes_max: 64 << 20,
             object_cache_bytes_max: 128 << 20,

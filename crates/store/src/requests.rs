@@ -12,7 +12,16 @@ pub enum ReadOutcome {
     /// The replica has executed the command. This is the encoded reply for the client.
     Reply(Bytes),
     /// The key's object, on which the caller must execute the command.
-    Object(Object),
+    Object(Found),
+}
+
+/// The result of reading a key.
+#[derive(Debug)]
+pub struct Found {
+    /// The merged copies of the replicas that have responded.
+    pub object: Object,
+    /// Whether fallbacks have responded in place of replicas, so that the object may lack acknowledged writes.
+    pub is_from_fallbacks: bool,
 }
 
 /// The key and condition that a blocked client waits for.
@@ -139,6 +148,9 @@ pub enum RequestError {
     /// write the result with the causal context of that read.
     #[error("{0}")]
     TooManySiblings(String),
+    /// The key holds a collection, which has no siblings. Nothing was written.
+    #[error("the key holds a collection, such as a set or a hash; use the Redis commands of its type")]
+    WrongType,
     /// The disk is full. Nothing was written on this node, and reads still work.
     #[error("{0}")]
     DiskFull(String),

@@ -19,8 +19,8 @@ use annulus_redis::database::{Database, ScanFilter};
 use annulus_redis::hot_keys::HotKeys;
 use annulus_redis::script_cache::{Digest, ScriptCache};
 use annulus_redis::store::{
-    AwaitedKey, CommandStore, Consistency, Health, KeyValue, Overview, ProgramOutcome, ReadOutcome, RequestError,
-    ScanPage, Snapshot, WaitPosition, Write, Written,
+    AwaitedKey, CommandStore, Consistency, Found, Health, KeyValue, Overview, ProgramOutcome, ReadOutcome,
+    RequestError, ScanPage, Snapshot, WaitPosition, Write, Written,
 };
 use annulus_redis::watchers::Watchers;
 use annulus_replication::coordinator::Coordinator;
@@ -126,6 +126,10 @@ impl CommandStore for Dispatcher {
 impl KeyValue for Dispatcher {
     fn try_get(&self, key: &Bytes, options: Consistency) -> Option<Object> {
         self.coordinator.try_read(key, options)
+    }
+
+    async fn find(&self, key: Bytes, options: Consistency) -> Result<Found, RequestError> {
+        self.coordinator.find(key, options).await
     }
 
     fn read_remotely(

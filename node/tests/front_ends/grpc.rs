@@ -65,7 +65,7 @@ fn put(value: &'static str, last_read: &GetResponse) -> PutRequest {
 
 /// Builds a get of the key `a`.
 fn get() -> GetRequest {
-    GetRequest { key: "a".into(), quorum: None }
+    GetRequest { key: "a".into(), ..GetRequest::default() }
 }
 
 fn values(response: &GetResponse) -> Vec<&[u8]> {
@@ -292,8 +292,9 @@ async fn acl_permissions_apply_and_unauthenticated_clients_are_rejected() {
     let reader = Some("reader:look");
     assert_eq!(values(&client.get(as_user(reader, get())).await.unwrap().into_inner()), [b"x"]);
     assert_eq!(client.put(as_user(reader, put_a())).await.unwrap_err().code(), Code::PermissionDenied);
-    let operations = ["a", "b"]
-        .map(|key| Operation { operation: Some(AnyOperation::Get(GetRequest { key: key.into(), quorum: None })) });
+    let operations = ["a", "b"].map(|key| Operation {
+        operation: Some(AnyOperation::Get(GetRequest { key: key.into(), ..GetRequest::default() })),
+    });
     let batch = BatchRequest { operations: operations.to_vec() };
     let results = client.batch(as_user(app, batch)).await.unwrap().into_inner().results;
     assert!(matches!(results[0].result, Some(AnyResult::Get(_))));
@@ -328,7 +329,10 @@ async fn grpc_keys_and_values_cannot_alias_internal_encodings() {
         let key = stored.clone();
         client.put(PutRequest { key: key.clone(), ..put("x", &GetResponse::default()) }).await.unwrap();
         assert!(store.object(&stored).is_empty(), "written to {database:?}");
-        assert_eq!(values(&client.get(GetRequest { key, quorum: None }).await.unwrap().into_inner()), [b"x"]);
+        assert_eq!(
+            values(&client.get(GetRequest { key, ..GetRequest::default() }).await.unwrap().into_inner()),
+            [b"x"]
+        );
         let internal_value = dynamo::object::Value {
             timestamp: dynamo::hlc::Hlc::from_wall(1),
             expires_at_ms: None,

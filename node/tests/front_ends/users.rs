@@ -67,7 +67,7 @@ async fn only_revoked_users_are_disconnected() {
     let (server, _) = connect(limits).await;
     let channel = channel(start_grpc(&server).await).await.unwrap();
     let mut client = KeyValueClient::new(channel);
-    let get = || GetRequest { key: "a".into(), quorum: None };
+    let get = || GetRequest { key: "a".into(), ..GetRequest::default() };
     client.get(as_user("deleted:a", get())).await.unwrap();
     let revoked = ["deleted a", "disabled a", "new-password a", "demoted a", "two-passwords a"];
     let mut revoked = login_all(&server, &revoked).await;
@@ -186,7 +186,7 @@ async fn unread_replies_share_one_memory_limit() {
     let value = vec![b'x'; VALUE_BYTES];
     let mut client = KeyValueClient::new(channel(grpc).await.unwrap());
     client.put(PutRequest { key: "a".into(), value: value.into(), ..PutRequest::default() }).await.unwrap();
-    let get = || GetRequest { key: "a".into(), quorum: None };
+    let get = || GetRequest { key: "a".into(), ..GetRequest::default() };
     client.get(get()).await.unwrap();
 
     let endpoint = Endpoint::from_shared(format!("http://{grpc}")).unwrap();
@@ -247,7 +247,7 @@ async fn get_without_reading(channel: Channel) -> Result<tonic::Response<Streami
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.unwrap();
     let method = http::uri::PathAndQuery::from_static("/annulus.v1.KeyValue/Get");
-    let request = Request::new(GetRequest { key: "a".into(), quorum: None });
+    let request = Request::new(GetRequest { key: "a".into(), ..GetRequest::default() });
     client.server_streaming(request, method, ProstCodec::<GetRequest, GetResponse>::default()).await
 }
 
@@ -266,7 +266,7 @@ async fn unauthenticated_connections_are_evicted_for_new_ones() {
     }
     let mut applications = login_all(&server, &["app secret"; 10]).await;
     let mut client = KeyValueClient::new(channel(grpc).await.unwrap());
-    client.get(as_user("app:secret", GetRequest { key: "a".into(), quorum: None })).await.unwrap();
+    client.get(as_user("app:secret", GetRequest { key: "a".into(), ..GetRequest::default() })).await.unwrap();
     for _ in 0..50 {
         anonymous_clients.push(TcpStream::connect(server.address).await.unwrap());
     }
@@ -276,7 +276,7 @@ async fn unauthenticated_connections_are_evicted_for_new_ones() {
     for application in applications.iter_mut().chain([&mut first]) {
         exchange(application, b"SET a x\r\n", "+OK\r\n").await;
     }
-    client.get(as_user("app:secret", GetRequest { key: "a".into(), quorum: None })).await.unwrap();
+    client.get(as_user("app:secret", GetRequest { key: "a".into(), ..GetRequest::default() })).await.unwrap();
     let open = server.front_metrics.connections.load(Relaxed);
     assert!(open <= 20, "{open}");
 }
@@ -287,7 +287,7 @@ async fn password_guessing_is_throttled_across_interfaces() {
         acl_file("user app on >secret allkeys +@all\nuser other on >secret allkeys +@all\n");
     let (server, mut connection) = connect(limits).await;
     let mut client = KeyValueClient::new(channel(start_grpc(&server).await).await.unwrap());
-    let get = || GetRequest { key: "a".into(), quorum: None };
+    let get = || GetRequest { key: "a".into(), ..GetRequest::default() };
     // After 100 wrong passwords for a user, the server checks only one of that user's logins per second.
     const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
     exchange(&mut connection, &b"AUTH app wrong\r\n".repeat(100), &WRONG.repeat(100)).await;
@@ -319,6 +319,8 @@ async fn no_command_bypasses_key_and_channel_permissions() {
         ("OBJECT ENCODING secret", KEY_DENIED),
         ("MEMORY USAGE secret", KEY_DENIED),
         ("ANNULUS GET secret", KEY_DENIED),
+        ("ANNULUS PUT secret v", KEY_DENIED),
+        ("ANNULUS DEL secret AAAA", KEY_DENIED),
         ("BITOP OR app:2 secret", KEY_DENIED),
         ("PFMERGE app:2 secret", KEY_DENIED),
         ("SINTERCARD 1 secret", KEY_DENIED),

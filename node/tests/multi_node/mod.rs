@@ -64,6 +64,8 @@ mod round_trips;
 mod scans;
 mod scripts;
 mod sender;
+mod siblings;
+mod siblings_api;
 mod sick;
 mod slow_disk;
 mod snapshots;

@@ -57,6 +57,8 @@ pub struct VirtualRing {
     pub view: RingView,
     /// Wraps the node's end of each connection to its Redis port.
     pub accept_client: fn(DuplexStream) -> BoxedIo,
+    /// Number of connections that gRPC clients have opened.
+    pub grpc_connections: Arc<AtomicU64>,
     started: Instant,
     client_ports: Vec<Port>,
     grpc_ports: Vec<Port>,
@@ -136,6 +138,7 @@ impl VirtualRing {
             clock_offsets_ms: (0..nodes).map(|_| Arc::default()).collect(),
             view: RingView::new(ring).unwrap(),
             accept_client: BoxedIo::new,
+            grpc_connections: Arc::default(),
             started: Instant::now(),
             client_ports: (0..nodes).map(|_| Port::default()).collect(),
             grpc_ports: (0..nodes).map(|_| Port::default()).collect(),
@@ -233,6 +236,18 @@ impl VirtualRing {
         client
     }
 
+    /// Returns a gRPC client with default limits.
+    pub async fn grpc(&self, node: usize) -> KeyValueClient<Channel> {
+        let (port, connections) = (self.grpc_ports[node].clone(), self.grpc_connections.clone());
+        let connector: Connector = Arc::new(move |_| {
+            connections.fetch_add(1, Relaxed);
+            Box::pin(std::future::ready(connect(&port).map(BoxedIo::new)))
+        });
+        KeyValueClient::new(
+            net::channel(&connector, &format!("grpc:{node}"), Duration::from_secs(5)).await.unwrap(),
+        )
+    }
+
     pub async fn subscriber(&self, node: usize) -> PubSub {
         PubSub::new(&RedisConnectionInfo::default(), connect(&self.client_ports[node]).unwrap()).await.unwrap()
     }
@@ -269,10 +284,6 @@ impl VirtualRing {
     /// Opens a channel to a node's peer port for any service, outside the `Network`.
     pub async fn channel(&self, node: usize) -> Channel {
         channel_to(self.peer_ports[node].clone()).await
-    }
-
-    pub async fn grpc(&self, node: usize) -> KeyValueClient<Channel> {
-        KeyValueClient::new(channel_to(self.grpc_ports[node].clone()).await)
     }
 
     fn resources(&self, node: usize, limits: &Limits) -> Resources {

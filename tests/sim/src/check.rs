@@ -10,6 +10,7 @@ use crate::freshness;
 use crate::history::{Kind, Op, Outcome};
 use crate::scenario::NODES_MAX;
 use crate::shared::{MissedWrite, Shared};
+use crate::shown;
 use crate::updates;
 use annulus_replication::ring_state::RING_KEY;
 use annulus_replication::storage::Keyspace;
@@ -227,7 +228,10 @@ fn nothing_invented(shared: &Shared, op: &Op, values: &[Option<crate::history::O
 /// Checks that a strict read sees each strict write that was acknowledged before the read started, or a later write that replaced
 /// it (r + w > n). Non-strict operations are checked too if the scenario has no sloppy quorums, or only one fault at a time.
 fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
-    let Outcome::Read { values, context: Some(seen) } = &op.outcome else { return };
+    let Outcome::Read { values, context: seen } = &op.outcome else { return };
+    if seen.is_none() && op.is_resp {
+        return;
+    }
     let is_checked = |op: &Op| op.strict || shared.scenario.reads_are_fresh();
     if !is_checked(op) {
         return;
@@ -241,7 +245,7 @@ fn strict_read_sees_strict_writes(shared: &Shared, op: &Op) {
     });
     let oracle = shared.oracle.lock();
     for write in before {
-        if write.writes_value() {
+        if let Some(seen) = seen.as_ref().filter(|_| write.writes_value()) {
             let dots = oracle.dots_of(write.id);
             if !dots.is_empty() && !dots.iter().any(|dot| seen.covers(*dot)) {
                 let message = format!("{} does not see {}", describe(op), describe(write));
@@ -347,6 +351,7 @@ pub fn final_state(shared: &Shared) {
         let merged = merged.fold(Object::default(), |all, object| all.merge(&object));
         let ops: Vec<&Op> = history.iter().filter(|op| op.key == key).collect();
         siblings_are_correct(shared, &ops, &merged);
+        shown::only_shown_values_are_replaced(shared, &ops);
     }
 }
 
@@ -359,15 +364,21 @@ fn siblings_are_correct(shared: &Shared, ops: &[&Op], object: &Object) {
         if dots.is_empty() && has_concurrent_write(op, ops.iter().copied()) {
             continue;
         }
-        let has_lost = |dot| op.kind == Kind::Overwrite && oracle.is_collected_with_later_tombstone(&op.key, dot);
+        let has_lost = |dot| {
+            (op.kind == Kind::Overwrite && oracle.is_collected_with_later_tombstone(&op.key, dot))
+                || (oracle.is_collected(&op.key, dot) && oracle.has_later_blind_overwrite(&op.key, dot))
+        };
         if !dots.iter().any(|dot| present.contains(dot) || oracle.is_replaced(*dot, ops) || has_lost(*dot)) {
             let events: Vec<_> = oracle.events_of(&op.key).collect();
             let message = format!("{} was acknowledged and is gone; the key's events: {events:?}", describe(op));
             shared.report_violation("no-write-lost", message);
         }
-        // Only an overwrite may be hidden by a later one.
-        let is_hidden =
-            |(dot, value)| dots.contains(&dot) && object.current_siblings().all(|current| current != value);
+        // A put may be hidden only by a later overwrite that could reach no replica.
+        let is_hidden = |(dot, value)| {
+            dots.contains(&dot)
+                && object.current_siblings().all(|current| current != value)
+                && !oracle.has_later_blind_overwrite(&op.key, dot)
+        };
         if op.kind == Kind::Put && object.siblings().any(is_hidden) {
             shared.report_violation("no-write-lost", format!("{} was acknowledged and is hidden", describe(op)));
         }
@@ -388,7 +399,8 @@ fn describe_copies(objects: &[(usize, Option<Bytes>)]) -> String {
     descriptions.collect::<Vec<_>>().join(" | ")
 }
 
-fn describe(op: &Op) -> String {
+/// Names an operation in a report.
+pub(crate) fn describe(op: &Op) -> String {
     let strict = if op.strict { "strict " } else { "" };
     let key = String::from_utf8_lossy(&op.key);
     let ended = op.ended.unwrap_or_default().as_secs_f64();

@@ -1,7 +1,7 @@
 //! The clients of the simulation. They send random requests, determined by the run's seed, and record the replies in the history.
 //!
-//! They use both RESP and the Dynamo-style gRPC API. A gRPC read returns all concurrent values (*siblings*) and a version vector (the
-//! *context*). A put replaces the siblings that its context covers, whereas an overwrite replaces every sibling that the coordinator
+//! They use both RESP and gRPC. A get returns all concurrent values (*siblings*) and a version vector (the *context*). A put replaces
+//! the siblings that its context covers, and returns another context, whereas an overwrite replaces every sibling that the coordinator
 //! has. Each written value contains the ID of its operation, so a read is recorded as the IDs of the writes that it saw.
 
 use crate::check;
@@ -12,16 +12,18 @@ use crate::oracle::{payload, writer_of_bytes};
 use crate::resp::{Connections, Reply};
 use crate::scenario::{pick, rng_stream};
 use crate::shared::{Phase, Shared, Volume};
+use crate::shown;
 use crate::sockets;
 use crate::trace;
 use annulus_proto::v1::key_value_client::KeyValueClient;
-use annulus_proto::v1::{DeleteRequest, GetRequest, PutRequest, Quorum};
+use annulus_proto::v1::{DeleteRequest, GetRequest, PutRequest, Quorum, ScanRequest, Sibling};
+use annulus_redis::siblings::parse_context;
 use annulus_replication::net::{self, Connector};
 use bytes::Bytes;
 use dynamo::object::Context;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -44,8 +46,15 @@ pub struct Client {
     /// The gRPC connections, by node number.
     grpc: BTreeMap<usize, KeyValueClient<Channel>>,
     resp: Connections,
-    /// The context of the last read of each key, for the next put.
-    last_context: BTreeMap<Bytes, Context>,
+    /// For each key, the context of the last get or put, for the next write.
+    views: BTreeMap<Bytes, View>,
+}
+
+/// A context, and the values that its client was shown with it or has written itself.
+#[derive(Clone, Default)]
+struct View {
+    context: Context,
+    shown: Option<BTreeSet<OpId>>,
 }
 
 /// A request to send.
@@ -53,11 +62,29 @@ struct Request {
     node: usize,
     kind: Kind,
     key: Bytes,
-    sent_context: Option<Context>,
+    /// Set for a write with a context.
+    view: Option<View>,
     /// Whether fallbacks are excluded from the quorum.
     strict: bool,
-    over_resp: bool,
+    route: Route,
 }
+
+/// How a request is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Route {
+    Grpc,
+    /// A get that scans the key's partition.
+    GrpcScan,
+    /// `GET`, `SET` or `DEL`.
+    Redis,
+    /// `ANNULUS GET`, `PUT` or `DEL`.
+    Annulus,
+    /// A get that lists the key with `KEYS`.
+    RedisKeys,
+}
+
+/// The outcome of a request, and the context that a put has returned.
+type Response = (Outcome, Option<Context>);
 
 impl Client {
     /// Creates the client with this number.
@@ -70,7 +97,7 @@ impl Client {
             rng: rng_stream(shared.scenario.seed, FIRST_RNG_STREAM + number),
             shared: shared.clone(),
             grpc: BTreeMap::new(),
-            last_context: BTreeMap::new(),
+            views: BTreeMap::new(),
         }
     }
 
@@ -88,17 +115,11 @@ impl Client {
     pub async fn read_from_all_replicas(&mut self, key: &Bytes, nodes: &[usize]) -> Option<OpId> {
         for _ in 0..20 {
             let node = *pick(&mut self.rng, nodes);
-            let request = Request {
-                node,
-                kind: Kind::Get,
-                key: key.clone(),
-                sent_context: None,
-                strict: true,
-                over_resp: false,
-            };
+            let request =
+                Request { node, kind: Kind::Get, key: key.clone(), view: None, strict: true, route: Route::Grpc };
             let quorum_size = u32::from(self.shared.desired.lock().quorums.n);
             let id = self.record_start(&request);
-            let outcome = self.send_grpc(id, &request, quorum_size).await;
+            let (outcome, _) = self.send_grpc(id, &request, quorum_size).await;
             self.record_end(id, outcome);
             if matches!(self.shared.history.lock()[id.0 as usize].outcome, Outcome::Read { .. }) {
                 return Some(id);
@@ -116,9 +137,10 @@ impl Client {
         key: &Bytes,
         sent_context: Option<Context>,
     ) -> Outcome {
-        let request = Request { node, kind, key: key.clone(), sent_context, strict: true, over_resp: false };
+        let view = sent_context.map(|context| View { context, shown: None });
+        let request = Request { node, kind, key: key.clone(), view, strict: true, route: Route::Grpc };
         let id = self.record_start(&request);
-        let outcome = self.send_grpc(id, &request, DEFAULT_QUORUM).await;
+        let (outcome, _) = self.send_grpc(id, &request, DEFAULT_QUORUM).await;
         self.record_end(id, outcome.clone());
         outcome
     }
@@ -144,38 +166,53 @@ impl Client {
         let mut node = *pick(&mut self.rng, &nodes);
         let key_number = self.rng.random_range(0..self.shared.scenario.keys);
         let key = Bytes::from(format!("k{key_number}"));
-        let last_context = self.last_context.get(&key).cloned();
-        let (kind, sent_context) = match self.rng.random_range(0..100) {
+        let (view, no_view) =
+            (self.views.get(&key).cloned(), View { shown: Some(BTreeSet::new()), ..View::default() });
+        let (kind, view) = match self.rng.random_range(0..100) {
             0..35 => (Kind::Get, None),
             // A put without a context adds a sibling. Such puts are rare, so that siblings do not pile up.
-            35..43 => (Kind::Put, Some(Context::default())),
-            43..70 => (Kind::Put, Some(last_context.unwrap_or_default())),
+            35..43 => (Kind::Put, Some(no_view)),
+            43..70 => (Kind::Put, Some(view.unwrap_or(no_view))),
             70..85 => (Kind::Overwrite, None),
-            85..95 => (Kind::Delete, last_context.filter(|context| !context.is_empty())),
+            85..95 => (Kind::Delete, view.filter(|view| !view.context.is_empty())),
             _ => (Kind::Delete, None),
         };
         if kind == Kind::Get && self.shared.scenario.ring_aware_clients && key_number.is_multiple_of(2) {
             // Exercise read leases: the first replica can serve this read locally, while writes still go to random nodes.
             node = self.shared.first_replica(&key).unwrap_or(node);
         }
-        let over_resp = sent_context.is_none() && self.rng.random_bool(0.3);
-        let strict = !over_resp && self.rng.random_bool(0.5);
-        Request { node, kind, key, sent_context, strict, over_resp }
+        let route = match (kind, self.rng.random_range(0..100)) {
+            (Kind::Get, 0..2) => Route::RedisKeys,
+            (Kind::Get, 2..17) => Route::Annulus,
+            (Kind::Get, 90..) => Route::GrpcScan,
+            (_, 0..30) if view.is_some() => Route::Annulus,
+            (_, 0..30) => Route::Redis,
+            _ => Route::Grpc,
+        };
+        let strict = matches!(route, Route::Grpc | Route::GrpcScan) && self.rng.random_bool(0.5);
+        Request { node, kind, key, view, strict, route }
     }
 
     async fn execute(&mut self, request: Request) {
         let id = self.record_start(&request);
-        let outcome = match request.over_resp {
-            true => self.send_resp(id, &request).await,
-            false => self.send_grpc(id, &request, DEFAULT_QUORUM).await,
+        let (outcome, put_context) = match request.route {
+            Route::Grpc | Route::GrpcScan => self.send_grpc(id, &request, DEFAULT_QUORUM).await,
+            Route::Redis | Route::Annulus | Route::RedisKeys => self.send_resp(id, &request).await,
         };
-        if let Outcome::Read { context: Some(context), .. } = &outcome {
-            self.last_context.insert(request.key.clone(), context.clone());
+        let Request { key, kind, view, route, .. } = request;
+        if let Outcome::Read { values, context: Some(context) } = &outcome {
+            let shown = Some(values.iter().flatten().copied().collect());
+            self.views.insert(key, View { context: context.clone(), shown });
+        } else if let Some(context) = put_context {
+            let shown = view.and_then(|view| view.shown).into_iter().flatten().chain([id]);
+            self.views.insert(key, View { context, shown: Some(shown.collect()) });
+        } else if kind != Kind::Get {
+            self.views.remove(&key);
         }
-        if request.kind != Kind::Get {
-            self.last_context.remove(&request.key);
+        let op = self.record_end(id, outcome);
+        if let (Route::GrpcScan | Route::RedisKeys, Outcome::Read { values, .. }) = (route, &op.outcome) {
+            shown::scan_sees_writes(&self.shared, &op, values);
         }
-        self.record_end(id, outcome);
     }
 
     fn record_start(&self, request: &Request) -> OpId {
@@ -184,7 +221,9 @@ impl Client {
             id,
             kind: request.kind,
             key: request.key.clone(),
-            sent_context: request.sent_context.clone(),
+            sent_context: request.view.as_ref().map(|view| view.context.clone()),
+            shown: request.view.as_ref().and_then(|view| view.shown.clone()),
+            is_resp: !matches!(request.route, Route::Grpc | Route::GrpcScan),
             strict: request.strict || !self.shared.scenario.quorums.sloppy,
             started,
             ended: None,
@@ -193,7 +232,7 @@ impl Client {
         })
     }
 
-    fn record_end(&self, id: OpId, outcome: Outcome) {
+    fn record_end(&self, id: OpId, outcome: Outcome) -> Op {
         let op = {
             let mut history = self.shared.history.lock();
             let op = &mut history[id.0 as usize];
@@ -204,46 +243,57 @@ impl Client {
         // In the trace, the letter `o` marks the outcome of an operation.
         self.shared.trace.record_event(b'o', u64::from(id.0), format!("{:?}", op.outcome).as_bytes());
         check::reply(&self.shared, &op);
+        op
     }
 
-    async fn send_grpc(&mut self, id: OpId, request: &Request, quorum_size: u32) -> Outcome {
+    async fn send_grpc(&mut self, id: OpId, request: &Request, quorum_size: u32) -> Response {
         let Some(mut client) = self.grpc_client(request.node).await else {
-            return Outcome::Failed(String::from("no connection"));
+            return (Outcome::Failed(String::from("no connection")), None);
         };
         let quorum = Some(Quorum { replicas: quorum_size, strict: request.strict });
-        let key = request.key.clone();
-        let context = request.sent_context.as_ref().map(Context::encode).unwrap_or_default();
+        let (key, context) = (request.key.clone(), request.context());
         let padding = self.rng.random_range(0..PADDING_BYTES_LIMIT);
         let response = tokio::time::timeout(self.shared.scenario.client_timeout, async {
             match request.kind {
-                Kind::Get => client.get(GetRequest { key, quorum }).await.map(|response| {
-                    let response = response.into_inner();
-                    let values = response.siblings.iter().map(|sibling| writer_of_bytes(&sibling.value)).collect();
-                    Outcome::Read { values, context: Context::decode(&response.context).ok() }
-                }),
+                Kind::Get if request.route == Route::GrpcScan => {
+                    let partition = self.shared.view().map_or(0, |view| view.partition(view.token(&key)));
+                    let mut scan = ScanRequest { partition, quorum, ..ScanRequest::default() };
+                    loop {
+                        let page = client.scan(scan.clone()).await?.into_inner();
+                        let item = page.items.into_iter().find(|item| item.key == key);
+                        if item.is_some() || page.next.is_empty() {
+                            return Ok(read(&item.unwrap_or_default().siblings, None));
+                        }
+                        scan.after = page.next;
+                    }
+                }
+                Kind::Get => {
+                    let response =
+                        client.get(GetRequest { key, quorum, ..GetRequest::default() }).await?.into_inner();
+                    Ok(read(&response.siblings, Context::decode(&response.context).ok()))
+                }
                 Kind::Put | Kind::Overwrite => {
-                    let value = payload(id, padding);
-                    let overwrite = request.kind == Kind::Overwrite;
+                    let (value, overwrite) = (payload(id, padding), request.kind == Kind::Overwrite);
                     let put = PutRequest { key, value, context, quorum, overwrite, ..PutRequest::default() };
-                    client.put(put).await.map(|_| Outcome::Written)
+                    Ok((Outcome::Written, Context::decode(&client.put(put).await?.into_inner().context).ok()))
                 }
                 Kind::Delete => {
-                    client.delete(DeleteRequest { key, context, quorum }).await.map(|_| Outcome::Written)
+                    client.delete(DeleteRequest { key, context, quorum }).await.map(|_| (Outcome::Written, None))
                 }
             }
         });
         match response.await {
-            Ok(Ok(outcome)) => outcome,
+            Ok(Ok(response)) => response,
             Ok(Err(status)) => {
                 // Keep the connection only if the node itself replied `Unavailable`. Any other error may mean a broken connection.
                 if status.code() != tonic::Code::Unavailable || status.message().contains("transport") {
                     self.grpc.remove(&request.node);
                 }
-                Outcome::Failed(status.message().to_owned())
+                (Outcome::Failed(status.message().to_owned()), None)
             }
             Err(_) => {
                 self.grpc.remove(&request.node);
-                Outcome::Unknown
+                (Outcome::Unknown, None)
             }
         }
     }
@@ -259,24 +309,61 @@ impl Client {
         Some(client)
     }
 
-    async fn send_resp(&mut self, id: OpId, request: &Request) -> Outcome {
+    async fn send_resp(&mut self, id: OpId, request: &Request) -> Response {
+        let (key, context) = (&request.key, request.context());
         let value = payload(id, self.rng.random_range(0..PADDING_BYTES_LIMIT));
-        let arguments: &[&[u8]] = match request.kind {
-            Kind::Get => &[b"GET", &request.key],
-            Kind::Put | Kind::Overwrite => &[b"SET", &request.key, &value],
-            Kind::Delete => &[b"DEL", &request.key],
+        // Without a wildcard, `KEYS` need not scan.
+        let pattern = [b"[k]", &key[1..]].concat();
+        let arguments: &[&[u8]] = match (request.route, request.kind) {
+            (Route::RedisKeys, _) => &[b"KEYS", &pattern],
+            (Route::Annulus, Kind::Get) => &[b"ANNULUS", b"GET", key],
+            (Route::Annulus, Kind::Delete) => &[b"ANNULUS", b"DEL", key, &context],
+            (_, Kind::Put) => &[b"ANNULUS", b"PUT", key, &value, b"CONTEXT", &context],
+            (_, Kind::Get) => &[b"GET", key],
+            (_, Kind::Overwrite) => &[b"SET", key, &value],
+            (_, Kind::Delete) => &[b"DEL", key],
         };
-        match self.resp.call(request.node, arguments).await {
-            Some(Reply::Error(error)) => Outcome::Failed(error),
-            Some(reply) if request.kind == Kind::Get => {
-                let values = match reply {
-                    Reply::Bulk(Some(value)) => vec![writer_of_bytes(&value)],
-                    _ => Vec::new(),
-                };
-                Outcome::Read { values, context: None }
+        let outcome = match (self.resp.call(request.node, arguments).await, request.kind) {
+            (None, _) => Outcome::Unknown,
+            (Some(Reply::Error(error)), _) => Outcome::Failed(error),
+            (Some(Reply::Bulk(Some(context))), Kind::Put) => {
+                return (Outcome::Written, parse_context(&context).ok());
             }
-            Some(_) => Outcome::Written,
-            None => Outcome::Unknown,
-        }
+            (Some(Reply::Bulk(value)), Kind::Get) => {
+                Outcome::Read { values: value.iter().map(|value| writer_of_bytes(value)).collect(), context: None }
+            }
+            (Some(Reply::Array(keys)), Kind::Get) if keys.is_empty() => {
+                Outcome::Read { values: Vec::new(), context: None }
+            }
+            (Some(Reply::Mixed(fields)), Kind::Get) => annulus_read(&fields),
+            // `KEYS` has listed the key, which says nothing about its values.
+            (Some(_), Kind::Get) => Outcome::Unknown,
+            (Some(_), _) => Outcome::Written,
+        };
+        (outcome, None)
     }
+}
+
+impl Request {
+    fn context(&self) -> Bytes {
+        self.view.as_ref().map(|view| view.context.encode()).unwrap_or_default()
+    }
+}
+
+fn read(siblings: &[Sibling], context: Option<Context>) -> Response {
+    let values = siblings.iter().map(|sibling| writer_of_bytes(&sibling.value)).collect();
+    (Outcome::Read { values, context }, None)
+}
+
+/// Parses the reply of `ANNULUS GET`.
+fn annulus_read(fields: &[Reply]) -> Outcome {
+    let [_, _, _, siblings, _, Reply::Bulk(Some(context))] = fields else {
+        return Outcome::Read { values: vec![None], context: None };
+    };
+    let value = |sibling: Reply| match sibling.into_elements().into_iter().nth(1) {
+        Some(Reply::Bulk(Some(value))) => Some(writer_of_bytes(&value)),
+        _ => None,
+    };
+    let values = siblings.clone().into_elements().into_iter().filter_map(value).collect();
+    Outcome::Read { values, context: parse_context(context).ok() }
 }

@@ -105,6 +105,7 @@ pub const BUGS: &[Bug] = &[
     bug("overwrites-not-marked", EXPIRY).found_by(ScriptedScenario::ExpiryDuringOutage),
     bug("context-writes-marked-as-overwrites", SIBLINGS),
     bug("merge-drops-sibling", SIBLINGS),
+    bug("put-context-covers-unseen-values", SIBLINGS),
     bug("dot-reuse-after-crash", SIBLINGS).found_by(ScriptedScenario::WriteLostByCoordinator),
     bug("dot-reuse-after-collection", SIBLINGS).found_by(ScriptedScenario::ContextFromBeforeGc),
     bug("dot-reuse-after-volume-loss", SIBLINGS),

@@ -1,10 +1,11 @@
 //! The history of the simulated clients' operations and their outcomes.
 //!
-//! A read over gRPC also returns a *context*, the version vector of the siblings. A client sends the context with a later write, and
+//! A get also returns a *context*, the version vector of the siblings. A client sends the context with a later write, and
 //! that write replaces only the siblings that the client has read.
 
 use bytes::Bytes;
 use dynamo::object::Context;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Sequence number of an operation, in the order in which operations start.
@@ -37,7 +38,7 @@ pub enum Outcome {
     Read {
         /// For each value, the ID of the write that stored it, or `None` if the value does not contain a valid ID.
         values: Vec<Option<OpId>>,
-        /// The context of the values, or `None` for a read over the Redis protocol (RESP).
+        /// The context of the values, or `None` for `GET` and for scans.
         context: Option<Context>,
     },
 }
@@ -53,6 +54,10 @@ pub struct Op {
     pub key: Bytes,
     /// The context sent with a write.
     pub sent_context: Option<Context>,
+    /// The values that the client was shown with that context, or has written itself. `None` in scripted scenarios.
+    pub shown: Option<BTreeSet<OpId>>,
+    /// Whether it was sent over the Redis protocol (RESP).
+    pub is_resp: bool,
     /// Whether fallbacks are excluded from the quorum.
     pub strict: bool,
     /// The simulated time at which it started.

@@ -27,6 +27,7 @@ pub mod scenario;
 pub mod scheduler;
 pub mod scripted;
 pub mod shared;
+pub mod shown;
 pub mod sockets;
 pub mod subscribers;
 pub mod trace;

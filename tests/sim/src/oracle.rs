@@ -73,7 +73,8 @@ impl Oracle {
                 )),
             }
             // Only the disk of the node that issued the dot shows what the event had seen.
-            if dot.actor.incarnation == incarnation
+            if !dot.actor.is_transactional()
+                && dot.actor.node() == incarnation
                 && let Some(event) = self.events.get_mut(&event_id)
                 && event.first_commit.is_none()
             {
@@ -239,6 +240,14 @@ impl Oracle {
                     && (value.timestamp, other) > (lost.value.timestamp, dot)
                     && self.is_collected(key, other)
             })
+    }
+
+    /// Whether the key has an overwrite with a later timestamp than `dot`, whose coordinator was no replica.
+    #[must_use]
+    pub fn has_later_blind_overwrite(&self, key: &Bytes, dot: Dot) -> bool {
+        let Some(earlier) = self.events.get(&(key.clone(), dot)) else { return false };
+        let is_later = |other: &Event| other.value.timestamp >= earlier.value.timestamp;
+        self.events_of(key).any(|(other, event)| other.actor.is_blind() && is_later(event))
     }
 
     /// Returns all events of a key.

@@ -424,11 +424,19 @@ impl Object {
                     ..write.value(Payload::Bytes(Bytes::from_static(b"0")), at_ms)
                 },
             };
+            // No client has merged the other siblings, so they stay, and get the same expiry.
+            let is_other =
+                |other: &&Value| other.is_live_at(write.now_ms) && base.is_some_and(|base| base != *other);
+            let others = self.current_siblings().filter(is_other);
+            let mut values: Vec<_> = others.map(|other| Value { expires_at_ms: at_ms, ..other.clone() }).collect();
+            values.push(value);
+            values.sort_by_key(|value| value.timestamp);
             for entry in &mut object.entries {
                 entry.values.clear();
             }
-            // Advance the actor's version vector entry, and store the value there as the object's only sibling.
-            object.record_event(write.actor, write.timestamp).values.insert(0, value);
+            for value in values {
+                object.record_event(write.actor, write.timestamp).values.insert(0, value);
+            }
         } else {
             object.record_event(write.actor, write.timestamp);
             object.collection_expiry = Some(CollectionExpiry { timestamp: write.timestamp, at_ms });

@@ -9,8 +9,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 /// A version vector of the writes to a key that a reader has seen: for each actor, all events up to a counter.
 ///
-/// It is opaque to clients, which only pass it from a read to a write. A context that was read from the wrong key covers none of
-/// this key's plain writes, because plain writes never use the same actor for two keys.
+/// It is opaque to clients, which only pass it from a read to a write of the same key. It does not name that key. On another key, it
+/// may replace values that the client has never seen: the transactions of a hash slot, for example, share their actor.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Context {
     /// Sorted by actor. Every counter is at least 1.
@@ -39,6 +39,10 @@ pub enum ContextError {
 impl Context {
     /// Maximum size of an encoded context, which is enough for about 3,500 actors.
     pub const BYTES_MAX: usize = 64 << 10;
+    /// Maximum number of actors in a context that a client is given. With any counters, that is less than [`Self::BYTES_MAX`].
+    pub const ACTORS_MAX: usize = 2048;
+    /// Maximum number of actors that a chain of writes passes on from one context to the next.
+    pub const CHAINED_ACTORS_MAX: usize = 64;
     /// Maximum accepted counter. No real actor reaches it. It is far below `u64::MAX`, so that a counter that a client has forged can
     /// still be incremented without overflow.
     pub const COUNTER_MAX: u64 = 1 << 62;
@@ -59,6 +63,22 @@ impl Context {
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         dot.counter <= self.get(dot.actor)
+    }
+
+    /// Returns the context for the client of a write, which has sent this context and got `dot`.
+    ///
+    /// Nothing prunes a context that only passes from write to write, so a large one starts again with `dot`. That revives nothing,
+    /// because the write has already replaced the values that it covered.
+    #[must_use]
+    pub fn after_write(mut self, dot: Dot) -> Self {
+        if self.counters.len() > Self::CHAINED_ACTORS_MAX {
+            self.counters.clear();
+        }
+        match self.counters.binary_search_by_key(&dot.actor, |(actor, _)| *actor) {
+            Ok(at) => self.counters[at].1 = dot.counter,
+            Err(at) => self.counters.insert(at, (dot.actor, dot.counter)),
+        }
+        self
     }
 
     /// Returns each actor with its number of covered events, ascending by actor.

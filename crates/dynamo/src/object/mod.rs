@@ -6,8 +6,9 @@
 //! the context covers. The siblings are therefore exactly the concurrent writes. Merging replicas in any order, any number of
 //! times, gives the same object.
 //!
-//! [`Object::visible`] returns the value that a client sees, and [`Object::change`] modifies it. An object from an old data level
-//! can also hold counter increments, set members and hash fields outside its siblings: see the module `legacy`.
+//! [`Object::show`] returns the siblings and their context. [`Object::visible`] returns the one value that Redis commands see, and
+//! [`Object::change`] modifies it. An object from an old data level can also hold counter increments, set members and hash fields
+//! outside its siblings: see the module `legacy`.
 //!
 //! * Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors: Efficient Causality Tracking for Distributed
 //!   Key-Value Stores" (2012): keeps the dot separate from the version vector. Concurrent writes through one server can then be
@@ -23,6 +24,7 @@ mod codec;
 mod context;
 mod legacy;
 mod prune;
+mod shown;
 mod siblings;
 mod structure_codec;
 mod visible;
@@ -31,6 +33,7 @@ pub use change::{Change, Condition, Expiry, ExpiryCondition, Outcome, Refusal, W
 pub use codec::CodecError;
 pub(crate) use codec::{Reader, VERSION, put_actor, put_bytes, put_varint};
 pub use context::{Context, ContextError};
+pub use shown::Shown;
 pub use siblings::Object;
 pub use visible::{
     FieldExpiry, Kind, Visible, pack_expiring_hash, pack_string, pack_tree, packed, strip_marker, unpack_tree,
@@ -39,10 +42,13 @@ pub use visible::{
 use crate::hlc::Hlc;
 use bytes::Bytes;
 
+/// A bit that is zero in the low half of every incarnation.
+const BLIND_BIT: u64 = 1 << 62;
+
 /// The issuer of dots for one key: an entry in that key's version vector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
-    /// The low 64 bits of the node's incarnation. A transaction actor has their complement.
+    /// The low 64 bits of the node's incarnation. A transaction actor has their complement, and a blind one has bit 62 set.
     pub incarnation: u64,
     /// A number that the incarnation never reuses, like Riak's per-key actor epoch. An actor's counter must never restart, so a
     /// node takes a new number whenever it cannot trust its counter for a key: at its first write to the key, at its first write
@@ -59,10 +65,22 @@ impl Actor {
         Self { incarnation: !incarnation, birth }
     }
 
-    /// Identifies the actor's node: returns `incarnation`, with the complement of a transaction actor undone.
+    /// Returns the actor for a *blind overwrite*: one whose coordinator has no copy of the key, because no replica is reachable.
+    #[must_use]
+    pub fn blind(self) -> Self {
+        Self { incarnation: self.incarnation | BLIND_BIT, ..self }
+    }
+
+    /// Returns whether this is the actor of a [blind overwrite](Self::blind).
+    #[must_use]
+    pub fn is_blind(self) -> bool {
+        self.incarnation >> 62 == 0b11
+    }
+
+    /// Identifies the actor's node: returns `incarnation`, without the mark of a transaction or a blind overwrite.
     #[must_use]
     pub fn node(self) -> u64 {
-        if self.is_transactional() { !self.incarnation } else { self.incarnation }
+        if self.is_transactional() { !self.incarnation } else { self.incarnation & !BLIND_BIT }
     }
 
     /// Returns whether this is a transaction actor. The low 64 bits of a UUID start with the variant bits `10`, so their

@@ -9,6 +9,7 @@
 
 use super::legacy::cells::Cells;
 use super::legacy::tally::Tallies;
+use super::visible::is_collection;
 use super::{Actor, Context, Dot, Payload, Value};
 use crate::hlc::Hlc;
 use smallvec::SmallVec;
@@ -66,7 +67,12 @@ impl Object {
     /// Returns the context of all seen events. A put with this context replaces all siblings.
     #[must_use]
     pub fn context(&self) -> Context {
-        self.entries.iter().map(|entry| (entry.actor, entry.counter)).collect()
+        self.counters().collect()
+    }
+
+    /// Returns each actor with the number of its events that have been seen.
+    pub fn counters(&self) -> impl Iterator<Item = (Actor, u64)> {
+        self.entries.iter().map(|entry| (entry.actor, entry.counter))
     }
 
     /// Returns the number of the actor's events that have been seen.
@@ -92,13 +98,22 @@ impl Object {
         })
     }
 
-    /// Returns the siblings, except for the [overwrites](Value::is_overwrite) that have lost to a later overwrite. The losers stay
-    /// in the object, because dropping them in [`merge`](Object::merge) would make its result depend on the order of merges.
+    /// Returns the siblings, except for those that have lost to a later [overwrite](Value::is_overwrite). The losers stay in the
+    /// object, because dropping them in [`merge`](Object::merge) would make its result depend on the order of merges.
     pub fn current_siblings(&self) -> impl Iterator<Item = &Value> {
-        let overwrites = self.siblings().filter(|(_, value)| value.is_overwrite);
-        let latest = overwrites.map(|(dot, value)| (value.timestamp, dot)).max().map(|(_, dot)| dot);
-        let current = self.siblings().filter(move |(dot, value)| !value.is_overwrite || Some(*dot) == latest);
-        current.map(|(_, value)| value)
+        let is_current = self.is_current();
+        self.siblings().filter(move |(dot, value)| is_current(*dot, value)).map(|(_, value)| value)
+    }
+
+    /// Returns a test for whether a sibling has not lost. An overwrite loses to any later one. Other values lose only to a later
+    /// [blind](Actor::blind) one, which had no way to replace them.
+    pub(super) fn is_current(&self) -> impl Fn(Dot, &Value) -> bool + use<> {
+        let (mut latest, mut latest_blind) = (None, None);
+        for (dot, value) in self.siblings().filter(|(_, value)| value.is_overwrite) {
+            latest = latest.max(Some((value.timestamp, dot)));
+            latest_blind = latest_blind.max(dot.actor.is_blind().then_some((value.timestamp, dot)));
+        }
+        move |dot, value| Some((value.timestamp, dot)) >= if value.is_overwrite { latest } else { latest_blind }
     }
 
     /// Returns the number of concurrent values, including tombstones and expired values.
@@ -282,10 +297,16 @@ impl Object {
         entries.chain(tallies.flat_map(|tallies| tallies.0.iter().map(|tally| tally.actor)))
     }
 
-    /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or has expired.
+    /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or has expired. But only an
+    /// overwrite wins over a collection: a write with a context would have been refused if its coordinator had known of it.
     pub(super) fn winner(&self) -> Option<&Value> {
-        self.only_sibling()
-            .or_else(|| self.siblings().max_by_key(|(dot, value)| (value.timestamp, *dot)).map(|(_, value)| value))
+        self.only_sibling().or_else(|| {
+            let order = |(dot, value): &(Dot, &Value)| (value.timestamp, *dot);
+            let overwrite = self.siblings().filter(|(_, value)| value.is_overwrite).max_by_key(order);
+            let collection = overwrite
+                .filter(|(_, value)| matches!(&value.payload, Payload::Bytes(bytes) if is_collection(bytes)));
+            collection.or_else(|| self.siblings().max_by_key(order)).map(|(_, value)| value)
+        })
     }
 
     /// Returns the value of an object that has one entry with one value, as most do.

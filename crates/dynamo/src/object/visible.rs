@@ -41,6 +41,12 @@ pub enum Kind {
     Bloom,
 }
 
+impl Kind {
+    fn is_string(self) -> bool {
+        matches!(self, Self::String | Self::ChunkedString)
+    }
+}
+
 /// A key as a client sees it at a given time.
 #[derive(Clone, Copy, Debug)]
 pub struct Visible<'a> {
@@ -98,6 +104,12 @@ impl Object {
             _ => kind,
         };
         Some(Visible { object: self, is_single_value, kind, expires_at_ms })
+    }
+
+    /// Returns whether the key has any other type than string.
+    #[must_use]
+    pub fn is_collection(&self, now_ms: u64) -> bool {
+        self.visible(now_ms).is_some_and(|visible| !visible.kind.is_string())
     }
 
     /// Returns the timestamp of the last write or increment of the string, if a string is readable at `now_ms`.
@@ -315,6 +327,11 @@ pub fn unpack_tree(value: &Bytes) -> Option<Bytes> {
 #[must_use]
 pub fn pack_string(string: Bytes) -> Bytes {
     if string.starts_with(&MARKER) { packed(Kind::String, &string) } else { string }
+}
+
+/// Whether a stored value has any other type than string.
+pub(super) fn is_collection(value: &[u8]) -> bool {
+    !kind_of(value).is_string()
 }
 
 /// Returns the type of a stored value.

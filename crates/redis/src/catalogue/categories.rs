@@ -53,8 +53,8 @@ const DANGEROUS: &str = "flushall flushdb info keys restore restore-asking sort 
 const READ: &str = "annulus|get memory|usage object|encoding object|freq object|idletime object|refcount \
                     xinfo|consumers xinfo|groups xinfo|stream";
 /// Subcommands that write data.
-const WRITE: &str = "function|delete function|flush function|load function|restore xgroup|create \
-                     xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid";
+const WRITE: &str = "annulus|del annulus|put function|delete function|flush function|load function|restore \
+                     xgroup|create xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid";
 
 /// Returns the name under which a command appears in the audit log, or `None` if it is not audited. A command is audited if it changes
 /// node-wide state, closes connections, is a flush, or reveals information about users. Commands that monitoring tools poll

@@ -168,14 +168,14 @@ fn is_expiry_option(option: &Bytes) -> bool {
     [&b"ex"[..], b"px", b"exat", b"pxat"].iter().any(|time| option.eq_ignore_ascii_case(time))
 }
 
-/// Whether the command is a plain write: it overwrites or deletes each of its keys regardless of the current value.
+/// Whether a command that writes is a plain write: it stores or deletes each of its keys regardless of the current value.
 pub(crate) fn is_plain_write(id: Id, arguments: &[Bytes]) -> bool {
     match id {
         Id::Set => arguments.len() == 3 || (arguments.len() == 5 && is_expiry_option(&arguments[3])),
         Id::Msetex => !msetex_options(arguments)
             .iter()
             .any(|word| word.eq_ignore_ascii_case(b"nx") || word.eq_ignore_ascii_case(b"xx")),
-        Id::Setex | Id::Psetex | Id::Mset | Id::Del | Id::Unlink => true,
+        Id::Setex | Id::Psetex | Id::Mset | Id::Del | Id::Unlink | Id::Annulus => true,
         _ => false,
     }
 }

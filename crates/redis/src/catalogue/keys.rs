@@ -132,5 +132,7 @@ pub(super) fn georadius_destination(arguments: &[Bytes]) -> Option<&Bytes> {
 
 /// Whether this subcommand of ANNULUS takes a key. ANNULUS is this server's own command, which Redis does not have.
 pub(super) fn annulus_takes_key(arguments: &[Bytes]) -> bool {
-    arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"where"))
+    let is_subcommand =
+        |name: &&str| arguments.get(1).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()));
+    ["get", "put", "del", "where"].iter().any(is_subcommand)
 }

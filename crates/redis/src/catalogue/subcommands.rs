@@ -15,7 +15,11 @@ static CONTAINERS: &[Container] = &[
         supported: "cat:-2 dryrun:-4 genpass:-2 getuser:3 help:2 list:2 users:2 whoami:2",
         unsupported: "deluser load log save setuser",
     },
-    Container { command: "annulus", supported: "consistency:-2 get:3 ring:2 routes:2 where:3", unsupported: "" },
+    Container {
+        command: "annulus",
+        supported: "consistency:-2 del:4 get:-3 put:-4 ring:2 routes:2 where:3",
+        unsupported: "",
+    },
     Container {
         command: "client",
         supported: "caching:3 getname:2 getredir:2 help:2 id:2 info:2 kill:-3 list:-2 no-evict:3 no-touch:3 reply:3 setinfo:4 \

@@ -70,6 +70,24 @@ impl Spec {
         BY_NAME.get(&*lower).copied()
     }
 
+    /// Returns the properties of this command with its first argument. `ANNULUS` reads, except for its subcommands that write.
+    #[must_use]
+    pub fn with_subcommand(&'static self, subcommand: &[u8]) -> &'static Self {
+        static PUT: Spec = annulus_write("string", &[at(2, UPDATE)]);
+        static DEL: Spec = annulus_write("generic", &[at(2, DELETE)]);
+        match self.id {
+            Id::Annulus if subcommand.eq_ignore_ascii_case(b"put") => &PUT,
+            Id::Annulus if subcommand.eq_ignore_ascii_case(b"del") => &DEL,
+            _ => self,
+        }
+    }
+
+    /// For `ANNULUS PUT` and `ANNULUS DEL`, returns the Redis command that does the same without a context.
+    pub(crate) fn equivalent(&self) -> Option<Id> {
+        let is_annulus_write = self.id == Id::Annulus && self.access == Access::Write;
+        is_annulus_write.then(|| if self.group == "string" { Id::Set } else { Id::Del })
+    }
+
     /// Returns the command's index in [`COMMANDS`].
     pub(crate) fn index(&self) -> usize {
         self.id as usize
@@ -161,6 +179,11 @@ impl Spec {
     }
 }
 
+/// Returns the properties of a subcommand of `ANNULUS` that writes. Its group orders it in a pipeline like the commands of that group.
+const fn annulus_write(group: &'static str, keys: &'static [KeySpec]) -> Spec {
+    Spec { access: Access::Write, group, keys, ..COMMANDS[Id::Annulus as usize] }
+}
+
 /// Returns the access flags of a command's keys if its options or subcommand override the flags in the table. The flag constants
 /// are explained at `for_commands`.
 fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<KeyFlags> {
@@ -168,6 +191,7 @@ fn flags_by_arguments(id: Id, arguments: &[Bytes]) -> Option<KeyFlags> {
         arguments.iter().skip(first_index).any(|argument| argument.eq_ignore_ascii_case(word))
     };
     match id {
+        Id::Annulus => Some(COMMANDS[id as usize].with_subcommand(arguments.get(1)?).keys[0].flags),
         Id::Set if has_option(3, b"get") => Some(CHANGE),
         Id::Bitfield if !has_option(2, b"set") && !has_option(2, b"incrby") => Some(ACCESS),
         Id::Xgroup => match arguments.get(1)?.to_ascii_lowercase().as_slice() {
@@ -218,7 +242,7 @@ macro_rules! for_commands {
     ($callback:ident) => {
         $callback! { (store, args)
     Acl("acl", -2, LOCAL_SLOW, [], "server", "Returns information about users and their permissions."),
-    Annulus("annulus", -2, READ_SLOW, [at(2, ACCESS)], "server", "Provides commands that are specific to Annulus.") => annulus::get(store, &args[2]),
+    Annulus("annulus", -2, READ_SLOW, [at(2, ACCESS)], "server", "Provides commands that are specific to Annulus.") => annulus::execute(store, args),
     Append("append", 3, WRITE, [at(1, INSERT)], "string", "Atomically appends to a string.") => strings::append(store, args),
     Asking("asking", 1, LOCAL, [], "cluster", "Does nothing: every node serves every key."),
     Auth("auth", -2, LOCAL, [], "connection", "Authenticates the connection."),

@@ -1,7 +1,7 @@
 //! Command handlers, with one file for each family of commands. The handlers parse arguments and build replies, and leave the
 //! storage of values to the [data types](crate::types).
 //!
-//! `set` is the SET command, whereas `sets` is the data type. `annulus` is the ANNULUS GET extension, `slot_keys` lists and counts
+//! `set` is the SET command, whereas `sets` is the data type. `annulus` has Dynamo's get and put, `slot_keys` lists and counts
 //! the keys of a hash slot, and `stateless` has commands such as PING that do not access the store. `numbers` has INCR and its
 //! variants, and `concurrent_reads` reads several keys for one command. `legacy` keeps commands compatible with nodes of earlier
 //! releases, and `wait_condition` encodes what a client in a blocking command is waiting for.

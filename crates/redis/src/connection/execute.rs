@@ -65,7 +65,7 @@ pub(super) async fn run(server: &Server, client: &Client, commands: &mut [Comman
 /// Whether a command may add data, and so has to wait while cache eviction is falling behind. Deletions free space, so they
 /// never wait.
 fn may_add_data(Command { spec, arguments, .. }: &Command) -> bool {
-    let deletes = spec.is_flush() || matches!(spec.id, Id::Del | Id::Unlink);
+    let deletes = spec.is_flush() || matches!(spec.id, Id::Del | Id::Unlink) || spec.equivalent() == Some(Id::Del);
     spec.id == Id::Exec || (may_write(spec, arguments) && !deletes)
 }
 
@@ -131,6 +131,8 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
         }
         Id::Hotkeys => return Box::pin(hot_keys::answer(server, command.user.as_deref(), arguments)).await,
         Id::Config => return Box::pin(config::answer_cluster_wide(server, arguments)).await,
+        // It publishes its own events.
+        Id::Annulus => {}
         _ if spec.access == Access::Write && server.broker.events.has_subscribers() => {
             return Box::pin(write_and_publish_events(server, command)).await;
         }
@@ -142,7 +144,7 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     let prefetched = match remote_read::start(server, command) {
         Some(read) => match read.await? {
             ReadOutcome::Reply(reply) => return Ok(Reply::Encoded(reply)),
-            ReadOutcome::Object(object) => Some(Box::new(Mutex::new(Some(object)))),
+            ReadOutcome::Object(found) => Some(Box::new(Mutex::new(Some(found.object)))),
         },
         None => None,
     };

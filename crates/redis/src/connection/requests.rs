@@ -96,6 +96,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             return None;
         };
+        let spec = spec.with_subcommand(arguments.get(1).map_or(&[], |word| word));
         if let Err(error) = self.check_permitted(spec, &arguments) {
             self.server.metrics.resp(spec).reject();
             match spec.id {
@@ -170,7 +171,8 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 spec.name
             )));
         }
-        if (is_subscription_command || spec.id == Id::Monitor) && self.session.transaction.must_queue(spec.id) {
+        let is_never_queued = is_subscription_command || spec.id == Id::Monitor || spec.equivalent().is_some();
+        if is_never_queued && self.session.transaction.must_queue(spec.id) {
             return Err(CommandError::Fixed("ERR Command not allowed inside a transaction"));
         }
         Ok(())

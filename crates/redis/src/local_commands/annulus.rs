@@ -143,7 +143,9 @@ fn member_names(view: &RingView, members: &[MemberIndex]) -> Reply {
 fn help() -> Reply {
     let lines = [
         "ANNULUS CONSISTENCY [DEFAULT | r w STRICT | r w SLOPPY]: this connection's read and write quorums.",
-        "ANNULUS GET key: all concurrent values and their context.",
+        "ANNULUS DEL key context: deletes the values that the context covers.",
+        "ANNULUS GET key [BYTES bytes [AFTER context]]: all concurrent values and their context, or a page of them.",
+        "ANNULUS PUT key value [CONTEXT context] [EX seconds | PX ms | EXAT seconds | PXAT ms]: replaces the values that the context covers.",
         "ANNULUS RING: epoch, quorums and members.",
         "ANNULUS ROUTES: the node that serves reads of each range of hash slots fastest.",
         "ANNULUS WHERE key: partition, preference list and fallbacks.",

@@ -101,14 +101,14 @@ fn to_statuses(flags: &[&'static str]) -> Vec<Reply> {
     flags.iter().copied().map(Reply::Status).collect()
 }
 
-fn describe_command(spec: &Spec) -> Reply {
+fn describe_command(spec: &'static Spec) -> Reply {
     let subcommands = subcommands::supported_with_arity(spec.name);
     let subcommands = subcommands.map(|(name, arity)| describe_subcommand(spec, name, arity)).collect();
     let name_and_arity = [Reply::Word(spec.name), Reply::Integer(spec.arity)];
     description(name_and_arity, &flags(spec), key_range(spec), &categories(spec, None), spec.keys, subcommands)
 }
 
-fn describe_subcommand(spec: &Spec, name: &str, arity: i64) -> Reply {
+fn describe_subcommand(spec: &'static Spec, name: &str, arity: i64) -> Reply {
     let categories = categories(spec, Some(name));
     let in_category = |category| categories.contains(&category);
     let (reads, writes) = (in_category("read"), in_category("write"));
@@ -119,7 +119,7 @@ fn describe_subcommand(spec: &Spec, name: &str, arity: i64) -> Reply {
     };
     flags.extend(in_category("admin").then_some("admin"));
     // Use the command's key positions, because all its subcommands that take a key have the key at the same position.
-    let keys = if reads || writes { spec.keys } else { &[] };
+    let keys = if reads || writes { spec.with_subcommand(name.as_bytes()).keys } else { &[] };
     let range = if keys.is_empty() { NO_KEY_RANGE } else { key_range(spec) };
     let name_and_arity = [Reply::Text(format!("{}|{name}", spec.name)), Reply::Integer(arity)];
     description(name_and_arity, &flags, range, &categories, keys, Vec::new())

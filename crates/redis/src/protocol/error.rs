@@ -160,6 +160,7 @@ impl CommandError {
                 | RequestError::Storage(_)
                 | RequestError::TimedOut(_)
                 | RequestError::TooManySiblings(_)
+                | RequestError::WrongType
                 | RequestError::NoRing => ProgramFailure::Final,
             },
             _ => ProgramFailure::Final,
@@ -252,6 +253,7 @@ fn request_error_message(error: &RequestError) -> String {
         RequestError::KeyTooLong { bytes, bytes_max } => {
             format!("ERR key too large ({bytes} bytes, limit {bytes_max}); use a shorter key")
         }
+        RequestError::WrongType => CommandError::WrongType.to_string(),
         RequestError::TooManySiblings(_) | RequestError::Invalid(_) => format!("ERR {error}"),
     }
 }

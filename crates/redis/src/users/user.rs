@@ -385,6 +385,12 @@ impl User {
                 self.name
             )));
         }
+        if let Some(id) =
+            subcommand.and_then(|(_, word)| COMMANDS[spec.index()].with_subcommand(word.as_bytes()).equivalent())
+        {
+            let no_keys = [];
+            self.permits(selected, &COMMANDS[id as usize], &no_keys)?;
+        }
         if !self.may_access_databases(selected, spec, arguments) {
             return Err(CommandError::Fixed("NOPERM No permissions to access database"));
         }
@@ -425,7 +431,7 @@ impl User {
         let mut fields = vec![
             (Reply::Word("flags"), Reply::Set(flags.into_iter().map(Reply::Word).collect())),
             (Reply::Word("passwords"), Reply::Array(passwords.collect())),
-            (Reply::Word("commands"), Reply::Text(self.command_rules(|_| true))),
+            (Reply::Word("commands"), Reply::Text(self.command_rules(|_, _| true))),
             (Reply::Word("keys"), Reply::Text(keys.join(" "))),
             (Reply::Word("channels"), Reply::Text(channels.join(" "))),
             (Reply::Word("selectors"), Reply::Array(Vec::new())),
@@ -450,18 +456,18 @@ impl User {
         self.channels.iter().map(|pattern| format!("&{}", String::from_utf8_lossy(pattern)))
     }
 
-    /// Formats the user's command permissions as ACL rules, for the commands that satisfy `is_listed`.
-    fn command_rules(&self, is_listed: impl Fn(&Spec) -> bool) -> String {
+    /// Formats the user's command permissions as ACL rules, for the commands and subcommands that satisfy `is_listed`.
+    fn command_rules(&self, is_listed: impl Fn(&'static Spec, &str) -> bool) -> String {
         let allowed_count = self.commands.iter().filter(|permission| permission.command).count();
         // Start from `+@all` or `-@all`, whichever needs fewer exceptions.
         let allowed_by_default = allowed_count > COMMANDS.len() / 2;
         let sign = |allowed: bool| if allowed { '+' } else { '-' };
         let mut words = vec![format!("{}@all", sign(allowed_by_default))];
-        for (spec, permission) in COMMANDS.iter().zip(&self.commands).filter(|(spec, _)| is_listed(spec)) {
+        for (spec, permission) in COMMANDS.iter().zip(&self.commands).filter(|(spec, _)| is_listed(spec, "")) {
             let command = permission.command;
             words.extend((command != allowed_by_default).then(|| format!("{}{}", sign(command), spec.name)));
             let subcommands = subcommands::all(spec.name).zip(&permission.subcommands);
-            let exceptions = subcommands.filter(|(_, allowed)| **allowed != command);
+            let exceptions = subcommands.filter(|(name, allowed)| **allowed != command && is_listed(spec, name));
             words.extend(exceptions.map(|(name, allowed)| format!("{}{}|{name}", sign(*allowed), spec.name)));
         }
         words.join(" ")
@@ -469,16 +475,19 @@ impl User {
 
     /// Formats the user as a line of an ACL file.
     pub(crate) fn to_acl_line(&self) -> String {
-        self.format_line(|_| true)
+        self.format_line(|_, _| true)
     }
 
     /// Formats the user for another node at this data level. A node rejects the whole line if it names an unknown command.
-    /// Releases before 0.8.0 do not know `HOTKEYS`, which no script can call.
+    /// Releases before 0.8.0 do not know `HOTKEYS`, and those before 0.10.0 `ANNULUS PUT` and `DEL`. No script can call these.
     pub(crate) fn to_acl_line_at(&self, level: u32) -> String {
-        self.format_line(|spec| spec.is_listed_at(level) && spec.id != Id::Hotkeys)
+        self.format_line(|spec, subcommand| {
+            let spec = spec.with_subcommand(subcommand.as_bytes());
+            spec.is_listed_at(level) && spec.id != Id::Hotkeys && spec.equivalent().is_none()
+        })
     }
 
-    fn format_line(&self, is_listed: impl Fn(&Spec) -> bool) -> String {
+    fn format_line(&self, is_listed: impl Fn(&'static Spec, &str) -> bool) -> String {
         let mut words = vec![format!("user {}", self.name), String::from(if self.enabled { "on" } else { "off" })];
         if self.any_password {
             words.push(String::from("nopass"));

@@ -309,6 +309,10 @@ impl CommandStore for MemoryStore {
 
 #[async_trait::async_trait]
 impl KeyValue for MemoryStore {
+    async fn find(&self, key: Bytes, options: Consistency) -> Result<annulus_redis::store::Found, RequestError> {
+        Ok(annulus_redis::store::Found { object: self.get(key, options).await?, is_from_fallbacks: false })
+    }
+
     fn try_get(&self, key: &Bytes, _: Consistency) -> Option<Object> {
         let is_slow = self.delay_ms.load(SeqCst) > 0 && !self.immediate_reads.load(SeqCst);
         (!is_slow && self.failure.lock().unwrap().is_none()).then(|| self.object(key))

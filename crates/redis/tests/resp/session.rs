@@ -165,7 +165,7 @@ async fn a_read_only_cluster_refuses_writes_and_serves_reads() {
     let refused = format!("-{}\r\n", annulus_redis::store::READ_ONLY);
     let single_slot = ["SET a 2", "DEL a", "INCR a", "BLPOP l 0", "FLUSHALL", "EVAL return 0", "FUNCTION FLUSH"];
     let cross_slot = ["MSETNX a 1 b 2", "RENAME a b", "BLMOVE l m LEFT LEFT 0", "EVAL return 2 a b"];
-    for write in single_slot.into_iter().chain(cross_slot) {
+    for write in single_slot.into_iter().chain(cross_slot).chain(["ANNULUS PUT a 2", "ANNULUS DEL a context"]) {
         exchange(&mut connection, format!("{write}\r\n").as_bytes(), &refused).await;
     }
     let reads = b"WATCH a\r\nMULTI\r\nGET a\r\nEXEC\r\nEVAL_RO return 0\r\nPUBLISH news x\r\n";

@@ -139,6 +139,8 @@ async fn a_user_is_limited_to_its_databases() {
         ("FLUSHDB", false),
         ("WATCH k", false),
         ("ANNULUS GET k", false),
+        ("ANNULUS PUT k v", false),
+        ("ANNULUS DEL k context", false),
         ("CLUSTER GETKEYSINSLOT 1 1", false),
         ("EVAL return 0", false),
         ("SELECT 5", false),

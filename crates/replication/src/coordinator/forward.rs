@@ -182,6 +182,7 @@ pub(super) fn error_from_failure(failure: Failure) -> RequestError {
         Ok(failure::Code::Unavailable) => RequestError::Unavailable { got: 0, need: 1, missing: failure.message },
         Ok(failure::Code::DiskFull) => RequestError::DiskFull(failure.message),
         Ok(failure::Code::TooManySiblings) => RequestError::TooManySiblings(failure.message),
+        Ok(failure::Code::WrongType) => RequestError::WrongType,
         _ => RequestError::Storage(failure.message),
     }
 }
@@ -196,6 +197,7 @@ pub(super) fn failure_code(error: &RequestError) -> failure::Code {
         RequestError::DiskFull(_) => failure::Code::DiskFull,
         RequestError::Storage(_) => failure::Code::Storage,
         RequestError::TooManySiblings(_) => failure::Code::TooManySiblings,
+        RequestError::WrongType => failure::Code::WrongType,
         RequestError::NoRing => failure::Code::NotAReplica,
         RequestError::KeyTooLong { .. } | RequestError::ValueTooLong { .. } | RequestError::Invalid(_) => {
             failure::Code::Invalid
@@ -216,7 +218,8 @@ mod tests {
     /// such promise.
     #[test]
     fn rejections_keep_their_kind_when_a_write_is_forwarded() {
-        for error in [RequestError::TooManySiblings, RequestError::DiskFull, RequestError::Invalid] {
+        let wrong_type = |_| RequestError::WrongType;
+        for error in [RequestError::TooManySiblings, RequestError::DiskFull, RequestError::Invalid, wrong_type] {
             let sent = error(String::from("reason"));
             let (code, message) = (failure_code(&sent).into(), sent.to_string());
             let received = error_from_failure(Failure { code, message, ..Failure::default() });

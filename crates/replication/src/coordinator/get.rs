@@ -26,12 +26,13 @@ use crate::peers::Peer;
 use crate::replica::{HashedValue, HolderState, NodeId, OperationGuard, ReadPermit};
 use crate::ring_state::InstalledRing;
 use annulus_proto::v1::found;
-use annulus_store::ReadOutcome;
+use annulus_store::{Found, ReadOutcome};
 use bytes::Bytes;
 use dynamo::object::{CodecError, Object};
 use dynamo::preference::{MemberIndex, Members};
 use dynamo::quorum::ReadQuorum;
 use dynamo::token::{Token, slot};
+use futures::TryFutureExt;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::task::Waker;
@@ -114,6 +115,11 @@ struct State {
 impl Coordinator {
     /// Reads a key from r replicas, and returns the object as clients see it.
     pub fn read(&self, key: Bytes, options: Consistency) -> impl Future<Output = Result<Object, RequestError>> {
+        self.find(key, options).map_ok(|found| found.object)
+    }
+
+    /// Like [`Self::read`], and also reports whether fallbacks have responded.
+    pub fn find(&self, key: Bytes, options: Consistency) -> impl Future<Output = Result<Found, RequestError>> {
         self.read_since(key, options, None)
     }
 
@@ -123,10 +129,10 @@ impl Coordinator {
         key: Bytes,
         options: Consistency,
         started: Option<Instant>,
-    ) -> Result<Object, RequestError> {
+    ) -> Result<Found, RequestError> {
         let wanted = Wanted::OneObject;
         match self.cluster.retry_on_new_ring(|| self.attempt_read(&key, options, &wanted, started)).await? {
-            ReadOutcome::Object(object) => Ok(object),
+            ReadOutcome::Object(found) => Ok(found),
             ReadOutcome::Reply(_) => Err(decode_error("a replica has replied to a command that was not sent")),
         }
     }
@@ -169,7 +175,7 @@ impl Coordinator {
         let installed = self.cluster.installed()?;
         let mut key_read = self.key_read(&installed, (installed.view.token(key), key), options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
-            return Ok(ReadOutcome::Object(object));
+            return Ok(ReadOutcome::Object(Found { object, is_from_fallbacks: false }));
         }
         if key_read.read_permit.is_none() {
             key_read.wanted = wanted.clone();
@@ -180,7 +186,9 @@ impl Coordinator {
             quorum_read.wait_for_quorum().await?;
             match quorum_read.conclude() {
                 Conclusion::Objects(responses) => {
-                    return Ok(ReadOutcome::Object(quorum_read.merge(&responses).await?));
+                    let object = quorum_read.merge(&responses).await?;
+                    let is_from_fallbacks = quorum_read.state.lock().has_fallbacks;
+                    return Ok(ReadOutcome::Object(Found { object, is_from_fallbacks }));
                 }
                 Conclusion::Reply(reply) => return Ok(ReadOutcome::Reply(reply)),
                 Conclusion::NeedsObjects => key_read.wanted = Wanted::Objects,

@@ -124,8 +124,10 @@ impl From<ReplicaError> for RequestError {
     fn from(error: ReplicaError) -> Self {
         match error {
             ReplicaError::TooManySiblings { siblings } => Self::TooManySiblings(format!(
-                "the key has {siblings} concurrent values, the maximum; get them, merge them and put the result with the context"
+                "the key has {siblings} concurrent values, and no room for another; get them, in pages if they are large, merge \
+                 them and put the result with the context"
             )),
+            ReplicaError::WrongType => Self::WrongType,
             ReplicaError::Storage(error) => error.into(),
             // The key has an undecided transaction, so the one replica that was asked cannot respond.
             ReplicaError::Undecided => Self::Unavailable { got: 0, need: 1, missing: error.to_string() },

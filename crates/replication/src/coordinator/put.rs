@@ -224,9 +224,8 @@ impl<'a> WriteAttempt<'a> {
         )
         .await;
         let error = match coordinated {
-            Ok(Ok((CoordinatedWrite { encoded, object, timestamp, existed }, durable))) => {
-                let (written, newest) =
-                    (Written { timestamp, context: object.context(), existed }, object.max_timestamp());
+            Ok(Ok((CoordinatedWrite { encoded, object, written }, durable))) => {
+                let newest = object.max_timestamp();
                 let replication = self.replication(encoded, Some(durable), guard);
                 return Ok(Some(StoredWrite {
                     replication,
@@ -319,12 +318,12 @@ impl<'a> WriteAttempt<'a> {
     }
 
     /// Stores a write on fallbacks when no replica is reachable. The write is *blind*: this node has no copy of the key, so the
-    /// value becomes a sibling of any values that the replicas have.
+    /// value becomes a sibling of any values that the replicas have, and an overwrite hides them by its timestamp.
     async fn store_on_fallbacks(&self) -> Result<StepResult, AttemptError> {
         let Self { coordinator, installed, key, write, timestamps, .. } = *self;
         let timestamp_mode = timestamps.local_mode();
         let guard = coordinator.cluster.replica.grace_period_guard();
-        let CoordinatedWrite { encoded, object, timestamp, .. } =
+        let CoordinatedWrite { encoded, written, .. } =
             coordinator.cluster.replica.coordinate_blind(key, write, timestamp_mode)?;
         let (no_local_copy, timestamped_at) = (None, Instant::now());
         let replication = self.replication(encoded, no_local_copy, guard);
@@ -335,10 +334,11 @@ impl<'a> WriteAttempt<'a> {
         }
         if installed.view.ring().level >= DATA_LEVEL_EXACT_DELETE {
             // A later deletion finds no value on the replicas. Wait until even its backdated tombstone would replace this write. The
-            // extra millisecond covers the part of a timestamp that is finer than that.
+            // extra millisecond covers the part of a timestamp that is finer than that. The wait also keeps a blind overwrite from hiding
+            // a later put whose coordinator has a slower clock.
             sleep_until(timestamped_at + Duration::from_millis(BACKDATING_MS + 1)).await;
         }
-        Ok(StepResult::Written(Written { timestamp, context: object.context(), existed: false }))
+        Ok(StepResult::Written(written))
     }
 }
 

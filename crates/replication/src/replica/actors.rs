@@ -5,10 +5,12 @@
 //! before a restart, or if the key may have been dropped and received again. For example, a node may crash after it has sent a write
 //! to peers, but before it has synced the write. If it kept its actor, its next write would get the same dot. The `fault_injection`
 //! branches plant such bugs, to check that tests detect them.
+//!
+//! A node also needs one actor for each sibling that it has coordinated, so that a client's context can cover only that client's value.
 
 use crate::fault_injection;
 use crate::storage::{ActorIds, Committer, EngineError};
-use dynamo::object::{Actor, Object};
+use dynamo::object::{Actor, Context, Object};
 use dynamo::token::{SLOTS, Token};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -54,23 +56,36 @@ impl Actors {
         Ok(has_just_switched)
     }
 
-    /// Returns the actor for a write: this node's existing actor for the key if the local state can be trusted, and otherwise a
-    /// new one.
-    pub(super) fn actor_for_write(&self, token: Token, local: Option<&Object>) -> Actor {
-        match local.and_then(|object| self.trusted_actor(token, object)) {
+    /// Returns the actor for a write that replaces the values in `context`, or all for `None`. That is an existing actor of this node
+    /// whose counter can be trusted and whose values the write replaces, and otherwise a new one.
+    pub(super) fn actor_for_write(
+        &self,
+        token: Token,
+        local: Option<&Object>,
+        context: Option<&Context>,
+    ) -> Actor {
+        if let Some(context) = context {
+            self.invalidate_returned(token, local, context.iter());
+        }
+        let reusable = local.and_then(|local| {
+            let is_covered = |actor| {
+                context.is_none_or(|context| local.is_actor_covered(actor, context))
+                    || fault_injection::is_enabled("put-context-covers-unseen-values")
+            };
+            local.own_actor(self.incarnation, |actor| self.is_trusted(token, actor) && is_covered(actor))
+        });
+        match reusable {
             Some(actor) if !fault_injection::is_enabled("actor-for-each-write") => actor,
             _ if fault_injection::is_enabled("dot-reuse-after-volume-loss") => {
                 Actor { incarnation: self.incarnation, birth: 1 }
             }
-            _ => Actor { incarnation: self.incarnation, birth: self.actor_ids.next() },
+            _ => self.new_actor(),
         }
     }
 
-    /// Returns this node's trusted actor in an object, if there is one.
-    fn trusted_actor(&self, token: Token, object: &Object) -> Option<Actor> {
-        let is_trusted =
-            |actor| self.is_trusted(token, actor) || fault_injection::is_enabled("dot-reuse-after-crash");
-        object.own_actor(self.incarnation, is_trusted)
+    /// Returns an actor that has written no key yet.
+    pub(super) fn new_actor(&self) -> Actor {
+        Actor { incarnation: self.incarnation, birth: self.actor_ids.next() }
     }
 
     /// Returns a new actor for the transactions of one Paxos ballot.
@@ -83,22 +98,26 @@ impl Actors {
     fn is_trusted(&self, token: Token, actor: Actor) -> bool {
         let floor = self.slot_floors.get(usize::from(token.slot()));
         let floor = floor.map_or(0, |floor| floor.load(Ordering::Acquire)).max(self.floor());
-        actor.birth >= floor && self.actor_ids.is_from_this_process(actor.birth)
+        (actor.birth >= floor && self.actor_ids.is_from_this_process(actor.birth))
+            || fault_injection::is_enabled("dot-reuse-after-crash")
     }
 
-    /// Stops reusing an actor of this node if an incoming object has dots from that actor that the local copy lacks.
+    /// Stops reusing an actor of this node if the version vector `incoming` has dots from that actor that the local copy lacks.
     ///
-    /// When a key is dropped after a partition move, or its tombstone is collected, the node forgets its actor's counter. A
-    /// replica that missed the removal, or a client with an old version vector, may bring the actor back with an outdated counter.
-    /// Reusing the actor could then repeat a dot. The slot's other actors are invalidated too, which is harmless.
-    pub(super) fn invalidate_actor(&self, token: Token, local: Option<&Object>, incoming: &Object) {
-        let Some(incoming_actor) = self.trusted_actor(token, incoming) else { return };
-        let local_actor = local.and_then(|local| self.trusted_actor(token, local));
-        let is_behind = local_actor == Some(incoming_actor)
-            && local.map(|local| local.counter_of(incoming_actor)) < Some(incoming.counter_of(incoming_actor));
-        // The actor has returned from another copy if the local copy has no trusted actor, an older one, or a lower counter.
-        let has_returned = (local_actor < Some(incoming_actor) || is_behind)
-            && !fault_injection::is_enabled("dot-reuse-after-collection");
+    /// When a key is dropped after a partition move, its tombstone is collected, or its version vector is pruned, the node forgets its
+    /// actor's counter. A replica that missed the removal, or a client with an old context, may bring the actor back with an outdated
+    /// counter. Reusing the actor could then repeat a dot. The slot's other actors are invalidated too, which is harmless.
+    pub(super) fn invalidate_returned(
+        &self,
+        token: Token,
+        local: Option<&Object>,
+        mut incoming: impl Iterator<Item = (Actor, u64)>,
+    ) {
+        let has_returned = incoming.any(|(actor, counter)| {
+            actor.incarnation == self.incarnation
+                && counter > local.map_or(0, |local| local.counter_of(actor))
+                && self.is_trusted(token, actor)
+        }) && !fault_injection::is_enabled("dot-reuse-after-collection");
         if let Some(floor) = self.slot_floors.get(usize::from(token.slot())).filter(|_| has_returned) {
             floor.fetch_max(self.actor_ids.next(), Ordering::AcqRel);
         }

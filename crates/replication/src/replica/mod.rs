@@ -96,10 +96,6 @@ use unreplicated::Unreplicated;
 /// Added to the request timeout to give a plain write's *lifetime*. A write whose timestamp is older than that is rejected.
 const WRITE_LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
-/// The token (ring position) used when this node coordinates a write to a key that it does not store. The value does not matter,
-/// because such a write always gets a new actor.
-const PLACEHOLDER_TOKEN: Token = Token(0);
-
 /// The replica store of a node.
 pub struct Replica {
     objects: Objects,
@@ -171,6 +167,9 @@ pub enum ReplicaError {
         /// The current number of siblings.
         siblings: usize,
     },
+    /// The write has a context, and the key holds a collection. Nothing was stored.
+    #[error("the key holds a collection")]
+    WrongType,
     /// A transaction that writes the key is in flight, and this node does not know its outcome.
     #[error("a transaction that writes the key is undecided until a majority of the replicas is reachable")]
     Undecided,

@@ -2,13 +2,13 @@
 
 use super::objects::NewValue;
 use super::storage_key::temporary_key;
-use super::{ObjectStats, PLACEHOLDER_TOKEN, Replica, ReplicaError, RollbackMark};
+use super::{ObjectStats, Replica, ReplicaError, RollbackMark};
 use crate::fault_injection;
 use crate::storage::{Purpose, Submitted};
-use annulus_store::{Causality, Write, is_page};
+use annulus_store::{Causality, Write, Written, is_page};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
-use dynamo::object::{Actor, Change, CodecError, Object, Outcome, Payload, Value, WriteContext};
+use dynamo::object::{Actor, Change, CodecError, Context, Dot, Object, Outcome, Payload, Value, WriteContext};
 use dynamo::ring::{DATA_LEVEL_CLAIMS, DATA_LEVEL_MARKED_OVERWRITES};
 use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
@@ -31,10 +31,8 @@ pub struct CoordinatedWrite {
     pub encoded: Bytes,
     /// The decoded object.
     pub object: Object,
-    /// The timestamp that was assigned to the value.
-    pub timestamp: Hlc,
-    /// Whether the key had a live value before the write.
-    pub existed: bool,
+    /// The result for the client.
+    pub written: Written,
 }
 
 /// How to handle a plain write to a key that a transaction has written.
@@ -150,17 +148,17 @@ impl Replica {
         incoming: Bytes,
         object: &Object,
     ) -> Result<Option<NewValue>, CodecError> {
-        // `invalidate_actor` stops this node from reusing one of its actors if `object` has dots of that actor that the local copy
+        // `invalidate_returned` stops this node from reusing one of its actors if `object` has dots of that actor that the local copy
         // lacks. Reusing the actor could repeat a dot.
         let Some(current) = current else {
-            self.actors.invalidate_actor(token, None, object);
+            self.actors.invalidate_returned(token, None, object.counters());
             return Ok(Some(new_value(key, None, object, incoming)));
         };
         if current == incoming {
             return Ok(None);
         }
         let (local_bytes, local) = (current.len(), Object::decode(current)?);
-        self.actors.invalidate_actor(token, Some(&local), object);
+        self.actors.invalidate_returned(token, Some(&local), object.counters());
         // The stored value may be from before a restart, or from a time at which this node's own clock was ahead.
         if let Some(stored) = local.max_timestamp().filter(|&stored| Some(stored) > object.max_timestamp()) {
             self.future_timestamps.record(stored, self.now_ms());
@@ -226,7 +224,7 @@ impl Replica {
                     return Err(ReplicaError::Undecided);
                 }
             }
-            let result = self.apply_write(token, key, before.as_ref(), undecided_timestamp, write, mode)?;
+            let result = self.apply_write(Some(token), key, before.as_ref(), undecided_timestamp, write, mode)?;
             self.mark_if_hidden(token.slot(), key, result.object.max_timestamp());
             let before = before.as_ref().map(|before| (before, bytes_before));
             Ok::<_, ReplicaError>((Some(new_value(key, before, &result.object, result.encoded.clone())), result))
@@ -250,7 +248,7 @@ impl Replica {
     }
 
     /// Coordinates a write for a key that this node does not replicate. Nothing is read or stored locally, so the write becomes a
-    /// sibling of any values on the replicas.
+    /// sibling of any values on the replicas. An overwrite hides the earlier ones.
     ///
     /// # Errors
     /// [`ReplicaError`].
@@ -260,9 +258,8 @@ impl Replica {
         write: &Write,
         mode: TimestampMode,
     ) -> Result<CoordinatedWrite, ReplicaError> {
-        // The token does not matter, because a write without a stored object always gets a new actor.
-        let (stored, undecided_timestamp) = (None, None);
-        self.apply_write(PLACEHOLDER_TOKEN, key, stored, undecided_timestamp, write, mode)
+        let (token, stored, undecided_timestamp) = (None, None, None);
+        self.apply_write(token, key, stored, undecided_timestamp, write, mode)
     }
 
     /// Returns a new actor for the transactions of one Paxos ballot. Plain writes never use that actor.
@@ -326,10 +323,10 @@ impl Replica {
         })
     }
 
-    /// Computes the object that results from a plain write, without storing it.
+    /// Computes the object that results from a plain write, without storing it. `token` is `None` if the write is blind.
     fn apply_write(
         &self,
-        token: Token,
+        token: Option<Token>,
         key: &[u8],
         stored: Option<&Object>,
         undecided_timestamp: Option<Hlc>,
@@ -338,13 +335,22 @@ impl Replica {
     ) -> Result<CoordinatedWrite, ReplicaError> {
         let empty = Object::default();
         let before = stored.unwrap_or(&empty);
-        let existed = before.visible(self.now_ms()).is_some() && !self.is_flushed(key, before);
+        let (now_ms, is_flushed) = (self.now_ms(), self.is_flushed(key, before));
+        let (context, is_live) = match &write.causality {
+            Causality::Overwrite => (None, before.visible(now_ms).is_some()),
+            Causality::Context(context) if !is_flushed && before.keeps_collection(context, now_ms) => {
+                return Err(ReplicaError::WrongType);
+            }
+            Causality::Context(context) => (Some(context), before.is_live_at(now_ms)),
+        };
+        let existed = is_live && !is_flushed;
         let assigned = self.timestamp_for_write(key, before, undecided_timestamp, mode)?;
         let timestamp = assigned.or(mode.timestamp()).unwrap_or_default();
         // The write is superseded if `assigned` is `None`. If the key has an object, return it unchanged. If it has none, a flush
         // superseded the write: create the value anyway, and the flush hides it.
         if assigned.is_none() && stored.is_some() {
-            return Ok(CoordinatedWrite { object: before.clone(), encoded: before.encode(), timestamp, existed });
+            let written = Written { timestamp, context: Context::default(), existed };
+            return Ok(CoordinatedWrite { object: before.clone(), encoded: before.encode(), written });
         }
         // Advance the clock past the write's timestamp.
         self.observe(timestamp);
@@ -354,18 +360,24 @@ impl Replica {
             && !fault_injection::is_enabled("overwrites-not-marked");
         let value =
             Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone(), is_overwrite };
-        let actor = self.actors.actor_for_write(token, stored);
-        let object = match &write.causality {
-            Causality::Overwrite => before.overwrite(actor, value),
-            Causality::Context(context) => before.put(actor, context, value),
+        let actor = match token {
+            Some(token) => self.actors.actor_for_write(token, stored, context),
+            None if is_overwrite => self.actors.new_actor().blind(),
+            None => self.actors.new_actor(),
+        };
+        let (object, replaced) = match context {
+            None => (before.overwrite(actor, value), before.context()),
+            Some(context) => (before.put(actor, context, value), context.clone()),
         };
         let (siblings, encoded) = (object.sibling_count(), object.encode());
-        // All siblings together must fit into one message between nodes.
-        if siblings > self.siblings_max || (siblings > 1 && encoded.len() > SIBLINGS_BYTES_MAX) {
+        let is_over_limit = siblings > self.siblings_max || (siblings > 1 && encoded.len() > SIBLINGS_BYTES_MAX);
+        // Concurrent coordinators can exceed the limits together. A write that merges some of the siblings is then still accepted.
+        if is_over_limit && siblings >= before.sibling_count() {
             self.siblings_refused.fetch_add(1, Ordering::Relaxed);
-            return Err(ReplicaError::TooManySiblings { siblings: siblings - 1 });
+            return Err(ReplicaError::TooManySiblings { siblings: before.sibling_count() });
         }
-        Ok(CoordinatedWrite { object, encoded, timestamp, existed })
+        let context = replaced.after_write(Dot { actor, counter: object.counter_of(actor) });
+        Ok(CoordinatedWrite { object, encoded, written: Written { timestamp, context, existed } })
     }
 }
 

@@ -377,7 +377,7 @@ fn classify(head: &[u8], request: &[u8]) -> (Option<&'static Spec>, Effect) {
     // Skip the argument count and the length lines: `*2`, `$3`, `GET`, `$1`, …
     let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2).map(<[u8]>::trim_ascii_end);
     let Some(name) = words.next() else { return (None, Effect::Pins) };
-    let spec = Spec::find(name);
+    let spec = Spec::find(name).map(|spec| spec.with_subcommand(words.clone().next().unwrap_or_default()));
     (spec, spec.map_or(Effect::None, |spec| effect(spec, words, request)))
 }
 

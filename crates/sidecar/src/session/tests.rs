@@ -332,3 +332,13 @@ fn only_a_single_write_that_does_not_block_is_routed() {
         assert_eq!(busy.routable_write(set.as_bytes(), None), None);
     }
 }
+
+#[test]
+fn only_the_reads_of_annulus_are_replayed_after_a_crash() {
+    for (line, is_replayed) in
+        [("ANNULUS GET k", true), ("ANNULUS PUT k v", false), ("annulus del k context", false)]
+    {
+        let recovery = session_after(&[line], "").on_disconnect(Disconnect::Abrupt);
+        assert_eq!(recovery == Recovery::Replay, is_replayed, "{line}");
+    }
+}

@@ -4,6 +4,7 @@
 //! user may execute the equivalent RESP command.
 
 use super::connection::Client;
+use super::status::Failure;
 use crate::server::auth;
 use annulus_redis::clients::metrics::FrontEndMetrics;
 use annulus_redis::{Acl, User};
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tonic::service::Interceptor;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 /// Authenticates each request before its message is read.
 #[derive(Clone)]
@@ -33,7 +34,8 @@ impl Interceptor for Authentication {
         let remote_address = client.and_then(|client| client.address);
         let login = auth::authenticate(&self.acl, &self.metrics.audit, "grpc", remote_address, authorization);
         let login = login.ok_or_else(|| {
-            Status::unauthenticated(
+            Failure::refused(
+                Code::Unauthenticated,
                 "invalid username or password, or too many failed attempts from this address; send the metadata \
                  'authorization: Basic base64(user:password)'",
             )
@@ -60,7 +62,7 @@ impl Caller {
     }
 
     /// Checks that the user may execute this RESP command.
-    pub(super) fn authorize(&self, command: &[Bytes]) -> Result<(), Status> {
-        self.0.authorize(command).map_err(Status::permission_denied)
+    pub(super) fn authorize(&self, command: &[Bytes]) -> Result<(), Failure> {
+        self.0.authorize(command).map_err(|message| Failure::refused(Code::PermissionDenied, message))
     }
 }

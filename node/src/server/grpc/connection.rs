@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Context;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 /// The client of a connection.
@@ -20,6 +21,8 @@ pub(super) struct Client {
     /// Counts the connection towards the connection limit. At that limit, this connection may be closed to admit a new one, but
     /// only until a request on this connection has authenticated.
     pub(super) permit: Arc<ConnectionPermit>,
+    /// Cancelled once the connection is closed and its requests have ended.
+    pub(super) closed: CancellationToken,
     _open: Arc<OpenConnectionGuard>,
 }
 
@@ -31,7 +34,9 @@ impl Client {
     ) -> Self {
         metrics.grpc_connections.fetch_add(1, Relaxed);
         let account = Arc::new(Account::new(metrics.memory.clone()));
-        Self { address, account, permit, _open: Arc::new(OpenConnectionGuard(metrics.clone())) }
+        let closed = CancellationToken::new();
+        let _open = Arc::new(OpenConnectionGuard(metrics.clone(), closed.clone()));
+        Self { address, account, permit, closed, _open }
     }
 }
 
@@ -41,13 +46,14 @@ impl ClientState for Client {
     }
 }
 
-/// Decrements the metric of open gRPC connections when it is dropped.
+/// When it is dropped, decrements the metric of open gRPC connections, and cancels the token.
 #[derive(Debug)]
-struct OpenConnectionGuard(Arc<FrontEndMetrics>);
+struct OpenConnectionGuard(Arc<FrontEndMetrics>, CancellationToken);
 
 impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.grpc_connections.fetch_sub(1, Relaxed);
+        self.1.cancel();
     }
 }
 

@@ -9,6 +9,7 @@
 
 use super::connection::Client;
 use super::service;
+use super::status::Failure;
 use annulus_proto::v1::key_value_server::KeyValueServer;
 use annulus_redis::clients::memory::{Account, Memory, MemoryReservation};
 use bytes::Bytes;
@@ -20,12 +21,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
+use tonic::{Code, Status};
 use tower::Service;
 
-const MEMORY_FULL_MESSAGE: &str = "the memory limit for clients is reached; nothing was written, try again later";
 /// The methods that write. Their replies are small, so no memory is reserved for them in advance.
 const WRITE_METHODS: [&str; 2] = ["Put", "Delete"];
 /// Number of copies of a value that may be in memory during a read: the local replica's and another replica's.
@@ -83,7 +83,7 @@ impl Service<http::Request<Body>> for MemoryLimited {
                 reserve_for_read(&account, wait_timeout).await
             };
             let Some(reservation) = reservation.map(Arc::new) else {
-                return Ok(Status::resource_exhausted(MEMORY_FULL_MESSAGE).into_http());
+                return Ok(memory_full().into_http());
             };
             let unchecked_bytes_left = if is_write { 0 } else { READ_REQUEST_BYTES };
             let mut request = request.map(|body| {
@@ -94,6 +94,11 @@ impl Service<http::Request<Body>> for MemoryLimited {
             Ok(inner.call(request).await?.map(|body| Body::new(ReplyBody { body, reservation })))
         })
     }
+}
+
+fn memory_full() -> Status {
+    let message = "the memory limit for clients is reached; nothing was written, try again later";
+    Failure::refused(Code::ResourceExhausted, message).into()
 }
 
 /// Reserves memory for the expected size of a read's reply. Returns `None` if none is available within `wait_timeout`.
@@ -131,7 +136,7 @@ impl HttpBody for RequestBody {
             if data.len() > self.unchecked_bytes_left
                 && !self.reservation.account().has_capacity_for_request(data.len())
             {
-                return Poll::Ready(Some(Err(Status::resource_exhausted(MEMORY_FULL_MESSAGE))));
+                return Poll::Ready(Some(Err(memory_full())));
             }
             self.unchecked_bytes_left = self.unchecked_bytes_left.saturating_sub(data.len());
             self.reservation.add(data.len());

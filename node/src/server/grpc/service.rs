@@ -1,48 +1,38 @@
 //! The gRPC service `annulus.v1.KeyValue`, with which clients get, put, delete and scan keys as an alternative to the Redis protocol.
 
+mod batch;
+mod scan;
+
 use super::access::Caller;
-use super::convert::{chunked_siblings, consistency, delete_write, get_response, put_write, scan_item};
-use super::status::to_status;
-use annulus_proto::v1::key_value_server;
-use annulus_proto::v1::operation::Operation as AnyOperation;
-use annulus_proto::v1::operation_result::Result as AnyResult;
+use super::convert::{consistency, decode_context, delete_write, put_write, to_stored_key};
+use super::status::Failure;
 use annulus_proto::v1::{
-    BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, Operation,
-    OperationError, OperationResult, PutRequest, PutResponse, ScanRequest, ScanResponse, Sibling,
+    BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, DescribeRingRequest, DescribeRingResponse,
+    GetRequest, GetResponse, PutRequest, PutResponse, RingMember, ScanRequest, ScanResponse, Sibling,
+    key_value_server,
 };
-use annulus_redis::broker::events::KeyEvent;
 use annulus_redis::clients::memory::MemoryReservation;
 use annulus_redis::clients::metrics::FrontEndMetrics;
-use annulus_redis::database::Database;
 use annulus_redis::dataset::{PutError, read_chunked_string};
 use annulus_redis::hot_keys::Observation;
-use annulus_redis::store::RequestError;
-use annulus_redis::store::{Consistency, KeyValue, READ_ONLY};
-use annulus_replication::replica::{split_storage_key, storage_key};
+use annulus_redis::siblings::{self, Page};
+use annulus_redis::store::{Consistency, Found, KeyValue, READ_ONLY, RequestError, Write, Written};
 use bytes::Bytes;
-use dynamo::object::Object;
-use dynamo::token::Token;
-use futures::stream::{self, StreamExt};
+use dynamo::object::{Context, Value};
 use prost::Message;
-use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// The Redis commands whose ACL rules apply to the gRPC methods. In `authorize`, empty bytes stand for arguments that are not keys.
 const GET: Bytes = Bytes::from_static(b"get");
 const SET: Bytes = Bytes::from_static(b"set");
 const DEL: Bytes = Bytes::from_static(b"del");
 const SCAN: Bytes = Bytes::from_static(b"scan");
+const ANNULUS_RING: [Bytes; 2] = [Bytes::from_static(b"annulus"), Bytes::from_static(b"ring")];
 
-/// Maximum number of operations of one batch that execute concurrently.
-const BATCH_CONCURRENCY_MAX: usize = 256;
-/// Maximum number of operations in one batch.
-const BATCH_OPERATIONS_MAX: usize = 10_000;
-/// Number of keys in one page of a scan, if the request sets no limit.
-const PAGE_ITEMS_DEFAULT: u32 = 1000;
-/// Maximum number of keys in one page of a scan.
-const PAGE_ITEMS_MAX: u32 = 10_000;
+/// Size of the page of siblings that a put returns on request.
+const RETURNED_BYTES_MAX: usize = 1 << 20;
 
 /// The index of each method in the metrics' `GRPC_METHODS`.
 const GET_METRICS: usize = 0;
@@ -55,23 +45,128 @@ const SCAN_METRICS: usize = 4;
 pub(super) struct Service {
     store: Arc<dyn KeyValue>,
     metrics: Arc<FrontEndMetrics>,
+    /// Maximum size of the siblings in one response.
+    siblings_bytes_max: usize,
 }
 
 impl Service {
-    pub(super) fn new(store: Arc<dyn KeyValue>, metrics: Arc<FrontEndMetrics>) -> Self {
-        Self { store, metrics }
+    pub(super) fn new(store: Arc<dyn KeyValue>, metrics: Arc<FrontEndMetrics>, siblings_bytes_max: usize) -> Self {
+        Self { store, metrics, siblings_bytes_max }
     }
 
-    async fn get(&self, caller: &Caller, request: GetRequest) -> Result<GetResponse, Status> {
+    async fn get(&self, caller: &Caller, request: GetRequest) -> Result<GetResponse, Failure> {
         caller.authorize(&[GET, request.key.clone()])?;
-        let started = Instant::now();
-        let options = consistency(request.quorum)?;
-        let object =
-            self.store.get(to_stored_key(&request.key), options).await.map_err(|error| to_status(&error))?;
-        let mut response = get_response(&object, self.store.now_ms())?;
-        response.siblings.extend(self.read_chunked(&request.key, &object).await?);
+        let (started, options) = (Instant::now(), consistency(request.quorum)?);
+        let bytes_max = (request.bytes_max > 0).then_some(request.bytes_max as usize);
+        let response = self.read(&request.key, options, decode_context(&request.after)?, bytes_max).await?;
         self.sample(&request.key, /* is_write */ false, response.encoded_len(), started);
         Ok(response)
+    }
+
+    async fn read(
+        &self,
+        key: &Bytes,
+        options: Consistency,
+        after: Context,
+        bytes_max: Option<usize>,
+    ) -> Result<GetResponse, Failure> {
+        let found = self.store.find(to_stored_key(key), options).await;
+        let Found { object, is_from_fallbacks } = found.map_err(|error| Failure::of_read(&error))?;
+        let now_ms = self.store.now_ms();
+        if object.is_collection(now_ms) {
+            return Err(Failure::of_read(&RequestError::WrongType));
+        }
+        let page = Page::new(after, bytes_max, self.siblings_bytes_max).of(&object, now_ms);
+        Ok(GetResponse {
+            siblings: self.load(key, &page.values).await?,
+            context: page.context.encode(),
+            more: page.has_more,
+            concurrent_deletion: !page.deletions.is_empty() && object.is_live_at(now_ms),
+            from_fallbacks: is_from_fallbacks,
+        })
+    }
+
+    /// Converts stored values to siblings. The content of a chunked string, such as a large bitmap, may be newer than its value.
+    async fn load(&self, key: &Bytes, values: &[Value]) -> Result<Vec<Sibling>, Failure> {
+        let (mut loaded, mut bytes) = (Vec::with_capacity(values.len()), 0);
+        for value in values {
+            let string = match siblings::string(value) {
+                None => {
+                    match Box::pin(read_chunked_string(&*self.store, &self.metrics.memory, key, value)).await {
+                        Ok(string) => string,
+                        Err(PutError::Request(error)) => return Err(Failure::of_read(&error)),
+                        Err(PutError::Refused(reason)) => {
+                            return Err(Failure::refused(Code::FailedPrecondition, reason));
+                        }
+                    }
+                }
+                string => string,
+            };
+            let Some(sibling) = string.map(|string| to_sibling(value, string)) else { continue };
+            bytes += sibling.encoded_len();
+            if bytes > self.siblings_bytes_max && !loaded.is_empty() {
+                let message = format!(
+                    "the siblings exceed {} bytes; set bytes_max to get them in pages",
+                    self.siblings_bytes_max
+                );
+                return Err(Failure::refused(Code::OutOfRange, message));
+            }
+            loaded.push(sibling);
+        }
+        Ok(loaded)
+    }
+
+    async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Failure> {
+        let key = &request.key;
+        caller.authorize(&[SET, key.clone(), Bytes::new()])?;
+        if request.return_siblings {
+            caller.authorize(&[GET, key.clone()])?;
+        }
+        self.check_writable()?;
+        // Backpressure, if cache eviction is falling behind.
+        if let Some(delay) = self.store.write_delay() {
+            delay.await;
+        }
+        let (options, write) = (consistency(request.quorum)?, put_write(&request, self.store.now_ms())?);
+        let written = self.write(key, write, options, request.value.len()).await?;
+        let mut response =
+            PutResponse { timestamp: written.timestamp.0, context: written.context.encode(), current: None };
+        if request.return_siblings {
+            // The put has succeeded even if this read fails.
+            let read = self.read(key, options, Context::default(), Some(RETURNED_BYTES_MAX));
+            response.current = Box::pin(read).await.ok();
+        }
+        Ok(response)
+    }
+
+    async fn delete(&self, caller: &Caller, request: DeleteRequest) -> Result<DeleteResponse, Failure> {
+        caller.authorize(&[DEL, request.key.clone()])?;
+        self.check_writable()?;
+        let (options, value_bytes) = (consistency(request.quorum)?, 0);
+        let written = self.write(&request.key, delete_write(&request)?, options, value_bytes).await?;
+        Ok(DeleteResponse { existed: written.existed })
+    }
+
+    fn check_writable(&self) -> Result<(), Failure> {
+        if self.store.policy().read_only {
+            Err(Failure::refused(Code::FailedPrecondition, READ_ONLY))
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn write(
+        &self,
+        key: &Bytes,
+        write: Write,
+        options: Consistency,
+        value_bytes: usize,
+    ) -> Result<Written, Failure> {
+        let started = Instant::now();
+        let written = siblings::write(&*self.store, &to_stored_key(key), write, options).await;
+        let written = written.map_err(|error| Failure::of_write(&error))?;
+        self.sample(key, /* is_write */ true, value_bytes, started);
+        Ok(written)
     }
 
     /// Counts a successful operation in the samples of hot keys.
@@ -83,210 +178,40 @@ impl Service {
         });
     }
 
-    fn is_chunked(&self, object: &Object) -> bool {
-        !chunked_siblings(object, self.store.now_ms()).is_empty()
-    }
-
-    /// Returns the siblings that are large bitmaps. Their values may be newer than `object`.
-    async fn read_chunked(&self, key: &Bytes, object: &Object) -> Result<Vec<Sibling>, Status> {
-        let mut siblings = Vec::new();
-        for sibling in chunked_siblings(object, self.store.now_ms()) {
-            let (timestamp, expires_at_ms) = (sibling.timestamp.0, sibling.expires_at_ms);
-            match Box::pin(read_chunked_string(&*self.store, &self.metrics.memory, key, sibling)).await {
-                Ok(value) => siblings.extend(value.map(|value| Sibling { value, timestamp, expires_at_ms })),
-                Err(PutError::Request(error)) => return Err(to_status(&error)),
-                Err(PutError::Refused(reason)) => return Err(Status::failed_precondition(reason)),
-            }
-        }
-        Ok(siblings)
-    }
-
-    async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Status> {
-        caller.authorize(&[SET, request.key.clone(), Bytes::new()])?;
-        self.check_writable()?;
-        // Backpressure, if cache eviction is falling behind.
-        if let Some(delay) = self.store.write_delay() {
-            delay.await;
-        }
-        let options = consistency(request.quorum)?;
-        let write = put_write(&request, self.store.now_ms())?;
-        let (started, expires) = (Instant::now(), write.expires_at_ms.is_some());
-        let written = self
-            .store
-            .put(to_stored_key(&request.key), write, options)
-            .await
-            .map_err(|error| self.write_failed(&error))?;
-        self.sample(&request.key, /* is_write */ true, request.value.len(), started);
-        self.publish_events(&request.key, if expires { &["set", "expire"] } else { &["set"] });
-        // `context` is the key's version vector. If the write ran as a transaction, `written` has neither a context nor a
-        // timestamp, so both must be read back from the store.
-        if !written.context.is_empty() {
-            return Ok(PutResponse { timestamp: written.timestamp.0, context: written.context.encode() });
-        }
-        let object = self.store.get(to_stored_key(&request.key), Consistency::default()).await;
-        let object = object.map_err(|error| to_status(&error))?;
-        let timestamp = object.max_timestamp().unwrap_or_default().0;
-        Ok(PutResponse { timestamp, context: object.context().encode() })
-    }
-
-    async fn delete(&self, caller: &Caller, request: DeleteRequest) -> Result<DeleteResponse, Status> {
-        caller.authorize(&[DEL, request.key.clone()])?;
-        self.check_writable()?;
-        let options = consistency(request.quorum)?;
-        let (started, write) = (Instant::now(), delete_write(&request)?);
-        let written = self
-            .store
-            .put(to_stored_key(&request.key), write, options)
-            .await
-            .map_err(|error| self.write_failed(&error))?;
-        self.sample(&request.key, /* is_write */ true, 0, started);
-        if written.existed {
-            self.publish_events(&request.key, &["del"]);
-        }
-        Ok(DeleteResponse { existed: written.existed })
-    }
-
-    fn check_writable(&self) -> Result<(), Status> {
-        if self.store.policy().read_only { Err(Status::failed_precondition(READ_ONLY)) } else { Ok(()) }
-    }
-
-    /// Converts the error of a write. If that may have taken effect, its event is lost.
-    fn write_failed(&self, error: &RequestError) -> Status {
-        if error.may_have_written() && self.store.broker().events.has_subscribers() {
-            self.store.publish_keyspace_events(&[KeyEvent::lost()]);
-        }
-        to_status(error)
-    }
-
-    /// Publishes keyspace events for a key, if there are subscribers.
-    fn publish_events(&self, key: &Bytes, events: &[&str]) {
-        if self.store.broker().events.has_subscribers() {
-            let events: Vec<_> = events.iter().map(|name| KeyEvent::new(to_stored_key(key), name)).collect();
-            self.store.publish_keyspace_events(&events);
-        }
-    }
-
-    async fn execute_operation(&self, caller: &Caller, operation: Operation) -> OperationResult {
-        let result = match operation.operation {
-            Some(AnyOperation::Get(get)) => self.get(caller, get).await.map(AnyResult::Get),
-            Some(AnyOperation::Put(put)) => self.put(caller, put).await.map(AnyResult::Put),
-            Some(AnyOperation::Delete(delete)) => self.delete(caller, delete).await.map(AnyResult::Delete),
-            None => Err(Status::invalid_argument("the operation is empty")),
-        };
-        let to_error = |failure: Status| {
-            AnyResult::Error(OperationError { code: failure.code() as i32, message: failure.message().to_owned() })
-        };
-        OperationResult { result: Some(result.unwrap_or_else(to_error)) }
-    }
-
-    /// Executes a batch. Concurrency is limited so that the results in flight fit in `connection_reply_bytes_max`, assuming that
-    /// each is as large as a typical recent reply.
-    ///
-    /// The actual size of each result is added to `reservation`, the request's share of client memory.
-    async fn batch(
-        &self,
-        caller: &Caller,
-        reservation: &MemoryReservation,
-        request: BatchRequest,
-    ) -> Result<BatchResponse, Status> {
-        if request.operations.len() > BATCH_OPERATIONS_MAX {
-            let message =
-                format!("{} operations in a batch; the limit is {BATCH_OPERATIONS_MAX}", request.operations.len());
-            return Err(Status::invalid_argument(message));
-        }
-        let bytes_max = self.store.limits().connection_reply_bytes_max;
-        let concurrency =
-            (bytes_max / self.metrics.memory.expected_reply_bytes().max(1)).clamp(1, BATCH_CONCURRENCY_MAX);
-        let operations =
-            stream::iter(request.operations).map(|operation| self.execute_operation(caller, operation));
-        let mut operations = pin!(operations.buffered(concurrency));
-        let (mut results, mut bytes) = (Vec::new(), 0);
-        while let Some(result) = operations.next().await {
-            let result_bytes = result.encoded_len();
-            reservation.add(result_bytes);
-            bytes += result_bytes;
-            if bytes > bytes_max {
-                let message = format!(
-                    "the results of this batch exceed {bytes_max} bytes; writes among its first {} operations were \
-                     applied, later ones may have been. Send smaller batches",
-                    results.len() + 1
-                );
-                return Err(Status::resource_exhausted(message));
-            }
-            results.push(result);
-        }
-        Ok(BatchResponse { results })
-    }
-
-    /// Returns a page of keys, omitting those that the caller may not read.
-    async fn scan(&self, caller: &Caller, request: ScanRequest) -> Result<ScanResponse, Status> {
-        caller.authorize(&[SCAN, Bytes::new()])?;
-        let items_max = match request.items_max {
-            0 => PAGE_ITEMS_DEFAULT,
-            requested => requested.min(PAGE_ITEMS_MAX),
-        };
-        let readable_key = |stored: &Bytes| {
-            let (database, key) = Database::decode_key(stored);
-            (database == Database::default() && caller.authorize(&[GET, key.clone()]).is_ok()).then_some(key)
-        };
-        // Ignore an unreadable key in the cursor. Otherwise the caller could find the name of such a key by bisection.
-        let after = match split_storage_key(&request.after) {
-            Some((token, key)) if readable_key(&key).is_none() => Some(storage_key(token, &[])),
-            _ => (!request.after.is_empty()).then_some(request.after),
-        };
-        let (mut count, options) = (items_max as usize, consistency(request.quorum)?);
-        let page = loop {
-            let page = self.store.scan(request.partition, after.clone(), count, options).await;
-            let page = page.map_err(|error| to_status(&error))?;
-            // A chunked string gets a page of its own, because the store does not count its size.
-            match page.items.iter().position(|(_, object)| self.is_chunked(object)) {
-                Some(index) if !request.keys_only && count > 1 => count = index.clamp(1, count - 1),
-                _ => break page,
-            }
-        };
-        let now_ms = self.store.now_ms();
-        // The cursor contains the last key that was scanned. If the caller may not see that key, resume at the next token instead.
-        let next = match page.next.as_ref().and_then(split_storage_key) {
-            Some((token, key)) if readable_key(&key).is_none() => {
-                token.0.checked_add(1).map(|next| storage_key(Token(next), &[]))
-            }
-            _ => page.next,
-        };
-        let mut items = Vec::new();
-        for (key, object) in page.items {
-            let item = readable_key(&key).and_then(|key| scan_item(key, &object, now_ms, request.keys_only));
-            let Some(mut item) = item else { continue };
-            if !request.keys_only {
-                match self.read_chunked(&item.key, &object).await {
-                    // A string that is too long for a response is listed without values, like a collection.
-                    Err(status) if status.code() == tonic::Code::FailedPrecondition => item.siblings.clear(),
-                    siblings => item.siblings.extend(siblings?),
-                }
-            }
-            items.push(item);
-        }
-        Ok(ScanResponse { items, next: next.unwrap_or_default() })
+    fn describe_ring(&self, caller: &Caller) -> Result<DescribeRingResponse, Failure> {
+        // A scan needs the number of partitions.
+        caller.authorize(&[SCAN, Bytes::new()]).or_else(|_| caller.authorize(&ANNULUS_RING))?;
+        let view = self.store.ring().ok_or_else(|| Failure::of_read(&RequestError::NoRing))?;
+        let (ring, unreachable) = (view.ring(), self.store.overview().unreachable);
+        let names = ring.members.iter().map(|member| member.name.clone());
+        Ok(DescribeRingResponse {
+            epoch: view.epoch(),
+            partitions: view.count().get(),
+            n: ring.quorums.n.into(),
+            r: ring.quorums.r.into(),
+            w: ring.quorums.w.into(),
+            sloppy: ring.quorums.sloppy,
+            members: names.map(|name| RingMember { reachable: !unreachable.contains(&name), name }).collect(),
+        })
     }
 
     /// Executes a request in its turn, and records it in the metrics. `method` is one of the `…_METRICS` constants.
     async fn with_metrics<T>(
         &self,
         method: usize,
-        work: impl Future<Output = Result<T, Status>>,
+        work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<Response<T>, Status> {
         let started = Instant::now();
         let outcome = self.metrics.admission.run(work).await;
         if let Some(counters) = self.metrics.grpc(method) {
             counters.record(started.elapsed(), outcome.is_err());
         }
-        outcome.map(Response::new)
+        Ok(Response::new(outcome?))
     }
 }
 
-/// Returns the stored form of a key. Every gRPC key is in database 0, even if it looks like the stored form of a key in another
-/// database.
-fn to_stored_key(key: &Bytes) -> Bytes {
-    Database::default().stored_key(key)
+fn to_sibling(stored: &Value, value: Bytes) -> Sibling {
+    Sibling { value, timestamp: stored.timestamp.0, expires_at_ms: stored.expires_at_ms }
 }
 
 #[tonic::async_trait]
@@ -316,5 +241,12 @@ impl key_value_server::KeyValue for Service {
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let caller = Caller::from_request(&request)?;
         self.with_metrics(SCAN_METRICS, self.scan(&caller, request.into_inner())).await
+    }
+
+    async fn describe_ring(
+        &self,
+        request: Request<DescribeRingRequest>,
+    ) -> Result<Response<DescribeRingResponse>, Status> {
+        Ok(Response::new(self.describe_ring(&Caller::from_request(&request)?)?))
     }
 }

@@ -106,7 +106,7 @@ impl Client {
         let (mut lost, mut invented) = (0, 0);
         for (key, expected) in expected {
             let quorum = Some(Quorum { replicas, strict: false });
-            let request = GetRequest { key: key.clone().into(), quorum };
+            let request = GetRequest { key: key.clone().into(), quorum, ..GetRequest::default() };
             let reply = self.node.get(request).await?.into_inner();
             let values = reply.siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned());
             let values: BTreeSet<String> = values.collect();

@@ -7,7 +7,7 @@
 //! * `Blocking`: the command waits until there is data to pop or read.
 
 use crate::catalogue::events::is_plain_write;
-use crate::catalogue::table::{Id, Plan, Spec};
+use crate::catalogue::table::{Access, Id, Plan, Spec};
 use crate::commands::{annulus, slot_keys, streams};
 use crate::local_commands::config;
 use bytes::Bytes;
@@ -20,8 +20,7 @@ pub(in crate::connection) fn plan(spec: &Spec, arguments: &[Bytes]) -> Plan {
         streams::parse_read(arguments, in_group).is_ok_and(|query| query.timeout.is_some())
     };
     match spec.id {
-        // `ANNULUS GET` is the only subcommand that reads a key.
-        Id::Annulus if !annulus::is_get(arguments) => Plan::Local,
+        Id::Annulus if spec.access == Access::Read && !annulus::is_get(arguments) => Plan::Local,
         Id::Cluster if slot_keys::is_key_query(arguments) => Plan::PerKey,
         // `notify-keyspace-events`, the only cluster-wide setting, is read and written through the store.
         Id::Config if config::is_cluster_wide(arguments) => Plan::PerKey,

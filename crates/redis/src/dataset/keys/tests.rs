@@ -103,6 +103,10 @@ impl CommandStore for TransactionStore {
 
 #[async_trait]
 impl KeyValue for TransactionStore {
+    async fn find(&self, key: Bytes, options: Consistency) -> Result<crate::store::Found, RequestError> {
+        Ok(crate::store::Found { object: self.get(key, options).await?, is_from_fallbacks: false })
+    }
+
     async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {
         Ok(Runner::new(Arc::new(self.limits.clone())).run(program, &snapshot))
     }

@@ -378,3 +378,24 @@ fn line_for_older_nodes_omits_newer_commands() {
     let user = &parse("user app on nopass +@all -@dangerous").unwrap()["app"];
     assert!(user.to_acl_line().contains(" -hotkeys|get") && !user.to_acl_line_at(6).contains("hotkeys"));
 }
+
+#[test]
+fn put_and_delete_with_a_context_also_need_the_permission_for_set_and_del() {
+    for (rules, expected) in [
+        ("~* +@all", [true, true, true]),
+        ("~* +@read", [true, false, false]),
+        ("~* +@read +@write", [true, true, true]),
+        ("~* +annulus", [true, false, false]),
+        ("~* +@all -del", [true, true, false]),
+        ("~* +@all -set", [true, false, true]),
+        ("%R~* +@all", [true, false, false]),
+        ("%W~* +@all", [false, true, true]),
+    ] {
+        let user = &parse(&format!("user app on nopass {rules}")).unwrap()["app"];
+        let permitted =
+            ["annulus get k", "annulus put k v", "annulus del k context"].map(|line| permits(user, line));
+        assert_eq!(permitted, expected, "{rules}");
+        let line = user.to_acl_line_at(6);
+        assert!(!line.contains("annulus|put") && !line.contains("annulus|del"), "older nodes would reject {line}");
+    }
+}

@@ -85,7 +85,8 @@ impl Coordinator {
         let read_alone = |reads: &[Progress], is_selected: fn(&Progress) -> bool| {
             let positions: Vec<_> = (0..keys.len()).filter(|&position| is_selected(&reads[position])).collect();
             join_all(positions.into_iter().map(|position| {
-                self.read_since(keys[position].clone(), options, Some(started)).map(move |read| (position, read))
+                self.read_since(keys[position].clone(), options, Some(started))
+                    .map(move |read| (position, read.map(|found| found.object)))
             }))
         };
         let ungrouped = read_alone(&reads, |read| matches!(read, Progress::Alone));

@@ -1,0 +1,155 @@
+//! Dynamo's get and put, for both front ends: `ANNULUS GET`, `PUT` and `DEL`, and gRPC's `Get`, `Put` and `Delete`.
+//!
+//! A get returns the concurrent values of a key, its *siblings*, with a *context*. A write replaces the siblings that its context
+//! covers.
+
+use crate::broker::events::KeyEvent;
+use crate::store::{Consistency, KeyValue, RequestError, Write, Written};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use dynamo::hlc::Hlc;
+use dynamo::object::{Context, ContextError, Kind, Object, Payload, Value, pack_tree, strip_marker};
+
+/// Allowance for the timestamp, expiry and framing of a sibling in a reply, in bytes.
+const SIBLING_OVERHEAD_BYTES: usize = 96;
+
+/// The part of a key's siblings that a client asks for. The default is all of them.
+#[derive(Clone, Debug, Default)]
+pub struct Page {
+    /// The context of the previous page.
+    pub after: Context,
+    /// Maximum size of the siblings. A page has at least one, even if that is larger.
+    pub bytes_max: Option<usize>,
+}
+
+/// The result of a get.
+#[derive(Debug, Default)]
+pub struct Siblings {
+    /// Live strings in their stored form, oldest first.
+    pub values: Vec<Value>,
+    /// The timestamps of the deletions that no write has replaced.
+    pub deletions: Vec<Hlc>,
+    /// Covers the values of this page and of the previous ones.
+    pub context: Context,
+    /// Whether there is another page.
+    pub has_more: bool,
+}
+
+impl Page {
+    /// Creates a page that also fits into a reply of `reply_bytes_max`.
+    #[must_use]
+    pub fn new(after: Context, bytes_max: Option<usize>, reply_bytes_max: usize) -> Self {
+        // In base64, a context is a third longer.
+        let room = reply_bytes_max.saturating_sub(2 * Context::BYTES_MAX);
+        Self { after, bytes_max: bytes_max.map(|bytes_max| bytes_max.min(room)) }
+    }
+
+    /// Selects this page of an object.
+    #[must_use]
+    pub fn of(&self, object: &Object, now_ms: u64) -> Siblings {
+        let mut bytes = 0_usize;
+        let shown = object.show(&self.after, now_ms, |value| {
+            // The length of a chunked string is unknown here, so it gets a page of its own.
+            let size = string(value).map_or(usize::MAX, |string| string.len() + SIBLING_OVERHEAD_BYTES);
+            let is_first = bytes == 0;
+            bytes = bytes.saturating_add(size);
+            is_first || self.bytes_max.is_none_or(|bytes_max| bytes <= bytes_max)
+        });
+        let mut siblings = Siblings {
+            values: shown.values.into_iter().cloned().collect(),
+            deletions: object
+                .current_siblings()
+                .filter(|value| is_deletion(value))
+                .map(|value| value.timestamp)
+                .collect(),
+            context: shown.context,
+            has_more: shown.has_more,
+        };
+        if !object.is_plain() {
+            siblings.add_legacy_data(object, now_ms);
+        }
+        siblings
+    }
+}
+
+impl Siblings {
+    /// Accounts for the counters, sets and hashes that old data levels store outside the siblings.
+    fn add_legacy_data(&mut self, object: &Object, now_ms: u64) {
+        match object.visible(now_ms) {
+            Some(visible) if visible.kind == Kind::String => {
+                // The increments apply to the latest value.
+                self.values.pop();
+                self.values.push(Value {
+                    timestamp: object.max_timestamp().unwrap_or_default(),
+                    expires_at_ms: visible.expires_at_ms,
+                    payload: Payload::Bytes(dynamo::object::pack_string(visible.string())),
+                    is_overwrite: false,
+                });
+            }
+            _ if object.is_collection(now_ms) => *self = Self::default(),
+            _ => {}
+        }
+    }
+}
+
+/// A tombstone with an expiry is an expired or evicted value.
+fn is_deletion(value: &Value) -> bool {
+    value.payload == Payload::Tombstone && value.expires_at_ms.is_none()
+}
+
+/// Returns the client's string, or `None` for a chunked string, whose content must be read separately.
+#[must_use]
+pub fn string(value: &Value) -> Option<Bytes> {
+    let Payload::Bytes(bytes) = &value.payload else { return None };
+    (!bytes.starts_with(&pack_tree(Kind::ChunkedString, &[]))).then(|| strip_marker(bytes))
+}
+
+/// Writes a value or a tombstone to a stored key, and publishes its keyspace events.
+///
+/// # Errors
+/// Returns the store's error, which [says](RequestError::may_have_written) whether the write may have taken effect.
+pub async fn write(
+    store: &dyn KeyValue,
+    key: &Bytes,
+    write: Write,
+    options: Consistency,
+) -> Result<Written, RequestError> {
+    let (payload, expires) = (write.payload.clone(), write.expires_at_ms.is_some());
+    let result = store.put(key.clone(), write, options).await;
+    if store.broker().events.has_subscribers() {
+        let event = |name| KeyEvent::new(key.clone(), name);
+        let events = match (&result, &payload) {
+            (Err(error), _) => Vec::from_iter(error.may_have_written().then(KeyEvent::lost)),
+            (Ok(written), Payload::Tombstone) => Vec::from_iter(written.existed.then(|| event("del"))),
+            (Ok(_), _) if expires => vec![event("set"), event("expire")],
+            (Ok(_), _) => vec![event("set")],
+        };
+        store.publish_keyspace_events(&events);
+    }
+    let mut written = result?;
+    // The write has succeeded even if this read fails. Its context then stays empty.
+    if written.context.is_empty()
+        && payload != Payload::Tombstone
+        && let Ok(object) = store.get(key.clone(), Consistency::default()).await
+    {
+        // Other clients may have written since.
+        let own = object.show(&Context::default(), store.now_ms(), |value| value.payload == payload);
+        let timestamp = own.values.last().map(|value| value.timestamp).or(object.max_timestamp());
+        (written.timestamp, written.context) = (timestamp.unwrap_or_default(), own.context);
+    }
+    Ok(written)
+}
+
+/// Encodes a context in base64, so that it can be passed through a shell.
+pub(crate) fn context_text(context: &Context) -> String {
+    BASE64_STANDARD.encode(context.encode())
+}
+
+/// Decodes a context that either front end has returned. A binary context is never valid base64, because its first byte is 1.
+///
+/// # Errors
+/// Fails if it is neither.
+pub fn parse_context(bytes: &[u8]) -> Result<Context, ContextError> {
+    BASE64_STANDARD.decode(bytes).map_or_else(|_| Context::decode(bytes), |binary| Context::decode(&binary))
+}
