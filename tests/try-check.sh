@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
-# Follows the README and the first half of the quick start as a new user would: runs `make try`, and then their commands verbatim.
-# The ring's data is in a temporary home directory. Its ports must be free.
+# Follows the README, the page on siblings and the first half of the quick start as a new user would: runs `make try`, and then their
+# commands verbatim. The ring's data is in a temporary home directory. Its ports must be free.
 set -euo pipefail
 shopt -s expand_aliases
 cd "${BASH_SOURCE[0]%/*}/.."
-tests/packages.sh cc=build-essential redis-cli=redis-tools curl=curl
+tests/packages.sh cc=build-essential redis-cli=redis-tools curl=curl jq=jq
+python=$(tests/pip.sh cart redis==8.2.1)
+grpcurl=$(tests/conda.sh grpcurl 1.9.3)
+PATH=$python:$grpcurl:$PATH
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/annulus/target}
 export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
 # Users build without the settings of the tests.
@@ -50,6 +53,15 @@ replay() {
   done
 }
 
+# Executes a console block, and checks that it prints what the block shows. `…` stands for any text.
+prints_as_shown() {
+  local printed pattern
+  printed=$(replay <<<"$1")
+  pattern=$(sed 's/[][\\*?()|@!+]/\\&/g; s/…/*/g' <<<"$1")
+  # shellcheck disable=SC2053 # a pattern
+  [[ $printed == $pattern ]] || diff <(echo "$1") <(echo "$printed")
+}
+
 # Formats replies as on a terminal.
 redis-cli() { timeout 30 redis-cli --no-raw "$@"; }
 is_serving() { [[ $(redis-cli -p "$1" get greeting 2>&1) == '"hello"' ]]; }
@@ -70,7 +82,8 @@ set +m
 await 1800 grep -qx ready "$log"
 await 120 grep -q 'Try in another terminal' "$log"
 
-sed 1d <<<"$readme" | replay | diff <(sed 1d <<<"$readme") - || die "the README's commands print something else"
+prints_as_shown "$(sed 1d <<<"$readme")" || die "the README's commands print something else"
+prints_as_shown "$(console_of docs/siblings.md '^## Requests')" || die "the commands of docs/siblings.md print something else"
 [[ $(curl --silent --fail "$page") == *'<title>'* ]] || die "$page is not served"
 await 30 page_has_members 3
 
@@ -90,4 +103,4 @@ group=
 for port in {7001..7005}; do
   ! is_listening "$port" || die "the node on port $port has outlived make try"
 done
-echo "make try serves the commands of the README and the quick start"
+echo "make try serves the commands of the README, the page on siblings and the quick start"

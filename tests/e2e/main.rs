@@ -11,6 +11,7 @@ mod archive;
 mod autoscaling;
 mod backups;
 mod capacity;
+mod cart;
 mod credentials;
 mod failure_domains;
 mod faults;

@@ -10,13 +10,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The sidecar's port. The tests override the default, 6379. An application that listens on 6379 itself must do the same.
-const PORT: u16 = 6380;
+pub const PORT: u16 = 6380;
 /// The `replicas` of the stores that these tests create.
 const REPLICAS: i32 = 3;
 
 /// Returns a pod template with the store label. Its container runs `script` under the strictest Pod Security Standard.
 /// `extra_annotations` is appended to a YAML flow mapping, so it is either empty or starts with a comma.
-fn template(store: &str, extra_annotations: &str, restart_policy: &str, script: &str) -> String {
+pub fn template(store: &str, extra_annotations: &str, restart_policy: &str, script: &str) -> String {
     let script = serde_json::json!(script);
     format!(
         "template:
@@ -47,7 +47,7 @@ fn request_command(request: &str) -> String {
 }
 
 /// Builds the image `localhost/shell`, which the test pods run, and loads it into Kubernetes.
-fn load_shell_image() -> anyhow::Result<()> {
+pub fn load_shell_image() -> anyhow::Result<()> {
     for script in ["../images/build.sh", "../images/load.sh"] {
         let output = Command::new(script).arg("shell").output()?;
         ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
@@ -85,7 +85,7 @@ async fn scale_operator(replicas: u32) -> anyhow::Result<()> {
 }
 
 /// Fails unless Kubernetes is recent enough to inject the sidecar.
-async fn require_injection() -> anyhow::Result<()> {
+pub async fn require_injection() -> anyhow::Result<()> {
     let version = kube::Client::try_default().await?.apiserver_version().await?.git_version;
     let is_supported = version.split('.').nth(1).context("no minor version")?.parse::<u32>()? >= 34;
     ensure!(is_supported, "Kubernetes {version} cannot inject the sidecar; this test needs 1.34 or later");
