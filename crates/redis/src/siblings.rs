@@ -4,12 +4,14 @@
 //! covers.
 
 use crate::broker::events::KeyEvent;
-use crate::store::{Consistency, KeyValue, RequestError, Write, Written};
+use crate::store::{Consistency, Found, KeyValue, RequestError, Write, Written};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
-use dynamo::object::{Context, ContextError, Kind, Object, Payload, Value, pack_tree, strip_marker};
+use dynamo::object::{
+    Actor, Context, ContextError, Kind, Object, Payload, Value, pack_string, pack_tree, strip_marker,
+};
 
 /// Allowance for the timestamp, expiry and framing of a sibling in a reply, in bytes.
 const SIBLING_OVERHEAD_BYTES: usize = 96;
@@ -47,7 +49,20 @@ impl Page {
 
     /// Selects this page of an object.
     #[must_use]
-    pub fn of(&self, object: &Object, now_ms: u64) -> Siblings {
+    pub fn of(&self, Found { object, is_from_fallbacks }: &Found, now_ms: u64) -> Siblings {
+        let mut siblings =
+            if object.is_plain() { self.select(object, now_ms) } else { legacy_siblings(object, now_ms) };
+        if *is_from_fallbacks {
+            // Such a deletion hides values that only the replicas have. A write that replaced it without them would revive them.
+            let is_blind_deletion = |actor: Actor| {
+                actor.is_blind() && object.siblings().any(|(dot, value)| dot.actor == actor && is_deletion(value))
+            };
+            siblings.context = siblings.context.iter().filter(|(actor, _)| !is_blind_deletion(*actor)).collect();
+        }
+        siblings
+    }
+
+    fn select(&self, object: &Object, now_ms: u64) -> Siblings {
         let mut bytes = 0_usize;
         let shown = object.show(&self.after, now_ms, |value| {
             // The length of a chunked string is unknown here, so it gets a page of its own.
@@ -56,41 +71,33 @@ impl Page {
             bytes = bytes.saturating_add(size);
             is_first || self.bytes_max.is_none_or(|bytes_max| bytes <= bytes_max)
         });
-        let mut siblings = Siblings {
+        let deletions = object.current_siblings().filter(|value| is_deletion(value));
+        Siblings {
             values: shown.values.into_iter().cloned().collect(),
-            deletions: object
-                .current_siblings()
-                .filter(|value| is_deletion(value))
-                .map(|value| value.timestamp)
-                .collect(),
+            deletions: deletions.map(|value| value.timestamp).collect(),
             context: shown.context,
             has_more: shown.has_more,
-        };
-        if !object.is_plain() {
-            siblings.add_legacy_data(object, now_ms);
         }
-        siblings
     }
 }
 
-impl Siblings {
-    /// Accounts for the counters, sets and hashes that old data levels store outside the siblings.
-    fn add_legacy_data(&mut self, object: &Object, now_ms: u64) {
-        match object.visible(now_ms) {
-            Some(visible) if visible.kind == Kind::String => {
-                // The increments apply to the latest value.
-                self.values.pop();
-                self.values.push(Value {
-                    timestamp: object.max_timestamp().unwrap_or_default(),
-                    expires_at_ms: visible.expires_at_ms,
-                    payload: Payload::Bytes(dynamo::object::pack_string(visible.string())),
-                    is_overwrite: false,
-                });
-            }
-            _ if object.is_collection(now_ms) => *self = Self::default(),
-            _ => {}
-        }
+/// Returns all siblings of an object with a counter, set or hash from an old data level, which are stored outside its values.
+fn legacy_siblings(object: &Object, now_ms: u64) -> Siblings {
+    if object.is_collection(now_ms) {
+        return Siblings::default();
     }
+    let mut siblings = Page::default().select(object, now_ms);
+    if let Some(counter) = object.visible(now_ms).filter(|visible| visible.kind == Kind::String) {
+        // The increments apply to the latest sibling.
+        siblings.values.pop_if(|value| object.siblings().all(|(_, other)| other.timestamp <= value.timestamp));
+        siblings.values.push(Value {
+            timestamp: object.max_timestamp().unwrap_or_default(),
+            expires_at_ms: counter.expires_at_ms,
+            payload: Payload::Bytes(pack_string(counter.string())),
+            is_overwrite: false,
+        });
+    }
+    siblings
 }
 
 /// A tombstone with an expiry is an expired or evicted value.

@@ -24,6 +24,12 @@ pub struct Found {
     pub is_from_fallbacks: bool,
 }
 
+impl From<Object> for Found {
+    fn from(object: Object) -> Self {
+        Self { object, is_from_fallbacks: false }
+    }
+}
+
 /// The key and condition that a blocked client waits for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AwaitedKey {

@@ -94,7 +94,7 @@ const OBJECT_OVERHEAD_BYTES: usize = 64 << 10;
 /// The maximum sizes to which a change may grow an object.
 #[derive(Clone, Copy, Debug)]
 pub struct ObjectBounds {
-    /// Maximum size of a string's object in bytes: a value of the maximum length, plus overhead.
+    /// Maximum size of an object for each of its siblings, in bytes: a value of the maximum length, plus overhead.
     string_bytes_max: usize,
     collection_bytes_max: usize,
 }
@@ -114,9 +114,9 @@ impl ObjectBounds {
     /// # Errors
     /// Fails with [`Refusal::TooLarge`] if the object exceeds its limit.
     pub fn check(&self, object: &Object) -> Result<(), Refusal> {
-        let is_string = object.sibling_count() > 0;
-        let bytes = object.encoded_len();
-        let bytes_max = if is_string { self.string_bytes_max } else { self.collection_bytes_max };
+        let (siblings, bytes) = (object.sibling_count(), object.encoded_len());
+        let bytes_max =
+            if siblings > 0 { self.string_bytes_max.saturating_mul(siblings) } else { self.collection_bytes_max };
         if bytes > bytes_max {
             return Err(Refusal::TooLarge { bytes: bytes as u64, bytes_max: bytes_max as u64 });
         }

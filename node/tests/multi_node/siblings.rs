@@ -114,7 +114,8 @@ async fn overwrites_without_any_replica_replace_earlier_puts() {
     for line in ["DEL {k}deleted", "SET {k}set new", "DEL {k}put-again"] {
         query::<()>(&mut redis, line).await;
     }
-    put(&client, "{k}put-again", "later", NO_CONTEXT).await;
+    put(&client, "{k}put-again", "replaced", NO_CONTEXT).await;
+    put(&client, "{k}put-again", "later", &get(&client, "{k}put-again").await.context).await;
     cut_off(&ring, &[]).await;
     assert_eq!(query::<Option<String>>(&mut redis, "GET {k}deleted").await, None);
     assert_eq!(values(&client, "{k}deleted").await, [""; 0]);
@@ -197,4 +198,42 @@ async fn batch_executes_the_operations_of_a_key_in_order() {
     for key in &keys {
         assert_eq!(values(&client, key).await, ["2"], "{key}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn collection_that_has_expired_or_was_flushed_does_not_affect_puts() {
+    let mut ring = VirtualRing::with_size(3, 16);
+    ring.limits.gc_interval = Duration::from_secs(3600);
+    ring.start().await;
+    let (client, mut redis) = (ring.grpc(0).await, ring.client(0).await);
+    for (key, removal) in [("expired", "PEXPIRE expired 10"), ("flushed", "FLUSHDB")] {
+        query::<()>(&mut redis, &format!("HSET {key} field value")).await;
+        query::<()>(&mut redis, removal).await;
+        sleep(Duration::from_millis(20)).await;
+        let context = put(&client, key, "first", NO_CONTEXT).await;
+        put(&client, key, "second", &context).await;
+        assert_eq!(query::<String>(&mut redis, &format!("GET {key}")).await, "second");
+    }
+}
+
+/// Some client has always read the key before its version vector was pruned.
+#[tokio::test(start_paused = true)]
+async fn version_vector_of_a_contended_key_stays_small() {
+    const CLIENTS: u64 = 8;
+    let mut ring = VirtualRing::with_size(3, 16);
+    ring.limits.obsolete_entries_max = 2;
+    ring.start().await;
+    let client = ring.grpc(0).await;
+    let shop = async |number: u64| {
+        let mut actors_max = 0;
+        for round in 0..60 {
+            let context = get(&client, "cart").await.context;
+            actors_max = actors_max.max(Context::decode(&context).unwrap().iter().len());
+            sleep(Duration::from_millis(500 + 97 * ((number + round) % CLIENTS))).await;
+            put(&client, "cart", "items", &context).await;
+        }
+        actors_max
+    };
+    let actors_max = futures::future::join_all((0..CLIENTS).map(shop)).await.into_iter().max().unwrap();
+    assert!(actors_max as u64 <= 3 * CLIENTS, "{actors_max} actors");
 }

@@ -62,10 +62,4 @@ impl Object {
         let entry = self.entries.binary_search_by_key(&actor, |entry| entry.actor).map(|at| &self.entries[at]);
         entry.ok().is_none_or(|entry| entry.values.is_empty() || entry.counter <= context.get(actor))
     }
-
-    /// Returns whether a write with this context would leave a collection as its sibling.
-    #[must_use]
-    pub fn keeps_collection(&self, context: &Context, now_ms: u64) -> bool {
-        self.is_collection(now_ms) && self.with_context(context).is_collection(now_ms)
-    }
 }

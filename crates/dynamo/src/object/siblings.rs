@@ -9,7 +9,6 @@
 
 use super::legacy::cells::Cells;
 use super::legacy::tally::Tallies;
-use super::visible::is_collection;
 use super::{Actor, Context, Dot, Payload, Value};
 use crate::hlc::Hlc;
 use smallvec::SmallVec;
@@ -143,7 +142,8 @@ impl Object {
     }
 
     /// Returns a copy that has also seen all events in the context, and has discarded their values.
-    pub(super) fn with_context(&self, context: &Context) -> Self {
+    #[must_use]
+    pub fn with_context(&self, context: &Context) -> Self {
         let covered = context.iter().map(|(actor, counter)| Entry { actor, counter, values: Values::new() });
         self.merge(&Self { entries: covered.collect(), ..Self::default() })
     }
@@ -295,24 +295,6 @@ impl Object {
         let entries = self.entries.iter().rev().map(|entry| entry.actor);
         let tallies = self.cells.0.iter().map(|cell| &cell.tallies).chain([&self.tallies]);
         entries.chain(tallies.flat_map(|tallies| tallies.0.iter().map(|tally| tally.actor)))
-    }
-
-    /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or has expired. But only an
-    /// overwrite wins over a collection: a write with a context would have been refused if its coordinator had known of it.
-    pub(super) fn winner(&self) -> Option<&Value> {
-        self.only_sibling().or_else(|| {
-            let order = |(dot, value): &(Dot, &Value)| (value.timestamp, *dot);
-            let overwrite = self.siblings().filter(|(_, value)| value.is_overwrite).max_by_key(order);
-            let collection = overwrite
-                .filter(|(_, value)| matches!(&value.payload, Payload::Bytes(bytes) if is_collection(bytes)));
-            collection.or_else(|| self.siblings().max_by_key(order)).map(|(_, value)| value)
-        })
-    }
-
-    /// Returns the value of an object that has one entry with one value, as most do.
-    fn only_sibling(&self) -> Option<&Value> {
-        let [Entry { values, .. }] = &self.entries[..] else { return None };
-        values.first().filter(|_| values.len() == 1)
     }
 
     /// Returns whether the winning value comes from a plain (non-transactional) write. Unlike the result of a transaction, such a

@@ -13,8 +13,8 @@
 
 use super::legacy::cells::{Cell, CellKind};
 use super::legacy::tally::Tallies;
-use super::siblings::Object;
-use super::{Payload, Value};
+use super::siblings::{Entry, Object};
+use super::{Dot, Payload, Value};
 use crate::hlc::Hlc;
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -104,6 +104,28 @@ impl Object {
             _ => kind,
         };
         Some(Visible { object: self, is_single_value, kind, expires_at_ms })
+    }
+
+    /// Returns the sibling with the highest (timestamp, dot). The last write wins, even if it is a tombstone or has expired. But a put
+    /// does not win over a collection that existed at its time: it would have been refused if its coordinator had known of it.
+    pub(super) fn winner(&self) -> Option<&Value> {
+        self.only_sibling().or_else(|| {
+            let order = |(dot, value): &(Dot, &Value)| (value.timestamp, *dot);
+            let (_, latest) = self.siblings().max_by_key(order)?;
+            let beats_latest = |overwrite: &&Value| {
+                latest.payload != Payload::Tombstone
+                    && overwrite.is_live_at(latest.timestamp.millis())
+                    && matches!(&overwrite.payload, Payload::Bytes(bytes) if is_collection(bytes))
+            };
+            let overwrite = self.siblings().filter(|(_, value)| value.is_overwrite).max_by_key(order);
+            overwrite.map(|(_, value)| value).filter(beats_latest).or(Some(latest))
+        })
+    }
+
+    /// Returns the value of an object that has one entry with one value, as most do.
+    fn only_sibling(&self) -> Option<&Value> {
+        let [Entry { values, .. }] = &self.entries[..] else { return None };
+        values.first().filter(|_| values.len() == 1)
     }
 
     /// Returns whether the key has any other type than string.

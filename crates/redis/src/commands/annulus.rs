@@ -40,18 +40,23 @@ async fn get(store: &Store<'_>, key: &Bytes, options: &[Bytes]) -> Result<Reply,
         }
     }
     let reply_bytes_max = store.limits().connection_reply_bytes_max;
-    let found = store.read(key).await?;
-    let page = Page::new(after, bytes_max, reply_bytes_max).of(found.object(), found.now_ms());
+    let (stored_key, options) = (store.stored_key(key), store.scope.consistency);
+    let found = match store.cluster() {
+        Ok(cluster) => cluster.find(stored_key, options).await?,
+        Err(_) => store.get(stored_key, options).await?.into(),
+    };
+    let now_ms = store.now_ms();
+    let page = Page::new(after, bytes_max, reply_bytes_max).of(&found, now_ms);
     let mut replies = Vec::new();
     for value in &page.values {
-        let string = string::load(store, key, &ReadResult::of_value(value, found.now_ms())).await?;
+        let string = string::load(store, key, &ReadResult::of_value(value, now_ms)).await?;
         replies.push(sibling_reply(string, value.timestamp, value.expires_at_ms));
     }
     if !page.has_more {
         replies.extend(page.deletions.iter().map(|&timestamp| sibling_reply(None, timestamp, None)));
     }
     // The type is that of the value which other commands see.
-    let kind = found.visible().map_or("none", |visible| kind_name(visible.kind));
+    let kind = found.object.visible(now_ms).map_or("none", |visible| kind_name(visible.kind));
     let mut fields =
         vec![(Reply::Word("type"), Reply::Word(kind)), (Reply::Word("siblings"), Reply::Array(replies))];
     fields.extend(bytes_max.map(|_| (Reply::Word("more"), Reply::Integer(page.has_more.into()))));

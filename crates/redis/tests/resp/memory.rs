@@ -310,7 +310,7 @@ impl CommandStore for MemoryStore {
 #[async_trait::async_trait]
 impl KeyValue for MemoryStore {
     async fn find(&self, key: Bytes, options: Consistency) -> Result<annulus_redis::store::Found, RequestError> {
-        Ok(annulus_redis::store::Found { object: self.get(key, options).await?, is_from_fallbacks: false })
+        Ok(self.get(key, options).await?.into())
     }
 
     fn try_get(&self, key: &Bytes, _: Consistency) -> Option<Object> {

@@ -84,13 +84,7 @@ impl Cluster {
             match repeatable {
                 // The outcome is known, so this attempt cannot take effect at some later time.
                 Some(timestamps) if !is_uncertain => timestamps.record_attempt_ended(),
-                None if is_uncertain => {
-                    let reason = match response {
-                        Ok(reply::Result::Failure(failure)) => failure.message,
-                        _ => format!("{} (no response; it may have executed the request)", peer.name()),
-                    };
-                    return Err(RequestError::Uncertain(reason).into());
-                }
+                None if is_uncertain => return Err(uncertain_error(response, &peer).into()),
                 _ => {}
             }
             match response {
@@ -107,6 +101,10 @@ impl Cluster {
                 }
                 Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::NotAReplica as i32 => {
                     return Err(AttemptError::Retry);
+                }
+                // The next replica might accept the write, but only because it has missed the collection.
+                Ok(reply::Result::Failure(failure)) if failure.code == failure::Code::WrongType as i32 => {
+                    return Err(RequestError::WrongType.into());
                 }
                 Ok(reply::Result::Failure(failure)) => last_error = Some(error_from_failure(failure)),
                 Err(PeerError::Overloaded) => {
@@ -151,6 +149,13 @@ fn is_outcome_unknown(response: &PeerResult) -> bool {
         Err(PeerError::Overloaded | PeerError::Down) => false,
         Ok(_) | Err(_) => true,
     }
+}
+
+fn uncertain_error(response: PeerResult, peer: &Peer) -> RequestError {
+    RequestError::Uncertain(match response {
+        Ok(reply::Result::Failure(failure)) => failure.message,
+        _ => format!("{} (no response; it may have executed the request)", peer.name()),
+    })
 }
 
 /// Sets the fields that tell the receiver which timestamp it may give a write (`Coordinate`) or a transaction (`Transact`).

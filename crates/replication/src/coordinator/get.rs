@@ -175,7 +175,7 @@ impl Coordinator {
         let installed = self.cluster.installed()?;
         let mut key_read = self.key_read(&installed, (installed.view.token(key), key), options, read_permit);
         if let Some(object) = self.read_locally(&installed, &key_read) {
-            return Ok(ReadOutcome::Object(Found { object, is_from_fallbacks: false }));
+            return Ok(ReadOutcome::Object(object.into()));
         }
         if key_read.read_permit.is_none() {
             key_read.wanted = wanted.clone();

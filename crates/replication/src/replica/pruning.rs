@@ -50,14 +50,27 @@ impl Pruning {
 impl RecentlyPruned {
     /// Repeats the recent pruning of `key`, if there was one. `merged` is the local object, merged with an incoming write.
     pub(super) fn reapply(&self, key: &[u8], merged: Object) -> Object {
-        if !self.has_entries.load(Ordering::Relaxed) {
-            return merged;
-        }
-        let pruning = self.by_key.lock().get(key).filter(|pruning| pruning.is_recent()).cloned();
-        match pruning {
+        match self.get(key) {
             Some(pruning) => pruning.apply(&merged),
             None => merged,
         }
+    }
+
+    /// Returns a client's context without the entries that were recently pruned from `local`. On a busy key, some client has always
+    /// read it before the pruning.
+    pub(super) fn remove_from(&self, key: &[u8], local: &Object, context: &Context) -> Context {
+        let Some(Pruning { entries, .. }) = self.get(key) else { return context.clone() };
+        context
+            .iter()
+            .filter(|&(actor, counter)| counter > entries.get(actor) || local.counter_of(actor) > 0)
+            .collect()
+    }
+
+    fn get(&self, key: &[u8]) -> Option<Pruning> {
+        if !self.has_entries.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.by_key.lock().get(key).filter(|pruning| pruning.is_recent()).cloned()
     }
 
     fn add(&self, key: &[u8], pruning: Pruning) {

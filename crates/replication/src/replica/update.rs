@@ -323,6 +323,18 @@ impl Replica {
         })
     }
 
+    /// Returns the part of a client's context that its write still has to apply. Fails if the write would leave a collection.
+    fn context_for_put(&self, key: &[u8], before: &Object, context: &Context) -> Result<Context, ReplicaError> {
+        let now_ms = self.now_ms();
+        if before.is_collection(now_ms) {
+            let unflushed = self.without_flushed(key, before.clone());
+            if unflushed.with_context(context).is_collection(now_ms) {
+                return Err(ReplicaError::WrongType);
+            }
+        }
+        Ok(self.recently_pruned.remove_from(key, before, context))
+    }
+
     /// Computes the object that results from a plain write, without storing it. `token` is `None` if the write is blind.
     fn apply_write(
         &self,
@@ -335,15 +347,13 @@ impl Replica {
     ) -> Result<CoordinatedWrite, ReplicaError> {
         let empty = Object::default();
         let before = stored.unwrap_or(&empty);
-        let (now_ms, is_flushed) = (self.now_ms(), self.is_flushed(key, before));
-        let (context, is_live) = match &write.causality {
-            Causality::Overwrite => (None, before.visible(now_ms).is_some()),
-            Causality::Context(context) if !is_flushed && before.keeps_collection(context, now_ms) => {
-                return Err(ReplicaError::WrongType);
-            }
-            Causality::Context(context) => (Some(context), before.is_live_at(now_ms)),
+        let context = match &write.causality {
+            Causality::Overwrite => None,
+            Causality::Context(context) => Some(self.context_for_put(key, before, context)?),
         };
-        let existed = is_live && !is_flushed;
+        let now_ms = self.now_ms();
+        let is_live = if context.is_some() { before.is_live_at(now_ms) } else { before.visible(now_ms).is_some() };
+        let existed = is_live && !self.is_flushed(key, before);
         let assigned = self.timestamp_for_write(key, before, undecided_timestamp, mode)?;
         let timestamp = assigned.or(mode.timestamp()).unwrap_or_default();
         // The write is superseded if `assigned` is `None`. If the key has an object, return it unchanged. If it has none, a flush
@@ -361,13 +371,13 @@ impl Replica {
         let value =
             Value { timestamp, expires_at_ms: write.expires_at_ms, payload: write.payload.clone(), is_overwrite };
         let actor = match token {
-            Some(token) => self.actors.actor_for_write(token, stored, context),
+            Some(token) => self.actors.actor_for_write(token, stored, context.as_ref()),
             None if is_overwrite => self.actors.new_actor().blind(),
             None => self.actors.new_actor(),
         };
         let (object, replaced) = match context {
             None => (before.overwrite(actor, value), before.context()),
-            Some(context) => (before.put(actor, context, value), context.clone()),
+            Some(context) => (before.put(actor, &context, value), context),
         };
         let (siblings, encoded) = (object.sibling_count(), object.encode());
         let is_over_limit = siblings > self.siblings_max || (siblings > 1 && encoded.len() > SIBLINGS_BYTES_MAX);

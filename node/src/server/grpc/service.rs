@@ -71,18 +71,18 @@ impl Service {
         bytes_max: Option<usize>,
     ) -> Result<GetResponse, Failure> {
         let found = self.store.find(to_stored_key(key), options).await;
-        let Found { object, is_from_fallbacks } = found.map_err(|error| Failure::of_read(&error))?;
-        let now_ms = self.store.now_ms();
+        let (found, now_ms) = (found.map_err(|error| Failure::of_read(&error))?, self.store.now_ms());
+        let Found { object, is_from_fallbacks } = &found;
         if object.is_collection(now_ms) {
             return Err(Failure::of_read(&RequestError::WrongType));
         }
-        let page = Page::new(after, bytes_max, self.siblings_bytes_max).of(&object, now_ms);
+        let page = Page::new(after, bytes_max, self.siblings_bytes_max).of(&found, now_ms);
         Ok(GetResponse {
             siblings: self.load(key, &page.values).await?,
             context: page.context.encode(),
             more: page.has_more,
             concurrent_deletion: !page.deletions.is_empty() && object.is_live_at(now_ms),
-            from_fallbacks: is_from_fallbacks,
+            from_fallbacks: *is_from_fallbacks,
         })
     }
 

@@ -104,7 +104,7 @@ impl CommandStore for TransactionStore {
 #[async_trait]
 impl KeyValue for TransactionStore {
     async fn find(&self, key: Bytes, options: Consistency) -> Result<crate::store::Found, RequestError> {
-        Ok(crate::store::Found { object: self.get(key, options).await?, is_from_fallbacks: false })
+        Ok(self.get(key, options).await?.into())
     }
 
     async fn run_on_snapshot(&self, program: &Bytes, snapshot: Snapshot) -> Result<ProgramOutcome, RequestError> {

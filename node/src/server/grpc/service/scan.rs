@@ -74,7 +74,7 @@ impl Service {
         if object.is_collection(now_ms) {
             return Ok(Vec::new());
         }
-        let values = Page::default().of(object, now_ms).values;
+        let values = Page::default().of(&object.clone().into(), now_ms).values;
         if keys_only {
             let without_value = |value: &Value| super::to_sibling(value, Bytes::new());
             return Ok(values.iter().map(without_value).collect());
