@@ -56,6 +56,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// uses a smaller cache.
 const SLOT_CACHE_BYTES_MAX: usize = 16 << 20;
 
+/// How many cancelled calls may wait on a peer's gRPC connection before it is closed. After a stall, a node reads the calls of every scan
+/// that has moved on to another replica, which exceeds the default of 20.
+const CANCELLED_CALLS_MAX: usize = 4096;
+
 /// The identity of a node.
 #[derive(Clone, Debug)]
 pub struct Identity {
@@ -378,6 +382,7 @@ async fn serve(
     let peer_router = tonic::transport::Server::builder()
         .initial_stream_window_size(Some(4 << 20))
         .initial_connection_window_size(Some(16 << 20))
+        .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MAX))
         .add_service(InterceptedService::new(peer_api, require_node_role))
         .add_service(ControlServer::new(control_service(dispatcher)).max_decoding_message_size(RING_BYTES_MAX));
     let peer_grpc = split_protocols(peer, peer_streams.clone(), clients_done.clone());

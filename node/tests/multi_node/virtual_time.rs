@@ -78,6 +78,8 @@ pub struct Network {
     pub bytes: AtomicU64,
     /// The same for each link, given as sender and receiver.
     pub bytes_by_link: Mutex<HashMap<[usize; 2], u64>>,
+    /// The sender and the receiver of each gRPC connection that has been opened.
+    pub grpc_connections: Mutex<Vec<[usize; 2]>>,
     /// The links on which messages are held back, each given as sender and receiver.
     pub cut: watch::Sender<Vec<[usize; 2]>>,
     /// The nodes whose outgoing connections are held back. Connections that other nodes open to them still work.
@@ -377,6 +379,11 @@ async fn relay(
         if bytes == 0 || !is_open || is_reset {
             return to.shutdown().await;
         }
+        network
+            .grpc_connections
+            .lock()
+            .unwrap()
+            .extend(buffer[..bytes].starts_with(b"PRI * HTTP/2").then_some(ends));
         network.messages.fetch_add(1, Relaxed);
         network.bytes.fetch_add(bytes as u64, Relaxed);
         *network.bytes_by_link.lock().unwrap().entry(ends).or_default() += bytes as u64;
