@@ -4,6 +4,7 @@ use super::cluster::with_value;
 use super::virtual_time::{START_MS, VirtualRing, command, query, random_text};
 use dynamo::object::Object;
 use redis::{RedisResult, Value};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
@@ -91,6 +92,24 @@ async fn expired_and_flushed_keys_are_absent() {
         query::<()>(&mut client, line).await;
         sleep(Duration::from_millis(60)).await;
         assert_eq!(query::<usize>(&mut client, "STRLEN key").await, 0, "{line}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_through_one_node_agree_on_expiry_whatever_the_clock_of_the_executing_replica() {
+    for offset_ms in [200, -200] {
+        let mut ring = VirtualRing::with_size(4, 16);
+        ring.clock_offsets_ms[ring.replicas(KEY)[0]].store(offset_ms, Relaxed);
+        ring.start().await;
+        let mut client = ring.client(ring.outsider(KEY)).await;
+        query::<()>(&mut client, &format!("SET key {} PX 1000", random_text(400))).await;
+        for (delay_ms, expected) in [(900, true), (200, false)] {
+            sleep(Duration::from_millis(delay_ms)).await;
+            let exists: bool = query(&mut client, "EXISTS key").await;
+            let value: Option<String> = query(&mut client, "GET key").await;
+            assert_eq!([exists, value.is_some()], [expected; 2], "the clock is {offset_ms} ms ahead");
+        }
+        ring.stop().await;
     }
 }
 

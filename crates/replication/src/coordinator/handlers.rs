@@ -95,7 +95,7 @@ impl Coordinator {
                 None => continue,
             };
             if let ([item], Some(copy), true) = (&read.items[..], last_copy, read.accepts_summary) {
-                found.summary = self.summarize(&item.key, copy, &read.command).await;
+                found.summary = self.summarize(&item.key, copy, read).await;
                 found.objects.retain(|_| found.summary.is_none());
             }
             let bytes = found.objects.iter().map(|found| found.object.len() as u64).sum();

@@ -77,6 +77,7 @@ fn random_request(rng: &mut FuzzRng) -> Request {
             accepts_lease: rng.below(2) == 0,
             accepts_summary: rng.one_in(2),
             command: random_bytes(rng),
+            now_ms: rng.number(),
             bytes_max: 0,
             items: (0..rng.below(3))
                 .map(|_| read::Item {

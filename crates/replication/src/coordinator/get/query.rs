@@ -213,7 +213,8 @@ impl QuorumRead {
                 Read { accepts_summary: true, accepts_lease: false, ..self.request() }
             }
             (Wanted::Reply(command), Role::Content) if state.first_queried.is_none() => {
-                Read { accepts_summary: true, command: command.clone(), ..self.request() }
+                let now_ms = self.cluster.replica.now_ms();
+                Read { accepts_summary: true, command: command.clone(), now_ms, ..self.request() }
             }
             _ => self.request(),
         };

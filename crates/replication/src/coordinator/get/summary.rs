@@ -8,7 +8,7 @@ use super::repair::Responses;
 use super::{QuorumRead, decode_object};
 use crate::coordinator::Coordinator;
 use crate::replica::{HashedValue, Replica, storage_key};
-use annulus_proto::v1::found::Summary;
+use annulus_proto::v1::{Read, found::Summary};
 use annulus_store::{Objects, Snapshot, is_page, placeholder_actor, referenced_collections};
 use bytes::Bytes;
 use dynamo::anti_entropy::item_hash;
@@ -71,7 +71,7 @@ impl Coordinator {
         &self,
         key: &Bytes,
         copy: HashedValue,
-        command: &Bytes,
+        Read { command, now_ms, .. }: &Read,
     ) -> Option<Summary> {
         let (replica, bytes) = (&self.cluster.replica, copy.value.len());
         if command.is_empty() {
@@ -85,8 +85,12 @@ impl Coordinator {
         }
         let objects =
             Arc::new(OneKey { replica: replica.clone(), key: key.clone(), object, page_bytes: 0.into() });
-        let write_context =
+        let mut write_context =
             replica.transaction_write_context(placeholder_actor(), &mut replica.stopped_clock(), None);
+        // The requester judges the expiry of objects that it fetches, and its clients must not see a key expire at two different times.
+        if *now_ms > 0 {
+            write_context.now_ms = *now_ms;
+        }
         let snapshot = Snapshot { objects, slot: Some(slot(key)), write_context };
         let is_slow = bytes > SMALL_BYTES_MAX || (has_pages && replica.reader().is_slow());
         let reply = Box::pin(self.transactions.run_read(command, snapshot, is_slow)).await?;
