@@ -3,6 +3,7 @@
 use super::virtual_time::{VirtualRing, command, query, random_text};
 use annulus_replication::replica::storage_key;
 use annulus_replication::storage::{Engine, Keyspace};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -97,4 +98,23 @@ async fn key_is_not_written_again_after_a_flush_while_another_key_waits() {
     let line = format!("MSET {quick} new slow new");
     tokio::join!(query::<()>(&mut writer, &line), flush);
     assert_eq!(query::<Option<String>>(&mut flusher, &format!("GET {quick}")).await, None);
+}
+
+/// Keys in one hash slot share a timestamp, but no write is acknowledged with a timestamp that is older than the request timeout.
+#[tokio::test(start_paused = true)]
+async fn command_on_many_keys_may_take_longer_than_the_request_timeout() {
+    const KEYS: usize = 3000;
+    for keys_per_slot in [2, KEYS] {
+        let mut ring = VirtualRing::with_size(4, 16);
+        ring.limits.request_timeout = Duration::from_secs(1);
+        ring.start().await;
+        let keys = Vec::from_iter((0..KEYS).map(|key| format!("{{{}}}{key}", key % (KEYS / keys_per_slot))));
+        let mut client = ring.client(ring.outsider(&keys[0])).await;
+        query::<()>(&mut client, &format!("MSET {} 1", keys.join(" 1 "))).await;
+        ring.network.latency_ms.store(50, Relaxed);
+        let started = Instant::now();
+        assert_eq!(redis::cmd("DEL").arg(&keys).query_async(&mut client).await, Ok(KEYS));
+        assert!(started.elapsed() > 2 * ring.limits.request_timeout, "the deletion is too fast for this test");
+        ring.stop().await;
+    }
 }

@@ -4,6 +4,9 @@
 //!
 //! Normally, a write whose timestamp is too old is retried with a new timestamp. A shared timestamp cannot change, because other keys
 //! may already have been written with it. The keys are therefore read first, to choose a timestamp that is later than their values.
+//!
+//! A write with an old timestamp cannot be acknowledged, so a long command takes a new one from time to time. It writes slot by slot,
+//! which divides only a slot that alone takes seconds.
 
 use super::join::join_mostly_ready;
 use super::put::{StoredWrite, WriteAttempt};
@@ -12,16 +15,23 @@ use super::timestamps::{SharedTimestamp, Timestamps};
 use super::{Cluster, Consistency, Coordinator, RequestError, Write, Written};
 use annulus_store::OPERATIONS_MAX;
 use bytes::Bytes;
+use dynamo::hlc::Hlc;
 use dynamo::object::Payload;
 use dynamo::token::slot;
 use dynamo::write::Step;
 use futures::future::{FutureExt, join};
 use futures::stream::{self, FuturesUnordered, StreamExt};
+use std::time::Duration;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 
 /// Maximum number of writes that share a request, and wait for each other.
 const GROUP_WRITES_MAX: usize = 16;
+/// The age at which a shared timestamp is replaced between two slots.
+const RENEWAL_AGE: Duration = Duration::from_millis(500);
+
+/// The position of a write in its command, and its shared timestamp if it has one.
+type PlannedWrite = (usize, Option<SharedTimestamp>);
 
 impl Coordinator {
     /// Writes distinct keys, and returns the results in the same order.
@@ -30,54 +40,75 @@ impl Coordinator {
         writes: &[(Bytes, Write)],
         options: Consistency,
     ) -> Vec<Result<Written, RequestError>> {
-        let slots: Vec<u16> = writes.iter().map(|(key, _)| slot(key)).collect();
-        let mut sorted_slots = slots.clone();
-        sorted_slots.sort_unstable();
-        // A write uses the shared timestamp if its slot occurs at least twice. Sharing also requires a data level at which a write
-        // keeps its timestamp across retries (`uses_single_timestamp`).
-        let shares_timestamp = |index: &usize| {
-            let first = sorted_slots.partition_point(|slot| *slot < slots[*index]);
-            sorted_slots.get(first + 1) == Some(&slots[*index]) && self.cluster.replica.uses_single_timestamp()
-        };
-        let sharing_keys: Vec<_> =
-            (0..writes.len()).filter(shares_timestamp).map(|index| writes[index].0.clone()).collect();
+        let replica = &self.cluster.replica;
+        // With its bits reversed, a slot is followed by one of a distant partition, which spreads the load.
+        let mut order: Vec<(u16, usize)> =
+            writes.iter().map(|(key, _)| slot(key).reverse_bits()).zip(0..).collect();
+        order.sort_unstable();
+        // Sharing requires a data level at which a write keeps its timestamp across retries.
+        let may_share = replica.uses_single_timestamp();
+        let sharing =
+            order.chunk_by(|first, second| first.0 == second.0).filter(|slot| may_share && slot.len() > 1);
+        let sharing_keys = Vec::from_iter(sharing.flatten().map(|&(_, index)| writes[index].0.clone()));
         // Boxed to keep the future small for writes that share no timestamp.
-        let shared =
-            if sharing_keys.is_empty() { None } else { Some(Box::pin(self.timestamp_after(sharing_keys)).await) };
+        let newest = if sharing_keys.is_empty() {
+            Hlc::default()
+        } else {
+            Box::pin(self.newest_timestamp(sharing_keys)).await
+        };
+        let mut shared: Option<SharedTimestamp> = None;
+        let mut plan = |position: usize| {
+            let is_same_slot = |other: usize| order.get(other).is_some_and(|other| other.0 == order[position].0);
+            let continues_slot = position > 0 && is_same_slot(position - 1);
+            let is_shared = may_share && (continues_slot || is_same_slot(position + 1));
+            let age_max = if continues_slot { replica.write_lifetime() / 2 } else { RENEWAL_AGE };
+            if is_shared && shared.is_none_or(|shared| shared.chosen_at.elapsed() > age_max) {
+                shared = Some(SharedTimestamp {
+                    chosen_at: Instant::now(),
+                    timestamp: replica.write_timestamp(newest),
+                });
+            }
+            (order[position].1, shared.filter(|_| is_shared))
+        };
         let write_group = |first: usize| {
-            let group = &writes[first..writes.len().min(first + GROUP_WRITES_MAX)];
-            self.write_group(group, options, move |index| shared.filter(|_| shares_timestamp(&(first + index))))
-                .map(move |written| (first, written))
+            let positions = first..order.len().min(first + GROUP_WRITES_MAX);
+            self.write_group(writes, positions.map(&mut plan).collect(), options)
         };
         let firsts = stream::iter((0..writes.len()).step_by(GROUP_WRITES_MAX));
-        let groups = firsts.map(write_group).buffer_unordered(OPERATIONS_MAX / GROUP_WRITES_MAX).collect().await;
-        in_order(groups).flatten().collect()
+        let mut results: Vec<_> =
+            firsts.map(write_group).buffer_unordered(OPERATIONS_MAX / GROUP_WRITES_MAX).concat().await;
+        results.sort_unstable_by_key(|(index, _)| *index);
+        results.into_iter().map(|(_, result)| result).collect()
     }
 
     /// Stores the writes that this node can coordinate immediately, and replicates them together. Each write then completes on its own.
     async fn write_group(
         &self,
         writes: &[(Bytes, Write)],
+        group: Vec<PlannedWrite>,
         options: Consistency,
-        shared_timestamp: impl Fn(usize) -> Option<SharedTimestamp>,
-    ) -> Vec<Result<Written, RequestError>> {
+    ) -> Vec<(usize, Result<Written, RequestError>)> {
         let Cluster { replica, peers, ring, .. } = &*self.cluster;
         // Deletions take other steps, a sick node forwards its writes, and a full commit queue makes each of them wait.
-        let may_group = writes[0].1.payload != Payload::Tombstone
+        let may_group = writes[group[0].0].1.payload != Payload::Tombstone
             && !peers.diagnosis().is_dispensable
             && !replica.committer().has_backlog();
-        replica.prefetch(writes.iter().map(|(key, _)| key).filter(|_| may_group)).await;
+        replica.prefetch(group.iter().map(|(index, _)| &writes[*index].0).filter(|_| may_group)).await;
         replica.wall.settled().await;
-        let Some(installed) = &ring.load() else { return vec![Err(RequestError::NoRing); writes.len()] };
+        let Some(installed) = &ring.load() else {
+            return group.iter().map(|(index, _)| (*index, Err(RequestError::NoRing))).collect();
+        };
         let mark = replica.wall.mark();
-        let timestamps: Vec<_> = (0..writes.len())
-            .map(|index| Timestamps::new(replica, &writes[index].1.payload, shared_timestamp(index)))
+        let timestamps: Vec<_> = group
+            .iter()
+            .map(|&(index, shared)| Timestamps::new(replica, &writes[index].1.payload, shared))
             .collect();
-        let (mut grouped, others) = (Vec::with_capacity(writes.len()), FuturesUnordered::new());
+        let (mut grouped, others) = (Vec::with_capacity(group.len()), FuturesUnordered::new());
         let complete = |index: usize, attempt, stored| {
             WriteAttempt::complete(attempt, mark, stored).map(move |written| (index, written))
         };
-        for (index, ((key, write), timestamps)) in writes.iter().zip(&timestamps).enumerate() {
+        for (&(index, _), timestamps) in group.iter().zip(&timestamps) {
+            let (key, write) = &writes[index];
             let attempt = WriteAttempt {
                 coordinator: self,
                 installed,
@@ -102,12 +133,12 @@ impl Coordinator {
         };
         let (others, mut written) = join(others.collect::<Vec<_>>(), grouped).await;
         written.extend(others);
-        in_order(written).collect()
+        written
     }
 
-    /// Reads the keys from a majority of their replicas, and returns a timestamp that is later than all values found. Keys that
+    /// Reads the keys from a majority of their replicas, and returns the latest timestamp of the values found. Keys that
     /// cannot be read in time are ignored, so that writes stay available. For those keys, only the clock orders the writes.
-    async fn timestamp_after(&self, keys: Vec<Bytes>) -> SharedTimestamp {
+    async fn newest_timestamp(&self, keys: Vec<Bytes>) -> Hlc {
         let majority = self.cluster.ring.with_current(|installed| installed.view.ring().quorums.n / 2 + 1);
         let (options, mut newest) = (Consistency { read: majority, ..Consistency::default() }, None);
         for keys in keys.chunks(OPERATIONS_MAX) {
@@ -115,8 +146,7 @@ impl Coordinator {
             let Ok(objects) = read.await else { break };
             newest = objects.iter().flatten().map(|object| object.max_timestamp()).fold(newest, Ord::max);
         }
-        let chosen_at = Instant::now();
-        SharedTimestamp { timestamp: self.cluster.replica.write_timestamp(newest.unwrap_or_default()), chosen_at }
+        newest.unwrap_or_default()
     }
 }
 
@@ -125,9 +155,4 @@ fn store_immediately(attempt: WriteAttempt<'_>) -> Option<StoredWrite<'_>> {
     attempt.check_size().ok()?;
     let Step::Store(on_claim) = attempt.first_step() else { return None };
     unconstrained(attempt.store_write(attempt.timestamps.local_mode(), on_claim)).now_or_never()?.ok()?
-}
-
-fn in_order<T>(mut numbered: Vec<(usize, T)>) -> impl Iterator<Item = T> {
-    numbered.sort_unstable_by_key(|(index, _)| *index);
-    numbered.into_iter().map(|(_, item)| item)
 }
