@@ -274,3 +274,29 @@ fn siblings_of_any_number_of_actors_can_be_merged() {
     }
     assert_eq!(sibling_texts(&object), ["merged"]);
 }
+
+#[test]
+fn large_object_drops_only_the_plain_overwrites_that_have_lost() {
+    let overwrite = |text, timestamp| Value { is_overwrite: true, ..value(text, timestamp) };
+    let blind = |actor, value| Object::default().overwrite(actor, value);
+    let lost = blind(Actor { birth: 2, ..A }, overwrite("lost", 2));
+    // An actor's overwrite cannot be replaced without its earlier put.
+    let both = blind(A, value("put", 1)).put(A, &Context::default(), overwrite("after put", 3));
+    let page = blind(Actor::for_transactions(1 << 63, 1), overwrite("page", 4));
+    let small = lost.merge(&both).merge(&page).merge(&blind(B, overwrite("winner", 5)));
+    assert_eq!(small.clone().without_lost_overwrites(), small);
+
+    let padding = Value { payload: Payload::Bytes(vec![b'z'; 100_000].into()), ..value("", 1) };
+    let large = small.merge(&blind(Actor { birth: 2, ..B }, padding));
+    let pruned = large.clone().without_lost_overwrites();
+    assert_eq!(sibling_texts(&pruned)[..4], ["after put", "page", "put", "winner"]);
+    assert!(pruned.current_siblings().eq(large.current_siblings()) && pruned.context() == large.context());
+    assert!(pruned.merge(&large) == pruned && lost.merge(&pruned) == pruned, "a late copy revives nothing");
+
+    let [first, second] =
+        [1, 2].map(|birth| blind(Actor { incarnation: 1 << 63, birth }.blind(), overwrite("blind", birth + 1)));
+    let hidden = large.merge(&first).merge(&second);
+    let pruned = hidden.clone().without_lost_overwrites();
+    assert_eq!(pruned.siblings().filter(|(dot, _)| dot.actor.is_blind()).count(), 1);
+    assert!(pruned.current_siblings().eq(hidden.current_siblings()), "the puts stay hidden");
+}

@@ -7,11 +7,42 @@
 //!
 //! The entry of each replica's newest actor is always kept. The replica may write as that actor again, and then needs its counter.
 //! One entry of a transaction is kept too, because `WATCH` relies on the object to stay [claimed](Object::claimed).
+//!
+//! Overwrites that have lost to a later one are pruned too, but need no proof, because their entries stay.
 
-use super::Context;
 use super::siblings::{Entry, Object};
+use super::{Context, Value};
+
+/// An object up to this size keeps the overwrites that have lost, so that replicas are equal after the same writes in any order.
+const UNPRUNED_BYTES_MAX: usize = 64 << 10;
 
 impl Object {
+    /// Replaces the plain overwrites that have lost to a later overwrite, if the object is large. No client can read them, but they
+    /// pile up while writes are coordinated without a copy of the key.
+    ///
+    /// The result is a later state of the object, as if the winner had seen them, so replicas still converge. The values of
+    /// transactions stay, because a collection finds the right version of a page by its hash.
+    #[must_use]
+    pub fn without_lost_overwrites(mut self) -> Self {
+        if self.sibling_count() < 2 || self.encoded_len() <= UNPRUNED_BYTES_MAX {
+            return self;
+        }
+        let overwrites = || self.siblings().filter(|(_, value)| value.is_overwrite);
+        let latest = overwrites().map(|(_, value)| value.timestamp).max();
+        let latest_blind =
+            overwrites().filter(|(dot, _)| dot.actor.is_blind()).map(|(_, value)| value.timestamp).max();
+        for entry in self.entries.iter_mut().filter(|entry| !entry.actor.is_transactional()) {
+            // The latest blind overwrite stays even if it has lost, because it hides earlier puts.
+            let winner = if entry.actor.is_blind() { latest_blind } else { latest };
+            let has_lost = |value: &Value| value.is_overwrite && Some(value.timestamp) < winner;
+            // Only an actor's oldest values can be replaced, and they come last.
+            while entry.values.last().is_some_and(has_lost) {
+                entry.values.pop();
+            }
+        }
+        self
+    }
+
     /// Returns the number of obsolete entries, plus the number of tallies that predate the key's last overwrite (`replaced_at`). A
     /// *tally* is the sum of one actor's increments, such as `INCR`, in the legacy format.
     #[must_use]

@@ -151,7 +151,7 @@ impl Hints {
                 return Ok((Some(incoming), ()));
             };
             let local = Object::decode(current.clone())?;
-            let merged = local.merge(&Object::decode(incoming)?);
+            let merged = local.merge(&Object::decode(incoming)?).without_lost_overwrites();
             if merged == local {
                 return Ok((None, ()));
             }

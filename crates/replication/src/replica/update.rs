@@ -178,7 +178,7 @@ impl Replica {
             merged = changed.0.unwrap_or(merged);
         }
         // The merge may have restored version vector entries that were recently pruned, so prune them again.
-        merged = self.recently_pruned.reapply(key, merged);
+        merged = self.recently_pruned.reapply(key, merged).without_lost_overwrites();
         if merged == local {
             return Ok(None);
         }

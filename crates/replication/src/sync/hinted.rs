@@ -149,6 +149,7 @@ impl HintedHandoff {
     /// Sends the hint's object to all its [`receivers`]. If any receiver fails to store the object, the hint remains for a later pass.
     async fn deliver(&self, installed: &InstalledRing, target: Uuid, hint: &StoredHint) -> Handoff {
         let mut handoff = Handoff { is_complete: true, bytes: 0 };
+        let hint = &without_lost_overwrites(hint);
         for receiver in receivers(installed, target, hint) {
             if !self.is_reachable(installed, receiver) || !self.store_at(installed, receiver, hint).await {
                 handoff.is_complete = false;
@@ -170,6 +171,13 @@ impl HintedHandoff {
         let request = peer.request(hint.key.clone(), placement_epoch, Operation::Store(hint.object.clone()));
         matches!(tokio::time::timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(reply::Result::Stored(_))))
     }
+}
+
+/// Prunes a hint that version 0.9.0 or earlier has stored, which may be too large for a receiver of such a version.
+fn without_lost_overwrites(hint: &StoredHint) -> StoredHint {
+    let pruned = Object::decode(hint.object.clone()).map(Object::without_lost_overwrites).ok();
+    let pruned = pruned.filter(|pruned| pruned.encoded_len() < hint.object.len());
+    StoredHint { object: pruned.map_or_else(|| hint.object.clone(), |pruned| pruned.encode()), ..hint.clone() }
 }
 
 /// Returns the time of the latest write in the hint's object, in milliseconds since 1970.
