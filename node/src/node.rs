@@ -20,7 +20,9 @@ use annulus_replication::clock::SystemClock;
 use annulus_replication::coordinator::{self, Coordinator};
 use annulus_replication::fault_injection;
 use annulus_replication::net::{self, Connector, Incoming};
-use annulus_replication::peers::{Clients, FRAME_BYTES_MAX, PeerService, Peers, split_protocols};
+use annulus_replication::peers::{
+    Clients, FRAME_BYTES_MAX, MESSAGE_BYTES_MAX, PeerService, Peers, split_protocols,
+};
 use annulus_replication::replica::{self, Overlay, Overlays, READ_LEASE_TERM, Replica};
 use annulus_replication::ring_state::RingState;
 use annulus_replication::storage::{ActorIds, Committer, DiskMetrics, Engine, EngineError, Keyspace};
@@ -378,7 +380,7 @@ async fn serve(
     let peer_streams = PeerService::new(parts.peers.clone(), store.clone());
     let peer_api = PeerServer::new(BulkService::new(parts))
         .max_decoding_message_size(FRAME_BYTES_MAX)
-        .max_encoding_message_size(FRAME_BYTES_MAX);
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let peer_router = tonic::transport::Server::builder()
         .initial_stream_window_size(Some(4 << 20))
         .initial_connection_window_size(Some(16 << 20))

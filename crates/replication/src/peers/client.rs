@@ -6,7 +6,7 @@
 
 use super::Peers;
 use super::caller::PeerClock;
-use super::frames::{FrameError, FrameReader, FrameWriter, handshake_frame, ring_frame};
+use super::frames::{FrameError, FrameReader, FrameWriter, Received, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, PeerHealth, SUSPECTED_AFTER};
 use super::pending::{
     NOTICE_ID, OutstandingBytes, PeerResult, Pending, PendingRequests, has_prompt_reply, is_write, request_bytes,
@@ -85,6 +85,8 @@ pub struct Peer {
     hello: parking_lot::Mutex<Hello>,
     /// Whether the peer is shutting down. It replies to outstanding requests, and is sent no new ones.
     leaving: AtomicBool,
+    /// Whether a long frame is arriving from the peer.
+    is_sending_parts: AtomicBool,
     pub(super) health: PeerHealth,
     /// What the peer has reported about itself.
     pub(super) standing: parking_lot::Mutex<Standing>,
@@ -119,6 +121,7 @@ impl Peer {
             has_stream: AtomicBool::new(false),
             hello: parking_lot::Mutex::default(),
             leaving: AtomicBool::new(false),
+            is_sending_parts: AtomicBool::new(false),
             health: PeerHealth::new(),
             standing: parking_lot::Mutex::default(),
             delay_ms: AtomicU32::new(0),
@@ -176,6 +179,11 @@ impl Peer {
 
     pub(super) fn has_stream(&self) -> bool {
         self.has_stream.load(Ordering::Acquire)
+    }
+
+    /// Whether replies are late because a long one is still arriving.
+    pub(crate) fn is_sending_parts(&self) -> bool {
+        self.has_stream() && self.is_sending_parts.load(Ordering::Relaxed)
     }
 
     /// Whether there is no stream, and requests stopped waiting for one at least this long ago.
@@ -475,6 +483,8 @@ async fn handshake(peer: &Peer, peers: &Peers, io: BoxedIo) -> Result<Stream, St
     let first = incoming.next().await?.ok_or(StreamError::Ended)?;
     peer.clock.restart(&first);
     let hello = first.hello.ok_or(StreamError::NoHello)?;
+    incoming.negotiate(&hello);
+    outgoing.negotiate(&hello);
     let incarnation = uuid_from("incarnation", &hello.incarnation).map_err(|_| StreamError::NoHello)?;
     if incarnation != peer.incarnation {
         return Err(StreamError::OtherIncarnation(incarnation));
@@ -511,7 +521,7 @@ async fn send_frames<W: AsyncWrite + Unpin>(
             () = heartbeats.next(|| peer.health.outstanding_since().is_some()) => {}
         }
         frame.epoch = frame.epoch.max(peers.ring.epoch());
-        outgoing.add(&frame)?;
+        outgoing.add_requests(frame)?.into_iter().for_each(|failure| peer.dispatch_reply(failure));
         // Requests that queue up while the socket is full go out as one batch.
         outgoing.flush().await?;
     }
@@ -526,13 +536,15 @@ async fn receive_frames<R: AsyncRead + Unpin>(
 ) -> Result<(), StreamError> {
     let mut idle_timeout = IdleTimeout::new(idle_mode);
     loop {
-        let frame = tokio::select! {
+        let received = tokio::select! {
             biased;
-            frame = incoming.next() => frame?.ok_or(StreamError::Ended)?,
+            received = incoming.receive() => received?.ok_or(StreamError::Ended)?,
             () = idle_timeout.expired(|| peer.health.outstanding_since()) => return Err(StreamError::Silent),
         };
         idle_timeout.record_message();
         peer.health.record_message();
+        peer.is_sending_parts.store(matches!(received, Received::Part), Ordering::Relaxed);
+        let Received::Frame(frame) = received else { continue };
         peer.clock.observe(&frame);
         peer.delay_ms.store(frame.delay_ms, Ordering::Relaxed);
         peer.is_saturated.store(frame.is_saturated, Ordering::Relaxed);

@@ -4,7 +4,7 @@
 //! request's placement epoch.
 
 use super::caller::{Caller, Inbound};
-use super::frames::{FrameReader, FrameWriter, handshake_frame, ring_frame};
+use super::frames::{FrameReader, FrameWriter, Received, handshake_frame, ring_frame};
 use super::health::{HEARTBEAT_INTERVAL, IdleMode, IdleTimeout, SILENCE_MAX};
 use super::pending::{BATCH_BYTES_MAX, NOTICE_ID, is_write};
 use super::write_budget::WriteBudget;
@@ -101,6 +101,9 @@ impl PeerService {
         }
         let closed = self.register_stream(sender);
         let hello = handshake.hello.unwrap_or_default();
+        let mut writer = FrameWriter::new(writer);
+        writer.negotiate(&hello);
+        incoming.negotiate(&hello);
         self.handler.stream_opened(sender, hello.run, closed.clone());
         let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
         let session = Session {
@@ -131,7 +134,7 @@ impl PeerService {
             delay_ms: self.peers.delay_ms.load(Relaxed),
             ..frame
         };
-        if let Err(error) = FrameWriter::new(writer).write_all(outgoing, complete).await {
+        if let Err(error) = writer.write_all(outgoing, complete).await {
             tracing::debug!(%error, "peer stream failed");
         }
     }
@@ -218,17 +221,18 @@ impl Session {
         let (budget, outstanding) = (WriteBudget::new(session.peers.clone()), Arc::new(()));
         let mut heartbeats = session.peers.ticker.ticks(HEARTBEAT_INTERVAL, idle_mode.heartbeat_interval());
         let (stream_started, mut idle_timeout) = (Instant::now(), IdleTimeout::new(idle_mode));
-        let has_outstanding = || Arc::strong_count(&outstanding) > 1;
+        let mut is_receiving_parts = false;
         loop {
-            let mut frame = tokio::select! {
+            let has_outstanding = || is_receiving_parts || Arc::strong_count(&outstanding) > 1;
+            let received = tokio::select! {
                 biased;
                 // Heartbeats use the short interval while the closure returns true.
                 () = heartbeats.next(|| has_outstanding() || session.has_older_ring()) => {
                     session.send_heartbeat();
                     continue;
                 }
-                message = incoming.next() => match message {
-                    Ok(Some(frame)) => frame,
+                message = incoming.receive() => match message {
+                    Ok(Some(received)) => received,
                     Ok(None) | Err(_) => return,
                 },
                 // Close the stream if the sender has been silent for too long. If only the inbound direction were broken, the
@@ -238,6 +242,11 @@ impl Session {
                 // message, whichever is later. Every request arrives in a message, so `stream_started` can stand in for that time.
                 () = idle_timeout.expired(|| has_outstanding().then_some(stream_started)) => return,
                 () = session.inbound.closed.cancelled() => return,
+            };
+            is_receiving_parts = matches!(received, Received::Part);
+            let Received::Frame(mut frame) = received else {
+                idle_timeout.record_message();
+                continue;
             };
             session.sync_ring(&mut frame).await;
             if frame.requests.is_empty() {

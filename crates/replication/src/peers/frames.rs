@@ -3,10 +3,13 @@
 //!
 //! A peer stream shares its port with gRPC, and is recognized by its first bytes. It does not use HTTP/2: it needs none of HTTP/2's
 //! flow control, streams and framing, and they would cost more than all other processing of a small message.
+//!
+//! An object may have any number of siblings, so a frame with a single request or reply may be very long. The reader reports its
+//! *parts* as they arrive, because no heartbeat can overtake it.
 
 use crate::ring_state::{InstalledRing, RingState};
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::{Failure, Frame, Hello, failure, reply};
+use annulus_proto::v1::{Failure, Frame, Hello, Reply, failure, reply};
 use bytes::{Buf, BufMut, BytesMut};
 use prost::Message;
 use std::io;
@@ -19,8 +22,12 @@ use uuid::Uuid;
 /// The first bytes of a peer stream, which differ from the HTTP/2 preface. The last byte is the protocol version.
 pub(super) const PREFACE: [u8; 8] = *b"annulus\x02";
 
-/// Maximum size of a frame from a peer.
+/// Maximum size of a frame with several requests or replies, and of any message for version 0.9.0 or earlier.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of any other message between nodes. The storage engine holds no larger object either.
+pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
+/// Size of a part.
+const PART_BYTES: usize = 1 << 20;
 const LENGTH_BYTES: usize = 4;
 /// Buffer space for one read, in bytes.
 const READ_BYTES: usize = 64 << 10;
@@ -32,7 +39,7 @@ const WRITE_BYTES_MAX: usize = 1 << 20;
 /// A write buffer that has grown beyond this many bytes is freed after the next flush.
 const RETAINED_BYTES_MAX: usize = 4 << 20;
 /// Timeout for writing replies to a peer that does not read them. Without it, the requests of a vanished host would stay in flight
-/// until TCP detects the failure, which takes many minutes.
+/// until TCP detects the failure, which takes many minutes. It applies to each `FRAME_BYTES_MAX`.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a frame could not be read or written. The stream is unusable afterwards, unless `FrameWriter::add` failed.
@@ -61,6 +68,7 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         receiver: uuid_bytes(receiver),
         supports_gc_lead: true,
         supports_slow_heartbeats: true,
+        supports_large_frames: true,
         supports_wait_queues: true,
         supports_change_subscriptions: true,
         supports_occupied_slots: true,
@@ -94,16 +102,44 @@ pub(super) fn ring_frame(ring: &RingState) -> Frame {
     ring.load().map(frame).unwrap_or_default()
 }
 
+/// Returns the maximum size of a frame on a stream, given the peer's handshake.
+fn frame_bytes_max(hello: &Hello) -> usize {
+    if hello.supports_large_frames { MESSAGE_BYTES_MAX } else { FRAME_BYTES_MAX }
+}
+
+/// Returns the reply that replaces a request or reply that is too long for the peer, so that it does not close the stream.
+fn too_long(id: u64, code: failure::Code, bytes: usize) -> Reply {
+    let message = format!("a message has {bytes} bytes; nodes up to version 0.9.0 accept {FRAME_BYTES_MAX}");
+    let failure = Failure { code: code as i32, message, ..Failure::default() };
+    Reply { id, result: Some(reply::Result::Failure(failure)) }
+}
+
+/// Progress on a stream.
+#[expect(clippy::large_enum_variant, reason = "nearly all are frames")]
+pub(super) enum Received {
+    Frame(Frame),
+    /// Another part of a long frame has arrived.
+    Part,
+}
+
 /// Reads frames. Their byte fields are slices of the read buffer.
 pub(super) struct FrameReader<R> {
     io: R,
     buffer: BytesMut,
+    bytes_max: usize,
+    /// The parts of the incomplete frame that have been reported.
+    parts: usize,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Creates a reader for a stream whose preface has been consumed.
     pub(super) fn new(io: R) -> Self {
-        Self { io, buffer: BytesMut::new() }
+        Self { io, buffer: BytesMut::new(), bytes_max: FRAME_BYTES_MAX, parts: 0 }
+    }
+
+    /// Applies the peer's handshake.
+    pub(super) fn negotiate(&mut self, hello: &Hello) {
+        self.bytes_max = frame_bytes_max(hello);
     }
 
     /// Returns the next frame, or `None` if the peer has closed the stream. Cancel-safe: no data is lost if the future is
@@ -113,20 +149,33 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Fails with a [`FrameError`] if the socket fails or the frame is invalid.
     pub(super) async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
+            match self.receive().await? {
+                Some(Received::Frame(frame)) => return Ok(Some(frame)),
+                Some(Received::Part) => {}
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Like [`Self::next`], but also reports parts.
+    pub(super) async fn receive(&mut self) -> Result<Option<Received>, FrameError> {
+        loop {
             let read_size = match self.buffer.first_chunk::<LENGTH_BYTES>() {
                 None => READ_BYTES,
                 Some(length) => {
                     let bytes = u32::from_be_bytes(*length) as usize;
-                    if bytes > FRAME_BYTES_MAX {
+                    if bytes > self.bytes_max {
                         return Err(FrameError::Length { bytes });
                     }
-                    if let Some(missing) = (LENGTH_BYTES + bytes).checked_sub(self.buffer.len()).filter(|n| *n > 0)
-                    {
-                        missing.clamp(READ_BYTES, RESERVE_BYTES_MAX)
-                    } else {
-                        self.buffer.advance(LENGTH_BYTES);
-                        return Ok(Some(Frame::decode(self.buffer.split_to(bytes).freeze())?));
+                    let missing = (LENGTH_BYTES + bytes).saturating_sub(self.buffer.len());
+                    if missing == 0 {
+                        return Ok(Some(Received::Frame(self.take_frame(bytes)?)));
                     }
+                    if self.buffer.len() / PART_BYTES > self.parts {
+                        self.parts = self.buffer.len() / PART_BYTES;
+                        return Ok(Some(Received::Part));
+                    }
+                    missing.clamp(READ_BYTES, RESERVE_BYTES_MAX)
                 }
             };
             if self.buffer.capacity() - self.buffer.len() < read_size / 4 {
@@ -141,18 +190,35 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             }
         }
     }
+
+    fn take_frame(&mut self, bytes: usize) -> Result<Frame, prost::DecodeError> {
+        self.buffer.advance(LENGTH_BYTES);
+        let encoded = self.buffer.split_to(bytes).freeze();
+        if bytes > FRAME_BYTES_MAX {
+            // The stream would otherwise retain the allocation.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        self.parts = 0;
+        Frame::decode(encoded)
+    }
 }
 
 /// Writes frames.
 pub(super) struct FrameWriter<W> {
     io: W,
     buffer: BytesMut,
+    bytes_max: usize,
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Creates a writer. The side that opened the connection must call `write_preface` first.
     pub(super) fn new(io: W) -> Self {
-        Self { io, buffer: BytesMut::new() }
+        Self { io, buffer: BytesMut::new(), bytes_max: FRAME_BYTES_MAX }
+    }
+
+    /// Applies the peer's handshake.
+    pub(super) fn negotiate(&mut self, hello: &Hello) {
+        self.bytes_max = frame_bytes_max(hello);
     }
 
     /// Appends the preface to the write buffer. Call it before adding the first frame.
@@ -166,9 +232,12 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Fails if the frame is too long, and then appends nothing.
     pub(super) fn add(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let bytes = frame.encoded_len();
-        let length = u32::try_from(bytes).ok().filter(|_| bytes <= FRAME_BYTES_MAX);
+        let bytes_max =
+            if frame.requests.len() + frame.replies.len() > 1 { FRAME_BYTES_MAX } else { self.bytes_max };
+        let length =
+            u32::try_from(bytes).ok().filter(|_| bytes <= bytes_max).ok_or(FrameError::Length { bytes })?;
         self.buffer.reserve(LENGTH_BYTES + bytes);
-        self.buffer.put_u32(length.ok_or(FrameError::Length { bytes })?);
+        self.buffer.put_u32(length);
         frame.encode_raw(&mut self.buffer);
         Ok(())
     }
@@ -178,16 +247,36 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// # Errors
     /// Fails if the socket fails.
     pub(super) async fn flush(&mut self) -> Result<(), FrameError> {
+        // Writing reduces the buffer's capacity, but not its allocation.
+        let is_oversized = self.buffer.len() > FRAME_BYTES_MAX;
         self.io.write_all_buf(&mut self.buffer).await?;
         self.io.flush().await?;
-        if self.buffer.capacity() > RETAINED_BYTES_MAX {
+        if is_oversized || self.buffer.capacity() > RETAINED_BYTES_MAX {
             self.buffer = BytesMut::new();
         }
         Ok(())
     }
 
-    /// Appends a frame of replies, and splits it if it is too long. A single reply that is too long is replaced by a failure, so
-    /// that it does not close the stream and fail the other requests.
+    /// Appends a frame of requests, and splits it if it is too long. Returns a failure for each request that is too long on its own.
+    ///
+    /// # Errors
+    /// Fails if the frame is too long without requests.
+    pub(super) fn add_requests(&mut self, mut frame: Frame) -> Result<Vec<Reply>, FrameError> {
+        let added = self.add(&frame);
+        match (&added, &frame.requests[..]) {
+            (&Err(FrameError::Length { bytes }), [request]) => {
+                Ok(vec![too_long(request.id, failure::Code::Invalid, bytes)])
+            }
+            (Err(FrameError::Length { .. }), [_, ..]) => {
+                let requests = frame.requests.split_off(frame.requests.len() / 2);
+                let rest = Frame { requests, ..frame.clone() };
+                Ok([self.add_requests(frame)?, self.add_requests(rest)?].concat())
+            }
+            _ => added.map(|()| Vec::new()),
+        }
+    }
+
+    /// Appends a frame of replies, and splits it if it is too long. A reply that is too long on its own is replaced by a failure.
     fn add_replies(&mut self, mut frame: Frame) -> Result<(), FrameError> {
         let added = self.add(&frame);
         let Err(FrameError::Length { bytes }) = added else { return added };
@@ -199,9 +288,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
             return self.add_replies(rest);
         }
         let Some(reply) = frame.replies.first_mut() else { return added };
-        let message = format!("the response has {bytes} bytes; the limit is {FRAME_BYTES_MAX}");
-        let failure = Failure { code: failure::Code::Unknown as i32, message, ..Failure::default() };
-        reply.result = Some(reply::Result::Failure(failure));
+        *reply = too_long(reply.id, failure::Code::Unknown, bytes);
         self.add(&frame)
     }
 
@@ -221,7 +308,8 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
                 let Ok(frame) = frames.try_recv() else { break };
                 self.add_replies(complete(frame))?;
             }
-            let written = tokio::time::timeout(WRITE_TIMEOUT, self.flush()).await;
+            let periods = u32::try_from(self.buffer.len() / FRAME_BYTES_MAX + 1).unwrap_or(u32::MAX);
+            let written = tokio::time::timeout(WRITE_TIMEOUT * periods, self.flush()).await;
             written.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         }
         Ok(())
@@ -231,7 +319,7 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use annulus_proto::v1::{Reply, reply};
+    use annulus_proto::v1::Request;
     use bytes::Bytes;
 
     /// Returns a frame with one reply, whose payload has this many bytes.
@@ -278,6 +366,26 @@ mod tests {
         assert!(replies.iter().map(|reply| reply.id).eq(1..=6));
         let failed = |reply: &Reply| matches!(reply.result, Some(reply::Result::Failure(_)));
         assert!(replies.iter().all(|reply| failed(reply) == (reply.id == 5)));
+    }
+
+    #[tokio::test]
+    async fn oversized_request_fails_alone_unless_the_peer_supports_it() {
+        let request = |(id, bytes)| Request { id, key: vec![0; bytes].into(), ..Request::default() };
+        let requests = Vec::from([(1, 1), (2, FRAME_BYTES_MAX), (3, 1)].map(request));
+        for (supports_large_frames, sent, failed) in [(true, &[1, 2, 3][..], &[][..]), (false, &[1, 3], &[2])] {
+            let (hello, mut wire) = (Hello { supports_large_frames, ..Hello::default() }, Vec::new());
+            let mut writer = FrameWriter::new(&mut wire);
+            writer.negotiate(&hello);
+            let failures = writer.add_requests(Frame { requests: requests.clone(), ..Frame::default() }).unwrap();
+            writer.flush().await.unwrap();
+            let (mut reader, mut received) = (FrameReader::new(&wire[..]), Vec::new());
+            reader.negotiate(&hello);
+            while let Some(frame) = reader.next().await.unwrap() {
+                received.extend(frame.requests.iter().map(|request| request.id));
+            }
+            assert_eq!(received, sent);
+            assert!(failures.iter().map(|failure| &failure.id).eq(failed));
+        }
     }
 
     #[tokio::test]

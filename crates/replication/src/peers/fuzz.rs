@@ -177,6 +177,7 @@ fn random_frame(rng: &mut FuzzRng) -> Frame {
             supports_read_clock: rng.one_in(2),
             supports_ranking: rng.one_in(2),
             supports_slow_heartbeats: rng.one_in(2),
+            supports_large_frames: rng.one_in(2),
             supports_patches: rng.one_in(2),
             supports_has_subscribers: rng.one_in(2),
             supports_hot_keys: rng.one_in(2),

@@ -30,7 +30,7 @@ pub(crate) use client::RESENDS_MAX;
 pub use client::{Peer, PeerError};
 pub use clocks::{ClockReading, ClockStatus};
 pub use exchange::{Handled, PeerService, RequestHandler};
-pub use frames::FRAME_BYTES_MAX;
+pub use frames::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX};
 pub use health::PeerHealth;
 pub use incoming::split_protocols;
 pub use load::Clients;
@@ -237,7 +237,7 @@ impl Peers {
     pub async fn client(&self, index: MemberIndex) -> Result<(PeerClient<Channel>, Uuid), CallError> {
         let (channel, incarnation) = self.bulk_channel(index).await?;
         let client = PeerClient::new(channel)
-            .max_decoding_message_size(FRAME_BYTES_MAX)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(FRAME_BYTES_MAX);
         Ok((client, incarnation))
     }

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxBuildHasher;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -19,6 +19,8 @@ const BATCH_REQUESTS_MAX: usize = 512;
 pub(super) const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The approximate memory of each write in a `StoreAll`, in addition to its data. The limit on requests does not bound their number.
 const GROUPED_WRITE_BYTES: usize = 512;
+/// A request is *oversized* if it exceeds the limit for all outstanding requests divided by this.
+const OVERSIZED_DIVISOR: usize = 4;
 /// The ID of every notice.
 pub(super) const NOTICE_ID: u64 = 0;
 /// How long a notice waits to share a frame. It may delay reads on the peer by as much.
@@ -102,33 +104,43 @@ pub(super) struct OutstandingBytes {
     total: Arc<AtomicUsize>,
     /// The limit on `total`.
     bytes_max: usize,
+    /// Whether this peer has an oversized request that is not counted.
+    has_uncounted: AtomicBool,
 }
 
 /// The reserved bytes of one request, which are released on drop.
 pub(super) struct Reservation {
     counter: Arc<OutstandingBytes>,
-    bytes: usize,
+    /// `None` if the request is not counted.
+    bytes: Option<usize>,
 }
 
 impl OutstandingBytes {
     /// Creates the counter for a peer with no pending requests. `bytes_max` is the limit for all peers together.
     pub(super) fn new(total: Arc<AtomicUsize>, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { peer: AtomicUsize::new(0), total, bytes_max })
+        Arc::new(Self { peer: AtomicUsize::new(0), total, bytes_max, has_uncounted: AtomicBool::new(false) })
     }
 
     /// Reserves the bytes of a request, or returns `None` if they exceed the limit. This peer's bytes, including the request,
     /// must not exceed the bytes that are still free. A slow peer therefore gets at most about half of `bytes_max`, and cannot starve
-    /// the other peers. A peer with no pending requests may be sent a request of any size. `share` returns the part of the free
-    /// bytes that this request may use.
+    /// the other peers. A peer with no pending requests may exceed the limit. `share` returns the part of the free bytes that this
+    /// request may use.
+    ///
+    /// One oversized request for each peer is not counted. It would never fit on a busy stream, and would shut out all others.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize, share: fn(usize) -> usize) -> Option<Reservation> {
-        let peer_bytes = self.peer.load(Relaxed);
+        let is_oversized = bytes > self.bytes_max / OVERSIZED_DIVISOR;
+        if is_oversized && !self.has_uncounted.swap(true, Relaxed) {
+            return Some(Reservation { counter: self.clone(), bytes: None });
+        }
+        // A second oversized request must fit together with the first, which is assumed to have the same size.
+        let peer_bytes = self.peer.load(Relaxed) + if is_oversized { bytes } else { 0 };
         let free = self.bytes_max.saturating_sub(self.total.load(Relaxed));
         if peer_bytes > 0 && peer_bytes + bytes > share(free) {
             return None;
         }
         self.peer.fetch_add(bytes, Relaxed);
         self.total.fetch_add(bytes, Relaxed);
-        Some(Reservation { counter: self.clone(), bytes })
+        Some(Reservation { counter: self.clone(), bytes: Some(bytes) })
     }
 
     /// Whether this peer has reserved about half of what it may.
@@ -139,8 +151,9 @@ impl OutstandingBytes {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.counter.peer.fetch_sub(self.bytes, Relaxed);
-        self.counter.total.fetch_sub(self.bytes, Relaxed);
+        let Some(bytes) = self.bytes else { return self.counter.has_uncounted.store(false, Relaxed) };
+        self.counter.peer.fetch_sub(bytes, Relaxed);
+        self.counter.total.fetch_sub(bytes, Relaxed);
     }
 }
 
@@ -297,6 +310,16 @@ mod tests {
         assert_eq!(notice_and(&|| (1..=3).for_each(|id| drop(requests.take(id)))).await.0, Duration::ZERO);
         requests.close();
         assert_eq!(push(), Err(PeerError::Down));
+    }
+
+    #[test]
+    fn oversized_request_neither_waits_for_others_nor_displaces_them() {
+        let peer = OutstandingBytes::new(Arc::default(), 1000);
+        let reserve = |bytes| peer.reserve(bytes, |free| free);
+        let (_before, oversized) = (reserve(100).unwrap(), reserve(5000).unwrap());
+        assert!(reserve(100).is_some() && reserve(5000).is_none());
+        drop(oversized);
+        assert!(reserve(5000).is_some());
     }
 
     #[test]

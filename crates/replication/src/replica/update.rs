@@ -14,8 +14,7 @@ use dynamo::timestamping::TimestampMode;
 use dynamo::token::Token;
 use std::sync::atomic::Ordering;
 
-/// Maximum size of an object with siblings. It is half the limit for a message between nodes, because two coordinators may each
-/// add a sibling concurrently.
+/// A coordinator adds no sibling beyond this size of its copy. Concurrent writes can still make the merged object larger.
 const SIBLINGS_BYTES_MAX: usize = 32 << 20;
 
 /// The wall time to pass to a *stopped clock*: a copy of the node's hybrid logical clock that a transaction takes before it reads.

@@ -6,8 +6,8 @@
 use super::packed::Packer;
 use super::pull::{CALL_TIMEOUT, Puller, THROTTLED};
 use super::span::{Span, check_placement_epoch, combined_checksum};
-use crate::peers::read_error_status;
-use crate::replica::token_and_key;
+use crate::peers::{FRAME_BYTES_MAX, read_error_status};
+use crate::replica::{storage_key, token_and_key};
 use crate::ring_state::{InstalledRing, RingState};
 use crate::storage::{Engine, Keyspace, Purpose, ScanRange};
 use annulus_proto::uuid_from;
@@ -24,6 +24,8 @@ use tonic::Status;
 const SCANNED_BYTES_MAX: usize = 8 << 20;
 /// Bytes counted for each scanned item in addition to its key and object.
 const ITEM_OVERHEAD_BYTES: usize = 128;
+/// Maximum size of an object in a page for version 0.9.0 or earlier. It leaves room for the page's other items.
+const SMALL_REPLY_OBJECT_BYTES_MAX: usize = FRAME_BYTES_MAX - SCANNED_BYTES_MAX;
 
 /// Compares checksums. The sender has split each span into equal parts, with one checksum for each. Returns the indexes of the
 /// parts in which this node has data that differs from the sender's, counted across all spans.
@@ -92,8 +94,11 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
         replica.committer().barrier().await?;
     }
     let bytes_max = request.bytes_max.min(limits.sending.page_bytes());
+    let object_bytes_max = if request.accepts_large_reply { usize::MAX } else { SMALL_REPLY_OBJECT_BYTES_MAX };
+    let cursor = request.after.clone();
     let read = move |engine: &dyn Engine| {
-        let mut page = PageBuilder { packer: Packer::new(bytes_max), scanned_bytes: 0, last_key: Vec::new() };
+        let (packer, last_key) = (Packer::new(bytes_max), Vec::new());
+        let mut page = PageBuilder { packer, scanned_bytes: 0, last_key, object_bytes_max, has_omitted: false };
         for range in &request.ranges {
             if page.add(engine, range, &request.after)? {
                 return Ok((page, true));
@@ -109,7 +114,16 @@ pub async fn serve_pull(puller: &Puller, request: PullRequest) -> Result<PullRep
     limits.sending.consume(page.packer.bytes() as u64);
     record_taken(page.packer.bytes() as u64);
     let (packed, checksum) = page.packer.finish();
-    Ok(PullReply { packed, checksum, after: if more { page.last_key.into() } else { Bytes::new() } })
+    let after = match (page.has_omitted, more) {
+        (true, _) if packed.is_empty() => {
+            return Err(Status::out_of_range("an object is too large for this version; upgrade the node"));
+        }
+        // The pull must not complete. The sender merges the other items, and then fails because the cursor does not advance.
+        (true, _) => cursor.max(storage_key(Token(0), &[])),
+        (false, true) => page.last_key.into(),
+        (false, false) => Bytes::new(),
+    };
+    Ok(PullReply { packed, checksum, after })
 }
 
 /// A page that is being built for a reply.
@@ -120,6 +134,9 @@ struct PageBuilder {
     scanned_bytes: usize,
     /// Storage key of the last scanned item.
     last_key: Vec<u8>,
+    object_bytes_max: usize,
+    /// Whether the sender lacks an object above `object_bytes_max`.
+    has_omitted: bool,
 }
 
 impl PageBuilder {
@@ -143,11 +160,15 @@ impl PageBuilder {
                 more = true;
                 return ControlFlow::Break(());
             }
+            let sender_has_item =
+                !sender_hashes.is_empty() && sender_hashes.binary_search(&item_hash(storage_key, object)).is_ok();
+            if !sender_has_item && object.len() > self.object_bytes_max {
+                self.has_omitted = true;
+                return ControlFlow::Continue(());
+            }
             self.scanned_bytes += storage_key.len() + object.len() + ITEM_OVERHEAD_BYTES;
             self.last_key.clear();
             self.last_key.extend_from_slice(storage_key);
-            let sender_has_item =
-                !sender_hashes.is_empty() && sender_hashes.binary_search(&item_hash(storage_key, object)).is_ok();
             if let Some((_, key)) = token_and_key(storage_key).filter(|_| !sender_has_item) {
                 self.packer.push(key, object);
             }

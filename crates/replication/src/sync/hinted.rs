@@ -31,6 +31,8 @@ const IN_FLIGHT_MAX: usize = 32;
 /// Maximum number of concurrent passes, each for a different target.
 const PASSES_MAX: usize = 4;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout is extended by the time that a hint takes at this rate.
+const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 /// The task that delivers hints.
 pub struct HintedHandoff {
@@ -169,7 +171,8 @@ impl HintedHandoff {
         }
         let Some(peer) = self.puller.peers.by_index(receiver) else { return false };
         let request = peer.request(hint.key.clone(), placement_epoch, Operation::Store(hint.object.clone()));
-        matches!(tokio::time::timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(reply::Result::Stored(_))))
+        let time_limit = RESPONSE_TIMEOUT + Duration::from_secs(hint.object.len() as u64 / BYTES_PER_SECOND_MIN);
+        matches!(tokio::time::timeout(time_limit, request).await, Ok(Ok(reply::Result::Stored(_))))
     }
 }
 

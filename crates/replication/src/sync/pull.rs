@@ -364,6 +364,7 @@ impl<'a> Session<'a> {
                 ranges: ranges.clone(),
                 after: after.clone(),
                 bytes_max,
+                accepts_large_reply: true,
             };
             // The guard delays the garbage collection of tombstones until the page is merged. Otherwise an old value in the page
             // could resurrect a deleted key.

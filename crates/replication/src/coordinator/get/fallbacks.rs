@@ -12,6 +12,7 @@ use annulus_proto::v1::{ReadHint, reply, request::Operation};
 use bytes::Bytes;
 use dynamo::preference::MemberIndex;
 use dynamo::quorum::Progress;
+use std::pin::pin;
 use tokio::time::timeout;
 
 impl QuorumRead {
@@ -42,7 +43,7 @@ impl QuorumRead {
         let missing = self.state.lock().quorum.missing();
         for replica in missing {
             while self.state.lock().quorum.progress() != Progress::Done {
-                let Some(fallback) = fallbacks.next() else { return false };
+                let Some(fallback) = fallbacks.next().filter(|_| !self.has_timed_out()) else { return false };
                 if let Some(object) = self.read_hint(fallback, replica).await {
                     let mut state = self.state.lock();
                     // Count the hint as the missing replica's response.
@@ -70,10 +71,18 @@ impl QuorumRead {
         let peer = cluster.peers.by_index(fallback).filter(|peer| peer.is_up())?;
         let operation = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
         // The placement epoch is the version of the key's replica list.
-        let response = peer.request(key_read.key.clone(), key_read.placement_epoch, operation);
-        match timeout(cluster.limits.replica_timeout, response).await {
-            Ok(Ok(reply::Result::Found(mut found))) => found.objects.pop().map(|found| found.object),
-            _ => None,
+        let mut response = pin!(peer.request(key_read.key.clone(), key_read.placement_epoch, operation));
+        loop {
+            match timeout(cluster.limits.replica_timeout, &mut response).await {
+                Ok(Ok(reply::Result::Found(mut found))) => return found.objects.pop().map(|found| found.object),
+                // The hint may be large, and the next fallback would have an older one, or none.
+                Err(_) if peer.is_sending_parts() && !self.has_timed_out() => {}
+                _ => return None,
+            }
         }
+    }
+
+    fn has_timed_out(&self) -> bool {
+        self.started.elapsed() >= self.cluster.limits.request_timeout
     }
 }
