@@ -100,7 +100,7 @@ impl Dispatcher {
             }
             Some(Operation::GrantLease(lease)) => Ok(reply::Result::Lease(cluster.grant_lease(&lease).await)),
             Some(Operation::Hint(hint)) => return coordinator.handle_hint(ring, token, &key, hint).await,
-            Some(Operation::ReadHint(hint)) => coordinator.handle_read_hint(token, &key, &hint.incarnation).await,
+            Some(Operation::ReadHint(_)) => coordinator.handle_read_hint(token, &key).await,
             Some(Operation::RecoverPartition(partition)) => {
                 transactions.handle_recover_partition(ring, partition, placement_epoch).await
             }

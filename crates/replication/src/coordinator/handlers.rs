@@ -34,18 +34,10 @@ const READ_ATTEMPTS_MAX: usize = 10;
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
 impl Coordinator {
-    /// Reads the hint that is stored for another member.
-    pub async fn handle_read_hint(
-        &self,
-        token: Token,
-        key: &Bytes,
-        member: &Bytes,
-    ) -> Result<reply::Result, reply::Result> {
-        let (hints, target) =
-            (&self.cluster.replica.hints, uuid_from("incarnation", member).map_err(invalid_request)?);
-        hints.prefetch(target, token, key).await;
-        let object = hints.read(target, token, key).map_err(|error| self.cluster.error_reply(error.into()))?;
-        let object = found::Object { index: 0, object: object.unwrap_or_default() };
+    /// Reads the hints that are stored for other members.
+    pub async fn handle_read_hint(&self, token: Token, key: &Bytes) -> Result<reply::Result, reply::Result> {
+        let hints = self.cluster.replica.hints.read_merged(token, key).await;
+        let object = found::Object { index: 0, object: hints.map_err(|error| self.cluster.error_reply(error))? };
         Ok(reply::Result::Found(Found { objects: vec![object], ..Found::default() }))
     }
 

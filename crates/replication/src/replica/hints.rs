@@ -163,7 +163,7 @@ impl Hints {
     }
 
     /// Prefetches the hint for a member, so that reading it does not wait for the disk.
-    pub fn prefetch(&self, target: Uuid, token: Token, key: &[u8]) -> Prefetch {
+    fn prefetch(&self, target: Uuid, token: Token, key: &[u8]) -> Prefetch {
         self.objects.prefetch(std::iter::once_with(|| hint_key(target, token, key)))
     }
 
@@ -173,6 +173,22 @@ impl Hints {
     /// Fails if the engine cannot be read.
     pub fn read(&self, target: Uuid, token: Token, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         Ok(self.objects.read(&hint_key(target, token, key))?.map(|hashed| hashed.value))
+    }
+
+    /// Returns the merged hints of a key for all members, or empty bytes if there is none. The member for which this node stores a
+    /// write depends on the order in which the write's coordinator has noticed failures.
+    ///
+    /// # Errors
+    /// Fails if a hint cannot be read.
+    pub async fn read_merged(&self, token: Token, key: &[u8]) -> Result<Bytes, ReplicaError> {
+        let mut merged = Object::default();
+        for target in self.targets().into_iter().filter(|_| self.has_any_in_slot(token)) {
+            self.prefetch(target, token, key).await;
+            if let Some(hint) = self.read(target, token, key)? {
+                merged = merged.merge(&Object::decode(hint)?);
+            }
+        }
+        Ok(if merged.is_empty() { Bytes::new() } else { merged.without_lost_overwrites().encode() })
     }
 
     /// Removes delivered hints, except those that have been updated since. All removals are queued before any is awaited, so that

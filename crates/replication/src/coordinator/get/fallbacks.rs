@@ -57,16 +57,14 @@ impl QuorumRead {
         self.state.lock().quorum.progress() == Progress::Done
     }
 
-    /// Returns the hint that `fallback` stores for the key on behalf of the `target` replica. Returns empty bytes if the fallback has
-    /// no such hint, and `None` if it cannot be read.
+    /// Returns the hints that `fallback` stores for the key. Up to version 0.9.0, it returns only the one for the `target` replica.
+    /// Returns empty bytes if the fallback has no hint, and `None` if it cannot be read.
     async fn read_hint(&self, fallback: MemberIndex, target: MemberIndex) -> Option<Bytes> {
         let (cluster, key_read) = (&self.cluster, &self.key_read);
         // Hints are stored under their target's incarnation: the ID of its data directory.
         let incarnation = self.installed.view.member(target)?.incarnation;
         if self.installed.me == Some(fallback) {
-            cluster.replica.hints.prefetch(incarnation, key_read.token, &key_read.key).await;
-            let stored = cluster.replica.hints.read(incarnation, key_read.token, &key_read.key);
-            return Some(stored.ok()?.unwrap_or_default());
+            return cluster.replica.hints.read_merged(key_read.token, &key_read.key).await.ok();
         }
         let peer = cluster.peers.by_index(fallback).filter(|peer| peer.is_up())?;
         let operation = Operation::ReadHint(ReadHint { incarnation: uuid_bytes(incarnation) });
