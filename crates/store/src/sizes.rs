@@ -71,6 +71,23 @@ pub fn writes_too_large(bytes: usize, bytes_max: usize) -> RequestError {
 /// Maximum total size of the objects that are read for a transaction, in bytes.
 pub const READ_SET_BYTES_MAX: usize = 32 << 20;
 
+/// An object above this size is *oversized*. Concurrent writes can give a key that many siblings, and transactions must still be able
+/// to read and replace them.
+pub const OVERSIZED_ABOVE_BYTES: usize = SLOT_WRITTEN_BYTES_MAX;
+
+/// Returns what a transaction writes to store `object`, which has the same values as `before`, the object that it has read. Replicas merge
+/// a write into their copies, so an oversized object need not repeat its plain writes. The leader then ends the batch.
+#[must_use]
+pub fn rewritten(before: &Object, object: Object) -> Object {
+    if before.encoded_len() > OVERSIZED_ABOVE_BYTES { object.only_transactional() } else { object }
+}
+
+/// Returns how much an encoded object counts towards [`READ_SET_BYTES_MAX`].
+#[must_use]
+pub fn read_set_bytes(object: &[u8]) -> usize {
+    object.len().min(OVERSIZED_ABOVE_BYTES)
+}
+
 /// Returns the error for a transaction whose keys hold more than [`READ_SET_BYTES_MAX`].
 #[must_use]
 pub fn read_set_too_large() -> RequestError {

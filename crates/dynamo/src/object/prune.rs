@@ -43,6 +43,16 @@ impl Object {
         self
     }
 
+    /// Returns only the events of transactions, to be merged into copies that have the rest. An object in the legacy format stays
+    /// whole, because a merge would take its missing cells for removed.
+    #[must_use]
+    pub fn only_transactional(mut self) -> Self {
+        if self.is_plain() {
+            self.entries.retain(|entry| entry.actor.is_transactional());
+        }
+        self
+    }
+
     /// Returns the number of obsolete entries, plus the number of tallies that predate the key's last overwrite (`replaced_at`). A
     /// *tally* is the sum of one actor's increments, such as `INCR`, in the legacy format.
     #[must_use]

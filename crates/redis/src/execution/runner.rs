@@ -17,7 +17,7 @@ use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::{CommandError, TIME_LIMIT_ERROR};
 use crate::protocol::reply::{Protocol, Reply};
 use crate::scripting::lua;
-use crate::store::{CommandStore, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes};
+use crate::store::{CommandStore, ProgramOutcome, ProgramRunner, Snapshot, check_written_bytes, rewritten};
 use crate::transaction::command::{block_on, execute_command, lookup_command};
 use crate::transaction::messages::{Command, KeyTimestamp, ObjectWrite, ProgramResult, Transfer, WatchedKey};
 use crate::transaction::program::{Commands, Program, RunOptions, Writes};
@@ -233,10 +233,10 @@ fn claim(key: Bytes, snapshot: &Snapshot) -> Run {
     let object = snapshot.objects.get(&key).ok_or_else(|| ProgramOutcome::NeedsKeys(vec![key.clone()]))?;
     let WriteContext { actor, timestamp, now_ms, level } = snapshot.write_context;
     let claimed = object.needs_claim(now_ms).then(|| object.clone().claimed(actor, timestamp));
-    let as_read = snapshot.objects.without_flushed(&key, claimed.clone().unwrap_or(object));
+    let as_read = snapshot.objects.without_flushed(&key, claimed.as_ref().unwrap_or(&object).clone());
     let watched = WatchedKey::of(key.clone(), &as_read, now_ms, level);
     let result = ProgramResult { replies: vec![watched.encode_to_vec().into()], ..ProgramResult::default() };
-    Ok((result, claimed.map(|claimed| (key, claimed)).into_iter().collect()))
+    Ok((result, claimed.map(|claimed| (key, rewritten(&object, claimed))).into_iter().collect()))
 }
 
 /// Ends the run unless all watched keys are in the snapshot and are unchanged.

@@ -10,7 +10,7 @@ use crate::database::Database;
 use crate::keyspace::Store;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
-use crate::store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot};
+use crate::store::{ProgramOutcome, READ_SET_BYTES_MAX, Snapshot, rewritten};
 use crate::transaction::command::block_on;
 use crate::transaction::messages::ProgramResult;
 use crate::transaction::program::{Program, RunOptions};
@@ -61,8 +61,8 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
             // Replace all siblings with one tombstone.
             (false, true) => writes.push((key, tombstone_over(&object))),
             // The key does not reference the pages. Rewrite it unchanged, unless it has never been written.
-            _ if !object.is_empty() => writes.push((key, object)),
-            _ => {}
+            _ => writes
+                .extend(Some((key, rewritten(&object, object.clone()))).filter(|(_, object)| !object.is_empty())),
         }
     }
     let live = pages.iter().zip(&objects).filter(|(_, page)| page.is_live_at(now_ms));
@@ -203,6 +203,17 @@ mod tests {
         let writes: HashMap<Bytes, Object> = writes.into_iter().collect();
         let is_deleted = writes.get(&page_key(3)).is_some_and(|page| !page.is_live_at(1000));
         (is_deleted, writes.get(&name).unwrap_or(&key_object).clone())
+    }
+
+    #[test]
+    fn sweep_rewrites_only_the_transactions_of_an_oversized_key() {
+        let value = |payload| Value { timestamp: Hlc(1), expires_at_ms: None, payload, is_overwrite: true };
+        let head = Object::default().overwrite(Actor::for_transactions(1 << 63, 1), value(collection(TREE)));
+        let deleted = head.overwrite(Actor { incarnation: 1, birth: 1 }, value(Payload::Tombstone));
+        let put = |at_ms| written_at(at_ms, Payload::Bytes(vec![7; 7 << 20].into()), None);
+        let (is_deleted, written) = sweep_page((2..5).map(put).fold(deleted, |all, put| all.merge(&put)));
+        assert!(is_deleted && written.sibling_count() == 0);
+        assert!(referenced_collections(&head.merge(&written)).next().is_none());
     }
 
     #[test]

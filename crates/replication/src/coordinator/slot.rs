@@ -43,7 +43,7 @@ use crate::ring_state::InstalledRing;
 use crate::storage::Reader;
 use annulus_proto::uuid_bytes;
 use annulus_proto::v1::{Transact, Wait, request::Operation};
-use annulus_store::{ProgramRunner, READ_SET_BYTES_MAX, WaitPosition, read_set_too_large};
+use annulus_store::{ProgramRunner, READ_SET_BYTES_MAX, WaitPosition, read_set_bytes, read_set_too_large};
 use bytes::Bytes;
 use dynamo::object::{Change, Outcome};
 use dynamo::preference::MemberIndex;
@@ -328,7 +328,7 @@ impl Transactions {
     fn stored_bytes<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<usize, ReplicaError> {
         let mut bytes = 0;
         for key in keys {
-            bytes += self.cluster.replica.local_copy(key)?.item.object.len();
+            bytes += read_set_bytes(&self.cluster.replica.local_copy(key)?.item.object);
             if bytes > READ_SET_BYTES_MAX {
                 break;
             }

@@ -16,7 +16,7 @@ use crate::peers::{Caller, PeerError};
 use annulus_proto::v1::attempt::{Confirm, Lock, Outcome, Prepare, Step};
 use annulus_proto::v1::attempt_reply::{Refusal, slot::Found};
 use annulus_proto::v1::{Attempt, AttemptReply, KeyObject, reply, request::Operation};
-use annulus_store::READ_SET_BYTES_MAX;
+use annulus_store::{READ_SET_BYTES_MAX, read_set_bytes};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
 use dynamo::object::{Actor, Object};
@@ -154,7 +154,7 @@ impl<'a> Locks<'a> {
                     let slot = u16::try_from(found.slot).unwrap_or_default();
                     match found.found {
                         Some(Found::Objects(read)) => {
-                            let bytes = read.objects.iter().map(|item| item.object.len()).sum();
+                            let bytes = read.objects.iter().map(|item| read_set_bytes(&item.object)).sum();
                             bytes_left = bytes_left.checked_sub(bytes).ok_or(Blocked::TooLarge)?;
                             let actor = Actor { incarnation: read.actor_incarnation, birth: read.actor_birth };
                             locked.add(slot, actor, read.objects)?;

@@ -8,7 +8,7 @@ use super::request::Reply;
 use super::{Delivery, unavailable};
 use crate::coordinator::attempt::BallotError;
 use crate::replica::Replica;
-use annulus_store::{Objects, RequestError, check_written_bytes, commit_record};
+use annulus_store::{OVERSIZED_ABOVE_BYTES, Objects, RequestError, check_written_bytes, commit_record};
 use bytes::Bytes;
 use dynamo::hlc::{Clock, Hlc};
 use dynamo::object::{Object, Payload, Value};
@@ -156,7 +156,12 @@ impl Run {
         self.newest_timestamp =
             writes.iter().filter_map(|(_, object)| object.max_timestamp()).max().max(self.newest_timestamp);
         self.written.extend(writes.iter().map(|(key, _)| key.clone()));
-        self.copies.objects.lock().extend(writes);
+        let mut objects = self.copies.objects.lock();
+        for (key, object) in writes {
+            // An oversized object may have been `rewritten` without its siblings. Counting them ends the batch, so nothing reads that copy.
+            let replaced_bytes = objects.insert(key, object).map(|replaced| replaced.encoded_len());
+            self.bytes += replaced_bytes.filter(|&bytes| bytes > OVERSIZED_ABOVE_BYTES).unwrap_or(0);
+        }
         Ok(())
     }
 }
