@@ -27,8 +27,8 @@ use uuid::Uuid;
 const FORMAT: u32 = 1;
 /// A chunk ends once its entries have this size.
 const CHUNK_BYTES: usize = 2 << 20;
-/// Maximum decompressed size of a chunk that is accepted. It is far above `CHUNK_BYTES` plus the largest object.
-const CHUNK_BYTES_MAX: u64 = 256 << 20;
+/// Maximum decompressed size of a chunk that is accepted. It is above `CHUNK_BYTES` plus the longest entry that the format allows.
+const CHUNK_BYTES_MAX: u64 = 5 << 30;
 /// Larger chunks are compressed on another thread, so that they do not prolong the pause of a cut.
 const INLINE_BYTES_MAX: usize = 256 << 10;
 
@@ -243,4 +243,27 @@ fn sibling(file: &Location, name: &str) -> Location {
 
 fn corrupt(file: &Location, why: impl ToString) -> Error {
     Error::Corrupt { file: file.path().to_owned(), why: why.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dynamo::hlc::Hlc;
+    use dynamo::object::{Actor, Context, Payload, Value};
+
+    #[tokio::test]
+    #[ignore = "slow: make unit-long"]
+    async fn bundle_holds_an_object_of_hundreds_of_mebibytes() {
+        let payload = Payload::Bytes(vec![7; 8 << 20].into());
+        let value = Value { timestamp: Hlc(1), expires_at_ms: None, payload, is_overwrite: false };
+        let put = |object: Object, birth| {
+            object.put(Actor { incarnation: 1, birth }, &Context::default(), value.clone())
+        };
+        let (object, location) = ((1..=33).fold(Object::default(), put), Location::in_memory().child("bundle"));
+        let mut writer = BundleWriter::new(location.clone(), None);
+        writer.add(b"key", &object.encode()).await.unwrap();
+        writer.commit(|_| ()).await.unwrap();
+        let entries = Bundle::<()>::open(location).await.unwrap().next_chunk(None).await.unwrap();
+        assert!(entries == Some(vec![(Bytes::from("key"), object)]));
+    }
 }
