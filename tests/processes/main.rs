@@ -15,6 +15,7 @@ mod functions;
 mod histories; // Backup directories with the data of several clusters, or with damage.
 mod import_cycles;
 mod large_elements; // Collections whose elements are near the size limit.
+mod large_objects; // Keys with many large siblings.
 mod large_values; // Bitmaps, Bloom filters, HyperLogLogs and JSON documents at the size limits.
 mod late; // Requests that a node receives while paused, and executes when it resumes.
 mod long_transactions;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use dynamo::ring::Ring;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use uuid::Uuid;
 
 /// The first bytes on a connection between nodes. The last byte is the protocol version.
@@ -28,6 +28,16 @@ impl Sender {
         let stream = TcpStream::connect(cluster.peer_address(0)).await.unwrap();
         Self::greet(stream, cluster.view.ring(), sender, incarnation(0)).await
     }
+
+    /// Accepts the stream that node 0 opens to node 1.
+    pub async fn accept(listener: &TcpListener, ring: &Ring) -> Self {
+        loop {
+            let ((mut stream, _), mut preface) = (listener.accept().await.unwrap(), [0; PREFACE.len()]);
+            if stream.read_exact(&mut preface).await.is_ok() && preface == PREFACE {
+                return Self::send_hello(stream, ring, incarnation(1), incarnation(0)).await;
+            }
+        }
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
@@ -38,6 +48,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sender<S> {
 
     async fn greet(mut stream: S, ring: &Ring, sender: Uuid, receiver: Uuid) -> Self {
         stream.write_all(PREFACE).await.unwrap();
+        Self::send_hello(stream, ring, sender, receiver).await
+    }
+
+    async fn send_hello(stream: S, ring: &Ring, sender: Uuid, receiver: Uuid) -> Self {
         let bytes = |uuid: Uuid| Bytes::copy_from_slice(uuid.as_bytes());
         let hello = Hello {
             cluster: bytes(ring.cluster),

@@ -3,6 +3,7 @@
 
 use super::cluster::{CLUSTER, incarnation};
 use annulus_node::config::Limits;
+use annulus_node::guest::Guest;
 use annulus_node::node::{self, Identity, Listeners, Resources};
 use annulus_proto::v1::control_client::ControlClient;
 use annulus_proto::v1::key_value_client::KeyValueClient;
@@ -37,6 +38,8 @@ pub const START_MS: u64 = 1_800_000_000_000;
 const COMMIT_TIME: Duration = Duration::from_millis(2);
 /// See [`Network::resets`].
 pub const RESETS_CONNECTION: &str = "resets-connection";
+/// The number of a guest in the [`Network`].
+pub const GUEST: usize = usize::MAX;
 const PIPE_BYTES: usize = 64 << 10;
 
 /// A simulated listening port. While its node is running, it holds the channel through which new connections reach the node.
@@ -192,7 +195,8 @@ impl VirtualRing {
                 peer: listen(&self.peer_ports[node], BoxedIo::new),
                 http: listen(&self.http_ports[node], BoxedIo::new),
             };
-            let (connector, resources) = (self.connector(node), self.resources(node, &limits));
+            let (connector, resources) =
+                (self.connector(node), self.resources(node, self.engines[node].clone(), &limits));
             let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
             let run = node::run(identity, limits.clone(), listeners, connector, resources, ring, stop.clone());
             self.running.push((stop, tokio::spawn(async move { run.await.unwrap() })));
@@ -288,9 +292,15 @@ impl VirtualRing {
         channel_to(self.peer_ports[node].clone()).await
     }
 
-    fn resources(&self, node: usize, limits: &Limits) -> Resources {
+    /// Connects as backups and restores do. The guest shares the clock of node 0.
+    pub async fn guest(&self) -> Guest {
+        let (resources, nodes) = (self.resources(0, Arc::default(), &self.limits), [String::from("peer:0")]);
+        Guest::join_with(&nodes, self.connector(GUEST), resources, self.limits.clone()).await.unwrap()
+    }
+
+    fn resources(&self, node: usize, engine: Arc<MemoryEngine>, limits: &Limits) -> Resources {
         // The overlays hold writes that are not committed yet, so they must be told the outcome of each commit.
-        let (engine, overlays): (Arc<dyn Engine>, _) = (self.engines[node].clone(), node::overlays(limits));
+        let (engine, overlays): (Arc<dyn Engine>, _) = (engine, node::overlays(limits));
         let overlays_to_notify = overlays.clone();
         let committer = Committer::inline(engine.clone(), limits, COMMIT_TIME, move |changes, result| {
             overlays_to_notify.committed(changes, result.is_ok());
