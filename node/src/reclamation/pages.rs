@@ -165,9 +165,7 @@ impl Pages {
         let object = key.as_ref().map(read).transpose()?.unwrap_or_default();
         // An expired collection still counts as live. Its pages are swept only after its key has been removed or shrunk, which
         // one node's clock cannot cause.
-        if object.visible_ignoring_expiry().is_some()
-            && referenced_collections(&object).any(|id| id == page.collection_id)
-        {
+        if object.exists_at(0) && referenced_collections(&object).any(|id| id == page.collection_id) {
             if self.live.len() >= LIVE_MAX {
                 self.live.clear();
             }

@@ -142,11 +142,13 @@ impl Sample {
             }
             return;
         }
+        // Evicting a key removes all its siblings, so it is volatile only if all of them expire.
+        let expires_at_ms = visible.expires_at_ms.filter(|_| item.object.dead_from_ms().is_some());
         let rank = match order {
-            EvictionOrder::VolatileTtl => visible.expires_at_ms.map(Hlc),
+            EvictionOrder::VolatileTtl => expires_at_ms.map(Hlc),
             EvictionOrder::AllkeysLrm => replica.modified_at(&item.object),
             // A transaction reads its keys, so `rank_by_reads` finds its exact time.
-            EvictionOrder::VolatileLru => visible.expires_at_ms.and(item.object.max_timestamp()),
+            EvictionOrder::VolatileLru => expires_at_ms.and(item.object.max_timestamp()),
             EvictionOrder::AllkeysLru => item.object.max_timestamp(),
         };
         let Some(rank) = rank.filter(|_| Database::of_key(&item.key).is_client_database()) else { return };

@@ -1,11 +1,11 @@
 //! Cache mode: which keys nodes evict, and how clients are notified.
 
-use super::cluster::{Cluster, wait_until, with_value};
+use super::cluster::{Cluster, wait_until, with_payload, with_value};
 use super::virtual_time::{START_MS, VirtualRing, query};
 use crate::front_ends::memory::open_connection;
 use annulus_node::config::Limits;
 use annulus_replication::storage::{DiskSpace, Engine, Keyspace, ScanRange};
-use dynamo::object::Object;
+use dynamo::object::{Object, Payload};
 use dynamo::ring::{DATA_LEVEL_5, DATA_LEVEL_MAX, Eviction, EvictionOrder, Policy, Quorums, Ring, RingView};
 use futures::StreamExt;
 use redis::aio::MultiplexedConnection;
@@ -233,4 +233,24 @@ async fn evicting_a_stale_copy_is_not_reported_and_keeps_the_newer_value() {
     let () = query(&mut client, "ANNULUS CONSISTENCY 2 2 STRICT").await;
     assert_eq!(count_existing(&mut client, 0..2 * CAPACITY).await, 2 * CAPACITY);
     ring.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn volatile_eviction_retains_a_sibling_without_an_expiry() {
+    let written = |actor, expires_at_ms| {
+        let payload = Payload::Bytes(vec![7; VALUE_BYTES].into());
+        with_payload(&Object::default(), actor, START_MS + actor, expires_at_ms, payload)
+    };
+    let volatile = written(2, Some(START_MS + 3_600_000));
+    for order in [EvictionOrder::VolatileTtl, EvictionOrder::VolatileLru] {
+        let mut ring = virtual_cache(&volatile);
+        let eviction = Some(Eviction { order, threshold_percent: 10, volume_bytes: None });
+        let policy = Policy { eviction, ..Policy::default() };
+        ring.view = RingView::new(Ring { policy, ..ring.view.ring().clone() }).unwrap();
+        ring.preload((0..CAPACITY).map(|number| format!("key:{number}")), &volatile.merge(&written(1, None)));
+        ring.start().await;
+        evict_on_first_node(&ring).await;
+        assert_eq!(count_existing(&mut ring.client(0).await, 0..CAPACITY).await, CAPACITY);
+        ring.stop().await;
+    }
 }

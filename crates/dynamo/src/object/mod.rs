@@ -22,6 +22,7 @@ mod change;
 mod change_codec;
 mod codec;
 mod context;
+mod hidden;
 mod legacy;
 mod prune;
 mod shown;

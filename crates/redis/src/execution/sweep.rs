@@ -54,11 +54,11 @@ pub(super) fn run(pages: &[Bytes], snapshot: &Snapshot) -> ProgramOutcome {
         let Some(object) = snapshot.objects.get(&key) else { return ProgramOutcome::NeedsKeys(vec![key]) };
         let is_referenced = referenced_collections(&object).any(|tree| tree == page.collection_id);
         // One node's clock must not decide that the key has expired, so an expired key keeps its pages until the key is deleted.
-        let key_exists = object.visible_ignoring_expiry().is_some();
+        let key_exists = object.exists_at(0);
         match (key_exists, is_referenced) {
             (true, true) => return done(Vec::new()),
-            // The key has siblings (concurrent values). A deletion has won, but a losing sibling still references the pages.
-            // Replace all siblings with one tombstone.
+            // The key has siblings (concurrent values). A deletion has won, and a collection that nobody can read still references the
+            // pages. Replace all siblings with one tombstone.
             (false, true) => writes.push((key, tombstone_over(&object))),
             // The key does not reference the pages. Rewrite it unchanged, unless it has never been written.
             _ => writes
@@ -232,6 +232,13 @@ mod tests {
         assert!(sweep_page(Object::default()).0);
         assert!(sweep_page(written_at(5, collection(TREE + 1), None)).0);
         assert!(sweep_page(written_at(5, Payload::Bytes(Bytes::from_static(b"x")), None)).0);
+    }
+
+    #[test]
+    fn sweep_keeps_a_string_that_is_concurrent_with_the_deletion() {
+        let string = written_at(7, Payload::Bytes(Bytes::from_static(b"x")), None);
+        let object = written_at(5, collection(TREE), None).merge(&written_at(9, Payload::Tombstone, None));
+        assert_eq!(sweep_page(object.merge(&string)).1, object.merge(&string));
     }
 
     #[test]

@@ -154,7 +154,8 @@ impl ObjectStats {
         let live = i64::from(object.visible_ignoring_expiry().is_some());
         let bytes = i64::try_from(key.len() + encoded_bytes).unwrap_or(i64::MAX);
         let database = Database::of_key(key).number();
-        let collections = referenced_collections(object).filter(|_| live > 0).fold(0, |all, id| all ^ id);
+        let collections =
+            referenced_collections(object).filter(|_| object.exists_at(0)).fold(0, |all, id| all ^ id);
         let page = is_page(key).then(|| PageKey::from_stored(&Bytes::copy_from_slice(key))).flatten();
         let written = object.max_timestamp().unwrap_or_default();
         let due_from_ms = match page.filter(|_| live > 0) {
@@ -279,10 +280,16 @@ impl Counters {
             .unwrap_or(0)
     }
 
-    /// Returns whether a hash slot has live keys in a database, or in any database for `None`. The internal databases count as one.
+    /// Returns whether a hash slot may have live keys in a database, or in any database for `None`. The internal databases count as one.
+    /// A key with only [hidden siblings](Object::hidden_siblings) is neither live nor dead, and counts for all databases.
     #[must_use]
     pub(crate) fn has_live(&self, slot: u16, database: Option<Database>) -> bool {
         self.slots.get(usize::from(slot)).is_some_and(|counters| match database {
+            _ if counters.items.load(Ordering::Relaxed) - counters.dead.load(Ordering::Relaxed)
+                > counters.live.load(Ordering::Relaxed) =>
+            {
+                true
+            }
             None => counters.live.load(Ordering::Relaxed) > 0,
             Some(database) if database.is_client_database() => self.database(database).keys_in(slot.into()) > 0,
             Some(_) => counters.live_internal.load(Ordering::Relaxed) > 0,
