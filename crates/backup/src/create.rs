@@ -205,7 +205,11 @@ fn warnings(cluster: &dyn Cluster, manifest: &Manifest, is_replaced: bool, clean
         manifest.registration.is_none().then_some(UNREGISTERED_WARNING)
     };
     let fence = (is_replaced && !manifest.fenced).then_some(UNFENCED_WARNING);
-    [fence, consistency, cleanup].into_iter().flatten().collect::<Vec<_>>().join("; ")
+    let omitted: u64 = manifest.files.iter().map(|file| file.omitted_siblings).sum();
+    let siblings = (omitted > 0).then(|| {
+        format!("the backup omits {omitted} concurrent values (siblings); only a continuous archive keeps them")
+    });
+    [fence, consistency, siblings.as_deref(), cleanup].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// Points the reader at the backup's cut. If there is no cut yet, or its snapshots are lost, the backup restarts with a new cut.

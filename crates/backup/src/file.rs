@@ -36,6 +36,9 @@ pub struct DataFile {
     /// Number of those keys that are JSON documents or Bloom filters. Redis cannot load the file without their modules.
     #[serde(default)]
     pub module_keys: u64,
+    /// Number of live values that are left out, because an RDB file has only the newest of a key's siblings.
+    #[serde(default)]
+    pub omitted_siblings: u64,
     /// Size in bytes.
     pub bytes: u64,
     /// SHA-256 of the stored file, in hexadecimal.
@@ -85,10 +88,11 @@ impl DataFileWriter {
     /// Appends some keys and their values.
     pub(crate) async fn write(
         &mut self,
-        FileBatch { piece, large, unconverted, module_keys }: FileBatch,
+        FileBatch { piece, large, unconverted, module_keys, omitted_siblings }: FileBatch,
     ) -> Result<(), Error> {
         self.file.keys += piece.keys();
         self.file.module_keys += module_keys;
+        self.file.omitted_siblings += omitted_siblings;
         let piece = piece.into_bytes();
         self.rdb.add(&piece);
         self.append(piece).await?;

@@ -12,6 +12,7 @@ use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, WriteMode, current
 use crate::skipped::Skipped;
 use crate::undo::{Undo, WriteModes};
 use crate::{Error, Location};
+use annulus_redis::database::Database;
 use annulus_redis::dataset::{self, Key, PutError};
 use annulus_redis::rdb::{File, Item, Value};
 use annulus_redis::store::KeyValue;
@@ -29,6 +30,8 @@ use tokio::task::JoinSet;
 const WRITES_IN_FLIGHT_MAX: usize = 256;
 /// The memory budget: the maximum total size of the items that have been read but not yet written, in KiB.
 const IN_FLIGHT_KIB_MAX: u32 = 32 << 10;
+
+const CHANGED: &str = "a client is changing it, so replacing it could not be undone";
 
 /// Writes keys into a cluster.
 pub(crate) struct Loader {
@@ -299,21 +302,52 @@ pub(crate) async fn put(
         }
         Ok(true)
     };
-    match with_retries(put).await? {
-        Ok(written) => progress.update(|report| match written {
-            true => report.keys += 1,
-            false => report.kept += 1,
-        }),
-        Err(why) => {
-            if mode == WriteMode::IfDifferent {
-                // The backup's value cannot be stored. Delete the cluster's old value, because it differs from the backup.
-                let remove = || async { Ok(dataset::remove(store, &key_of(item)).await?) };
-                with_retries(remove).await?.map_err(Error::Cluster)?;
-            }
-            progress.update(|report| report.skipped.add(&Skipped::describe(&key_of(item), &why)));
-        }
+    let outcome = with_retries(put).await?;
+    if outcome.is_err() && mode == WriteMode::IfDifferent {
+        // The backup's value cannot be stored. Delete the cluster's old value, because it differs from the backup.
+        let remove = || async { Ok(dataset::remove(store, &key_of(item)).await?) };
+        with_retries(remove).await?.map_err(Error::Cluster)?;
     }
+    report_outcome(item, outcome, progress);
     Ok(())
+}
+
+/// Like [`put`], but writes siblings under the item's key. A client's concurrent write becomes another sibling.
+pub(crate) async fn put_siblings(
+    store: &dyn KeyValue,
+    item: &Item,
+    values: &[dynamo::object::Value],
+    mode: WriteMode,
+    progress: &Progress,
+) -> Result<(), Error> {
+    let key = Database::from_number(item.database).unwrap_or_default().stored_key(&item.key);
+    let was_tried = AtomicBool::new(false);
+    let put = || async {
+        let (current, now_ms) = (dataset::read_object(store, &key).await?, store.now_ms());
+        let is_own = |value: &dynamo::object::Value| values.iter().any(|own| own.payload == value.payload);
+        // An attempt that seemed to fail may have stored some of the values.
+        let is_partial = was_tried.load(Relaxed) && current.current_siblings().all(is_own);
+        match (mode, dataset::version_of(&current, now_ms).filter(|_| !is_partial)) {
+            (WriteMode::IfAbsent, Some(_)) => return Ok(false),
+            (_, Some(_)) if dataset::has_siblings(&current, values, now_ms) => return Ok(true),
+            (WriteMode::IfUnchanged(planned), version @ Some(_)) if planned != version => {
+                return Err(PutError::Refused(CHANGED.to_owned()));
+            }
+            _ => was_tried.store(true, Relaxed),
+        }
+        Ok(dataset::put_siblings(store, &key, &current, values).await.map(|()| true)?)
+    };
+    report_outcome(item, with_retries(put).await?, progress);
+    Ok(())
+}
+
+/// Counts a key as written, kept or skipped.
+fn report_outcome(item: &Item, is_written: Result<bool, String>, progress: &Progress) {
+    progress.update(|report| match is_written {
+        Ok(true) => report.keys += 1,
+        Ok(false) => report.kept += 1,
+        Err(why) => report.skipped.add(&Skipped::describe(&key_of(item), &why)),
+    });
 }
 
 async fn put_unless_changed(
@@ -335,7 +369,7 @@ async fn put_unless_changed(
     if effect((item, None), &current, /* only_missing */ false, store.now_ms()) == Effect::Equal {
         return Ok(());
     }
-    Err(PutError::Refused(String::from("a client is changing it, so replacing it could not be undone")))
+    Err(PutError::Refused(CHANGED.to_owned()))
 }
 
 pub(crate) fn key_of(item: &Item) -> Key {

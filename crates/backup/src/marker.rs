@@ -55,6 +55,9 @@ pub struct RestoreMarker {
     /// Set if the source is a continuous archive. Nodes then suspend their sweeps until the restore is done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ReplayState>,
+    /// Whether the restore of an archive has met a key with siblings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_siblings: bool,
     /// When the marker was stored, in milliseconds since the Unix epoch. Absent in markers of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) saved_ms: Option<u64>,

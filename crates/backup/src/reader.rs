@@ -15,8 +15,9 @@ use crate::rate_limiter::RateLimiter;
 use crate::replicas::PendingHints;
 use crate::snapshots::Snapshots;
 use annulus_redis::database::Database;
-use annulus_redis::dataset::{ItemConverter, MovedValues};
+use annulus_redis::dataset::{ItemConverter, MovedValues, newest_live};
 use annulus_redis::rdb::{Item, Piece};
+use dynamo::object::Object;
 use dynamo::preference::MemberIndex;
 use dynamo::ring::RingView;
 use dynamo::token::{SLOTS, Token, slot_tokens, slots};
@@ -61,6 +62,9 @@ pub(crate) trait Batch: Default + Send + 'static {
         Some(collection)
     }
 
+    /// Counts live values that are left out, because a key can have only one.
+    fn omit_siblings(&mut self, _count: u64) {}
+
     /// Adds the source code of a Redis function library.
     fn add_library(&mut self, code: &[u8]);
 
@@ -79,6 +83,7 @@ pub(crate) struct FileBatch {
     pub(crate) unconverted: Vec<ItemConverter>,
     /// Number of keys in `piece` whose type needs a module in Redis.
     pub(crate) module_keys: u64,
+    pub(crate) omitted_siblings: u64,
 }
 
 impl Batch for FileBatch {
@@ -111,12 +116,18 @@ impl Batch for FileBatch {
         }
     }
 
+    fn omit_siblings(&mut self, count: u64) {
+        self.omitted_siblings += count;
+    }
+
     fn add_library(&mut self, code: &[u8]) {
         self.piece.push_library(code);
     }
 
     fn bytes(&self) -> usize {
-        self.piece.len() + (self.large.len() + self.unconverted.len()) * BATCH_BYTES
+        // A batch that only omits siblings is not empty.
+        let omitted = usize::from(self.omitted_siblings > 0);
+        self.piece.len() + omitted + (self.large.len() + self.unconverted.len()) * BATCH_BYTES
     }
 }
 
@@ -133,6 +144,16 @@ fn effective_limit(cluster: &dyn Cluster, limit: Option<u64>) -> u64 {
 pub(crate) fn span_slots(bytes: u64) -> u16 {
     let slots = SPAN_BYTES.saturating_mul(SLOTS.into()) / bytes.max(1);
     u16::try_from(slots).unwrap_or(SLOTS).clamp(1, SPAN_SLOTS_MAX)
+}
+
+/// Reduces a client's key to its [newest live value](newest_live), and counts its other values.
+fn single_value(stored_key: &[u8], object: Object, (now_ms, level): (u64, u32), batch: &mut impl Batch) -> Object {
+    if !Database::of_key(stored_key).is_client_database() {
+        return object;
+    }
+    let (object, omitted) = newest_live(object, now_ms, level);
+    batch.omit_siblings(omitted);
+    object
 }
 
 /// Reads from a cluster.
@@ -237,13 +258,14 @@ impl Reader {
         let (mut next, last) = span.into_inner();
         while next <= last {
             let (mut merged, end) = self.open(next, last).await?;
-            let now_ms = self.cluster.now_ms();
+            let (now_ms, level) = (self.cluster.now_ms(), self.view()?.ring().level);
             let (mut batch, mut converter, mut deferred) =
                 (B::default(), ItemConverter::new(now_ms), Deferred::default());
             let mut moved = MovedValues::new(backup_number);
             let unreadable =
                 |why| Error::Cluster(format!("a key in hash slots {next} to {end} cannot be read: {why}"));
             while let Some((stored_key, object)) = merged.next().await.map_err(Error::Cluster)? {
+                let object = single_value(&stored_key, object, (now_ms, level), &mut batch);
                 moved.add(&stored_key, &object);
                 // `defer` holds back three kinds of objects until after this loop: large collections, moved data, and the keys from
                 // which data may have been moved.

@@ -2,16 +2,15 @@
 
 use crate::Error;
 use crate::progress::{DatabasePlan, Progress};
-use crate::reader::no_ring_error;
 use crate::retry::with_retries;
 use crate::source::RestoreOptions;
 use annulus_redis::collections::referenced_collections;
 use annulus_redis::database::Database;
-use annulus_redis::dataset::{ItemConverter, is_large_bit_array};
+use annulus_redis::dataset::{self, ItemConverter, is_large_bit_array};
 use annulus_redis::rdb::{self, Item};
-use annulus_redis::store::{Consistency, KeyValue};
+use annulus_redis::store::KeyValue;
 use bytes::Bytes;
-use dynamo::object::Object;
+use dynamo::object::{Object, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -150,12 +149,7 @@ impl Plan {
 pub(crate) async fn current_object(store: &dyn KeyValue, item: &Item) -> Result<Object, Error> {
     let Some(database) = Database::from_number(item.database) else { return Ok(Object::default()) };
     // A stale copy could equal the item, and would then not be replaced.
-    let quorums = store.ring().ok_or_else(no_ring_error)?.ring().quorums;
-    let consistency = Consistency {
-        read: Some(quorums.n + 1 - quorums.w.min(quorums.n / 2 + 1)),
-        ..Consistency::majority(quorums)
-    };
-    let get = || async { Ok(store.get(database.stored_key(&item.key), consistency).await?) };
+    let get = || async { Ok(dataset::read_object(store, &database.stored_key(&item.key)).await?) };
     // A key that the cluster refuses to read cannot exist.
     Ok(with_retries(get).await?.unwrap_or_default())
 }
@@ -169,13 +163,15 @@ pub(crate) fn effect(
     only_missing: bool,
     now_ms: u64,
 ) -> Effect {
-    if current.visible(now_ms).is_none() {
+    if !current.exists_at(now_ms) {
         return Effect::Create;
     }
     if only_missing {
         return Effect::Keep;
     }
-    let is_equal = if referenced_collections(current).next().is_some() || is_large_bit_array(current) {
+    let is_equal = if current.siblings_to_copy(now_ms).is_some() {
+        false
+    } else if referenced_collections(current).next().is_some() || is_large_bit_array(current) {
         // A head contains the checksums of its pages.
         let version = |object: &Object| {
             let visible = object.visible(now_ms)?;
@@ -193,4 +189,14 @@ pub(crate) fn effect(
         })
     };
     if is_equal { Effect::Equal } else { Effect::Replace }
+}
+
+/// Like [`effect`], for a key with these [siblings](Object::siblings_to_copy).
+pub(crate) fn effect_of_siblings(values: &[Value], current: &Object, only_missing: bool, now_ms: u64) -> Effect {
+    match current.exists_at(now_ms) {
+        false => Effect::Create,
+        true if only_missing => Effect::Keep,
+        true if dataset::has_siblings(current, values, now_ms) => Effect::Equal,
+        true => Effect::Replace,
+    }
 }

@@ -11,7 +11,7 @@ use crate::script_cache::{Digest, ScriptCache};
 use crate::watchers::Watchers;
 use async_trait::async_trait;
 use bytes::Bytes;
-use dynamo::object::{Change, Object, Outcome};
+use dynamo::object::{Change, Object, Outcome, Value};
 use dynamo::ranking::Ranking;
 use dynamo::ring::{Policy, RingView};
 use futures::future::BoxFuture;
@@ -217,6 +217,16 @@ pub trait KeyValue: CommandStore {
     fn tracks_all_changes(&self) -> bool {
         false
     }
+
+    /// Replaces the values of `replaced`, the result of a quorum read, with siblings in the order of `values`. Only their payloads and
+    /// expiries are used.
+    async fn put_siblings(
+        &self,
+        key: &Bytes,
+        replaced: &Object,
+        values: &[Value],
+        options: Consistency,
+    ) -> Result<(), RequestError>;
 
     /// Returns a page of one partition's keys and objects in token order. It fails where a read with these options would.
     ///

@@ -25,7 +25,7 @@ use annulus_redis::store::{
 use annulus_redis::watchers::Watchers;
 use annulus_replication::coordinator::Coordinator;
 use bytes::Bytes;
-use dynamo::object::{Change, Object, Outcome};
+use dynamo::object::{Change, Object, Outcome, Value};
 use dynamo::ring::{DATA_LEVEL_1, Policy, RingView};
 use futures::future::{BoxFuture, FutureExt};
 use std::collections::BTreeMap;
@@ -226,6 +226,16 @@ impl KeyValue for Dispatcher {
 
     fn tracks_all_changes(&self) -> bool {
         self.tracking.is_supported_by_peers()
+    }
+
+    async fn put_siblings(
+        &self,
+        key: &Bytes,
+        replaced: &Object,
+        values: &[Value],
+        options: Consistency,
+    ) -> Result<(), RequestError> {
+        self.coordinator.put_siblings(key, replaced, values, options).await
     }
 
     async fn scan(

@@ -60,6 +60,7 @@ mod publishing;
 mod quorum;
 mod races;
 mod rebalancing;
+mod restored_siblings;
 mod rollout;
 mod round_trips;
 mod scans;

@@ -128,7 +128,7 @@ impl<'a> Entries<'a> {
         loop {
             match &mut self.open {
                 Some(exports) => match exports.next().await.map_err(Error::Cluster)? {
-                    Some((key, object)) if is_archived(&key) && object.visible_ignoring_expiry().is_some() => {
+                    Some((key, object)) if is_archived(&key) && object.exists_at(0) => {
                         return Ok(Some((key, object)));
                     }
                     Some(_) => {}

@@ -16,11 +16,11 @@ use crate::sorter::{Sorted, Sorter, file_error};
 use crate::source::RestoreOptions;
 use annulus_redis::collections::{Head, PageKey, is_page};
 use annulus_redis::database::Database;
-use annulus_redis::dataset::{Entry, ItemConverter};
-use annulus_redis::rdb::Item;
+use annulus_redis::dataset::{Entry, ItemConverter, is_chunked, object_of};
+use annulus_redis::rdb::{self, Item};
 use async_trait::async_trait;
 use bytes::Bytes;
-use dynamo::object::Object;
+use dynamo::object::{Object, Payload, Value, pack_string, unpack_tree};
 use dynamo::token::slot;
 use parking_lot::Mutex;
 use prost::Message;
@@ -49,6 +49,8 @@ pub(super) struct ExtractedKey {
     pub(super) database: u64,
     /// `None` if the key has expired since the recovery point.
     pub(super) item: Option<Item>,
+    /// The [values](Object::siblings_to_copy) of a key with hidden siblings. `item` then has one of them.
+    pub(super) siblings: Option<Vec<Value>>,
     pub(super) object: Object,
 }
 
@@ -164,7 +166,7 @@ impl Files {
         let (database, key) = Database::decode_key(stored_key);
         let is_selected = database.is_client_database() && self.selection.contains(database.number().into(), &key);
         if is_selected && entries != Entries::WantedPages {
-            let value = object.visible(self.time_ms).map(|_| object.encode()).unwrap_or_default();
+            let value = if object.exists_at(self.time_ms) { object.encode() } else { Bytes::new() };
             self.keys.lock().insert(Bytes::copy_from_slice(stored_key), value)?;
         }
         Ok(())
@@ -211,7 +213,7 @@ impl Target for Pass {
 fn convert_key(stored_key: Bytes, value: Bytes, now_ms: u64) -> Result<Option<ExtractedKey>, Error> {
     let object = decode(&stored_key, value)?.filter(|object| collection_id(object).is_none());
     let position = [&[0], &stored_key[..]].concat();
-    object.map(|object| convert(ItemConverter::new(now_ms), position, (stored_key, object))).transpose()
+    object.map(|object| convert(ItemConverter::new(now_ms), position, (stored_key, object), now_ms)).transpose()
 }
 
 /// Reads the next group, and converts its collection. The pages of a deleted collection have no head.
@@ -228,26 +230,36 @@ fn convert_collection(records: &mut Sorted, now_ms: u64) -> Result<Option<Extrac
             None => {}
         }
     }
-    head.map(|head| convert(converter, [&[1], &group[..]].concat(), head)).transpose()
+    head.map(|head| convert(converter, [&[1], &group[..]].concat(), head, now_ms)).transpose()
 }
 
 fn convert(
     mut converter: ItemConverter,
     position: Vec<u8>,
     (stored_key, object): Entry,
+    now_ms: u64,
 ) -> Result<ExtractedKey, Error> {
-    converter.add_deferred(stored_key.clone(), object.clone());
+    let mut siblings = object.siblings_to_copy(now_ms);
+    // Only transactions write large bitmaps, so a key has at most one. It becomes a string, because its pages are not copied.
+    let converted = siblings.iter_mut().flatten().min_by_key(|value| !is_chunked(value));
+    converter.add_deferred(stored_key.clone(), converted.as_deref().map_or_else(|| object.clone(), object_of));
     let item = converter.finish().next().transpose().map_err(|why| unreadable(&stored_key, why))?;
-    Ok(ExtractedKey { position, database: Database::of_key(&stored_key).number().into(), item, object })
+    if let (Some(converted), Some(Item { value: Ok(rdb::Value::String(string)), .. })) = (converted, &item) {
+        converted.payload = Payload::Bytes(pack_string(string.clone()));
+    }
+    Ok(ExtractedKey { position, database: Database::of_key(&stored_key).number().into(), item, siblings, object })
 }
 
 fn decode(stored_key: &Bytes, value: Bytes) -> Result<Option<Object>, Error> {
     (!value.is_empty()).then(|| Object::decode(value)).transpose().map_err(|error| unreadable(stored_key, error))
 }
 
-/// Returns the ID of the collection that clients see, if it has pages.
+/// Returns the ID of the collection or bitmap that clients can read, if it has pages.
 fn collection_id(object: &Object) -> Option<u64> {
-    let head = Head::decode(object.visible_ignoring_expiry()?.encoded_head()?).ok()?;
+    let head_of =
+        |value: &Value| if let Payload::Bytes(bytes) = &value.payload { unpack_tree(bytes) } else { None };
+    let visible = object.visible_ignoring_expiry().and_then(|visible| visible.encoded_head());
+    let head = Head::decode(visible.or_else(|| object.hidden_siblings(0).find_map(head_of))?).ok()?;
     (head.id > 0).then_some(head.id)
 }
 

@@ -11,12 +11,14 @@ use super::segment::Segment;
 use crate::Error;
 use crate::cut::NOT_CAUSAL_WARNING;
 use crate::file::hex;
-use crate::loader::{key_of, memory_bytes, put};
+use crate::loader::{key_of, memory_bytes, put, put_siblings};
 use crate::manifest::rfc3339;
 use crate::progress::{DatabasePlan, Phase, Progress};
 use crate::rate_limiter::RateLimiter;
 use crate::retry::{cluster_error, with_retries};
-use crate::selection::{Effect, Plan, REQUESTS_MAX, Selection, WriteMode, current_object, effect};
+use crate::selection::{
+    Effect, Plan, REQUESTS_MAX, Selection, WriteMode, current_object, effect, effect_of_siblings,
+};
 use crate::skipped::Skipped;
 use crate::source::RestoreOptions;
 use crate::undo::{Undo, WriteModes};
@@ -202,7 +204,7 @@ impl<'a> InPlaceRestore<'a> {
             }
             match effect {
                 Effect::Replace | Effect::Create => {
-                    writes.push((item, if is_reached { WriteMode::IfAbsent } else { mode }))
+                    writes.push((item, key, if is_reached { WriteMode::IfAbsent } else { mode }))
                 }
                 _ => self.progress.update(|report| report.kept += 1),
             }
@@ -213,13 +215,19 @@ impl<'a> InPlaceRestore<'a> {
             }
         }
         self.save().await?;
-        let paced = stream::iter(writes).then(|(item, mode)| async move {
-            limiter.take(memory_bytes(item) as u64).await;
-            Ok((item, mode))
+        let paced = stream::iter(writes).then(|write @ (item, key, _)| async move {
+            let bytes = if key.siblings.is_some() { key.object.encoded_len() } else { memory_bytes(item) };
+            limiter.take(bytes as u64).await;
+            Ok(write)
         });
-        paced
-            .try_for_each_concurrent(REQUESTS_MAX, |(item, mode)| put(self.store, item, mode, self.progress))
-            .await?;
+        let (store, progress) = (self.store, self.progress);
+        let written = paced.try_for_each_concurrent(REQUESTS_MAX, |(item, key, mode)| async move {
+            match &key.siblings {
+                Some(values) => put_siblings(store, item, values, mode, progress).await,
+                None => put(store, item, mode, progress).await,
+            }
+        });
+        written.await?;
         for key in batch {
             self.checkpoint.pending.remove(&hash(&key.position));
         }
@@ -245,7 +253,11 @@ impl<'a> InPlaceRestore<'a> {
             return without_reading(Effect::Keep);
         }
         let current = current_object(self.store, item).await?;
-        let effect = effect((item, Some(&key.object)), &current, self.options.only_missing || is_reached, now_ms);
+        let only_missing = self.options.only_missing || is_reached;
+        let effect = match &key.siblings {
+            Some(values) => effect_of_siblings(values, &current, only_missing, now_ms),
+            None => effect((item, Some(&key.object)), &current, only_missing, now_ms),
+        };
         let version = dataset::version_of(&current, now_ms);
         let timestamp = current.max_timestamp().map_or(0, |timestamp| timestamp.0);
         let is_in_doubt = (effect == Effect::Replace || (effect == Effect::Create && self.is_retry))

@@ -129,8 +129,7 @@ impl Replay {
                 let mut part = Bundle::<()>::open(replay.archive.part_file(base, *slots.start())).await?;
                 while let Some(entries) = part.next_chunk(replay.identity.as_ref()).await? {
                     let entries = entries.into_iter().map(|entry| without_flushed(entry, &flushed_until));
-                    let entries =
-                        entries.filter(|(_, object)| object.visible_ignoring_expiry().is_some()).collect();
+                    let entries = entries.filter(|(_, object)| object.exists_at(0)).collect();
                     replay.target.write(worker, entries).await?;
                 }
                 workers.lock().push(worker);

@@ -265,7 +265,7 @@ impl Round<'_> {
                 newest_write = newest_write.max(merged.max_timestamp().unwrap_or_default().0);
                 let encoded = match &copies[..] {
                     [] if is_planted("archive-skips-absent-keys") => continue,
-                    _ if merged.visible_ignoring_expiry().is_none() => Bytes::new(),
+                    _ if !merged.exists_at(0) => Bytes::new(),
                     [only] => only.clone(),
                     _ => merged.encode(),
                 };

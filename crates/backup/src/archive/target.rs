@@ -48,11 +48,12 @@ impl ClusterTarget {
     pub(super) async fn clear(&self, reader: &Reader) -> Result<(), Error> {
         reader.wait_for_replicas(&Progress::default()).await?;
         let (mut entries, mut deletions) = (Entries::new(reader, 0..=SLOTS - 1), Vec::new());
-        while let Some((key, _)) = entries.next().await? {
+        while let Some(entry) = entries.next().await? {
+            self.record_siblings(&entry);
             if deletions.len() == DELETIONS_MAX {
                 self.write(0, std::mem::take(&mut deletions)).await?;
             }
-            deletions.push((Bytes::copy_from_slice(&key), Object::default()));
+            deletions.push((Bytes::copy_from_slice(&entry.0), Object::default()));
         }
         if !deletions.is_empty() {
             self.write(0, deletions).await?;
@@ -60,6 +61,19 @@ impl ClusterTarget {
             sleep(WRITE_LIFETIME).await;
         }
         Ok(())
+    }
+
+    fn record_siblings(&self, entry: &Entry) {
+        if dataset::siblings_of(entry, 0).is_some() {
+            self.marker.lock().has_siblings = true;
+        }
+    }
+
+    /// Whether the cluster may have siblings under an entry's key. Before the end of the base, only deletions replace anything.
+    fn may_replace_siblings(&self, (_, object): &Entry) -> bool {
+        let marker = self.marker.lock();
+        let has_base = marker.archive.as_ref().is_some_and(|state| state.next_slot == SLOTS);
+        marker.has_siblings && (has_base || object.is_empty())
     }
 
     /// Writes a group of entries, with retries. Sets `has_failed` if any attempt fails.
@@ -72,9 +86,12 @@ impl ClusterTarget {
                 .map_err(Error::Cluster)?;
             self.flagged.lock().insert(slot);
         }
+        group.iter().for_each(|entry| self.record_siblings(entry));
+        let may_replace_siblings = group.first().is_some_and(|entry| self.may_replace_siblings(entry));
         let put = |entries| {
             with_retries(move || async move {
-                dataset::put_entries(&*self.store, entries).await.inspect_err(|_| has_failed.store(true, Relaxed))
+                let written = dataset::put_entries(&*self.store, entries, may_replace_siblings).await;
+                written.inspect_err(|_| has_failed.store(true, Relaxed))
             })
         };
         if put(group).await?.is_err() {

@@ -177,8 +177,7 @@ pub(crate) async fn flush(
     let (mut block, strict) = (Some(0), Consistency { strict: true, ..store.scope.consistency });
     while let Some(from) = block {
         let page = walk(store.cluster()?, database, strict, &view, from, COUNT_MAX, PARTITIONS_MAX).await?;
-        let live = page.items.into_iter().filter(|item| item.kind.is_some());
-        let keys = live.map(|item| item.key);
+        let keys = page.items.into_iter().filter(|item| item.exists).map(|item| item.key);
         let mut deletes = stream::iter(keys).map(|key| store.delete_stored(key)).buffer_unordered(OPERATIONS_MAX);
         while deletes.try_next().await?.is_some() {}
         block = page.next;
@@ -230,6 +229,8 @@ pub(crate) struct Item {
     pub(crate) key: Bytes,
     /// The data type, or `None` if the key is deleted, has expired or belongs to another database.
     kind: Option<Kind>,
+    /// Whether the key is live, or has [hidden siblings](dynamo::object::Object::hidden_siblings).
+    pub(crate) exists: bool,
 }
 
 impl Page {
@@ -367,7 +368,11 @@ async fn scan_partition(
             let is_user_data = key_database.is_client_database() || key_database == Database::TRANSFERS;
             let is_selected = filter.database.map_or(is_user_data, |database| key_database == database);
             let visible = object.visible(now_ms).filter(|_| is_selected);
-            Item { key: Bytes::copy_from_slice(key), kind: visible.map(|visible| visible.kind) }
+            Item {
+                key: Bytes::copy_from_slice(key),
+                kind: visible.map(|visible| visible.kind),
+                exists: is_selected && object.exists_at(now_ms),
+            }
         }));
         let Some(next) = page.next else { return Ok(PartitionPage { items, bytes, next: None }) };
         // Drop the keys of the last block, and resume at that block next time. If that would leave no keys, read another page instead.

@@ -100,9 +100,9 @@ pub async fn scan_keys(store: &dyn KeyValue, cursor: u64) -> Result<KeyPage, Req
     // A sloppy scan could miss keys.
     let (all_databases, strict) = (None, Consistency { strict: true, ..Consistency::default() });
     let page = scan::walk(store, all_databases, strict, &ring, cursor, PAGE_KEYS, PAGE_PARTITIONS_MAX).await?;
-    let client_data = page
-        .live_encoded_keys()
-        .filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));
+    let existing = page.items.iter().filter(|item| item.exists).map(|item| &item.key);
+    let client_data =
+        existing.filter(|stored| Database::of_key(stored).is_client_database() || is_moved_value(stored));
     let keys = client_data.map(|stored| {
         let (database, name) = Database::decode_key(stored);
         Key { database: database.number().into(), name }

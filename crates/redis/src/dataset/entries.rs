@@ -3,14 +3,16 @@
 //! The pages of a large collection are entries of their own. They are valid in any cluster, so they are copied verbatim.
 
 use super::keys::PutError;
+use super::siblings::{majority_write, put_siblings, read_object};
 use crate::commands::scan::flush;
 use crate::database::Database;
 use crate::keyspace::{Scope, Store};
-use crate::store::{Causality, Consistency, KeyValue, RequestError, Write};
+use crate::store::{Causality, Consistency, KeyValue, Write};
 use crate::transaction::messages::{ObjectWrite, ProgramResult};
 use crate::transaction::program::{Program, Writes};
 use bytes::Bytes;
-use dynamo::object::{Kind, Object, Payload, pack_string};
+use dynamo::hlc::Hlc;
+use dynamo::object::{Kind, Object, Payload, Value, pack_string};
 use dynamo::token::slot;
 use std::collections::BTreeMap;
 
@@ -19,7 +21,7 @@ const GROUP_BYTES: usize = 512 << 10;
 /// Maximum number of entries in a transaction.
 const GROUP_ENTRIES_MAX: usize = 256;
 
-/// A stored key and its object. An object without a visible value deletes the key.
+/// A stored key and its object. An object that does not [exist](Object::exists_at) deletes the key.
 pub type Entry = (Bytes, Object);
 
 /// Divides entries with distinct keys into groups for [`put_entries`].
@@ -27,7 +29,7 @@ pub type Entry = (Bytes, Object);
 pub fn group_entries(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
     let (mut groups, mut by_slot) = (Vec::new(), BTreeMap::<u16, (Vec<Entry>, usize)>::new());
     for entry in entries {
-        if is_plain(&entry) {
+        if is_plain(&entry) || siblings_of(&entry, 0).is_some() {
             groups.push(vec![entry]);
             continue;
         }
@@ -43,29 +45,55 @@ pub fn group_entries(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
     groups
 }
 
-/// Writes a [group](group_entries) of entries, or part of one, in one request.
+/// Writes a [group](group_entries) of entries, or part of one. `may_replace_siblings` costs a read for each string or deletion.
 ///
 /// # Errors
 /// Returns a [`PutError`]. After [`PutError::Request`], the write may still be applied until it times out.
-pub async fn put_entries(store: &dyn KeyValue, group: &[Entry]) -> Result<(), PutError> {
-    if let [entry @ (key, object)] = group
-        && is_plain(entry)
-    {
-        let visible = object.visible(store.now_ms());
-        let payload = visible.map_or(Payload::Tombstone, |visible| Payload::Bytes(pack_string(visible.string())));
-        let expires_at_ms = visible.and_then(|visible| visible.expires_at_ms);
-        // A transaction may write the key's next entry, and must see this one.
-        let quorums = store.ring().ok_or(RequestError::NoRing)?.ring().quorums;
-        let options =
-            Consistency { write: Some(quorums.w.max(quorums.n / 2 + 1)), strict: true, ..Consistency::default() };
-        store.put(key.clone(), Write { payload, expires_at_ms, causality: Causality::Overwrite }, options).await?;
-        return Ok(());
+pub async fn put_entries(
+    store: &dyn KeyValue,
+    group: &[Entry],
+    may_replace_siblings: bool,
+) -> Result<(), PutError> {
+    if let [entry @ (key, _)] = group {
+        if let Some(values) = siblings_of(entry, store.now_ms()) {
+            return Ok(put_siblings(store, key, &read_object(store, key).await?, &values).await?);
+        }
+        if is_plain(entry) {
+            return put_plain(store, entry, may_replace_siblings).await;
+        }
     }
     let writes = group.iter().map(|(key, object)| ObjectWrite { key: key.clone(), object: object.encode() });
     let program = Program::Writes(Writes { writes: writes.collect(), ..Writes::default() }).encode();
     let keys = group.iter().map(|(key, _)| key.clone()).collect();
     let reply = store.transact(keys, program, Consistency::default()).await?;
     ProgramResult::parse(reply).map(drop).map_err(|error| PutError::Refused(error.to_string()))
+}
+
+async fn put_plain(
+    store: &dyn KeyValue,
+    (key, object): &Entry,
+    may_replace_siblings: bool,
+) -> Result<(), PutError> {
+    let visible = object.visible(store.now_ms());
+    let payload = visible.map_or(Payload::Tombstone, |visible| Payload::Bytes(pack_string(visible.string())));
+    let expires_at_ms = visible.and_then(|visible| visible.expires_at_ms);
+    if may_replace_siblings {
+        // An overwrite would leave the siblings that its coordinator has missed.
+        let current = read_object(store, key).await?;
+        if current.hidden_siblings(0).next().is_some() {
+            let value = Value { timestamp: Hlc::default(), expires_at_ms, payload, is_overwrite: true };
+            return Ok(put_siblings(store, key, &current, &[value]).await?);
+        }
+    }
+    // A transaction may write the key's next entry, and must see this one.
+    let write = Write { payload, expires_at_ms, causality: Causality::Overwrite };
+    Ok(store.put(key.clone(), write, majority_write(store)?).await.map(drop)?)
+}
+
+/// Returns the [siblings](Object::siblings_to_copy) of an entry for a client's key.
+#[must_use]
+pub fn siblings_of((key, object): &Entry, now_ms: u64) -> Option<Vec<Value>> {
+    object.siblings_to_copy(now_ms).filter(|_| Database::of_key(key).is_client_database())
 }
 
 /// Whether a plain write can store the entry. Over a key that a transaction has written, it would turn a collection into a string.

@@ -176,7 +176,7 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
 /// Returns a number that changes with each write of a key, or `None` if the key does not exist.
 #[must_use]
 pub fn version_of(object: &Object, now_ms: u64) -> Option<u64> {
-    object.visible(now_ms).map(|_| state_hash(object, now_ms))
+    object.exists_at(now_ms).then(|| state_hash(object, now_ms))
 }
 
 /// Writes an item only if its key still has this [version](version_of). Returns whether it was written.
@@ -207,21 +207,21 @@ pub async fn put_if_unchanged(store: &dyn KeyValue, item: &Item, version: u64) -
 pub async fn put_if_absent(store: &dyn KeyValue, item: &Item) -> Result<bool, PutError> {
     let (database, value) = check_storable(store, item)?;
     let (key, scope) = (&item.key, Scope { database, ..Scope::default() });
-    let database_view = Store::new(store, scope);
+    let stored_key = database.stored_key(key);
+    // The conditions below ignore hidden siblings. This also avoids writing a large collection needlessly.
+    if store.get(stored_key.clone(), scope.consistency).await?.exists_at(store.now_ms()) {
+        return Ok(false);
+    }
     if let Value::String(string) = value
         && !needs_chunks(store, string)
     {
         let (bytes, expiry) = (Some(string.clone()), Expiry::At(item.expires_at_ms));
         // `read` requests the previous value. In the outcome, `done` is whether the condition held and the write was applied.
         let change = Change::Replace { bytes, expiry, only: Condition::Absent, read: false };
-        return match store.change(database_view.stored_key(key), change, scope.consistency).await? {
+        return match store.change(stored_key, change, scope.consistency).await? {
             Outcome::Refused(refusal) => Err(refused(&CommandError::Refused(refusal))),
             outcome => Ok(matches!(outcome, Outcome::Replaced { done: true, .. })),
         };
-    }
-    // Check first, to avoid writing a large collection needlessly.
-    if database_view.read(key).await?.visible().is_some() {
-        return Ok(false);
     }
     let (parts, replace) = (split(value), false);
     if !parts.rest.is_empty() {

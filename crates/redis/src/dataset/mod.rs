@@ -4,6 +4,7 @@
 //! * `keys` converts between keys and RDB items, in both directions.
 //! * `current` reads, lists and deletes the current keys, for tools that synchronize the store with another server.
 //! * `entries` copies stored keys without converting them, for a continuous archive.
+//! * `siblings` reads and writes the concurrent values of a key.
 //! * `large` splits the write of a large value into several transactions.
 //! * `legacy` handles values that moved between hash slots during a backup, at data level 4 and below.
 
@@ -13,13 +14,15 @@ mod keys;
 mod large;
 mod legacy;
 mod restore_state;
+mod siblings;
 
 pub use annulus_store::hidden_keys::is_archived;
 pub use current::{Key, KeyPage, has_keys, has_more_keys_than, read_keys, remove, scan_keys};
-pub use entries::{Entry, flush_database, group_entries, is_plain, put_entries};
+pub use entries::{Entry, flush_database, group_entries, is_plain, put_entries, siblings_of};
 pub use keys::{
     ItemConverter, PutError, is_large_bit_array, metadata, put, put_difference, put_if_absent, put_if_unchanged,
     put_libraries, read_chunked_string, remove_all, remove_libraries, set_metadata, version_of,
 };
 pub use legacy::{ConversionOrder, MovedValues};
 pub use restore_state::{RESTORE_MARKER, SWEEP_CHECK_INTERVAL, flag_slot, is_restoring_archive, is_slot_flagged};
+pub use siblings::{has_siblings, is_chunked, newest_live, object_of, put_siblings, read_object};

@@ -425,6 +425,10 @@ impl KeyValue for MemoryStore {
         .await
     }
 
+    async fn put_siblings(&self, _: &Bytes, _: &Object, _: &[Value], _: Consistency) -> Result<(), RequestError> {
+        unimplemented!()
+    }
+
     async fn key_count(&self, database: Database, _: Consistency) -> Result<Option<u64>, RequestError> {
         let now_ms = self.now_ms();
         let count = || {

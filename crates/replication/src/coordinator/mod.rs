@@ -25,6 +25,7 @@ mod join;
 mod occupied;
 mod put;
 mod put_all;
+mod put_siblings;
 mod read_leases;
 mod read_only;
 mod read_quorums;

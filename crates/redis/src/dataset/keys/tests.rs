@@ -165,6 +165,16 @@ impl KeyValue for TransactionStore {
         unimplemented!()
     }
 
+    async fn put_siblings(
+        &self,
+        _: &Bytes,
+        _: &Object,
+        _: &[dynamo::object::Value],
+        _: Consistency,
+    ) -> Result<(), RequestError> {
+        unimplemented!()
+    }
+
     async fn key_count(&self, _: Database, _: Consistency) -> Result<Option<u64>, RequestError> {
         unimplemented!()
     }
