@@ -6,13 +6,11 @@ use crate::clients::memory::{Memory, MemoryReservation};
 use crate::database::Database;
 use crate::protocol::error::CommandError;
 use crate::protocol::reply::Protocol;
-use crate::store::{
-    Causality, CommandStore, Consistency, KeyValue, RequestError, Write, Written, placeholder_actor,
-};
+use crate::store::{Causality, CommandStore, Consistency, KeyValue, RequestError, Write, Written};
 use crate::users::user::User;
 use bytes::Bytes;
 use dynamo::object::{
-    Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Value, Visible, pack_string, packed,
+    Change, ExpiryCondition, Kind, Object, Outcome, Payload, Refusal, Visible, pack_string, packed,
 };
 use dynamo::ring::DATA_LEVEL_1;
 use parking_lot::Mutex;
@@ -231,11 +229,6 @@ impl ReadResult {
     /// Wraps an object that the caller has read without a [`Store`].
     pub(crate) fn new(object: Object, now_ms: u64) -> Self {
         Self { object, now_ms }
-    }
-
-    /// Treats one sibling as the only value of its key.
-    pub(crate) fn of_value(sibling: &Value, now_ms: u64) -> Self {
-        Self::new(Object::default().overwrite(placeholder_actor(), sibling.clone()), now_ms)
     }
 
     /// Returns the value that clients see, or `None` if the key is missing, deleted or expired.

@@ -4,7 +4,7 @@
 //! covers.
 
 use crate::broker::events::KeyEvent;
-use crate::store::{Consistency, Found, KeyValue, RequestError, Write, Written};
+use crate::store::{Consistency, Found, KeyValue, RequestError, Write, Written, placeholder_actor};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -105,11 +105,23 @@ fn is_deletion(value: &Value) -> bool {
     value.payload == Payload::Tombstone && value.expires_at_ms.is_none()
 }
 
-/// Returns the client's string, or `None` for a chunked string, whose content must be read separately.
+/// Returns the client's string, unless the value [is chunked](is_chunked) or a tombstone.
 #[must_use]
 pub fn string(value: &Value) -> Option<Bytes> {
     let Payload::Bytes(bytes) = &value.payload else { return None };
-    (!bytes.starts_with(&pack_tree(Kind::ChunkedString, &[]))).then(|| strip_marker(bytes))
+    (!is_chunked(value)).then(|| strip_marker(bytes))
+}
+
+/// Returns whether a sibling is a chunked string, such as a large bitmap, whose bytes are in pages.
+#[must_use]
+pub fn is_chunked(value: &Value) -> bool {
+    matches!(&value.payload, Payload::Bytes(bytes) if bytes.starts_with(&pack_tree(Kind::ChunkedString, &[])))
+}
+
+/// Returns an object that has only this value.
+#[must_use]
+pub fn object_of(value: &Value) -> Object {
+    Object::default().overwrite(placeholder_actor(), value.clone())
 }
 
 /// Writes a value or a tombstone to a stored key, and publishes its keyspace events.

@@ -1,8 +1,8 @@
-//! *Hidden siblings*: the live strings that gRPC's `Get` returns, but Redis commands do not see, because a concurrent write has a later
+//! *Hidden siblings*: the live strings that a get returns, but `GET` does not, because a concurrent write has a later
 //! timestamp. That write may be a deletion, or have expired, so a key can exist without being [visible](Object::visible).
 
-use super::visible::kind_of;
-use super::{Kind, Object, Payload, Value};
+use super::visible::is_collection;
+use super::{Object, Payload, Value};
 
 impl Object {
     /// Returns the hidden siblings, in no particular order. An overwrite that has lost is not among them.
@@ -35,13 +35,12 @@ impl Object {
 }
 
 fn is_live_string(value: &Value, now_ms: u64) -> bool {
-    let is_string = |bytes| matches!(kind_of(bytes), Kind::String | Kind::ChunkedString);
-    value.is_live_at(now_ms) && matches!(&value.payload, Payload::Bytes(bytes) if is_string(bytes))
+    value.is_live_at(now_ms) && matches!(&value.payload, Payload::Bytes(bytes) if !is_collection(bytes))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Actor, Context, pack_tree};
+    use super::super::{Actor, Context, Kind, pack_tree};
     use super::*;
     use crate::hlc::Hlc;
 

@@ -357,7 +357,7 @@ pub(super) fn is_collection(value: &[u8]) -> bool {
 }
 
 /// Returns the type of a stored value.
-pub(super) fn kind_of(value: &[u8]) -> Kind {
+fn kind_of(value: &[u8]) -> Kind {
     match value.strip_prefix(&MARKER).and_then(<[u8]>::first) {
         Some(b'l' | b'L') => Kind::List,
         Some(b'z' | b'Z') => Kind::SortedSet,

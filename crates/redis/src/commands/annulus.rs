@@ -6,7 +6,7 @@ use crate::keyspace::{ReadResult, Store, kind_name};
 use crate::protocol::error::CommandError;
 use crate::protocol::parse::integer;
 use crate::protocol::reply::Reply;
-use crate::siblings::{self, Page, context_text};
+use crate::siblings::{self, Page, context_text, object_of};
 use crate::store::{Causality, RequestError, Write, Written};
 use crate::types::string;
 use bytes::Bytes;
@@ -49,7 +49,7 @@ async fn get(store: &Store<'_>, key: &Bytes, options: &[Bytes]) -> Result<Reply,
     let page = Page::new(after, bytes_max, reply_bytes_max).of(&found, now_ms);
     let mut replies = Vec::new();
     for value in &page.values {
-        let string = string::load(store, key, &ReadResult::of_value(value, now_ms)).await?;
+        let string = string::load(store, key, &ReadResult::new(object_of(value), now_ms)).await?;
         replies.push(sibling_reply(string, value.timestamp, value.expires_at_ms));
     }
     if !page.has_more {

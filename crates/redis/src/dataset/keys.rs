@@ -16,7 +16,8 @@ use crate::rdb::{Item, restore_command};
 use crate::scripting::functions::{Functions, already_exists};
 use crate::scripting::libraries::parse_name;
 use crate::scripting::scripts::scripts_database;
-use crate::store::{Consistency, KeyValue, RequestError, placeholder_actor};
+use crate::siblings::object_of;
+use crate::store::{Consistency, KeyValue, RequestError};
 use crate::transaction::command::block_on;
 use crate::transaction::messages::{Command, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program};
@@ -379,7 +380,7 @@ pub async fn read_chunked_string(
     key: &Bytes,
     sibling: &dynamo::object::Value,
 ) -> Result<Option<Bytes>, PutError> {
-    let found = ReadResult::new(Object::default().overwrite(placeholder_actor(), sibling.clone()), store.now_ms());
+    let found = ReadResult::new(object_of(sibling), store.now_ms());
     match string::load(&Store { memory: Some(memory), ..Store::new(store, Scope::default()) }, key, &found).await {
         Err(CommandError::MissingPages) => {}
         Err(CommandError::Request(error)) => return Err(error.into()),

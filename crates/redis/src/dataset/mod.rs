@@ -25,4 +25,4 @@ pub use keys::{
 };
 pub use legacy::{ConversionOrder, MovedValues};
 pub use restore_state::{RESTORE_MARKER, SWEEP_CHECK_INTERVAL, flag_slot, is_restoring_archive, is_slot_flagged};
-pub use siblings::{has_siblings, is_chunked, newest_live, object_of, put_siblings, read_object};
+pub use siblings::{has_siblings, newest_live, put_siblings, read_object};

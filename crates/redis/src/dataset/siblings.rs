@@ -1,8 +1,9 @@
 //! Reads and writes keys with [hidden siblings](Object::hidden_siblings), which an [`Item`](crate::rdb::Item) cannot represent.
 
-use crate::store::{Consistency, KeyValue, RequestError, placeholder_actor};
+use crate::siblings::object_of;
+use crate::store::{Consistency, KeyValue, RequestError};
 use bytes::Bytes;
-use dynamo::object::{Kind, Object, Value};
+use dynamo::object::{Object, Value};
 use dynamo::ring::{DATA_LEVEL_MARKED_OVERWRITES, Quorums};
 
 /// Reads a stored key from enough replicas to find every acknowledged write.
@@ -49,18 +50,6 @@ pub fn newest_live(object: Object, now_ms: u64, level: u32) -> (Object, u64) {
         Some(newest) => (object_of(newest), hidden - 1),
         None => (object, hidden),
     }
-}
-
-/// Returns an object that has only this value.
-#[must_use]
-pub fn object_of(value: &Value) -> Object {
-    Object::default().overwrite(placeholder_actor(), value.clone())
-}
-
-/// Returns whether a sibling is a large bitmap, whose bytes are in pages.
-#[must_use]
-pub fn is_chunked(value: &Value) -> bool {
-    object_of(value).visible_ignoring_expiry().is_some_and(|visible| visible.kind == Kind::ChunkedString)
 }
 
 /// Returns whether an object has exactly these [siblings](Object::siblings_to_copy), apart from their timestamps.
