@@ -59,8 +59,8 @@ pub struct Session {
     transaction: Option<(u64, Option<u64>)>,
     /// The same for earlier transactions whose last requests are unanswered.
     earlier_transactions: VecDeque<(u64, Option<u64>)>,
-    /// Whether the request that should have ended the last transaction has failed, so that the transaction may still be open.
-    has_end_failed: bool,
+    /// Whether the last transaction ends with EXEC, which ends it even if it fails.
+    ends_by_exec: bool,
     /// Whether a MULTI is open.
     is_in_multi: bool,
     /// All requests from this number on are safe to repeat.
@@ -101,8 +101,8 @@ enum Effect {
     ChangesSetting(Vec<u8>),
     /// It starts a transaction, with MULTI or WATCH.
     StartsTransaction { by_multi: bool },
-    /// It ends a transaction, with EXEC, DISCARD or UNWATCH. After MULTI, an UNWATCH is only queued and ends nothing.
-    EndsTransaction { by_unwatch: bool },
+    /// It ends a transaction: EXEC or DISCARD after MULTI, and UNWATCH otherwise.
+    EndsTransaction(Id),
     /// It pins the connection to its node.
     Pins,
 }
@@ -148,7 +148,7 @@ impl Session {
             pending_setup: VecDeque::new(),
             transaction: None,
             earlier_transactions: VecDeque::new(),
-            has_end_failed: false,
+            ends_by_exec: false,
             is_in_multi: false,
             repeatable_from: 0,
             fast_from: 0,
@@ -207,10 +207,12 @@ impl Session {
                 self.is_in_multi |= by_multi;
                 self.start_transaction(number);
             }
-            Effect::EndsTransaction { by_unwatch } if by_unwatch && self.is_in_multi => {}
-            Effect::EndsTransaction { .. } => {
+            Effect::EndsTransaction(id) if (id == Id::Unwatch) == self.is_in_multi => {}
+            Effect::EndsTransaction(id) => {
                 self.is_in_multi = false;
-                self.transaction = self.transaction.map(|(start, end)| (start, end.or(Some(number))));
+                if let Some((_, end @ None)) = &mut self.transaction {
+                    (*end, self.ends_by_exec) = (Some(number), id == Id::Exec);
+                }
             }
             Effect::Pins => self.pin_to_node(),
         }
@@ -244,8 +246,11 @@ impl Session {
             if !ended || self.replies.was_push() {
                 continue;
             }
-            // After an unsolicited reply or a protocol error, the node closes the connection deliberately, so do not fail over.
-            if self.answered == self.sent || self.replies.was_fatal() {
+            // After an unsolicited reply or a protocol error, the node closes the connection deliberately, so do not fail over. After
+            // a rejected DISCARD or UNWATCH, the transaction is still open.
+            let is_end = self.transaction.is_some_and(|(_, end)| end == Some(self.answered));
+            let has_end_failed = is_end && !self.ends_by_exec && self.replies.was_error();
+            if self.answered == self.sent || self.replies.was_fatal() || has_end_failed {
                 self.pin_to_node();
                 break;
             }
@@ -256,9 +261,6 @@ impl Session {
                 self.applied_setup.retain(|earlier| earlier.setting != setup.setting);
                 self.applied_setup.push(setup);
                 self.routing_settings = RoutingSettings::after(&self.applied_setup);
-            }
-            if self.transaction.is_some_and(|(_, end)| end == Some(self.answered)) {
-                self.has_end_failed = self.replies.was_error();
             }
             self.answered += 1;
             self.oldest_since = now;
@@ -408,7 +410,10 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &
         // A HELLO replaces only an earlier HELLO with the same options, because omitted options stay in effect.
         Id::Hello => setting(hello_options(request).as_bytes()),
         Id::Auth | Id::Select => setting(b""),
-        Id::Annulus if subcommand == b"consistency" => setting(b""),
+        // Without options, it is a query.
+        Id::Annulus if subcommand == b"consistency" && words.next().is_some_and(|word| !word.is_empty()) => {
+            setting(b"")
+        }
         Id::Client => match subcommand.as_slice() {
             b"setname" | b"no-touch" | b"no-evict" => setting(&subcommand),
             // The library name and version are separate settings.
@@ -416,7 +421,7 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &
             _ => Effect::None,
         },
         Id::Multi | Id::Watch => Effect::StartsTransaction { by_multi: spec.id == Id::Multi },
-        Id::Exec | Id::Discard | Id::Unwatch => Effect::EndsTransaction { by_unwatch: spec.id == Id::Unwatch },
+        Id::Exec | Id::Discard | Id::Unwatch => Effect::EndsTransaction(spec.id),
         Id::Reset | Id::Quit => Effect::Pins,
         _ => Effect::None,
     }

@@ -55,8 +55,8 @@ impl Session {
     fn settings_if_routable(&self, user: Option<&Arc<str>>) -> Option<RoutingSettings> {
         let settings = self.routing_settings.as_ref()?;
         let is_other_user = settings.user.is_some() && settings.user.as_ref() != user;
-        let may_be_in_transaction = self.has_end_failed || self.transaction.is_some_and(|(_, end)| end.is_none());
-        (self.is_idle() && !is_other_user && !may_be_in_transaction)
+        let is_in_transaction = self.transaction.is_some_and(|(_, end)| end.is_none());
+        (self.is_idle() && !is_other_user && !is_in_transaction)
             .then(|| RoutingSettings { user: user.cloned(), setup_requests: settings.setup_requests.clone() })
     }
 }

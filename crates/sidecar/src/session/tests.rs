@@ -342,3 +342,23 @@ fn only_the_reads_of_annulus_are_replayed_after_a_crash() {
         assert_eq!(recovery == Recovery::Replay, is_replayed, "{line}");
     }
 }
+
+#[test]
+fn reading_the_consistency_does_not_replace_its_setting() {
+    let session = session_after(&["ANNULUS CONSISTENCY 3 3 STRICT", "ANNULUS CONSISTENCY"], "+OK\r\n*0\r\n");
+    assert_eq!(session.setup_requests(), request("ANNULUS CONSISTENCY 3 3 STRICT").into_bytes());
+}
+
+#[test]
+fn transaction_that_a_request_has_failed_to_end_does_not_fail_over() {
+    for (requests, is_open) in [
+        (["WATCH a", "DISCARD"], true),
+        (["WATCH a", "EXEC"], true),
+        (["WATCH a", "UNWATCH a"], true),
+        (["MULTI", "DISCARD a"], true),
+        (["MULTI", "EXEC"], false),
+        (["PING", "DISCARD"], false),
+    ] {
+        assert_eq!(session_after(&requests, "+OK\r\n-ERR\r\n").can_fail_over(), !is_open, "{requests:?}");
+    }
+}
