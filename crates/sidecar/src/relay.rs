@@ -65,11 +65,13 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
                         pool.avoid(&node);
                     }
                     tokio::time::sleep(FAILOVER_DELAY).await;
+                    session.lock().record_move();
                     break session.lock().on_disconnect(disconnect);
                 }
                 StopReason::Expired => {
                     let setup_requests = session.lock().setup_requests();
                     pool.replace(&mut node, &setup_requests).await;
+                    session.lock().record_move();
                 }
                 StopReason::RoutedWrite(writer) => {
                     if !execute_write(*writer, &mut application, &session).await {
@@ -141,7 +143,7 @@ async fn connect(
 enum StopReason {
     /// The application has closed its connection, and the node connection can be reused.
     Reusable,
-    /// The application has disconnected, or has half-closed its connection and received all replies.
+    /// The application has disconnected, has half-closed its connection and received all replies, or has to reconnect.
     ApplicationClosed,
     /// The node connection has ended.
     NodeClosed(Disconnect),
@@ -274,6 +276,10 @@ async fn forward_requests(
             let write = may_route_write.then(|| session.routable_write(&buffer, routing.user.as_ref())).flatten();
             lifetime.record_use();
             let was_idle = session.is_idle();
+            // The node has executed none of the unanswered requests, so the client can safely send them again.
+            if was_idle && session.has_lost_scripts() {
+                return Ok(Some(StopReason::ApplicationClosed));
+            }
             session.record_requests(&buffer, now);
             // Switch nodes only if the session could fail over after a disconnect now. An open transaction, for example, prevents that.
             let should_switch =
@@ -281,7 +287,7 @@ async fn forward_requests(
             if should_switch && was_idle {
                 return Ok(Some(StopReason::Expired));
             }
-            must_drain = should_switch && session.is_about_to_idle();
+            must_drain = (should_switch && session.is_about_to_idle()) || session.has_lost_scripts();
             if let Some((settings, slot)) = write
                 && session.on_disconnect(Disconnect::Graceful) == Recovery::Replay
                 && let Some(writer) = routing.router.writer(settings, slot)

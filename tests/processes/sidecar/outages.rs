@@ -4,7 +4,7 @@
 //! outlive the nodes. The nodes run under a supervisor process, which restarts a node when it exits.
 
 use super::{Sidecar, WAIT_TIMEOUT, eventually, node_and_client_id, ring_and_sidecar};
-use annulus_tests::ring::{Ring, signal};
+use annulus_tests::ring::{Ring, signal, supervise};
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use std::io::{BufRead, BufReader, Write};
@@ -193,6 +193,24 @@ fn check_scripts_after(sidecar: &Sidecar, disruption: impl FnOnce() -> anyhow::R
 fn scripts_outlive_a_rolling_restart() -> anyhow::Result<()> {
     let (_acl_directory, ring, sidecar) = ring_and_sidecar()?;
     check_scripts_after(&sidecar, || (0..3).try_for_each(|node| restart(&ring, node)))
+}
+
+/// A client that sends each script once per connection must lose its connection if the cluster has lost the script.
+#[test]
+#[ignore = "slow: make unit-system"]
+fn connection_closes_after_a_transaction_finds_that_its_script_was_lost() -> anyhow::Result<()> {
+    let (_acl_directory, mut ring, sidecar) = ring_and_sidecar()?;
+    let mut connection = sidecar.connect()?;
+    redis::cmd("EVAL").arg("return 1").arg(0).exec(&mut connection)?;
+    ring.stop()?;
+    ring.supervisor = supervise(ring.dir.path(), ring.resp_port, &[("ANNULUS_REQUIRE_CLIENT_TLS", "true")], &[])?;
+    eventually("the ring does not restart", || redis::cmd("GET").arg("a").exec(&mut connection))?;
+    let mut transaction = redis::pipe();
+    transaction.atomic().cmd("EVALSHA").arg("e0e1f9fabfc9d4800c877a703b823ac0578ff8db").arg(0);
+    let [first, second] = [(); 2].map(|()| transaction.exec(&mut connection).err());
+    ensure!(format!("{first:?}").contains("No matching script"), "{first:?}");
+    ensure!(second.as_ref().is_some_and(redis::RedisError::is_connection_dropped), "{second:?}");
+    Ok(())
 }
 
 /// Stops a node gracefully, and waits until the supervisor has restarted it, the node responds, and the ring is stable.

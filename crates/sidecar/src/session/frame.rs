@@ -32,6 +32,8 @@ pub struct FrameScanner {
     is_fatal: bool,
     /// Whether the current value is [`KILLED`]: a node's last reply after `CLIENT KILL`, which tells the sidecar not to fail over.
     is_killed: bool,
+    /// Whether an element of the current value is the error `NOSCRIPT`.
+    has_nested_noscript: bool,
 }
 
 impl FrameScanner {
@@ -83,6 +85,11 @@ impl FrameScanner {
         self.is_killed
     }
 
+    /// Whether an element of the value just completed was the error `NOSCRIPT`.
+    pub fn had_nested_noscript(&self) -> bool {
+        self.has_nested_noscript
+    }
+
     /// Whether a value has been partly scanned.
     pub fn is_incomplete(&self) -> bool {
         self.elements_left > 0 || self.bulk_bytes_left > 0 || !self.header.is_empty()
@@ -104,6 +111,9 @@ impl FrameScanner {
             self.is_error = matches!(kind, b'-' | b'!');
             self.is_fatal = header.starts_with(PROTOCOL_ERROR);
             self.is_killed = header.trim_ascii_end() == KILLED.trim_ascii_end();
+            self.has_nested_noscript = false;
+        } else {
+            self.has_nested_noscript |= header.starts_with(b"-NOSCRIPT");
         }
         self.elements_left -= 1;
         let children = match kind {

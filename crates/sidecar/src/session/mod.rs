@@ -77,6 +77,18 @@ pub struct Session {
     is_forwarding: bool,
     /// Whether the connection is permanently pinned to its node, and so cannot fail over.
     is_pinned: bool,
+    scripts: Scripts,
+}
+
+/// The state of the scripts that a client has sent with EVAL. The client may assume that they exist as long as its connection does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Scripts {
+    None,
+    Sent,
+    /// The connection has since moved to another node.
+    Moved,
+    /// After that, a script was missing in a transaction, where clients do not send it again.
+    Lost,
 }
 
 /// A setup request: one that changes a setting of the connection, such as `SELECT` or `AUTH`.
@@ -157,6 +169,7 @@ impl Session {
             last_activity: now,
             is_forwarding: false,
             is_pinned: false,
+            scripts: Scripts::None,
         }
     }
 
@@ -188,6 +201,9 @@ impl Session {
         }
         if spec.is_some_and(|spec| !is_fast(spec)) {
             self.fast_from = self.sent;
+        }
+        if spec.is_some_and(|spec| matches!(spec.id, Id::Eval | Id::EvalRo)) {
+            self.scripts = self.scripts.max(Scripts::Sent);
         }
         match effect {
             Effect::None => {}
@@ -262,6 +278,9 @@ impl Session {
                 self.applied_setup.push(setup);
                 self.routing_settings = RoutingSettings::after(&self.applied_setup);
             }
+            if self.scripts == Scripts::Moved && self.replies.had_nested_noscript() {
+                self.scripts = Scripts::Lost;
+            }
             self.answered += 1;
             self.oldest_since = now;
         }
@@ -271,6 +290,20 @@ impl Session {
     /// Records that the replies have been forwarded to the client.
     pub fn record_forwarded(&mut self, now: Instant) {
         (self.last_activity, self.is_forwarding) = (now, false);
+    }
+
+    /// Records that the session continues on a new connection to a node.
+    pub fn record_move(&mut self) {
+        if self.scripts == Scripts::Sent {
+            self.scripts = Scripts::Moved;
+        }
+    }
+
+    /// Whether the cluster has lost a script of the client, for example because all nodes have restarted. Only a disconnect makes the
+    /// client send its scripts again.
+    #[must_use]
+    pub fn has_lost_scripts(&self) -> bool {
+        self.scripts == Scripts::Lost
     }
 
     fn pin_to_node(&mut self) {
