@@ -5,9 +5,10 @@ use crate::backup::connect;
 use crate::pipelines::{connect_all, race, start};
 use annulus_tests::ring::{Ring, runs};
 use anyhow::{anyhow, ensure};
-use redis::{Commands, cmd, pipe};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use redis::{Commands, Connection, FromRedisValue, cmd, pipe};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long a slow transaction holds its locks: longer than the timeout for a forwarded write, but less than the request timeout.
 const LOCKED_TIME: Duration = Duration::from_millis(3500);
@@ -236,5 +237,74 @@ fn script_that_waits_for_a_thread_does_not_see_a_renewed_key_expire() -> anyhow:
     };
     let ((), (exists, ())) = race(|| run_concurrently(2, occupy_thread), read_during_renewal)?;
     ensure!(exists, "the script has missed a key that always existed");
+    Ok(())
+}
+
+/// Executes a command, and checks that the node of `other` answers its pings for most of that time.
+fn query_while_pinging<T: FromRedisValue + Send>(
+    command: &redis::Cmd,
+    client: &mut Connection,
+    other: &mut Connection,
+) -> anyhow::Result<T> {
+    let (is_done, started) = (AtomicBool::new(false), Instant::now());
+    let query = || {
+        let reply = command.query(client);
+        is_done.store(true, Relaxed);
+        Ok(reply?)
+    };
+    let (reply, longest_ping) = race(query, || {
+        let mut longest = Duration::ZERO;
+        while !is_done.load(Relaxed) {
+            let sent = Instant::now();
+            cmd("PING").exec(other)?;
+            longest = longest.max(sent.elapsed());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(longest)
+    })?;
+    let total = started.elapsed();
+    println!("the longest PING took {longest_ping:?}, and the command {total:?}");
+    ensure!(longest_ping < total / 2, "the command has blocked its node");
+    Ok(reply)
+}
+
+/// If the command blocked the only runtime thread of its leader, the other nodes would replace that leader, and then the next one.
+#[test]
+#[ignore = "must run alone: make unit-system"]
+fn removal_of_many_members_through_another_node_leaves_its_leader_responsive() -> anyhow::Result<()> {
+    const MEMBERS: usize = 40_000;
+    let ring = Ring::start_with_env(&[("TOKIO_WORKER_THREADS", "1")], &["--nodes", "4", "--partitions", "64"])?;
+    let placement: HashMap<String, redis::Value> =
+        cmd("ANNULUS").arg("WHERE").arg("key").query(&mut connect(&ring, 0)?)?;
+    let connect_to_first = |list: &str| -> anyhow::Result<Connection> {
+        let names: Vec<String> = redis::from_redis_value_ref(&placement[list])?;
+        connect(&ring, names[0].trim_start_matches("node-").parse()?)
+    };
+    let (mut leader, mut outsider) = (connect_to_first("preference-list")?, connect_to_first("fallbacks")?);
+    for scores in Vec::from_iter(0..MEMBERS).chunks(2000) {
+        let members = Vec::from_iter(scores.iter().map(|score| (score, format!("member:{score}"))));
+        leader.zadd_multiple::<_, _, _, ()>("key", &members)?;
+    }
+    let removal = cmd("ZREMRANGEBYSCORE").arg("key").arg(1).arg(MEMBERS / 2).clone();
+    let removed: usize = query_while_pinging(&removal, &mut outsider, &mut leader)?;
+    ensure!(removed == MEMBERS / 2 && outsider.zcard::<_, usize>("key")? == removed, "{removed} were removed");
+    Ok(())
+}
+
+#[test]
+#[ignore = "must run alone: make unit-system"]
+fn other_clients_are_served_during_a_read_of_many_elements() -> anyhow::Result<()> {
+    const ELEMENTS: usize = 300_000;
+    let ring = Ring::start_with_env(
+        &[("TOKIO_WORKER_THREADS", "1")],
+        &["--nodes", "1", "--replication-factor", "1", "--partitions", "64"],
+    )?;
+    let (mut reader, mut other) = (connect(&ring, 0)?, connect(&ring, 0)?);
+    for elements in Vec::from_iter((0..ELEMENTS).map(|index| index * 7919 % ELEMENTS)).chunks(10_000) {
+        reader.rpush::<_, _, ()>("list", elements)?;
+    }
+    let sort = cmd("SORT_RO").arg(&["list", "LIMIT", "0", "3"]).clone();
+    let lowest: [usize; 3] = query_while_pinging(&sort, &mut reader, &mut other)?;
+    ensure!(lowest == [0, 1, 2], "{lowest:?}");
     Ok(())
 }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -42,6 +43,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const UNREADY_CLOSE_DELAY: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent keyspace scans. Each connection runs at most one scan. Scans beyond this limit wait.
 const SCANS_MAX: usize = 16;
+/// Maximum number of concurrent reads of many elements, for each runtime thread. Such a read also waits for other nodes.
+const LONG_READS_PER_THREAD: usize = 2;
 const OVERLOADED: &[u8] = b"-OVERLOADED the node is too busy for a new connection; nothing was executed\r\n";
 
 /// Serves RESP on each connection from `incoming`, until `shutdown` is cancelled or `incoming` ends.
@@ -71,6 +74,9 @@ pub async fn serve<I, IO>(
         monitors: Monitors::default(),
         errors: ErrorCounts::default(),
         scan_permits: Semaphore::new(SCANS_MAX),
+        long_read_permits: Arc::new(Semaphore::new(
+            LONG_READS_PER_THREAD * Handle::current().metrics().num_workers(),
+        )),
         home_slots: Default::default(),
         across_slots: CrossSlotExecutor::new(store.clone()),
         memory: metrics.memory.clone(),

@@ -78,6 +78,12 @@ pub trait CommandStore: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Records work on a collection that takes about as long as reading this many pages. Inside a program, interrupts the run if it has
+    /// to continue on another thread.
+    fn spend_pages(&self, _pages: usize) -> Result<(), RequestError> {
+        Ok(())
+    }
+
     /// Declares that a program no longer needs the pages that it has read, so that it may read more.
     fn release_pages(&self) {}
 

@@ -3,6 +3,7 @@
 mod batches;
 mod bitop;
 mod blocking;
+mod long_read;
 mod pipeline;
 pub(super) mod plan;
 mod program;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use program::{memory_deadline, run_as_transaction, wait_for_memory};
 use std::collections::HashSet;
+use std::pin::pin;
 use tokio::time::Instant;
 use transaction::{exec, watch};
 
@@ -157,7 +159,12 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
             prefetched: prefetched.as_deref(),
             memory: Some(&server.memory),
         };
-        match dispatch::execute(&store, spec, arguments).await {
+        let result = long_read::unless_long(spec, pin!(dispatch::execute(&store, spec, arguments))).await;
+        let result = match result {
+            Some(result) => result,
+            None => Box::pin(long_read::run(server, command)).await,
+        };
+        match result {
             // A large collection is stored as several pages, and it changed while they were being read.
             Err(CommandError::MissingPages) => attempts += 1,
             Err(error @ CommandError::NeedsMemory { bytes }) => {

@@ -36,8 +36,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a program may occupy a runtime thread.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(50);
-/// A script with more arguments counts as long, because it cannot be interrupted while they are passed to Lua.
+/// A command with more arguments counts as long, because it cannot be interrupted while it processes them.
 const SHORT_ARGUMENTS_MAX: usize = 50_000;
+/// A command that reads more pages counts as long. Most of its work on their elements comes after the last read, too late to interrupt it.
+const SHORT_PAGES_MAX: usize = 256;
 /// Maximum number of scripts that are remembered as long.
 const LONG_SCRIPTS_MAX: usize = 256;
 /// Limits on a read for another node, which delays that node's other requests. Beyond them, that node executes the command itself.
@@ -135,11 +137,14 @@ impl Runner {
         }
         let (protocol, user) = (protocol_of(&options), parse_user(&user));
         let store = self.store(snapshot, options);
+        if interrupt_at.is_some() {
+            store.limit_command_pages(SHORT_PAGES_MAX);
+        }
         let bytes_max = self.limits.connection_reply_bytes_max;
         let (mut replies, mut reply_bytes) = (Vec::with_capacity(commands.len()), 0);
         let mut time_limit = is_time_limited.then(lua::TimeLimit::start);
         for Command { arguments, database } in &commands {
-            if interrupt_at.is_some_and(|at| Instant::now() >= at) {
+            if interrupt_at.is_some_and(|at| Instant::now() >= at || arguments.len() > SHORT_ARGUMENTS_MAX) {
                 return None;
             }
             if time_limit.as_mut().is_some_and(lua::TimeLimit::is_exceeded) {
@@ -155,6 +160,9 @@ impl Runner {
                 }
                 spec => spec.and_then(|spec| execute_command(&store, &mut scope, spec, arguments)),
             };
+            if store.is_interrupted() {
+                return None;
+            }
             let reply = reply.unwrap_or_else(Reply::from);
             reply_bytes += reply.bytes();
             if reply_bytes > bytes_max {
@@ -179,7 +187,7 @@ impl Runner {
     ) -> Option<Result<Reply, CommandError>> {
         let script = xxh3_64(&arguments[1]);
         let was_long = self.long_scripts.contains_key(&script);
-        if must_be_short && (was_long || arguments.len() > SHORT_ARGUMENTS_MAX) {
+        if must_be_short && was_long {
             return None;
         }
         let started = Instant::now();
@@ -305,6 +313,39 @@ mod tests {
     use super::*;
     use crate::store::placeholder_actor;
     use std::collections::HashMap;
+
+    #[tokio::test(start_paused = true)]
+    async fn command_on_many_elements_is_not_short() {
+        let runner = Runner::new(Arc::default());
+        let write_context = WriteContext { actor: placeholder_actor(), timestamp: Hlc(0), now_ms: 0, level: 6 };
+        let snapshot = |objects: Vec<(Bytes, Object)>| Snapshot {
+            objects: Arc::new(HashMap::<Bytes, Object>::from_iter(objects)),
+            slot: None,
+            write_context,
+        };
+        let program = |line: &str| {
+            let arguments = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
+            let commands = vec![Command { arguments, database: 0 }];
+            Program::Commands(Commands { commands, ..Commands::default() }).encode()
+        };
+        let members: String = (0..4000).map(|score| format!(" {score} {score:x<400}")).collect();
+        let empty = snapshot(vec![(Bytes::from("key"), Object::default())]);
+        let ProgramOutcome::Done { writes, .. } = runner.run(&program(&format!("ZADD key{members}")), &empty)
+        else {
+            panic!("the set was not created");
+        };
+        let snapshot = snapshot(writes);
+        for (line, is_short) in [
+            ("ZREMRANGEBYSCORE key 0 10", true),
+            ("ZREMRANGEBYSCORE key 0 2000", false),
+            ("ZUNION 1 key", false),
+            ("EVAL redis.pcall('ZPOPMIN','key',3000) 1 key", false),
+            (&format!("ZREM key{}", " a".repeat(5000)), false),
+            (&format!("EXISTS{}", " key".repeat(SHORT_ARGUMENTS_MAX)), false),
+        ] {
+            assert_eq!(runner.run_if_short(&program(line), &snapshot).is_some(), is_short, "{line:.50}");
+        }
+    }
 
     #[test]
     fn script_counts_as_long_until_it_has_run_quickly() {

@@ -51,6 +51,8 @@ pub(crate) struct Server {
     pub(crate) memory: Arc<Memory>,
     /// Limits the number of concurrent commands that scan the ring, such as SCAN, because each reads a lot of data.
     pub(crate) scan_permits: Semaphore,
+    /// Limits the number of threads that execute reads of many elements.
+    pub(crate) long_read_permits: Arc<Semaphore>,
     /// Chooses the home slot of a transaction over several hash slots. The leader of that slot executes the transaction.
     pub(crate) home_slots: HomeSlots,
     /// Runs programs over several hash slots below data level 5.

@@ -6,12 +6,13 @@
 //! speculatively, only to discover which other keys are needed. The results are discarded, and the transaction runs again once
 //! those keys have been read. The same applies to a *listing*: the result of a `KEYS` or `SCAN`.
 
+mod events;
 mod listings;
 
 use super::messages::{Listing, ObjectWrite, Published};
 use super::program::RunOptions;
 use crate::broker::Message;
-use crate::broker::events::{KeyEvent, class_of};
+use crate::broker::events::KeyEvent;
 use crate::clients::memory::Memory;
 use crate::collections::{is_page, name_of};
 use crate::config::Limits;
@@ -27,8 +28,7 @@ use dynamo::object::{Actor, Change, Context, Object, Outcome, Payload, Value, Wr
 use dynamo::ring::DATA_LEVEL_MAX;
 use dynamo::token::slot;
 use parking_lot::Mutex;
-use prost::Message as _;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::mem::take;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -37,13 +37,6 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) const MISSING_KEYS_MAX: usize = 1000;
 /// Maximum number of [steps](crate::json::Budget) in a transaction, which occupies a runtime thread. It allows parsing 128 MiB.
 const STEPS_MAX: usize = 1 << 25;
-/// Maximum size of the keyspace events of a transaction. Further events disconnect their subscribers.
-const EVENTS_BYTES_MAX: usize = 1 << 20;
-/// Number of initial events to which `PRIORITY_EVENTS_BYTES_MAX` applies instead of `EVENTS_BYTES_MAX`. The higher limit keeps an
-/// atomic `EXEC` on long keys from losing events.
-const PRIORITY_EVENTS: usize = 10_000;
-/// Maximum total size of the first `PRIORITY_EVENTS` events.
-const PRIORITY_EVENTS_BYTES_MAX: usize = 8 << 20;
 /// Maximum total size of the hash fields in the events of a transaction. Further events have no fields.
 const FIELD_BYTES_MAX: usize = 1 << 20;
 
@@ -71,6 +64,10 @@ struct State {
     write_order: Vec<Bytes>,
     written_bytes: usize,
     spent_steps: usize,
+    /// Number of pages that the current command has read. If it exceeds the limit, the run is interrupted.
+    command_pages: usize,
+    command_pages_max: usize,
+    is_interrupted: bool,
     /// The undo log of the current command: the object that each write replaced.
     undo_log: Vec<(Bytes, Object)>,
     /// The timestamp and the actor for the next write.
@@ -142,6 +139,9 @@ impl SnapshotStore {
             write_order: Vec::new(),
             written_bytes: 0,
             spent_steps: 0,
+            command_pages: 0,
+            command_pages_max: usize::MAX,
+            is_interrupted: false,
             undo_log: Vec::new(),
             write_context: snapshot.write_context,
             effects: ProgramEffects::default(),
@@ -158,6 +158,16 @@ impl SnapshotStore {
     /// Lowers the number of steps that the program may still execute.
     pub(crate) fn limit_steps(&self, steps: usize) {
         self.0.state.lock().spent_steps = STEPS_MAX - steps;
+    }
+
+    /// Interrupts the run when one of its commands reads more pages than this.
+    pub(crate) fn limit_command_pages(&self, pages: usize) {
+        self.0.state.lock().command_pages_max = pages;
+    }
+
+    /// Whether the run was interrupted, so that its results are invalid.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.0.state.lock().is_interrupted
     }
 
     /// Creates a store that contains only these objects.
@@ -188,6 +198,7 @@ impl SnapshotStore {
     ) -> Result<T, CommandError> {
         let (key_count, bytes) = {
             let mut state = self.0.state.lock();
+            state.command_pages = 0;
             state.undo_log.clear();
             state.handler_events.clear();
             state.changed_fields.clear();
@@ -198,37 +209,6 @@ impl SnapshotStore {
             self.0.state.lock().undo(key_count, bytes);
         }
         result
-    }
-
-    /// Records the keyspace events of the command that was just executed, if some client listens to them.
-    ///
-    /// `build` creates the events. Its argument is a lookup function for stored keys. The lookup returns whether the key exists
-    /// after the command, or `None` if the command did not write the key.
-    pub(crate) fn record_events(&self, build: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
-        let mut state = self.0.state.lock();
-        if !state.returns_events
-            || state.undo_log.is_empty()
-            || state.effects.events.last().is_some_and(KeyEvent::is_lost)
-        {
-            return;
-        }
-        let written: HashSet<&Bytes> = state.undo_log.iter().map(|(key, _)| key).collect();
-        // Ignore expiry here. A separate event is published when the key is found to have expired.
-        let exists =
-            |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible_ignoring_expiry().is_some());
-        let events = build(&|key| written.contains(key).then(|| exists(key)));
-        let handler_events = take(&mut state.handler_events);
-        for mut event in events.into_iter().chain(handler_events) {
-            state.event_bytes += event.encoded_len();
-            if state.has_too_many_events() {
-                return state.effects.events.push(KeyEvent::lost());
-            }
-            if state.field_bytes <= FIELD_BYTES_MAX && class_of(&event.name) == Some('h') {
-                event.fields = take(&mut state.changed_fields);
-                event.fields.dedup();
-            }
-            state.effects.events.push(event);
-        }
     }
 
     /// Whether a `FLUSHDB` or `FLUSHALL` has removed the key's value, given that the value has the timestamp `written`.
@@ -283,11 +263,6 @@ impl State {
     fn abort(&mut self, error: RequestError) -> RequestError {
         self.effects.abort_reason.get_or_insert_with(|| CommandError::from(error.clone()).to_string());
         error
-    }
-
-    fn has_too_many_events(&self) -> bool {
-        let is_priority = self.effects.events.len() < PRIORITY_EVENTS;
-        self.event_bytes > if is_priority { PRIORITY_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }
     }
 
     fn object(&mut self, key: &Bytes) -> &Object {
@@ -358,6 +333,9 @@ impl State {
 #[async_trait]
 impl CommandStore for SnapshotStore {
     async fn get(&self, key: Bytes, options: Consistency) -> Result<Object, RequestError> {
+        if is_page(&key) {
+            self.spend_pages(1)?;
+        }
         let mut state = self.0.state.lock();
         // If a page does not have the expected hash, the collection code reads the page again with `strict` set. Record such a page
         // as missing, so that it is fetched from the replicas again.
@@ -468,6 +446,17 @@ impl CommandStore for SnapshotStore {
             return Err(state.abort(RequestError::Invalid(reason.to_owned())));
         }
         Ok(())
+    }
+
+    fn spend_pages(&self, pages: usize) -> Result<(), RequestError> {
+        let mut state = self.0.state.lock();
+        state.command_pages += pages;
+        state.is_interrupted |= state.command_pages > state.command_pages_max;
+        if state.is_interrupted {
+            Err(RequestError::Overloaded("the command needs another thread"))
+        } else {
+            Ok(())
+        }
     }
 
     fn release_pages(&self) {

@@ -12,6 +12,12 @@ use std::collections::BTreeSet;
 pub(crate) const STEP_BYTES: usize = 8 << 20;
 /// Maximum number of pages to read in one batch.
 const BATCH_PAGES_MAX: usize = 256;
+/// A command yields after a batch with this many pages.
+const YIELD_PAGES_MIN: usize = 16;
+/// It also yields after this many lookups.
+const YIELD_LOOKUPS: usize = 1024;
+/// This many lookups in a tree count as one page towards the time slice of a program.
+const LOOKUPS_PER_PAGE: usize = 16;
 /// Number of [possibly large](PageRef::may_be_large) pages in the first batch. It grows while the batches turn out to be small.
 const LARGE_PAGES_INITIAL: usize = 4;
 
@@ -45,9 +51,15 @@ impl Collection<'_> {
         visit: impl Fn(&mut Tree, &T) -> Result<(), MissingPages> + Send + Sync,
         bytes_max: usize,
     ) -> Result<bool, CommandError> {
+        if items.len() >= LOOKUPS_PER_PAGE {
+            self.store.spend_pages(items.len() / LOOKUPS_PER_PAGE)?;
+        }
         loop {
             let mut missing = BTreeSet::new();
-            for item in items {
+            for (count, item) in (1..).zip(items) {
+                if count % YIELD_LOOKUPS == 0 && !self.store.is_program() {
+                    tokio::task::yield_now().await;
+                }
                 if let Err(MissingPages(pages)) = visit(&mut self.trees[tree], item) {
                     missing.extend(pages);
                 }
@@ -115,6 +127,10 @@ impl Collection<'_> {
                 }
                 if self.read_bytes > bytes_max {
                     return Ok(false);
+                }
+                // Local pages arrive without a wait, so the command would never let other tasks run.
+                if batch.len() >= YIELD_PAGES_MIN && !self.store.is_program() {
+                    tokio::task::yield_now().await;
                 }
                 let is_small = self.read_bytes - bytes_before < STEP_BYTES / 4;
                 large_pages = if is_small { large_pages * 4 } else { large_pages / 2 };

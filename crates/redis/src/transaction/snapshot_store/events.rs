@@ -1,0 +1,56 @@
+//! Collects the keyspace events of a transaction, which are published after it commits.
+
+use super::{FIELD_BYTES_MAX, SnapshotStore, State};
+use crate::broker::events::{KeyEvent, class_of};
+use bytes::Bytes;
+use prost::Message as _;
+use std::collections::HashSet;
+use std::mem::take;
+
+/// Maximum size of the keyspace events of a transaction. Further events disconnect their subscribers.
+const EVENTS_BYTES_MAX: usize = 1 << 20;
+/// Number of initial events to which `PRIORITY_EVENTS_BYTES_MAX` applies instead of `EVENTS_BYTES_MAX`. The higher limit keeps an
+/// atomic `EXEC` on long keys from losing events.
+const PRIORITY_EVENTS: usize = 10_000;
+/// Maximum total size of the first `PRIORITY_EVENTS` events.
+const PRIORITY_EVENTS_BYTES_MAX: usize = 8 << 20;
+
+impl SnapshotStore {
+    /// Records the keyspace events of the command that was just executed, if some client listens to them.
+    ///
+    /// `build` creates the events. Its argument is a lookup function for stored keys. The lookup returns whether the key exists
+    /// after the command, or `None` if the command did not write the key.
+    pub(crate) fn record_events(&self, build: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
+        let mut state = self.0.state.lock();
+        if !state.returns_events
+            || state.undo_log.is_empty()
+            || state.effects.events.last().is_some_and(KeyEvent::is_lost)
+        {
+            return;
+        }
+        let written: HashSet<&Bytes> = state.undo_log.iter().map(|(key, _)| key).collect();
+        // Ignore expiry here. A separate event is published when the key is found to have expired.
+        let exists =
+            |key: &Bytes| state.objects.get(key).is_some_and(|object| object.visible_ignoring_expiry().is_some());
+        let events = build(&|key| written.contains(key).then(|| exists(key)));
+        let handler_events = take(&mut state.handler_events);
+        for mut event in events.into_iter().chain(handler_events) {
+            state.event_bytes += event.encoded_len();
+            if state.has_too_many_events() {
+                return state.effects.events.push(KeyEvent::lost());
+            }
+            if state.field_bytes <= FIELD_BYTES_MAX && class_of(&event.name) == Some('h') {
+                event.fields = take(&mut state.changed_fields);
+                event.fields.dedup();
+            }
+            state.effects.events.push(event);
+        }
+    }
+}
+
+impl State {
+    fn has_too_many_events(&self) -> bool {
+        let is_priority = self.effects.events.len() < PRIORITY_EVENTS;
+        self.event_bytes > if is_priority { PRIORITY_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }
+    }
+}
