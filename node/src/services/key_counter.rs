@@ -82,6 +82,9 @@ impl KeyCounter {
     ) -> Result<bool, RequestError> {
         let members = installed_ring.view.ring().members.iter().map(|member| member.index);
         let up: BTreeSet<_> = members.filter(|&member| self.peers.is_up(installed_ring, member)).collect();
+        if count.down.is_empty() && up.len() == installed_ring.view.ring().members.len() {
+            return Ok(true);
+        }
         let mut responses = Responses { failures: count.failures.clone(), ..Responses::default() };
         for (partition, placement) in (0..).zip(&installed_ring.view.ring().partitions) {
             responses.succeeded.clear();

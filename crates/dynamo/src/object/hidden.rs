@@ -13,7 +13,8 @@ impl Object {
         others.into_iter().flatten().filter(move |value| is_live_string(value, now_ms))
     }
 
-    /// Returns whether any front end can read a value at this time. At time zero, no value has expired.
+    /// Returns whether any front end can read a value at this time. At time zero, no value has expired. Unlike
+    /// [`is_live_at`](Self::is_live_at), it ignores a collection that a later sibling hides, which no front end reads.
     #[must_use]
     pub fn exists_at(&self, now_ms: u64) -> bool {
         self.visible(now_ms).is_some() || self.hidden_siblings(now_ms).next().is_some()

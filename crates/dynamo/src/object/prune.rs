@@ -27,10 +27,7 @@ impl Object {
         if self.sibling_count() < 2 || self.encoded_len() <= UNPRUNED_BYTES_MAX {
             return self;
         }
-        let overwrites = || self.siblings().filter(|(_, value)| value.is_overwrite);
-        let latest = overwrites().map(|(_, value)| value.timestamp).max();
-        let latest_blind =
-            overwrites().filter(|(dot, _)| dot.actor.is_blind()).map(|(_, value)| value.timestamp).max();
+        let [latest, latest_blind] = self.latest_overwrites().map(|latest| latest.map(|(timestamp, _)| timestamp));
         for entry in self.entries.iter_mut().filter(|entry| !entry.actor.is_transactional()) {
             // The latest blind overwrite stays even if it has lost, because it hides earlier puts.
             let winner = if entry.actor.is_blind() { latest_blind } else { latest };

@@ -107,12 +107,18 @@ impl Object {
     /// Returns a test for whether a sibling has not lost. An overwrite loses to any later one. Other values lose only to a later
     /// [blind](Actor::blind) one, which had no way to replace them.
     pub(super) fn is_current(&self) -> impl Fn(Dot, &Value) -> bool + use<> {
+        let [latest, latest_blind] = self.latest_overwrites();
+        move |dot, value| Some((value.timestamp, dot)) >= if value.is_overwrite { latest } else { latest_blind }
+    }
+
+    /// Returns the latest overwrite among the siblings, and the latest blind one.
+    pub(super) fn latest_overwrites(&self) -> [Option<(Hlc, Dot)>; 2] {
         let (mut latest, mut latest_blind) = (None, None);
         for (dot, value) in self.siblings().filter(|(_, value)| value.is_overwrite) {
             latest = latest.max(Some((value.timestamp, dot)));
             latest_blind = latest_blind.max(dot.actor.is_blind().then_some((value.timestamp, dot)));
         }
-        move |dot, value| Some((value.timestamp, dot)) >= if value.is_overwrite { latest } else { latest_blind }
+        [latest, latest_blind]
     }
 
     /// Returns the number of concurrent values, including tombstones and expired values.
