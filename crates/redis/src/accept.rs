@@ -1,6 +1,6 @@
 //! Accepts Redis protocol (RESP) connections, and drains them at shutdown.
 
-use crate::clients::held::{HeldConnections, REVIEW_INTERVAL, Review};
+use crate::clients::held::{HeldConnections, Review};
 use crate::clients::metrics::FrontEndMetrics;
 use crate::clients::{ClientIo, Endpoints};
 use crate::connection;
@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 /// When the server closes a connection, how long the client may take to read the last reply and to close its side.
@@ -88,8 +88,7 @@ pub async fn serve<I, IO>(
     });
     // The broker is the node's pub/sub hub. Let it list this server's clients.
     server.broker.client_lister.get_or_init(|| Box::new(ServerClientLister(Arc::downgrade(&server))));
-    let [mut maintenance, mut review] = [MAINTENANCE_INTERVAL, REVIEW_INTERVAL].map(tokio::time::interval);
-    review.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
     maintenance.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let (mut connections, mut evacuation) = (JoinSet::new(), Evacuation::default());
     let (mut incoming, mut held) = (pin!(incoming), HeldConnections::new());
@@ -108,7 +107,7 @@ pub async fn serve<I, IO>(
                 }
                 continue;
             }
-            _ = review.tick(), if !held.is_empty() => {
+            () = sleep_until(held.next_review), if !held.is_empty() => {
                 let Review { admitted, refused } = held.review(server.metrics.admission.vacancies());
                 admitted.into_iter().for_each(|(io, endpoints)| accept(&server, &mut connections, io, endpoints));
                 refused.into_iter().for_each(|io| refuse(&server, &mut connections, io, OVERLOADED));
@@ -119,13 +118,11 @@ pub async fn serve<I, IO>(
         match accepted {
             None => break,
             Some(Err(error)) => tracing::warn!(%error, "cannot accept a RESP connection"),
-            Some(Ok((io, endpoints))) if !held.is_empty() || server.metrics.admission.vacancies() == 0 => {
-                if held.is_empty() {
-                    review.reset();
+            Some(Ok((io, endpoints))) => {
+                if let Some(io) = held.hold(io, endpoints, server.metrics.admission.vacancies()) {
+                    accept(&server, &mut connections, io, endpoints);
                 }
-                held.push(io, endpoints);
             }
-            Some(Ok((io, endpoints))) => accept(&server, &mut connections, io, endpoints),
         }
     }
     drop(held);

@@ -3,22 +3,35 @@
 //! A node executes the writes that it has read, even if their client has given up. Clients that time out reconnect and repeat them, so
 //! abandoned writes alone can keep a node overloaded. Refusing some writes of a connection would break their order. A held
 //! connection has executed nothing, so it can be refused as a whole.
+//!
+//! The kernel hands out the oldest connections first, so after an overload it has thousands whose clients have given up. If the node
+//! executed their requests, it would never reach a connection in time. It therefore keeps checking new connections for a while.
 
 use super::{ClientIo, Endpoints};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval between calls of [`HeldConnections::review`].
-pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between calls of [`HeldConnections::review`] while the queue of requests is full.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// Otherwise a connection is held only until the runtime has noticed whether its client has closed it.
+const CHECK_TIME: Duration = Duration::from_millis(1);
+/// How long after the queue was last full new connections are still checked.
+const AFTERMATH: Duration = Duration::from_secs(5);
 /// A connection is refused after this long, which is before a client with the recommended timeout gives up.
 const HOLD_MAX: Duration = Duration::from_secs(4);
 /// Maximum number of held connections. Further ones wait in the kernel, because accepting and refusing a connection costs about as
 /// much CPU time as a request.
 const HELD_MAX: usize = 32;
 
-/// The held connections, the oldest first.
-pub(crate) struct HeldConnections<IO>(VecDeque<(IO, Endpoints, Instant)>);
+/// The connections that wait for their admission.
+pub(crate) struct HeldConnections<IO> {
+    /// The oldest first.
+    connections: VecDeque<(IO, Endpoints, Instant)>,
+    /// When the queue of requests was last seen to be full.
+    overloaded_at: Option<Instant>,
+    pub(crate) next_review: Instant,
+}
 
 /// The connections that are no longer held.
 pub(crate) struct Review<IO> {
@@ -28,35 +41,49 @@ pub(crate) struct Review<IO> {
 
 impl<IO: ClientIo> HeldConnections<IO> {
     pub(crate) fn new() -> Self {
-        Self(VecDeque::new())
+        Self { connections: VecDeque::new(), overloaded_at: None, next_review: Instant::now() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.connections.is_empty()
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.0.len() >= HELD_MAX
+        self.connections.len() >= HELD_MAX
     }
 
-    pub(crate) fn push(&mut self, io: IO, endpoints: Endpoints) {
-        self.0.push_back((io, endpoints, Instant::now()));
+    /// Holds a new connection, or returns it if it can be served at once. `vacancies` is the room in the queue of requests.
+    pub(crate) fn hold(&mut self, io: IO, endpoints: Endpoints, vacancies: usize) -> Option<IO> {
+        if self.is_empty() {
+            if vacancies > 0 && self.overloaded_at.is_none_or(|at| at.elapsed() >= AFTERMATH) {
+                return Some(io);
+            }
+            self.schedule_review(vacancies > 0);
+        }
+        self.connections.push_back((io, endpoints, Instant::now()));
+        None
+    }
+
+    fn schedule_review(&mut self, has_room: bool) {
+        self.next_review = Instant::now() + if has_room { CHECK_TIME } else { REVIEW_INTERVAL };
+        self.overloaded_at = self.overloaded_at.max((!has_room).then(Instant::now));
     }
 
     /// Admits one connection for each vacancy, and at least one. The newest are preferred, because their clients will wait the longest
-    /// for a reply. A connection that its client has closed is admitted only if all fit.
+    /// for a reply. Refuses those that their clients have closed.
     pub(crate) fn review(&mut self, vacancies: usize) -> Review<IO> {
         let (mut admitted, mut refused) = (Vec::new(), Vec::new());
-        let (all_fit, now) = (self.0.len() <= vacancies, Instant::now());
-        for (io, endpoints, since) in std::mem::take(&mut self.0).into_iter().rev() {
-            if !all_fit && (now - since >= HOLD_MAX || io.is_read_closed()) {
+        let (all_fit, now) = (self.connections.len() <= vacancies, Instant::now());
+        for (io, endpoints, since) in std::mem::take(&mut self.connections).into_iter().rev() {
+            if io.is_read_closed() || (!all_fit && now - since >= HOLD_MAX) {
                 refused.push(io);
             } else if admitted.len() < vacancies.max(1) {
                 admitted.push((io, endpoints));
             } else {
-                self.0.push_front((io, endpoints, since));
+                self.connections.push_front((io, endpoints, since));
             }
         }
+        self.schedule_review(vacancies > admitted.len());
         admitted.reverse();
         Review { admitted, refused }
     }

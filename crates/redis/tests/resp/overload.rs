@@ -103,3 +103,17 @@ async fn new_connection_that_gives_up_executes_nothing_and_a_patient_one_is_admi
     occupying.await;
     exchange(&mut patient, b"DBSIZE\r\n", ":0\r\n").await;
 }
+
+#[tokio::test]
+async fn connection_that_has_given_up_is_refused_even_if_the_overload_has_just_ended() {
+    let server = limited_server().await;
+    let occupying = occupy(&server, 2 * LIMIT);
+    let mut patient = open(&server).await;
+    occupying.await;
+    let mut impatient = std::net::TcpStream::connect(server.address).unwrap();
+    std::io::Write::write_all(&mut impatient, sets(3).as_bytes()).unwrap();
+    impatient.shutdown(std::net::Shutdown::Write).unwrap();
+    impatient.set_nonblocking(true).unwrap();
+    exchange(&mut TcpStream::from_std(impatient).unwrap(), b"", "-OVERLOADED").await;
+    exchange(&mut patient, b"DBSIZE\r\n", ":0\r\n").await;
+}
