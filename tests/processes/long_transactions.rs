@@ -308,3 +308,21 @@ fn other_clients_are_served_during_a_read_of_many_elements() -> anyhow::Result<(
     ensure!(lowest == [0, 1, 2], "{lowest:?}");
     Ok(())
 }
+
+#[test]
+#[ignore = "must run alone: make unit-system"]
+fn other_clients_are_served_while_large_json_documents_are_parsed() -> anyhow::Result<()> {
+    let ring = Ring::start_with_env(
+        &[("TOKIO_WORKER_THREADS", "1")],
+        &["--nodes", "1", "--replication-factor", "1", "--partitions", "64"],
+    )?;
+    let (mut client, mut other) = (connect(&ring, 0)?, connect(&ring, 0)?);
+    let document = format!("[{}1]", r#"{"a":[1,2]},"#.repeat(400_000));
+    cmd("JSON.SET").arg(&["key", "$", &document]).exec(&mut client)?;
+    for (line, expected) in [("JSON.NUMINCRBY key $[-1] 1", "[2]"), ("JSON.GET key $[-1]", "[2]")] {
+        let command = redis::Cmd::new().arg(Vec::from_iter(line.split(' '))).clone();
+        let reply: String = query_while_pinging(&command, &mut client, &mut other)?;
+        ensure!(reply == expected, "{line}: {reply}");
+    }
+    Ok(())
+}

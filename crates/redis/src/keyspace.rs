@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
 
 /// Maximum number of attempts of an optimistic read-modify-write.
 pub(crate) const ATTEMPTS_MAX: usize = 32;
@@ -35,6 +36,8 @@ pub(crate) struct Store<'a> {
     pub(crate) prefetched: Option<&'a Mutex<Option<Object>>>,
     /// If set, values that are much larger in memory than in storage count towards this limit.
     pub(crate) memory: Option<&'a Arc<Memory>>,
+    /// If set, the command fails once it has used up these [steps](CommandStore::spend_steps), so that it can restart on another thread.
+    pub(crate) steps_left: Option<&'a AtomicIsize>,
 }
 
 /// The settings that a connection has chosen for its commands.
@@ -75,7 +78,15 @@ impl Deref for Store<'_> {
 impl<'a> Store<'a> {
     /// Creates a view with a connection's settings, whose listings are not filtered by user.
     pub(crate) fn new(inner: &'a dyn CommandStore, scope: Scope) -> Self {
-        Self { inner, scope, user: None, prefetched: None, memory: None }
+        Self { inner, scope, user: None, prefetched: None, memory: None, steps_left: None }
+    }
+
+    /// See [`CommandStore::spend_steps`].
+    pub(crate) fn spend_steps(&self, steps: usize) -> Result<(), RequestError> {
+        if self.steps_left.is_some_and(|left| left.fetch_sub(steps.cast_signed(), Relaxed) < steps.cast_signed()) {
+            return Err(RequestError::Overloaded("the command needs another thread"));
+        }
+        self.inner.spend_steps(steps)
     }
 
     /// Creates a view of a database with the cluster's default consistency.

@@ -29,7 +29,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use program::{memory_deadline, run_as_transaction, wait_for_memory};
 use std::collections::HashSet;
-use std::pin::pin;
 use tokio::time::Instant;
 use transaction::{exec, watch};
 
@@ -152,15 +151,9 @@ async fn run_per_key(server: &Server, command: &mut Command) -> Result<Reply, Co
     };
     let (mut attempts, mut deadline) = (0, None);
     while attempts < PER_KEY_ATTEMPTS_MAX {
-        let store = Store {
-            inner: &*server.store,
-            scope: *scope,
-            user: command.user.as_deref(),
-            prefetched: prefetched.as_deref(),
-            memory: Some(&server.memory),
-        };
-        let result = long_read::unless_long(spec, pin!(dispatch::execute(&store, spec, arguments))).await;
-        let result = match result {
+        let (user, prefetched) = (command.user.as_deref(), prefetched.as_deref());
+        let store = Store { user, prefetched, memory: Some(&server.memory), ..Store::new(&*server.store, *scope) };
+        let result = match long_read::execute_if_short(store, spec, arguments).await {
             Some(result) => result,
             None => Box::pin(long_read::run(server, command)).await,
         };

@@ -37,6 +37,8 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) const MISSING_KEYS_MAX: usize = 1000;
 /// Maximum number of [steps](crate::json::Budget) in a transaction, which occupies a runtime thread. It allows parsing 128 MiB.
 const STEPS_MAX: usize = 1 << 25;
+/// This many steps take about as long as the work on one page of a collection.
+const STEPS_PER_PAGE: usize = 2048;
 /// Maximum total size of the hash fields in the events of a transaction. Further events have no fields.
 const FIELD_BYTES_MAX: usize = 1 << 20;
 
@@ -445,7 +447,8 @@ impl CommandStore for SnapshotStore {
             let reason = "the transaction does too much work on JSON documents or Bloom filters; nothing was written. Split it";
             return Err(state.abort(RequestError::Invalid(reason.to_owned())));
         }
-        Ok(())
+        drop(state);
+        self.spend_pages(steps / STEPS_PER_PAGE)
     }
 
     fn spend_pages(&self, pages: usize) -> Result<(), RequestError> {

@@ -1,7 +1,7 @@
 //! Keeps a read of many elements, such as a large `SUNION`, from blocking a runtime thread.
 //!
 //! Such a command yields between batches of pages, but then sorts or combines their elements in one step. So if reading them has used
-//! up its time slice, it starts again on another thread.
+//! up its time slice, it starts again on another thread. So does a read that is about to parse a large JSON document.
 
 use crate::catalogue::table::{Access, Spec};
 use crate::commands::dispatch;
@@ -10,8 +10,10 @@ use crate::protocol::error::CommandError;
 use crate::protocol::reply::Reply;
 use crate::state::command::Command;
 use crate::state::server::Server;
+use bytes::Bytes;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::pin;
+use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -20,21 +22,27 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a read may occupy runtime threads in total. It is on Tokio's clock, which stands still during a simulated run.
 const SHORT_TIME_MAX: Duration = Duration::from_millis(50);
+/// The [steps](crate::store::CommandStore::spend_steps) that take about as long.
+const SHORT_STEPS_MAX: isize = 1 << 19;
 
-/// Awaits the execution of a command. Returns `None` if it is a long read, which should be dropped and [run on a thread](run).
-pub(super) fn unless_long<F: Future>(
-    spec: &Spec,
-    mut execution: Pin<&mut F>,
-) -> impl Future<Output = Option<F::Output>> {
+/// Executes a command. Returns `None` if it is a long read, which should [run on a thread](run) instead.
+pub(super) async fn execute_if_short(
+    store: Store<'_>,
+    spec: &'static Spec,
+    arguments: &[Bytes],
+) -> Option<Result<Reply, CommandError>> {
     // Reads of strings do little work on the data that they have fetched.
     let may_restart = spec.access == Access::Read && !matches!(spec.group, "string" | "bitmap");
-    let mut spent = Duration::ZERO;
-    poll_fn(move |cx| {
+    let (mut spent, steps_left) = (Duration::ZERO, AtomicIsize::new(SHORT_STEPS_MAX));
+    let store = Store { steps_left: may_restart.then_some(&steps_left), ..store };
+    let mut execution = pin!(dispatch::execute(&store, spec, arguments));
+    poll_fn(|cx| {
         let started = may_restart.then(Instant::now);
         let polled = execution.as_mut().poll(cx).map(Some);
         spent += started.filter(|_| polled.is_pending()).map_or(Duration::ZERO, |started| started.elapsed());
-        if spent > SHORT_TIME_MAX { Poll::Ready(None) } else { polled }
+        if spent > SHORT_TIME_MAX || steps_left.load(Relaxed) < 0 { Poll::Ready(None) } else { polled }
     })
+    .await
 }
 
 /// Executes a read on another thread. Dropping the future stops the read when it next waits.
