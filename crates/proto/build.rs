@@ -8,10 +8,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Embedded in the crate as `DESCRIPTORS`.
     std::fs::write(out_dir.join("descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
     // The path "." matches all messages, so every `bytes` field becomes `Bytes` instead of `Vec<u8>`.
-    // Statistics are rare and large. Without the box, they would increase the size of every reply.
+    // The boxed fields are rare and large. They would otherwise increase the size of every request or reply.
     tonic_prost_build::configure()
         .bytes(".")
         .boxed(".annulus.v1.Reply.result.statistics")
+        .boxed(".annulus.v1.Reply.result.listeners")
+        .boxed(".annulus.v1.Messages.statement")
         .compile_fds(descriptors)?;
     Ok(())
 }

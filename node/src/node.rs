@@ -227,7 +227,14 @@ pub(crate) fn assemble(
     let copier = PartitionCopier::open(puller.clone())?;
     let anti_entropy = AntiEntropy::new(puller.clone(), limits.anti_entropy_interval);
     let broker = Arc::new(Broker::default());
-    let collector = Collector::new(ring.clone(), replica.clone(), peers.clone(), broker.clone(), &limits);
+    let collector = Collector::new(
+        ring.clone(),
+        replica.clone(),
+        peers.clone(),
+        broker.clone(),
+        anti_entropy.clone(),
+        &limits,
+    );
     let client_metrics = Arc::new(FrontEndMetrics::new(&limits));
     Ok(NodeParts {
         snapshots: Snapshots::new(ring.clone(), replica.clone(), limits.disk_reserve_bytes),
@@ -393,8 +400,9 @@ async fn serve(
     let web = server::http::serve(http, store.clone(), acl.clone(), metrics.clone(), clients_done.clone());
     let web = tokio::spawn(web);
     peer_streams.wait_for_peers().await;
+    dispatcher.keyspace_events.learn_subscriptions().await;
     let stop_clients = CancellationToken::new();
-    tokio::spawn(drain_clients(parts.clone(), client_metrics.clone(), shutdown.clone(), stop_clients.clone()));
+    tokio::spawn(drain_clients(dispatcher.clone(), shutdown.clone(), stop_clients.clone()));
     let grpc_server = server::grpc::serve(grpc, store.clone(), acl.clone(), metrics, stop_clients.clone());
     let mut grpc_server = tokio::spawn(grpc_server);
     let resp = resp.map_ok(|io| {
@@ -424,14 +432,10 @@ async fn serve(
 /// Cancels `stop_clients` after `shutdown` is cancelled. A node that is no longer a replica of any key first keeps serving its
 /// clients for up to `LEAVING_DRAIN_TIMEOUT`. Cluster-aware clients may still send it requests, because they refresh their slot maps
 /// only about every ten seconds.
-async fn drain_clients(
-    parts: Arc<NodeParts>,
-    client_metrics: Arc<FrontEndMetrics>,
-    shutdown: CancellationToken,
-    stop_clients: CancellationToken,
-) {
+async fn drain_clients(dispatcher: Arc<Dispatcher>, shutdown: CancellationToken, stop_clients: CancellationToken) {
+    let NodeParts { ring, client_metrics, .. } = &*dispatcher.parts;
     shutdown.cancelled().await;
-    let has_left = parts.ring.load().is_some_and(|installed| {
+    let has_left = ring.load().is_some_and(|installed| {
         let ring = installed.view.ring();
         // `me` is this node's index in the ring, or `None` if it is not a member.
         installed.me.is_none_or(|me| ring.assigned_partitions(me) == 0)
@@ -444,6 +448,7 @@ async fn drain_clients(
         };
         let _ = tokio::time::timeout(LEAVING_DRAIN_TIMEOUT, all_disconnected).await;
     }
+    dispatcher.pubsub.prepare_handover().await;
     stop_clients.cancel();
 }
 

@@ -27,7 +27,9 @@ pub use identity::Identity;
 pub use reloading::{Credentials, ReloadableCredentials};
 pub use ring_signature::{RingKeys, RingSigner};
 pub use rustls::pki_types::UnixTime;
-pub use server_certificate::{HEALTHY_NODE_PROTOCOL, SIDECAR_PROTOCOL, ServerCertificate, client_configuration};
+pub use server_certificate::{
+    HEALTHY_NODE_PROTOCOL, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2, ServerCertificate, client_configuration,
+};
 pub use verifier::Role;
 
 use std::path::PathBuf;

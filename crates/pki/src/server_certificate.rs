@@ -16,7 +16,7 @@ use webpki::{EndEntityCert, KeyUsage};
 const HTTP_2: &[u8] = b"h2";
 /// The supported ALPN protocols. gRPC libraries require HTTP/2 to be negotiated. Sidecars request `SIDECAR_PROTOCOL`, and other
 /// Redis clients request no protocol.
-const PROTOCOLS: [&[u8]; 2] = [SIDECAR_PROTOCOL, HTTP_2];
+const PROTOCOLS: [&[u8]; 3] = [SIDECAR_PROTOCOL_2, SIDECAR_PROTOCOL, HTTP_2];
 // The file names match the keys of a Kubernetes TLS Secret.
 const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
@@ -39,6 +39,8 @@ pub(crate) fn server_configuration(
 /// The ALPN protocol that identifies a sidecar. Sidecars speak the Redis protocol, and fail over when their node stops. They trust
 /// only the cluster's CA, so nodes always present the cluster's own certificate to them.
 pub const SIDECAR_PROTOCOL: &[u8] = b"annulus";
+/// A sidecar offers this protocol too if it can move subscriptions to another node.
+pub const SIDECAR_PROTOCOL_2: &[u8] = b"annulus-2";
 /// A sidecar offers this protocol too if it would rather try another node than use a sick one. It is never selected. A sick node
 /// refuses such a handshake with the alert `no_application_protocol`.
 pub const HEALTHY_NODE_PROTOCOL: &[u8] = b"annulus-healthy";
@@ -57,7 +59,7 @@ pub fn client_configuration(authorities: &str) -> Result<ClientConfig, PkiError>
     let builder = builder.with_protocol_versions(&[&TLS13])?;
     let mut configuration = builder.with_root_certificates(roots).with_no_client_auth();
     // Offer HTTP/2 too: the handshake fails without a common protocol, and older nodes support only HTTP/2.
-    configuration.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+    configuration.alpn_protocols = [SIDECAR_PROTOCOL, HTTP_2].map(<[u8]>::to_vec).to_vec();
     Ok(configuration)
 }
 

@@ -178,10 +178,15 @@ fn accept<IO: ClientIo>(server: &Arc<Server>, connections: &mut JoinSet<()>, mut
         let open = OpenConnection(server.metrics.clone());
         match connection::serve(&mut io, &server, &registration.client).await {
             // After `CLIENT KILL`, tell a sidecar not to fail this connection over to another node.
-            Ok(()) if registration.client.is_killed() && io.is_sidecar() => close(io, KILLED).await,
+            Ok(()) if registration.client.is_killed() && io.sidecar_version() > 0 => close(io, KILLED).await,
             // For other clients, skip the TLS shutdown: proxies recognize a killed connection by the missing `close_notify`.
             Ok(()) if registration.client.is_killed() => drop(io.flush().await),
-            Ok(()) => close(io, b"").await,
+            Ok(()) => {
+                if registration.client.mailbox.has_gap() {
+                    server.metrics.audit.stalled(registration.client.endpoints.remote, &Stall::Gap);
+                }
+                close(io, b"").await;
+            }
             Err(error) => match error.get_ref().and_then(|reason| reason.downcast_ref::<Stall>()) {
                 // A `Stall` means that the client made no progress in time, or was evicted to free its memory.
                 Some(stall) if *stall != Stall::Unauthenticated => {

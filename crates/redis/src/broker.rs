@@ -10,32 +10,31 @@
 
 pub(crate) mod cached_keys;
 pub mod events;
+mod gap;
+pub mod handover;
+mod mailbox;
 pub(crate) mod tenant;
+
+pub use gap::Gap;
+pub use mailbox::Mailbox;
 
 use crate::database::Database;
 use crate::glob;
 use bytes::Bytes;
 use cached_keys::TrackingTable;
 use events::{EventRegistry, EventSubscriptions, LocalSubscriptions, matches_command_events};
-use futures::task::AtomicWaker;
+use handover::{Origin, Sequences};
 use parking_lot::{Mutex, RwLock};
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::Waker;
 use std::time::Duration;
-use tenant::Tenant;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The channel for the invalidations of `CLIENT TRACKING … REDIRECT`. The payload is one key, or empty to invalidate all keys.
 pub(crate) const INVALIDATION_CHANNEL: &[u8] = b"__redis__:invalidate";
-
-/// Memory overhead of a message in a mailbox, in bytes.
-const MESSAGE_OVERHEAD_BYTES: usize = 64;
-/// An empty mailbox retains capacity for at most this many messages.
-const RETAINED_MESSAGES_MAX: usize = 64;
 
 /// A pub/sub message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,15 +67,6 @@ pub enum Subscription {
     ShardChannel,
 }
 
-/// What a node may have missed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gap {
-    /// Messages on any channel.
-    Messages,
-    /// Only keyspace events that commands have caused.
-    Events,
-}
-
 /// Selects channels or patterns in a query for subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NameFilter {
@@ -95,106 +85,15 @@ pub struct Delivery {
     pub pattern: Option<Bytes>,
 }
 
-/// The bounded queue of messages for one connection.
+/// The subscribers of each channel or pattern.
+type Listeners = HashMap<Bytes, Vec<Listener>>;
+
 #[derive(Debug)]
-pub struct Mailbox {
-    messages: Mutex<VecDeque<Delivery>>,
-    bytes: AtomicUsize,
-    bytes_max: usize,
-    has_overflowed: AtomicBool,
-    has_gap: AtomicBool,
-    waker: AtomicWaker,
-    /// The tenant of the connection's user.
-    pub(crate) tenant: RwLock<Arc<Tenant>>,
+struct Listener {
+    mailbox: Arc<Mailbox>,
+    /// When it has subscribed. `None`, which precedes all times, if the subscription has come from another node.
+    since: Option<Instant>,
 }
-
-impl Mailbox {
-    /// Creates an empty mailbox with a capacity of `bytes_max` bytes.
-    #[must_use]
-    pub fn new(bytes_max: usize) -> Self {
-        let (messages, bytes, has_overflowed) = (Mutex::default(), AtomicUsize::new(0), AtomicBool::new(false));
-        Self {
-            messages,
-            bytes,
-            bytes_max,
-            has_overflowed,
-            has_gap: AtomicBool::new(false),
-            waker: AtomicWaker::new(),
-            tenant: RwLock::default(),
-        }
-    }
-
-    /// Registers a waker that is woken by the next message, or when the connection has to close.
-    pub fn register(&self, waker: &Waker) {
-        self.waker.register(waker);
-    }
-
-    /// Wakes the connection that owns this mailbox.
-    pub(crate) fn wake(&self) {
-        self.waker.wake();
-    }
-
-    /// Removes and returns the oldest message.
-    pub fn take(&self) -> Option<Delivery> {
-        let mut messages = self.messages.lock();
-        let delivery = messages.pop_front()?;
-        if messages.is_empty() {
-            messages.shrink_to(RETAINED_MESSAGES_MAX);
-        }
-        self.bytes.fetch_sub(delivery_bytes(&delivery), SeqCst);
-        Some(delivery)
-    }
-
-    /// Drops the messages for which `is_wanted` returns `false`.
-    pub(crate) fn retain(&self, is_wanted: impl Fn(&Delivery) -> bool) {
-        self.messages.lock().retain(|delivery| {
-            let is_retained = is_wanted(delivery);
-            if !is_retained {
-                self.bytes.fetch_sub(delivery_bytes(delivery), SeqCst);
-            }
-            is_retained
-        });
-    }
-
-    /// Returns the size of the queued messages, in bytes.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.bytes.load(SeqCst)
-    }
-
-    /// Whether the mailbox has overflowed, which means that messages were lost.
-    #[must_use]
-    pub fn has_overflowed(&self) -> bool {
-        self.has_overflowed.load(SeqCst)
-    }
-
-    /// Whether this node may have missed messages for the mailbox.
-    pub(crate) fn has_gap(&self) -> bool {
-        self.has_gap.load(SeqCst)
-    }
-
-    /// Queues a message. If it does not fit, the mailbox overflows: this message and all later messages are dropped.
-    pub(crate) fn put(&self, delivery: Delivery) {
-        let bytes = delivery_bytes(&delivery);
-        let mut messages = self.messages.lock();
-        if self.bytes.load(SeqCst) + bytes > self.bytes_max {
-            self.has_overflowed.store(true, SeqCst);
-        } else if !self.has_overflowed() && !self.has_gap() {
-            self.bytes.fetch_add(bytes, SeqCst);
-            messages.push_back(delivery);
-        }
-        drop(messages);
-        self.wake();
-    }
-}
-
-fn delivery_bytes(delivery: &Delivery) -> usize {
-    let Delivery { message, pattern } = delivery;
-    message.channel.len() + message.payload.len() + pattern.as_ref().map_or(0, Bytes::len) + MESSAGE_OVERHEAD_BYTES
-}
-
-/// The mailboxes that are subscribed to each channel or pattern.
-type Listeners = HashMap<Bytes, Vec<Arc<Mailbox>>>;
 
 /// A client with broadcast tracking (`CLIENT TRACKING ON BCAST`), which is notified of changed keys whether or not it has read
 /// them.
@@ -237,6 +136,9 @@ pub struct Broker {
     local_subscriptions: Mutex<LocalSubscriptions>,
     /// The keyspace event subscriptions of all nodes.
     pub events: EventRegistry,
+    /// Locked while a published message is delivered, and before the listeners.
+    sequences: Mutex<Sequences>,
+    pub(crate) has_had_movable_subscribers: AtomicBool,
 }
 
 impl Broker {
@@ -250,10 +152,21 @@ impl Broker {
 
     /// Subscribes the mailbox to a channel or pattern. Call it only once for each mailbox and name.
     pub fn subscribe(&self, subscription: Subscription, name: Bytes, mailbox: &Arc<Mailbox>) {
+        self.subscribe_since(subscription, name, mailbox, Some(Instant::now()));
+    }
+
+    fn subscribe_since(
+        &self,
+        subscription: Subscription,
+        name: Bytes,
+        mailbox: &Arc<Mailbox>,
+        since: Option<Instant>,
+    ) {
         if matches_command_events(subscription, &name) {
             self.local_subscriptions.lock().add(subscription == Subscription::Pattern, name.clone());
         }
-        self.listeners(subscription).write().entry(name).or_default().push(mailbox.clone());
+        let listener = Listener { mailbox: mailbox.clone(), since };
+        self.listeners(subscription).write().entry(name).or_default().push(listener);
     }
 
     /// Unsubscribes the mailbox from a channel or pattern.
@@ -263,7 +176,7 @@ impl Broker {
         }
         let mut listeners = self.listeners(subscription).write();
         if let Some(mailboxes) = listeners.get_mut(name) {
-            mailboxes.retain(|other| !Arc::ptr_eq(other, mailbox));
+            mailboxes.retain(|other| !Arc::ptr_eq(&other.mailbox, mailbox));
             if mailboxes.is_empty() {
                 listeners.remove(name);
             }
@@ -276,52 +189,67 @@ impl Broker {
         self.local_subscriptions.lock().subscriptions()
     }
 
-    /// Delivers a message to the subscribers on this node, and returns the number of deliveries.
+    /// Delivers a new message that has no [`Origin`] to the subscribers on this node, and returns the number of deliveries.
     pub fn deliver(&self, message: &Message) -> u64 {
+        self.deliver_published(message, None, Instant::now())
+    }
+
+    /// Delivers a message to those that had subscribed on this node when it was published. Returns the number of deliveries.
+    pub fn deliver_published(&self, message: &Message, origin: Option<Origin>, published_at: Instant) -> u64 {
+        // A history that lacks a message of an earlier release is useless.
+        if origin.is_none() && events::parse_notification_channel(&message.channel).is_none() {
+            self.sequences.lock().histories.clear();
+        }
+        let _sequences = origin.map(|origin| {
+            let mut sequences = self.sequences.lock();
+            sequences.record(origin, message, published_at);
+            sequences
+        });
         let (mut delivered, mut copied) = (0, None);
-        self.for_each_subscriber(message, |mailbox, pattern| {
-            // Copy the message once. It is a slice of the publisher's read buffer, which would otherwise stay in memory until the
-            // slowest subscriber has read the message.
-            let message = copied.get_or_insert_with(|| Message {
-                channel: Bytes::copy_from_slice(&message.channel),
-                payload: Bytes::copy_from_slice(&message.payload),
-                sharded: message.sharded,
-                tenant: Bytes::copy_from_slice(&message.tenant),
-            });
-            mailbox.put(Delivery { message: message.clone(), pattern: pattern.cloned() });
-            delivered += 1;
+        self.for_each_subscriber(message, |Listener { mailbox, since }, pattern| {
+            let is_repeated = mailbox
+                .resumed_after
+                .get()
+                .zip(origin)
+                .is_some_and(|(position, origin)| position.includes(origin));
+            if *since <= Some(published_at) && !is_repeated {
+                let message = copied.get_or_insert_with(|| message.copy());
+                mailbox.put(Delivery { message: message.clone(), pattern: pattern.cloned() });
+                delivered += 1;
+            }
         });
         delivered
     }
 
-    /// Closes the connections that may have missed something in a gap.
-    pub fn disconnect(&self, gap: Gap) {
+    /// Closes the connections that may have missed something in a gap that has ended at the time `until`.
+    pub fn disconnect(&self, gap: &Gap, until: Instant) {
+        let mut sequences = self.sequences.lock();
+        sequences.histories.retain(|_| !gap.has_messages());
         for subscription in [Subscription::Channel, Subscription::Pattern, Subscription::ShardChannel] {
-            let listeners = self.listeners(subscription).read();
-            let affected = listeners.iter().filter(|(name, _)| match gap {
-                // Client tracking detects its own gaps.
-                Gap::Messages => *name != INVALIDATION_CHANNEL,
-                Gap::Events => matches_command_events(subscription, name),
-            });
-            for mailbox in affected.flat_map(|(_, mailboxes)| mailboxes) {
-                mailbox.has_gap.store(true, SeqCst);
-                mailbox.wake();
+            for (name, listeners) in self.listeners(subscription).read().iter() {
+                for Listener { mailbox, .. } in listeners.iter().filter(|listener| listener.since <= Some(until)) {
+                    if gap.affects(subscription, name, mailbox) {
+                        mailbox.has_gap.store(true, SeqCst);
+                        mailbox.wake();
+                    }
+                }
             }
         }
     }
 
-    /// Returns whether [`deliver`](Self::deliver) would deliver a message with this channel and tenant to any subscriber.
+    /// Returns whether this node needs a message with this channel and tenant: for a subscriber, or for one that may come.
     pub fn has_subscribers(&self, message: &Message) -> bool {
-        let mut is_found = false;
+        let mut is_found = !self.sequences.lock().histories.is_empty();
         self.for_each_subscriber(message, |_, _| is_found = true);
         is_found
     }
 
-    /// Calls `visit` for each subscription that gets a message, with its pattern if it has one.
-    fn for_each_subscriber(&self, message: &Message, mut visit: impl FnMut(&Mailbox, Option<&Bytes>)) {
-        let mut visit_all = |mailboxes: &[Arc<Mailbox>], pattern: Option<&Bytes>| {
-            let recipients = mailboxes.iter().filter(|mailbox| mailbox.tenant.read().may_receive(message));
-            recipients.for_each(|mailbox| visit(mailbox, pattern));
+    /// Calls `visit` for each subscription that matches a message, with its pattern if it has one.
+    fn for_each_subscriber(&self, message: &Message, mut visit: impl FnMut(&Listener, Option<&Bytes>)) {
+        let mut visit_all = |listeners: &[Listener], pattern: Option<&Bytes>| {
+            let recipients =
+                listeners.iter().filter(|listener| listener.mailbox.tenant.read().may_receive(message));
+            recipients.for_each(|listener| visit(listener, pattern));
         };
         let channels = if message.sharded { &self.shard_channels } else { &self.channels };
         visit_all(channels.read().get(&message.channel).map_or(&[], Vec::as_slice), None);
@@ -336,7 +264,7 @@ impl Broker {
     pub(crate) fn deliver_to(&self, mailbox: &Arc<Mailbox>, message: Message) {
         let channels = self.channels.read();
         let listeners = channels.get(&message.channel).map_or(&[][..], Vec::as_slice);
-        if listeners.iter().any(|listener| Arc::ptr_eq(listener, mailbox)) {
+        if listeners.iter().any(|listener| Arc::ptr_eq(&listener.mailbox, mailbox)) {
             mailbox.put(Delivery { message, pattern: None });
         }
     }
@@ -428,8 +356,9 @@ impl Broker {
     #[must_use]
     pub fn subscribers(&self, subscription: Subscription, names: &NameFilter, tenant: &[u8]) -> Vec<(Bytes, u64)> {
         let listeners = self.listeners(subscription).read();
-        let with_count = |(name, mailboxes): (&Bytes, &Vec<Arc<Mailbox>>)| {
-            let count = mailboxes.iter().filter(|mailbox| mailbox.tenant.read().shares_with(tenant)).count();
+        let with_count = |(name, listeners): (&Bytes, &Vec<Listener>)| {
+            let count =
+                listeners.iter().filter(|listener| listener.mailbox.tenant.read().shares_with(tenant)).count();
             (count > 0).then(|| (name.clone(), count as u64))
         };
         match names {

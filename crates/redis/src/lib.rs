@@ -52,6 +52,7 @@ pub use execution::sweep::{
     expire_program, expiry_events, has_more_expired_fields, last_fields_event, sweep_program,
 };
 pub use state::session::pins_to_node;
+pub use state::subscriptions::changes_subscriptions;
 pub use users::acl::{Acl, Login};
 pub use users::acl_file::{AclError, check as check_acl_file};
 pub use users::login_limiter::LoginError;

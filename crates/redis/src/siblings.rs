@@ -139,7 +139,7 @@ pub async fn write(
     if store.broker().events.has_subscribers() {
         let event = |name| KeyEvent::new(key.clone(), name);
         let events = match (&result, &payload) {
-            (Err(error), _) => Vec::from_iter(error.may_have_written().then(KeyEvent::lost)),
+            (Err(error), _) => Vec::from_iter(error.may_have_written().then(|| KeyEvent::lost(key.clone()))),
             (Ok(written), Payload::Tombstone) => Vec::from_iter(written.existed.then(|| event("del"))),
             (Ok(_), _) if expires => vec![event("set"), event("expire")],
             (Ok(_), _) => vec![event("set")],

@@ -50,12 +50,16 @@ pub trait CommandStore: Send + Sync + 'static {
     /// With [`Outcome::Refused`], nothing was written.
     async fn change(&self, key: Bytes, change: Change, options: Consistency) -> Result<Outcome, RequestError>;
 
-    /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries.
-    async fn publish(&self, message: Message) -> u64;
+    /// Sends a message to its subscribers on all reachable nodes. Returns the number of deliveries. Fails if no other node can be
+    /// reached, and writes therefore fail too. The message may then still be delivered.
+    async fn publish(&self, message: Message) -> Result<u64, RequestError>;
 
     /// Publishes keyspace events to the [subscribed](crate::broker::events::EventRegistry) clients of all nodes, at most once. It
     /// does not wait for delivery.
     fn publish_keyspace_events(&self, _events: &[KeyEvent]) {}
+
+    /// Waits until the other nodes can take more keyspace events.
+    async fn wait_for_subscribers(&self) {}
 
     /// Returns the ring's data level, which limits writes to formats that every member can read.
     fn level(&self) -> u32;
@@ -369,4 +373,15 @@ pub struct Overview {
     pub disk_bytes_free: u64,
     /// Total bytes of that file system.
     pub disk_bytes_total: u64,
+}
+
+/// Publishes any number of keyspace events, no faster than the other nodes take them.
+pub(crate) async fn publish_paced(store: &dyn CommandStore, events: &[KeyEvent]) {
+    const UNPACED_EVENTS_MAX: usize = 128;
+    for (index, events) in events.chunks(UNPACED_EVENTS_MAX).enumerate() {
+        if index > 0 {
+            store.wait_for_subscribers().await;
+        }
+        store.publish_keyspace_events(events);
+    }
 }

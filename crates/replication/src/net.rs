@@ -1,6 +1,6 @@
 //! Byte streams, listeners and connectors. They abstract the network, so that a whole node can also run over simulated sockets.
 
-use annulus_pki::{Role, SIDECAR_PROTOCOL};
+use annulus_pki::{Role, SIDECAR_PROTOCOL, SIDECAR_PROTOCOL_2};
 use annulus_store::Endpoints;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -27,8 +27,8 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     }
 
     /// Returns whether the peer has identified itself as a sidecar. Valid only after the first read.
-    fn is_sidecar(&self) -> bool {
-        false
+    fn sidecar_version(&self) -> u8 {
+        0
     }
 }
 
@@ -44,8 +44,12 @@ impl<T: Io> Io for tokio_rustls::server::TlsStream<T> {
         self.get_ref().0.is_read_closed()
     }
 
-    fn is_sidecar(&self) -> bool {
-        self.get_ref().1.alpn_protocol() == Some(SIDECAR_PROTOCOL)
+    fn sidecar_version(&self) -> u8 {
+        match self.get_ref().1.alpn_protocol() {
+            Some(SIDECAR_PROTOCOL) => 1,
+            Some(SIDECAR_PROTOCOL_2) => 2,
+            _ => 0,
+        }
     }
 }
 
@@ -58,8 +62,8 @@ impl Io for BoxedIo {
         self.io.is_read_closed()
     }
 
-    fn is_sidecar(&self) -> bool {
-        self.io.is_sidecar()
+    fn sidecar_version(&self) -> u8 {
+        self.io.sidecar_version()
     }
 }
 

@@ -193,6 +193,7 @@ pub enum InstallError {
 /// Holds the installed ring.
 pub struct RingState {
     run: u64,
+    started: Instant,
     cluster: Uuid,
     incarnation: Uuid,
     installed: ArcSwapOption<InstalledRing>,
@@ -232,6 +233,7 @@ impl RingState {
         let epoch = installed.as_ref().map_or(0, |installed| installed.view.epoch());
         Ok(Self {
             run: start_run(engine)?,
+            started: Instant::now(),
             cluster,
             incarnation,
             installed: ArcSwapOption::from(installed.map(Arc::new)),
@@ -248,6 +250,11 @@ impl RingState {
     #[must_use]
     pub fn run(&self) -> u64 {
         self.run
+    }
+
+    /// Returns how long ago this [run](Self::run) has started.
+    pub(crate) fn uptime(&self) -> Duration {
+        self.started.elapsed()
     }
 
     /// UID of the cluster this node belongs to.

@@ -4,7 +4,7 @@
 use super::credentials::{ConnectSettings, Credentials, Login};
 use super::lifetime::Lifetime;
 use super::session::{ReplayBudget, RoutingSettings, Session};
-use annulus_pki::HEALTHY_NODE_PROTOCOL;
+use annulus_pki::{HEALTHY_NODE_PROTOCOL, SIDECAR_PROTOCOL_2};
 use annulus_redis::protocol::encode_request;
 use anyhow::{Context, bail, ensure};
 use futures::FutureExt;
@@ -107,6 +107,16 @@ impl NodeConnection {
         tokio::time::timeout(SETUP_TIMEOUT, replay).await?
     }
 
+    /// Sends the request of another node's handover, and returns whether this node has accepted it. Reads none of the messages that follow.
+    pub async fn resume(&mut self, request: &[u8]) -> anyhow::Result<bool> {
+        const ACCEPTED: &[u8; 5] = b"+OK\r\n";
+        let mut reply = [0; ACCEPTED.len()];
+        self.stream.write_all(request).await?;
+        self.stream.flush().await?;
+        self.stream.read_exact(&mut reply).await?;
+        Ok(reply == *ACCEPTED)
+    }
+
     /// Returns whether a pooled connection is still usable.
     pub fn is_usable(&mut self) -> bool {
         // No request is in flight, so a read completes immediately only if the connection has been closed.
@@ -174,9 +184,14 @@ impl ConnectionPool {
 
     /// Returns a connection to a node. Retries until one is available.
     pub async fn connect(&self) -> NodeConnection {
-        if let Some(node) = self.take_idle() {
-            return node;
+        match self.take_idle() {
+            Some(node) => node,
+            None => self.connect_anew().await,
         }
+    }
+
+    /// Like [`Self::connect`], but does not use a pooled connection.
+    pub async fn connect_anew(&self) -> NodeConnection {
         let mut refusals = 0;
         loop {
             let mut retry_lock = None;
@@ -373,6 +388,7 @@ impl ConnectionPool {
         #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
         let mut tls = self.tls_for(address, &settings.tls);
+        Arc::make_mut(&mut tls).alpn_protocols.push(SIDECAR_PROTOCOL_2.to_vec());
         if acceptable == Acceptable::Healthy {
             Arc::make_mut(&mut tls).alpn_protocols.push(HEALTHY_NODE_PROTOCOL.to_vec());
         }

@@ -26,6 +26,8 @@ const REPEATED_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const REJECTED_BYTES_MAX: usize = 1 << 20;
 /// Delay before failing over. Without it, the sidecar might reconnect to a node that is shutting down but still listening.
 const FAILOVER_DELAY: Duration = Duration::from_millis(50);
+/// How many nodes may refuse a subscriber before it is disconnected.
+const RESUME_ATTEMPTS_MAX: u32 = 3;
 /// How long the application may take to close its end after the sidecar has closed the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long new requests are held back, so that a connection becomes idle and can be replaced.
@@ -39,17 +41,18 @@ pub async fn serve(mut application: TcpStream, pool: &ConnectionPool, router: &A
     let _ = application.set_nodelay(true);
     let session = Mutex::new(Session::new(&pool.budget, Instant::now()));
     let (mut all_served, mut timeout) = (true, NODE_TIMEOUT);
-    // Connect to a node only when a request is unanswered, or the application has sent a new one.
-    while session.lock().is_waiting() || matches!(application.peek(&mut [0]).await, Ok(1..)) {
+    // Connect to a node only for a subscriber, when a request is unanswered, or when the application has sent a new one.
+    while session.lock().needs_node() || matches!(application.peek(&mut [0]).await, Ok(1..)) {
         let mut setup_error = None;
-        let Ok(mut node) = tokio::time::timeout(timeout, connect(pool, &session, &mut setup_error)).await else {
+        let Ok(node) = tokio::time::timeout(timeout, connect(pool, &session, &mut setup_error)).await else {
             (all_served, timeout) = (false, REPEATED_NODE_TIMEOUT);
-            if reject_requests(&mut application, &session, &setup_error.unwrap_or_else(|| pool.last_error())).await
-            {
+            let reason = setup_error.unwrap_or_else(|| pool.last_error());
+            if !session.lock().is_subscribed() && reject_requests(&mut application, &session, &reason).await {
                 continue;
             }
             break;
         };
+        let Some(mut node) = node else { break };
         timeout = NODE_TIMEOUT;
         let recovery = loop {
             let user = node.user();
@@ -122,21 +125,33 @@ async fn reject_requests(application: &mut TcpStream, session: &Mutex<Session>, 
 }
 
 /// Connects to a node, and replays the setup requests on it. Retries until it succeeds, and stores the last error of a replay in
-/// `setup_error`.
+/// `setup_error`. Returns `None` if several nodes cannot continue the session's subscriptions without a gap.
 async fn connect(
     pool: &ConnectionPool,
     session: &Mutex<Session>,
     setup_error: &mut Option<String>,
-) -> NodeConnection {
-    loop {
-        let mut node = pool.connect().await;
+) -> Option<NodeConnection> {
+    let (resume_request, mut refusals) = (session.lock().resume_request(), 0);
+    while refusals < RESUME_ATTEMPTS_MAX {
+        // A pooled connection may lead to the node that shuts down.
+        let mut node = if resume_request.is_some() { pool.connect_anew().await } else { pool.connect().await };
         let setup_requests = session.lock().setup_requests();
-        match node.set_up(&setup_requests).await {
-            Ok(()) => return node,
+        let prepare = async {
+            node.set_up(&setup_requests).await?;
+            let Some(request) = &resume_request else { return Ok(true) };
+            node.resume(request).await
+        };
+        match prepare.await {
+            Ok(true) => {
+                session.lock().record_resumption();
+                return Some(node);
+            }
+            Ok(false) => refusals += 1,
             Err(error) => *setup_error = Some(format!("{error:#}")),
         }
         tokio::time::sleep(FAILOVER_DELAY).await;
     }
+    None
 }
 
 /// Why relaying between an application connection and a node connection has stopped.

@@ -97,12 +97,16 @@ impl CommandStore for Dispatcher {
         self.coordinator.transactions.change(key, change, options).await
     }
 
-    async fn publish(&self, message: Message) -> u64 {
+    async fn publish(&self, message: Message) -> Result<u64, RequestError> {
         self.pubsub.publish_to_cluster(message).await
     }
 
     fn publish_keyspace_events(&self, events: &[KeyEvent]) {
         self.keyspace_events.send_events(events);
+    }
+
+    async fn wait_for_subscribers(&self) {
+        self.pubsub.outboxes.wait_for_room().await;
     }
 
     fn limits(&self) -> &Limits {

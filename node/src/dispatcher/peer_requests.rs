@@ -4,7 +4,7 @@
 use super::Dispatcher;
 use crate::services::handle_hot_keys;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Messages, Request, Stored, failure, reply, request::Operation, store_all::Item};
+use annulus_proto::v1::{Hello, Request, Stored, failure, reply, request::Operation, store_all::Item};
 use annulus_replication::coordinator::Coordinator;
 use annulus_replication::fault_injection;
 use annulus_replication::peers::{Caller, Handled, RequestHandler, failure_reply, invalid_request};
@@ -13,6 +13,7 @@ use annulus_replication::storage::StorageError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -45,8 +46,8 @@ impl RequestHandler for Dispatcher {
         }
     }
 
-    fn stream_opened(&self, sender: Uuid, run: u64, closed: CancellationToken) {
-        self.pubsub.stream_opened(sender, run, closed);
+    fn stream_opened(&self, sender: Uuid, hello: &Hello, closed: CancellationToken) {
+        self.pubsub.stream_opened(sender, hello, closed);
     }
 
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result {
@@ -70,11 +71,31 @@ impl Dispatcher {
         }
     }
 
-    fn handle_messages(&self, batch: Messages) -> Result<reply::Result, reply::Result> {
-        let sender = uuid_from("node", &batch.node).map_err(invalid_request)?;
-        let reply =
-            self.pubsub.handle_messages(sender, batch, |kind| self.keyspace_events.handle_entry(sender, kind));
-        reply.ok_or_else(|| invalid_request("the sender has restarted"))
+    /// Executes a request that concerns subscribers.
+    async fn execute_for_subscribers(&self, operation: Operation) -> Result<reply::Result, reply::Result> {
+        let (pubsub, events) = (&self.pubsub, &self.keyspace_events);
+        let node = |bytes: &Bytes| uuid_from("node", bytes).map_err(invalid_request);
+        Ok(match operation {
+            Operation::Messages(batch) => {
+                let sender = node(&batch.node)?;
+                let reply =
+                    pubsub.handle_messages(sender, batch, |kind, at| events.handle_entry(sender, kind, at));
+                reply.ok_or_else(|| invalid_request("the sender has restarted"))?
+            }
+            Operation::Publish(message) => pubsub.handle_publish(message),
+            Operation::HasSubscribers(message) => pubsub.handle_has_subscribers(message),
+            Operation::Subscribers(message) => pubsub.handle_subscribers(&message),
+            Operation::FindStatement(run) => pubsub.handle_find_statement(node(&run.node)?, &run),
+            Operation::PrepareHandover(run) => {
+                Box::pin(pubsub.handle_prepare_handover(node(&run.node)?, run.run)).await
+            }
+            Operation::Expired(expired) => {
+                reply::Result::Delivered(events.deliver_expired(&expired, Instant::now()))
+            }
+            Operation::Listeners(listeners) => events.handle_listeners(listeners).map_err(invalid_request)?,
+            Operation::GetListeners(sender) => events.handle_get_listeners(node(&sender)?),
+            _ => invalid_request("no operation"),
+        })
     }
 
     /// Executes a request. `Err` holds the error reply for the peer: `reply::Result` is the Protobuf body of a reply, not a `Result`.
@@ -108,13 +129,17 @@ impl Dispatcher {
             Some(Operation::Attempt(attempt)) => transactions.handle_attempt(attempt, &caller).await,
             // Asks whether a cross-slot transaction has committed.
             Some(Operation::Outcome(condition)) => transactions.handle_outcome(condition).await,
-            Some(Operation::Messages(batch)) => self.handle_messages(batch),
-            Some(Operation::Publish(message)) => Ok(self.pubsub.handle_publish(message)),
-            Some(Operation::HasSubscribers(message)) => Ok(self.pubsub.handle_has_subscribers(message)),
-            Some(Operation::Expired(expired)) => {
-                Ok(reply::Result::Delivered(self.keyspace_events.deliver_expired(&expired)))
-            }
-            Some(Operation::Subscribers(message)) => Ok(self.pubsub.handle_subscribers(&message)),
+            Some(
+                operation @ (Operation::Messages(_)
+                | Operation::Publish(_)
+                | Operation::HasSubscribers(_)
+                | Operation::Subscribers(_)
+                | Operation::FindStatement(_)
+                | Operation::PrepareHandover(_)
+                | Operation::Expired(_)
+                | Operation::Listeners(_)
+                | Operation::GetListeners(_)),
+            ) => self.execute_for_subscribers(operation).await,
             Some(Operation::ListClients(message)) => Ok(self.client_lists.handle_list_clients(&message)),
             Some(Operation::HotKeys(request)) => handle_hot_keys(&self.hot_keys, request),
             Some(Operation::Scripts(scripts)) => Ok(self.scripts.handle_scripts(scripts)),
@@ -139,9 +164,6 @@ impl Dispatcher {
                 Ok(self.tracking.handle_subscribe(uuid_from("incarnation", &node).map_err(invalid_request)?))
             }
             Some(Operation::Changed(changed)) => Ok(self.tracking.handle_changed(&changed)),
-            Some(Operation::Listeners(listeners)) => {
-                self.keyspace_events.handle_listeners(listeners).map_err(invalid_request)
-            }
             Some(Operation::OccupiedSlots(query)) => Ok(coordinator.handle_occupied_slots(query)),
             Some(Operation::GetStatistics(query)) => Ok(Box::pin(self.statistics.handle_request(&query)).await),
             // The first of the two steps of `FLUSHDB` and `FLUSHALL`: transactions must wait for the flush.

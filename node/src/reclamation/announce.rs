@@ -6,6 +6,7 @@ use super::expiry::{DeadKey, EVENT_AGE_MAX_MS, Expiry, Watermarks};
 use super::scan::OwnedSlots;
 use annulus_redis::last_fields_event;
 use annulus_replication::replica::{Follower, Section};
+use annulus_replication::ring_state::starts_in;
 use annulus_replication::storage::EngineError;
 use bytes::Bytes;
 use std::time::Duration;
@@ -13,6 +14,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// Interval between searches for expired keys, if their events are enabled explicitly. Redis has the same default.
 const PROMPT_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a node that has restarted may hold back events, while it lacks the writes that it has missed.
+const CATCH_UP_MAX: Duration = Duration::from_secs(20);
 
 /// Follows the index as the clock advances, and queues the events.
 pub(super) struct Announcer<'a> {
@@ -20,12 +23,20 @@ pub(super) struct Announcer<'a> {
     /// For each section of the index, in the order of their declaration.
     cursors: [Cursor; 2],
     announced_deletions: Watermarks,
+    /// Set after a restart.
+    catch_up_until: Option<Instant>,
 }
 
 impl<'a> Announcer<'a> {
     pub fn new(collector: &'a Collector) -> Self {
         let cursors = [Section::Expiring, Section::Deleted].map(|section| Cursor::new(section, Follower::Events));
-        Self { collector, cursors, announced_deletions: Watermarks::since(collector.replica.now_ms()) }
+        let catch_up_until = (starts_in(collector.ring.run()) > 1).then(|| Instant::now() + CATCH_UP_MAX);
+        Self {
+            collector,
+            cursors,
+            announced_deletions: Watermarks::since(collector.replica.now_ms()),
+            catch_up_until,
+        }
     }
 
     /// Waits for the collector's next pass. If an application has enabled `expired` events, queues them meanwhile.
@@ -50,6 +61,12 @@ impl<'a> Announcer<'a> {
     ///
     /// While the ring has nodes of version 0.4.0 or earlier, commands do not publish events. Deletions are then reported here too.
     pub async fn announce_until(&mut self, owned: &OwnedSlots, now_ms: u64) {
+        // A missed write may have set a key that expires before the others of its slot, or may have extended an expiry.
+        if self.catch_up_until.is_some_and(|until| Instant::now() < until)
+            && self.collector.anti_entropy.stats().passes == 0
+        {
+            return;
+        }
         let peers = self.collector.leader.peers.all();
         let has_old_peer = peers.iter().any(|peer| peer.is_up() && !peer.hello().supports_keyspace_events);
         // A slot's events must be in order, so wait for the entries that are still being committed. Failed commits are found later.

@@ -4,7 +4,7 @@
 //! transaction that deletes expired hash fields or unused *pages* (the separately stored B+tree nodes of a large collection), or
 //! finishes an interrupted *transfer* (a move across hash slots by a command such as `RENAME`, below data level 5).
 
-use super::expiry::{DeadKey, DeadKeyQueue, Expiry, Watermarks};
+use super::expiry::{DeadKey, DeadKeyQueue, EVENT_AGE_MAX_MS, Expiry, Watermarks};
 use super::leader::Leader;
 use super::removals::Removals;
 use super::scan::{OwnedSlots, SlotSet};
@@ -16,13 +16,14 @@ use annulus_redis::broker::Broker;
 use annulus_redis::database::Database;
 use annulus_replication::peers::Peers;
 use annulus_replication::replica::{Replica, slot_token};
-use annulus_replication::ring_state::{InstalledRing, RingState};
+use annulus_replication::ring_state::{InstalledRing, RingState, starts_in};
+use annulus_replication::sync::AntiEntropy;
 use dynamo::preference::MemberIndex;
 use dynamo::token::{SLOTS, Token, slots};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -38,6 +39,7 @@ pub struct Collector {
     pub(super) replica: Arc<Replica>,
     /// Knows which keyspace events have subscribers.
     pub(super) broker: Arc<Broker>,
+    pub(super) anti_entropy: Arc<AntiEntropy>,
     /// Runs the protocol that removes objects from all replicas. It is unrelated to the Paxos leader of a slot.
     pub(super) leader: Leader,
     pub(super) stats: Mutex<CollectorStats>,
@@ -95,8 +97,11 @@ impl Collector {
         replica: Arc<Replica>,
         peers: Arc<Peers>,
         broker: Arc<Broker>,
+        anti_entropy: Arc<AntiEntropy>,
         limits: &Limits,
     ) -> Arc<Self> {
+        // After a restart, this node takes over from a replica that has not announced the latest expiries. Receivers drop duplicates.
+        let unannounced_ms = if starts_in(ring.run()) > 1 { EVENT_AGE_MAX_MS } else { 0 };
         Arc::new(Self {
             leader: Leader::new(ring.clone(), replica.clone(), peers),
             stats: Mutex::default(),
@@ -106,7 +111,7 @@ impl Collector {
             unswept: SlotSet::default(),
             tracked: SlotSet::default(),
             dead_keys: DeadKeyQueue::default(),
-            announced_expiries: Watermarks::since(replica.now_ms()),
+            announced_expiries: Watermarks::since(replica.now_ms().saturating_sub(unannounced_ms)),
             delivered_expiries: Watermarks::since(replica.now_ms()),
             backups_ended_below: AtomicU64::new(0),
             interval: limits.gc_interval,
@@ -116,6 +121,7 @@ impl Collector {
             ring,
             replica,
             broker,
+            anti_entropy,
         })
     }
 
@@ -128,9 +134,19 @@ impl Collector {
         self.leader.handle_request(request).await
     }
 
-    /// Waits until keys in this node's slots expire or are deleted, and returns them. Within a slot, they are in order of expiry.
-    pub async fn next_dead_keys(&self) -> Vec<DeadKey> {
-        self.dead_keys.take().await
+    /// Waits until keys in this node's slots may have expired or been deleted.
+    pub async fn wait_for_dead_keys(&self) {
+        self.dead_keys.has_work.notified().await;
+    }
+
+    /// Takes those keys. Within a slot, they are in order of expiry.
+    pub fn take_dead_keys(&self) -> Vec<DeadKey> {
+        self.dead_keys.take()
+    }
+
+    /// Leaves all further dead keys to other replicas.
+    pub fn stop_announcing(&self) {
+        self.dead_keys.is_closed.store(true, SeqCst);
     }
 
     /// Whether this node's subscribers should be notified of a key's expiry. Returns true at most once for each expiry.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use dynamo::token::Token;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ pub(super) struct Expiry {
 /// A node publishes the events of a slot in ascending order of expiry, so an expiry at or below the slot's watermark is a duplicate.
 /// This also holds when two nodes publish an event for the same expiry, as during a failover.
 pub(super) struct Watermarks {
-    /// When this process started. Earlier expiries are ignored, because their events may already have been published.
+    /// Expiries up to this time are ignored, because their events may already have been published.
     started_ms: u64,
     started: Instant,
     slots: Mutex<BTreeMap<u16, Expiry>>,
@@ -82,14 +83,16 @@ pub struct DeadKey {
 pub(super) struct DeadKeyQueue {
     /// The keys, and their memory usage.
     queue: Mutex<(Vec<DeadKey>, usize)>,
-    has_work: Notify,
+    pub has_work: Notify,
     has_room: Notify,
+    /// A closed queue never has room again.
+    pub is_closed: AtomicBool,
 }
 
 impl DeadKeyQueue {
     /// Must be called before each push, to bound the queue.
     pub async fn wait_for_room(&self) {
-        while self.queue.lock().1 >= DEAD_KEYS_BYTES_MAX {
+        while self.queue.lock().1 >= DEAD_KEYS_BYTES_MAX || self.is_closed.load(SeqCst) {
             self.has_room.notified().await;
         }
     }
@@ -103,16 +106,11 @@ impl DeadKeyQueue {
         self.has_work.notify_one();
     }
 
-    /// Waits until the queue is not empty, and takes all keys.
-    pub async fn take(&self) -> Vec<DeadKey> {
-        loop {
-            let (keys, _) = std::mem::take(&mut *self.queue.lock());
-            if !keys.is_empty() {
-                self.has_room.notify_one();
-                return keys;
-            }
-            self.has_work.notified().await;
-        }
+    /// Takes all keys.
+    pub fn take(&self) -> Vec<DeadKey> {
+        let (keys, _) = std::mem::take(&mut *self.queue.lock());
+        self.has_room.notify_one();
+        keys
     }
 }
 

@@ -15,8 +15,8 @@ impl ClientIo for RespIo {
         self.0.is_read_closed()
     }
 
-    fn is_sidecar(&self) -> bool {
-        self.0.is_sidecar()
+    fn sidecar_version(&self) -> u8 {
+        self.0.sidecar_version()
     }
 }
 

@@ -17,7 +17,7 @@ use crate::reclamation::{Collector, DeadKey};
 use announcements::Confirmed;
 use annulus_proto::v1::messages::entry::Kind;
 use annulus_proto::v1::{Expired, expired};
-use annulus_redis::broker::events::{EventClasses, KeyEvent};
+use annulus_redis::broker::events::{ALL_DATABASES, EventClasses, KeyEvent};
 use annulus_redis::broker::{Broker, Gap, NameFilter, Subscription};
 use annulus_redis::database::Database;
 use annulus_redis::store::KeyValue;
@@ -52,6 +52,8 @@ pub(crate) struct KeyspaceEvents {
     /// Pub/Sub across all nodes.
     pubsub: Arc<PubSub>,
     confirmed: Mutex<Confirmed>,
+    /// Held while removed keys are published, which keeps their events in order.
+    publishing: tokio::sync::Mutex<()>,
 }
 
 impl KeyspaceEvents {
@@ -65,6 +67,7 @@ impl KeyspaceEvents {
             collector: parts.collector.clone(),
             pubsub,
             confirmed: Mutex::default(),
+            publishing: tokio::sync::Mutex::default(),
         }
     }
 
@@ -72,38 +75,45 @@ impl KeyspaceEvents {
     pub(crate) async fn publish_removed_keys(self: Arc<Self>, store: Arc<dyn KeyValue>) {
         let mut next_load = Instant::now();
         loop {
-            let mut removed = self.collector.next_dead_keys().await;
-            removed.retain(|removed| Database::of_key(&removed.key).is_client_database());
-            for event in removed.iter_mut().filter_map(|removed| removed.fields_event.take()) {
-                self.send_events(&[*event]);
-            }
-            if removed.is_empty() || !self.may_have_subscribers().await {
-                continue;
-            }
-            let mut expired = Vec::new();
-            for DeadKey { key, expired_at_ms, .. } in removed {
-                match expired_at_ms {
-                    Some(at_ms) => expired.push(expired::Key { key, at_ms }),
-                    // The key was deleted. The collector reports deletions only while some node runs version 0.4.0 or earlier,
-                    // which does not publish the events of commands. `del` is published even if no class is enabled.
-                    None => {
-                        for message in KeyEvent::new(key, "del").messages(EventClasses::default()) {
-                            self.pubsub.publish_to_cluster(message).await;
-                        }
-                    }
-                }
-            }
-            for keys in expired.chunks(EXPIRED_MAX) {
-                let expired = Expired { keys: keys.to_vec() };
-                self.deliver_expired(&expired);
-                self.pubsub.outboxes.send_to_all(Kind::Expired(expired)).await;
-            }
+            self.collector.wait_for_dead_keys().await;
             // The collector needs the setting too. Subscriptions to `expired` alone are not announced, so they do not bring it.
-            if Instant::now() >= next_load {
+            if self.publish_queued_keys().await && Instant::now() >= next_load {
                 self.load_classes(&*store).await;
                 next_load = Instant::now() + CLASSES_RELOAD_INTERVAL;
             }
         }
+    }
+
+    /// Returns whether there were any keys, and possibly subscribers for them.
+    async fn publish_queued_keys(&self) -> bool {
+        let _publishing = self.publishing.lock().await;
+        let mut removed = self.collector.take_dead_keys();
+        removed.retain(|removed| Database::of_key(&removed.key).is_client_database());
+        for event in removed.iter_mut().filter_map(|removed| removed.fields_event.take()) {
+            self.send_events(&[*event]);
+        }
+        if removed.is_empty() || !self.may_have_subscribers().await {
+            return false;
+        }
+        let mut expired = Vec::new();
+        for DeadKey { key, expired_at_ms, .. } in removed {
+            match expired_at_ms {
+                Some(at_ms) => expired.push(expired::Key { key, at_ms }),
+                // The key was deleted. The collector reports deletions only while some node runs version 0.4.0 or earlier,
+                // which does not publish the events of commands. `del` is published even if no class is enabled.
+                None => {
+                    for message in KeyEvent::new(key, "del").messages(EventClasses::default()) {
+                        let _ = self.pubsub.publish_to_cluster(message).await;
+                    }
+                }
+            }
+        }
+        for keys in expired.chunks(EXPIRED_MAX) {
+            let expired = Expired { keys: keys.to_vec() };
+            self.deliver_expired(&expired, Instant::now());
+            self.pubsub.outboxes.send_to_all(Kind::Expired(expired)).await;
+        }
+        true
     }
 
     /// Whether any client may subscribe to a keyspace channel, or to any pattern.
@@ -119,45 +129,47 @@ impl KeyspaceEvents {
         has_any(Subscription::Channel, CHANNEL_PREFIX).await || has_any(Subscription::Pattern, b"").await
     }
 
-    /// Handles an entry from another node that is not a message, and returns the number of deliveries.
-    pub(crate) fn handle_entry(&self, sender: Uuid, kind: Kind) -> u64 {
+    /// Handles an entry from another node that is not a message.
+    pub(crate) fn handle_entry(&self, sender: Uuid, kind: Kind, queued_at: Instant) {
+        let lose_events = |databases| self.broker.disconnect(&Gap::of_events(databases), queued_at);
         match kind {
-            Kind::Expired(expired) => return self.deliver_expired(&expired),
-            Kind::EventsLost(_) => self.broker.disconnect(Gap::Events),
-            Kind::End(_) if self.confirmed.lock().unaware.remove(&sender).is_some() => {
-                self.broker.disconnect(Gap::Events);
-            }
+            Kind::Expired(expired) => _ = self.deliver_expired(&expired, queued_at),
+            Kind::EventsLost(_) => lose_events(ALL_DATABASES),
+            Kind::EventsLostIn(databases) => lose_events(databases),
+            Kind::End(_) if self.confirmed.lock().unaware.remove(&sender).is_some() => lose_events(ALL_DATABASES),
             _ => {}
         }
-        0
     }
 
-    /// Makes a node, which may be this one, disconnect its subscribers of the events of commands.
-    fn report_gap(&self, node: Uuid) {
+    /// Makes a node, which may be this one, disconnect its subscribers of the events of commands in these databases.
+    fn report_gap(&self, node: Uuid, databases: u32) {
         match node == self.ring.incarnation() {
-            true => self.broker.disconnect(Gap::Events),
-            false => self.pubsub.outboxes.send_to(node, Kind::EventsLost(true)),
+            true => self.broker.disconnect(&Gap::of_events(databases), Instant::now()),
+            false => self.pubsub.outboxes.send_to(node, Kind::EventsLostIn(databases)),
         }
     }
 
     /// Sends the remaining messages and events, once the last client is done.
     pub(crate) async fn close(&self) {
+        // The next replica announces all other keys. It may no longer find those that this node has queued.
+        self.collector.stop_announcing();
+        let _ = timeout(self.limits.request_timeout, self.publish_queued_keys()).await;
         let (events, peers) = (&self.broker.events, self.peers.all());
         // These nodes have no subscribers, unless their announcements were lost.
         let unknown = peers.iter().map(|peer| peer.incarnation()).filter(|node| !events.knows(*node));
-        unknown.filter(|_| events.has_served_writes()).for_each(|node| self.report_gap(node));
+        unknown.filter(|_| events.has_served_writes()).for_each(|node| self.report_gap(node, ALL_DATABASES));
         self.pubsub.outboxes.close().await;
     }
 
     /// Delivers `expired` events to this node's subscribers. Drops duplicates: around a failover, two nodes may report the same
     /// expiry.
-    pub(crate) fn deliver_expired(&self, expired: &Expired) -> u64 {
+    pub(crate) fn deliver_expired(&self, expired: &Expired, published_at: Instant) -> u64 {
         let is_new = |expired: &&expired::Key| {
             let token = self.ring.with_current(|ring| ring.view.token(&expired.key));
             token.is_some_and(|token| self.collector.should_deliver(token, expired.at_ms))
         };
         let messages = expired.keys.iter().filter(is_new).flat_map(expired_messages);
-        messages.map(|message| self.broker.deliver(&message)).sum()
+        messages.map(|message| self.broker.deliver_published(&message, None, published_at)).sum()
     }
 
     /// Reads the enabled event classes. If that fails, the previously known classes remain in effect.
@@ -176,9 +188,9 @@ impl KeyspaceEvents {
                 false => self.pubsub.outboxes.send_to(node, Kind::Message(to_peer(&message))),
             }
         }
-        if events.iter().any(KeyEvent::is_lost) {
+        if let lost @ 1.. = events.iter().fold(0, |all, event| all | event.lost_databases()) {
             let nodes = self.peers.all().into_iter().map(|peer| peer.incarnation());
-            nodes.chain([self.ring.incarnation()]).for_each(|node| self.report_gap(node));
+            nodes.chain([self.ring.incarnation()]).for_each(|node| self.report_gap(node, lost));
         }
     }
 }

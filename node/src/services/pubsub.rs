@@ -1,30 +1,43 @@
 //! Pub/Sub across nodes. Each node's `Broker` manages the subscriptions of that node's clients.
 //!
 //! A subscriber gets every message, or loses its connection. Each node keeps a [backlog] for each other member in an [outbox]. If the
-//! receiver's [inbox] shows a *gap*, it disconnects its subscribers.
+//! receiver's [inbox] shows a *gap*, it disconnects the subscribers whom that may affect. A crash is a gap only if the node had
+//! [debts].
 
 mod backlog;
+mod debts;
+mod handover;
 mod inbox;
 mod legacy;
 mod outbox;
+mod sender;
 
+use crate::config::Limits;
 use crate::parts::NodeParts;
+use annulus_proto::uuid_bytes;
 use annulus_proto::v1::messages::entry::Kind;
 use annulus_proto::v1::{
-    Deliveries, Messages, Publish, SubscriberCounts, Subscribers, expired, reply, request::Operation, subscribers,
+    Deliveries, Hello, Messages, Publish, Run, Statement, SubscriberCounts, Subscribers, expired, reply,
+    request::Operation, subscribers,
 };
 use annulus_redis::broker::events::{EventClasses, KeyEvent};
+use annulus_redis::broker::handover::Origin;
 use annulus_redis::broker::{Broker, Gap, Message, NameFilter, Subscription};
-use annulus_replication::peers::Peers;
+use annulus_redis::store::RequestError;
+use annulus_replication::fault_injection;
+use annulus_replication::peers::{Peer, Peers};
 use annulus_replication::ring_state::RingState;
 use bytes::Bytes;
-use inbox::Inbox;
+use futures::future::join_all;
+use inbox::{Doubt, Inbox};
 use outbox::Outboxes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -37,9 +50,12 @@ pub(crate) struct PubSub {
     broker: Arc<Broker>,
     ring: Arc<RingState>,
     peers: Arc<Peers>,
-    pub(super) outboxes: Outboxes,
+    limits: Arc<Limits>,
+    pub(crate) outboxes: Outboxes,
     /// An inbox is locked while its entries are delivered, which keeps them in order.
     inboxes: Mutex<BTreeMap<Uuid, Arc<Mutex<Inbox>>>>,
+    /// Notified when a stream has opened, which may raise a doubt.
+    has_new_stream: Notify,
 }
 
 impl PubSub {
@@ -48,71 +64,123 @@ impl PubSub {
             broker: parts.broker.clone(),
             ring: parts.ring.clone(),
             peers: parts.peers.clone(),
+            limits: parts.limits.clone(),
             outboxes: Outboxes::new(parts),
             inboxes: Mutex::default(),
+            has_new_stream: Notify::new(),
         }
     }
 
     /// Delivers a message on all nodes, and returns the number of deliveries. A node that is slow or down is not counted.
-    pub(crate) async fn publish_to_cluster(&self, message: Message) -> u64 {
-        self.broker.deliver(&message) + self.outboxes.send_to_all(Kind::Message(to_peer(&message))).await
+    pub(crate) async fn publish_to_cluster(&self, message: Message) -> Result<u64, RequestError> {
+        let origin = |serial| Some(Origin { run: self.ring.run(), serial });
+        let deliver_locally = |serial| self.broker.deliver_published(&message, origin(serial), Instant::now());
+        self.outboxes.publish(to_peer(&message), deliver_locally).await
     }
 
-    /// Disconnects the subscribers whenever a member has been cut off for too long, or was removed without announcing its end.
+    /// Disconnects the subscribers that may have missed messages of a member that is cut off or gone.
     pub(crate) async fn watch_members(self: Arc<Self>) {
         let mut epochs = self.ring.watch();
         loop {
             self.outboxes.follow_ring();
-            self.check_inboxes();
-            let _ = tokio::time::timeout(CHECK_INTERVAL, epochs.changed()).await;
+            self.broker.expire_histories();
+            join_all(self.find_doubts().into_iter().map(|(node, inbox, doubt)| self.resolve(node, inbox, doubt)))
+                .await;
+            tokio::select! {
+                biased;
+                Ok(()) = epochs.changed() => {}
+                () = self.has_new_stream.notified() => {}
+                () = sleep(CHECK_INTERVAL) => {}
+            }
         }
     }
 
-    fn check_inboxes(&self) {
-        let mut inboxes = self.inboxes.lock();
+    fn inbox(&self, node: Uuid) -> Option<Arc<Mutex<Inbox>>> {
+        self.inboxes.lock().get(&node).cloned()
+    }
+
+    fn find_doubts(&self) -> Vec<(Uuid, Arc<Mutex<Inbox>>, Doubt)> {
+        let (mut inboxes, mut doubts) = (self.inboxes.lock(), Vec::new());
         self.peers.all().iter().for_each(|peer| _ = inboxes.entry(peer.incarnation()).or_default());
-        inboxes.retain(|node, inbox| {
-            let mut inbox = inbox.lock();
-            self.disconnect_if(match self.peers.by_incarnation(*node) {
+        inboxes.retain(|node, shared| {
+            let mut inbox = shared.lock();
+            match self.peers.by_incarnation(*node) {
                 Some(peer) => inbox.check_member(|| self.peers.may_be_running(&peer)),
                 None => inbox.check_other(),
-            });
+            }
+            doubts.extend(inbox.doubt.map(|doubt| (*node, shared.clone(), doubt)));
             !inbox.is_obsolete()
         });
+        doubts
     }
 
-    fn disconnect_if(&self, has_gap: bool) {
-        if has_gap {
-            self.broker.disconnect(Gap::Messages);
+    /// Asks all witnesses of a node for its debts, and disconnects the subscribers that may be affected.
+    async fn resolve(&self, node: Uuid, inbox: Arc<Mutex<Inbox>>, doubt: Doubt) {
+        let (me, run) =
+            (self.ring.incarnation(), &Run { node: uuid_bytes(node), run: doubt.run, next_run: doubt.next_run });
+        let ask = |peer: Arc<Peer>| async move { (peer.incarnation(), self.ask_witness(&peer, run).await) };
+        let mut answers =
+            join_all(self.peers.all().into_iter().filter(|peer| peer.incarnation() != node).map(ask)).await;
+        let mut inbox = inbox.lock();
+        answers.push((me, Some(inbox.testify(doubt.run, doubt.next_run))));
+        let gap = inbox.resolve(doubt, debts::missing(me, &answers, doubt.was_cleared));
+        self.broker.disconnect(&gap, doubt.until);
+    }
+
+    async fn ask_witness(&self, peer: &Arc<Peer>, run: &Run) -> Option<Statement> {
+        let (no_key, no_placement_epoch) = (Bytes::new(), 0);
+        let is_asked = peer.hello().supports_debts && !fault_injection::is_enabled("witnesses-not-asked");
+        let request = || peer.request(no_key, no_placement_epoch, Operation::FindStatement(run.clone()));
+        match timeout(self.limits.request_timeout, is_asked.then(request)?).await {
+            Ok(Ok(reply::Result::Statement(statement))) => Some(statement),
+            // A witness that has shut down has forgotten everything.
+            _ => self.inbox(peer.incarnation())?.lock().has_ended.then(Statement::default),
         }
+    }
+
+    /// Returns what this node has witnessed of a run of another node.
+    pub(crate) fn handle_find_statement(&self, node: Uuid, run: &Run) -> reply::Result {
+        let statement = self.inbox(node).map(|inbox| inbox.lock().testify(run.run, run.next_run));
+        reply::Result::Statement(statement.unwrap_or_default())
     }
 
     /// Records that another node has opened a stream.
-    pub(crate) fn stream_opened(&self, sender: Uuid, run: u64, closed: CancellationToken) {
-        self.disconnect_if(self.inboxes.lock().entry(sender).or_default().lock().open(run, closed));
+    pub(crate) fn stream_opened(&self, sender: Uuid, hello: &Hello, closed: CancellationToken) {
+        if let Some(until) = self.inboxes.lock().entry(sender).or_default().lock().open(hello, closed) {
+            self.broker.disconnect(&Gap::everything(), until);
+        }
+        self.has_new_stream.notify_one();
     }
 
-    /// Delivers the new entries of a batch. Passes those that are not messages to `handle_other`, which returns their deliveries.
-    /// Returns `None` if the sender has restarted since.
+    /// Delivers the new entries of a batch. Passes those that are not messages to `handle_other`, with the time at which they were
+    /// queued. Returns `None` if the sender has restarted since, or if its previous run may have left a gap.
     pub(crate) fn handle_messages(
         &self,
         sender: Uuid,
-        batch: Messages,
-        handle_other: impl Fn(Kind) -> u64,
+        mut batch: Messages,
+        handle_other: impl Fn(Kind, Instant),
     ) -> Option<reply::Result> {
-        let inbox = self.inboxes.lock().get(&sender)?.clone();
-        let mut inbox = inbox.lock();
-        self.disconnect_if(inbox.start_batch(&batch)?);
+        let inbox = self.inbox(sender)?;
+        let mut inbox = Some(inbox.lock()).filter(|inbox| inbox.accepts(&batch))?;
+        if let Some((gap, until)) = inbox.start_batch(&mut batch) {
+            self.broker.disconnect(&gap, until);
+        }
         let counts = (batch.first..u64::MAX).zip(batch.entries).map_while(|(number, entry)| {
-            let count = match entry.kind {
-                _ if number < inbox.next => return Some(0),
-                Some(Kind::Message(message)) => self.broker.deliver(&from_peer(message)),
-                Some(Kind::Offer(offer)) => (!self.broker.has_subscribers(&from_peer(offer))).then_some(0)?,
+            if number < inbox.next {
+                return Some(0);
+            }
+            let (published_at, mut count) = (inbox.published_at(entry.age_ms), 0);
+            match entry.kind {
+                Some(Kind::Message(message)) => {
+                    let origin = (message.serial > 0).then_some(Origin { run: batch.run, serial: message.serial });
+                    count = self.broker.deliver_published(&from_peer(message), origin, published_at);
+                }
+                Some(Kind::Offer(offer)) => (!self.broker.has_subscribers(&from_peer(offer))).then_some(())?,
                 other => {
                     inbox.has_ended |= matches!(other, Some(Kind::End(_)));
-                    other.map_or(0, &handle_other)
+                    other.into_iter().for_each(|kind| handle_other(kind, published_at));
                 }
-            };
+            }
             inbox.next = number + 1;
             Some(count)
         });
@@ -191,14 +259,14 @@ impl PubSub {
     }
 }
 
-fn from_peer(Publish { channel, payload, sharded, tenant }: Publish) -> Message {
+fn from_peer(Publish { channel, payload, sharded, tenant, .. }: Publish) -> Message {
     Message { channel, payload, sharded, tenant }
 }
 
 /// Copies a message, because a backlog must not retain its publisher's read buffer.
-pub(super) fn to_peer(Message { channel, payload, sharded, tenant }: &Message) -> Publish {
-    let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
-    Publish { channel, payload, sharded: *sharded, tenant: tenant.clone() }
+pub(super) fn to_peer(message: &Message) -> Publish {
+    let Message { channel, payload, sharded, tenant } = message.copy();
+    Publish { channel, payload, sharded, tenant, serial: 0 }
 }
 
 /// Returns the keyspace and keyevent messages for an expired key. Like `del`, `expired` is published even if no class is enabled.

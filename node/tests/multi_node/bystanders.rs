@@ -40,11 +40,16 @@ async fn crash_of_a_node_without_debts_disconnects_no_subscriber() {
     ring.crash_node(0).await;
     sleep(60 * SECOND).await;
     execute(&ring, 2, "PUBLISH news 2").await;
+    assert_eq!(received(&mut newer).await, Some(vec![2]));
+    // Once node 0 is cleared, a witness may be down for a while.
+    ring.stop_node(2).await;
+    sleep(20 * SECOND).await;
+    ring.start_node(2);
+    sleep(5 * SECOND).await;
     ring.start_node(0);
     execute(&ring, 0, "PUBLISH news 3").await;
     sleep(60 * SECOND).await;
     assert_eq!(received(&mut subscriber).await, Some(vec![1, 2, 3]));
-    assert_eq!(received(&mut newer).await, Some(vec![2, 3]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -167,7 +172,8 @@ async fn all_events_of_a_command_arrive_although_they_exceed_the_queue() {
 #[tokio::test(start_paused = true)]
 async fn discarded_events_disconnect_only_the_subscribers_of_their_database() {
     let (ring, mut unrelated) = subscribed("news").await;
-    let mut others = [subscribe(&ring, 1, "__keyevent@1__:del").await, subscribe(&ring, 1, "__keyspace@1__:*").await];
+    let mut others =
+        [subscribe(&ring, 1, "__keyevent@1__:del").await, subscribe(&ring, 1, "__keyspace@1__:*").await];
     let (mut client, mut subscriber) = (ring.client(0).await, subscribe(&ring, 1, "__keyevent@0__:del").await);
     ring.network.cut.send_replace(vec![[0, 1]]);
     let key = "k".repeat(8000);

@@ -16,8 +16,8 @@ const SECOND: Duration = Duration::from_secs(1);
 struct FromSidecar(DuplexStream);
 
 impl Io for FromSidecar {
-    fn is_sidecar(&self) -> bool {
-        true
+    fn sidecar_version(&self) -> u8 {
+        1
     }
 }
 

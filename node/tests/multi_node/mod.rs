@@ -24,6 +24,7 @@ mod atomic;
 mod availability;
 mod backlog;
 mod blocked;
+mod bystanders;
 mod caching;
 mod checkpoint;
 mod claims;

@@ -67,7 +67,7 @@ async fn a_node_whose_answer_is_late_gets_the_message_and_delays_no_other() {
 }
 
 /// Starts three nodes, and subscribes to a pattern on node 1.
-async fn subscribed(pattern: &str) -> (VirtualRing, PubSub) {
+pub async fn subscribed(pattern: &str) -> (VirtualRing, PubSub) {
     let mut ring = VirtualRing::with_size(3, 16);
     ring.limits.peer_queue_bytes_max = 8 << 20;
     ring.start().await;
@@ -77,7 +77,7 @@ async fn subscribed(pattern: &str) -> (VirtualRing, PubSub) {
 }
 
 /// Returns the numbers with which the messages start, once they stop arriving. Returns `None` if the connection is closed.
-async fn received(subscriber: &mut PubSub) -> Option<Vec<usize>> {
+pub async fn received(subscriber: &mut PubSub) -> Option<Vec<usize>> {
     let (mut messages, mut numbers) = (subscriber.on_message(), Vec::new());
     while let Ok(message) = timeout(5 * SECOND, messages.next()).await {
         numbers.push(message?.get_payload::<String>().unwrap().split(',').next().unwrap().parse().unwrap());

@@ -19,7 +19,7 @@ use futures::StreamExt;
 use rand::distr::SampleString;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -67,7 +67,7 @@ pub struct VirtualRing {
     grpc_ports: Vec<Port>,
     peer_ports: Vec<Port>,
     http_ports: Vec<Port>,
-    running: Vec<(CancellationToken, JoinHandle<()>)>,
+    running: BTreeMap<usize, (CancellationToken, JoinHandle<()>)>,
 }
 
 /// All connections between nodes.
@@ -91,6 +91,16 @@ pub struct Network {
     pub resets: Mutex<HashMap<[usize; 2], u32>>,
     /// The nodes whose messages each take 200 ms longer.
     pub distant: Mutex<Vec<usize>>,
+    /// The nodes that have crashed, in order.
+    crashes: Mutex<Vec<usize>>,
+}
+
+impl Network {
+    /// Returns a test for whether one of the nodes has crashed since this call.
+    fn watch_crashes(self: &Arc<Self>, nodes: [usize; 2]) -> impl Fn() -> bool + use<> {
+        let (network, before) = (self.clone(), self.crashes.lock().unwrap().len());
+        move || network.crashes.lock().unwrap()[before..].iter().any(|node| nodes.contains(node))
+    }
 }
 
 impl VirtualRing {
@@ -149,7 +159,7 @@ impl VirtualRing {
             grpc_ports: (0..nodes).map(|_| Port::default()).collect(),
             peer_ports: (0..nodes).map(|_| Port::default()).collect(),
             http_ports: (0..nodes).map(|_| Port::default()).collect(),
-            running: Vec::new(),
+            running: BTreeMap::new(),
         }
     }
 
@@ -184,44 +194,52 @@ impl VirtualRing {
 
     /// Starts all nodes, and waits until they are connected.
     pub async fn start(&mut self) {
-        let limits = self.limits.clone();
-        for node in 0..self.engines.len() {
-            let ring = self.view.ring();
-            let identity =
-                Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
-            let listeners = Listeners {
-                resp: listen(&self.client_ports[node], self.accept_client),
-                grpc: listen(&self.grpc_ports[node], BoxedIo::new),
-                peer: listen(&self.peer_ports[node], BoxedIo::new),
-                http: listen(&self.http_ports[node], BoxedIo::new),
-            };
-            let (connector, resources) =
-                (self.connector(node), self.resources(node, self.engines[node].clone(), &limits));
-            let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
-            let run = node::run(identity, limits.clone(), listeners, connector, resources, ring, stop.clone());
-            self.running.push((stop, tokio::spawn(async move { run.await.unwrap() })));
-        }
+        (0..self.engines.len()).for_each(|node| self.start_node(node));
         sleep(Duration::from_secs(3)).await;
     }
 
+    pub fn start_node(&mut self, node: usize) {
+        let (ring, limits) = (self.view.ring(), self.limits.clone());
+        let identity =
+            Identity { cluster: ring.cluster, incarnation: incarnation(node), name: format!("node-{node}") };
+        let listeners = Listeners {
+            resp: listen(&self.client_ports[node], self.accept_client),
+            grpc: listen(&self.grpc_ports[node], BoxedIo::new),
+            peer: listen(&self.peer_ports[node], BoxedIo::new),
+            http: listen(&self.http_ports[node], BoxedIo::new),
+        };
+        let (connector, resources) =
+            (self.connector(node), self.resources(node, self.engines[node].clone(), &limits));
+        let (ring, stop) = (Some(SignedRing::unsigned(to_json(ring))), CancellationToken::new());
+        let run = node::run(identity, limits, listeners, connector, resources, ring, stop.clone());
+        self.running.insert(node, (stop, tokio::spawn(async move { run.await.unwrap() })));
+    }
+
+    /// Stops a node as a crash does, as far as its peers can tell: nothing more that it has sent arrives.
+    pub async fn crash_node(&mut self, node: usize) {
+        let _unreachable_port = self.peer_ports[node].lock().unwrap().take();
+        self.network.crashes.lock().unwrap().push(node);
+        self.stop_node(node).await;
+    }
+
     pub async fn stop(&mut self) {
-        for (stop, node) in self.running.drain(..) {
+        for (stop, node) in std::mem::take(&mut self.running).into_values() {
             stop.cancel();
             node.await.unwrap();
         }
     }
 
     pub async fn stop_node(&mut self, node: usize) {
-        let (stop, node) = self.running.remove(node);
+        let (stop, node) = self.running.remove(&node).unwrap();
         stop.cancel();
         node.await.unwrap();
     }
 
     /// Stops the first `count` nodes at the same time.
     pub async fn stop_first(&mut self, count: usize) {
-        self.running[..count].iter().for_each(|(stop, _)| stop.cancel());
-        for (_, node) in self.running.drain(..count) {
-            node.await.unwrap();
+        self.running.range(..count).for_each(|(_, (stop, _))| stop.cancel());
+        for node in 0..count {
+            self.stop_node(node).await;
         }
     }
 
@@ -320,7 +338,11 @@ impl VirtualRing {
     fn connector(&self, node: usize) -> Connector {
         let (ports, isolated, network) =
             (self.peer_ports.clone(), self.isolated.subscribe(), self.network.clone());
+        let has_crashed = network.watch_crashes([node; 2]);
         Arc::new(move |address: String| {
+            if has_crashed() {
+                return Box::pin(std::future::ready(Err(io::ErrorKind::NetworkDown.into())));
+            }
             let peer: usize = address.rsplit_once(':').unwrap().1.parse().unwrap();
             let connected = connect(&ports[peer]).map(|far| {
                 let (node_end, near) = duplex(PIPE_BYTES);
@@ -365,7 +387,7 @@ async fn relay(
     mut isolated: watch::Receiver<Option<usize>>,
     network: Arc<Network>,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; PIPE_BYTES];
+    let (mut buffer, has_crashed) = (vec![0; PIPE_BYTES], network.watch_crashes(ends));
     loop {
         let bytes = from.read(&mut buffer).await?;
         if let latency_ms @ 1.. = network.latency_ms.load(Relaxed) {
@@ -386,7 +408,7 @@ async fn relay(
             }
             _ => false,
         };
-        if bytes == 0 || !is_open || is_reset {
+        if bytes == 0 || !is_open || is_reset || has_crashed() {
             return to.shutdown().await;
         }
         network

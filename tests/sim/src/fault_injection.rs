@@ -68,11 +68,14 @@ const LEASE_READS: &str = "a lease read misses no acknowledged write";
 const BOUNDED_METADATA: &str = "a key's metadata is bounded";
 const EXPIRY: &str = "a key expires when it is due, and not before";
 const NO_GAP: &str = "a connected subscriber gets every message";
+const UNDISTURBED: &str = "a crash without debts disconnects nobody";
 const CLOCKS: &str = "a wrong clock does not advance other clocks";
 
 /// The deliberate bugs that the simulation must find. `planted.txt` lists the others.
 pub const BUGS: &[Bug] = &[
     bug("crash-of-publisher-ignored", NO_GAP),
+    bug("debt-not-stated", NO_GAP).found_by(ScriptedScenario::CrashOfPublisher),
+    bug("witnesses-not-asked", UNDISTURBED).found_by(ScriptedScenario::CrashOfPublisher),
     bug("ack-before-sync", DURABLE),
     bug("disk-without-sync", DURABLE),
     bug("disk-without-directory-sync", DURABLE),

@@ -16,7 +16,7 @@ use crate::history::{Kind, Outcome};
 use crate::links::{CLIENTS, Effect, FaultId, OPERATOR, hosts_below};
 use crate::scenario::Scenario;
 use crate::shared::{Phase, Shared};
-use crate::trace;
+use crate::{subscribers, trace};
 use annulus_node::config::Limits;
 use annulus_replication::replica::storage_key;
 use annulus_replication::ring_state::RING_KEY;
@@ -76,6 +76,8 @@ pub enum ScriptedScenario {
     SupersededWrite,
     /// Keys expire while a node is down, one of them only by a wrong clock, and one only on a stale replica.
     ExpiryDuringOutage,
+    /// A node that publishes crashes twice: first without debts, and then while one node lacks its messages.
+    CrashOfPublisher,
     /// A continuous archive runs during the seed's random faults.
     ArchiveRandomFaults,
     /// The only logs that list a write are lost or unreachable.
@@ -187,6 +189,7 @@ impl ScriptedScenario {
             Self::ContextFromBeforeGc => harness.context_from_before_gc().await,
             Self::SupersededWrite => harness.superseded_write().await,
             Self::ExpiryDuringOutage => harness.expiry_during_outage().await,
+            Self::CrashOfPublisher => harness.crash_of_publisher().await,
             Self::ArchiveRandomFaults => ArchiveRun::check(&harness, ArchiveRun::random_faults).await,
             Self::ArchiveLostLogs => ArchiveRun::check(&harness, ArchiveRun::lost_logs).await,
             Self::ArchiveHints => ArchiveRun::check(&harness, ArchiveRun::hints).await,
@@ -222,6 +225,21 @@ pub(crate) struct Harness {
 
 /// The scripted scenarios.
 impl Harness {
+    async fn crash_of_publisher(&self) -> Result<()> {
+        /// Long enough for a node to give up on a sender twice.
+        const OBSERVATION_TIME: Duration = Duration::from_secs(40);
+        subscribers::start(&self.shared);
+        for (creditors, bystanders) in [(&[][..], &[B, C][..]), (&[B], &[C])] {
+            self.partition(&[A], creditors);
+            sleep(SETTLE_TIME * 2).await;
+            self.power_cycle(A).await?;
+            self.remove_fault(NETWORK_PARTITION);
+            sleep(OBSERVATION_TIME).await;
+            subscribers::check_undisturbed(&self.shared, bystanders);
+        }
+        Ok(())
+    }
+
     async fn stale_replica(&mut self) -> Result<()> {
         self.write_without_c(MANY_KEYS).await?;
         // Each of the three new nodes starts copying from a different replica.

@@ -1,5 +1,6 @@
 //! A publisher and a subscriber on each node, and their checker: a subscriber gets each publisher's acknowledged messages in order and
 //! without a gap, until it is disconnected. If it misses a keyspace event, it must be disconnected soon afterwards.
+//! A scripted scenario can also require that it is not disconnected.
 
 use crate::resp::{Connections, Reply};
 use crate::scenario::{NODES_MAX, pick, rng_stream};
@@ -109,6 +110,18 @@ pub async fn check(shared: &Shared) {
             return shared.report_violation("messages-without-gap", violation);
         }
         sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Checks that these nodes have a subscriber of messages, and have never disconnected one.
+pub fn check_undisturbed(shared: &Shared, nodes: &[usize]) {
+    let subscriptions = &shared.messages.lock().subscriptions;
+    for &node in nodes {
+        let first = subscriptions.iter().find(|found| found.node == node && !found.has_events);
+        if first.is_none_or(|first| first.is_closed) {
+            let violation = format!("{} has lost its subscriber, although it lacks no message", host::name(node));
+            shared.report_violation("no-needless-disconnection", violation);
+        }
     }
 }
 

@@ -54,6 +54,11 @@ fn a_node_that_returns_with_an_old_volume_does_not_resurrect_deleted_keys() {
 }
 
 #[test]
+fn a_crash_disconnects_only_subscribers_that_lack_messages() {
+    run_scripted("crash-of-publisher");
+}
+
+#[test]
 fn a_dot_is_not_reused_after_a_power_loss() {
     run_scripted("write-lost-by-coordinator");
 }

@@ -19,6 +19,8 @@ use uuid::Uuid;
 const CHANNEL_PREFIXES: [&[u8]; 2] = [b"__key", FIELDS_PREFIX];
 /// The prefix of the channels whose messages name the changed fields of a hash.
 const FIELDS_PREFIX: &[u8] = b"__subkeyevent@";
+/// A set of databases has one bit for each.
+pub const ALL_DATABASES: u32 = (1 << Database::COUNT) - 1;
 /// The name of [`KeyEvent::lost`].
 const LOST: &str = "lost";
 /// How long a node's announced subscriptions stay valid unless it announces them again.
@@ -56,6 +58,12 @@ const CLASSES: [(char, &str); 10] = [
     ),
 ];
 
+/// Returns the set that contains one database.
+#[must_use]
+pub fn database_bit(database: Database) -> u32 {
+    (1 << database.number().min(Database::COUNT)) & ALL_DATABASES
+}
+
 /// Returns the class letter of an event, or `None` if the event is unknown.
 pub(crate) fn class_of(event: &str) -> Option<char> {
     let has = |events: &str| events.split(' ').any(|candidate| candidate == event);
@@ -83,16 +91,21 @@ impl KeyEvent {
         Self { key, name: name.to_owned(), fields: Vec::new() }
     }
 
-    /// Returns the marker that stands for unknown events. It disconnects the subscribers, and earlier releases ignore it.
+    /// Returns the marker that stands for unknown events in the database of a stored key, or in all if the key is empty. It disconnects
+    /// their subscribers, and earlier releases ignore it.
     #[must_use]
-    pub fn lost() -> Self {
-        Self::new(Bytes::new(), LOST)
+    pub fn lost(key: Bytes) -> Self {
+        Self::new(key, LOST)
     }
 
-    /// Whether this is the marker for unknown events.
+    /// If this is the marker for unknown events, returns their databases, one bit each. Otherwise returns zero.
     #[must_use]
-    pub fn is_lost(&self) -> bool {
-        self.name == LOST
+    pub fn lost_databases(&self) -> u32 {
+        match self.name == LOST {
+            true if self.key.is_empty() => ALL_DATABASES,
+            true => database_bit(Database::of_key(&self.key)),
+            false => 0,
+        }
     }
 
     /// Returns the notifications for this event: the event name on `__keyspace@0__:KEY`, and the key on `__keyevent@0__:EVENT`.
@@ -203,15 +216,20 @@ impl fmt::Display for EventClasses {
 /// no command causes that event.
 pub(crate) fn matches_command_events(subscription: Subscription, name: &[u8]) -> bool {
     let only_expired = name.starts_with(b"__keyevent@") && name.ends_with(b":expired");
-    let may_match = |prefix: &[u8]| match subscription {
-        Subscription::Channel => name.starts_with(prefix),
-        Subscription::Pattern => {
-            let literal_prefix = name.iter().take_while(|byte| !b"*?[\\".contains(byte));
-            literal_prefix.zip(prefix).all(|(byte, expected)| byte == expected)
-        }
-        Subscription::ShardChannel => false,
-    };
-    CHANNEL_PREFIXES.into_iter().any(may_match) && !only_expired
+    CHANNEL_PREFIXES.into_iter().any(|prefix| may_start_with(subscription, name, prefix)) && !only_expired
+}
+
+/// Returns the part of a channel or pattern with which all matching channels start.
+pub(super) fn literal_prefix(subscription: Subscription, name: &[u8]) -> &[u8] {
+    let is_special = |byte: &u8| subscription == Subscription::Pattern && b"*?[\\".contains(byte);
+    name.split(is_special).next().unwrap_or(name)
+}
+
+/// Whether a subscription may match a channel that starts with this prefix, and is not a shard channel.
+pub(super) fn may_start_with(subscription: Subscription, name: &[u8], prefix: &[u8]) -> bool {
+    let literal = literal_prefix(subscription, name);
+    subscription != Subscription::ShardChannel
+        && (literal.starts_with(prefix) || (literal.len() < name.len() && prefix.starts_with(literal)))
 }
 
 /// The keyspace notification channels and patterns that the clients of a node are subscribed to.

@@ -70,22 +70,25 @@ impl Spec {
         BY_NAME.get(&*lower).copied()
     }
 
-    /// Returns the properties of this command with its first argument. `ANNULUS` reads, except for its subcommands that write.
+    /// Returns the properties of a request's command, [with its subcommand](Self::with_subcommand).
     #[must_use]
-    pub fn with_subcommand(&'static self, subcommand: &[u8]) -> &'static Self {
-        static PUT: Spec = annulus_write("string", &[at(2, UPDATE)]);
-        static DEL: Spec = annulus_write("generic", &[at(2, DELETE)]);
+    pub fn of(arguments: &[impl AsRef<[u8]>]) -> Option<&'static Self> {
+        Some(Self::find(arguments.first()?.as_ref())?.with_subcommand(arguments.get(1).map_or(&[], AsRef::as_ref)))
+    }
+
+    /// Returns the properties of this command with its first argument. `ANNULUS` reads, except for its subcommands that write.
+    pub(crate) fn with_subcommand(&'static self, subcommand: &[u8]) -> &'static Self {
         match self.id {
-            Id::Annulus if subcommand.eq_ignore_ascii_case(b"put") => &PUT,
-            Id::Annulus if subcommand.eq_ignore_ascii_case(b"del") => &DEL,
+            Id::Annulus if subcommand.eq_ignore_ascii_case(b"put") => &ANNULUS_PUT,
+            Id::Annulus if subcommand.eq_ignore_ascii_case(b"del") => &ANNULUS_DEL,
             _ => self,
         }
     }
 
     /// For `ANNULUS PUT` and `ANNULUS DEL`, returns the Redis command that does the same without a context.
     pub(crate) fn equivalent(&self) -> Option<Id> {
-        let is_annulus_write = self.id == Id::Annulus && self.access == Access::Write;
-        is_annulus_write.then(|| if self.group == "string" { Id::Set } else { Id::Del })
+        let writes = [(&ANNULUS_PUT, Id::Set), (&ANNULUS_DEL, Id::Del)];
+        writes.into_iter().find(|(spec, _)| std::ptr::eq(*spec, self)).map(|(_, id)| id)
     }
 
     /// Returns the command's index in [`COMMANDS`].
@@ -178,6 +181,9 @@ impl Spec {
         matches!(self.id, Id::Flushall | Id::Flushdb)
     }
 }
+
+static ANNULUS_PUT: Spec = annulus_write("string", &[at(2, UPDATE)]);
+static ANNULUS_DEL: Spec = annulus_write("generic", &[at(2, DELETE)]);
 
 /// Returns the properties of a subcommand of `ANNULUS` that writes. Its group orders it in a pipeline like the commands of that group.
 const fn annulus_write(group: &'static str, keys: &'static [KeySpec]) -> Spec {
@@ -413,7 +419,7 @@ macro_rules! for_commands {
     Psetex("psetex", 4, WRITE_SLOW, [at(1, OVERWRITE)], "string", "Sets a key's value and its time to live in milliseconds.") => set::setex(store, "psetex", args, Unit::Milliseconds),
     Psubscribe("psubscribe", -2, LOCAL_SLOW, [], "pubsub", "Subscribes to channels that match patterns."),
     Pttl("pttl", 2, READ, [at(1, ACCESS)], "generic", "Returns a key's time to live in milliseconds.") => ttl::ttl(store, &args[1], Unit::Milliseconds),
-    Publish("publish", 3, WRITE, [], "pubsub", "Publishes a message to a channel.") => pubsub::publish(store, Id::Publish, args).map(Ok),
+    Publish("publish", 3, WRITE, [], "pubsub", "Publishes a message to a channel.") => pubsub::publish(store, Id::Publish, args),
     Pubsub("pubsub", -2, READ_SLOW, [], "pubsub", "Returns information about channels and subscribers.") => pubsub::pubsub(store, args),
     Punsubscribe("punsubscribe", -1, LOCAL_SLOW, [], "pubsub", "Unsubscribes from channel patterns."),
     Quit("quit", -1, LOCAL, [], "connection", "Closes the connection."),
@@ -453,7 +459,7 @@ macro_rules! for_commands {
     Sort("sort", -2, ATOMIC_SLOW, [at(1, ACCESS), option(destination, OVERWRITE)], "generic", "Sorts a list, a set or a sorted set, and returns or stores the result.") => sort::sort(store, args, /* read_only */ false),
     SortRo("sort_ro", -2, READ_SLOW, [at(1, ACCESS)], "generic", "Returns the sorted elements of a list, a set or a sorted set.") => sort::sort(store, args, /* read_only */ true),
     Spop("spop", -2, ATOMIC, [at(1, TAKE)], "set", "Atomically removes and returns random members of a set.") => sets::spop(store, args),
-    Spublish("spublish", 3, WRITE, [], "pubsub", "Publishes a message to a shard channel.") => pubsub::publish(store, Id::Spublish, args).map(Ok),
+    Spublish("spublish", 3, WRITE, [], "pubsub", "Publishes a message to a shard channel.") => pubsub::publish(store, Id::Spublish, args),
     Srandmember("srandmember", -2, READ_SLOW, [at(1, ACCESS)], "set", "Returns random members of a set.") => sets::srandmember(store, args),
     Srem("srem", -3, ATOMIC, [at(1, DELETE)], "set", "Removes members from a set.") => sets::srem(store, args),
     Sscan("sscan", -3, READ_SLOW, [at(1, ACCESS)], "set", "Iterates over the members of a set.") => sets::sscan(store, args),

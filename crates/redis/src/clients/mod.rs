@@ -23,10 +23,10 @@ pub trait ClientIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// detect this.
     fn is_read_closed(&self) -> bool;
 
-    /// Whether the client is an application's sidecar proxy. A sidecar can move the application's connection to another node. The
+    /// Returns zero unless the client is an application's sidecar proxy, which can move the connection to another node. The
     /// result is valid only after the first read.
-    fn is_sidecar(&self) -> bool {
-        false
+    fn sidecar_version(&self) -> u8 {
+        0
     }
 }
 

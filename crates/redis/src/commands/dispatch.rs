@@ -19,8 +19,8 @@ use crate::protocol::reply::Reply;
 use crate::types::json::reserve_for_parsing;
 use crate::types::list::End;
 use bytes::Bytes;
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryFutureExt};
 
 /// Executes a command whose arity has already been checked.
 pub(crate) async fn execute(

@@ -18,18 +18,10 @@ use std::collections::BTreeMap;
 const EVENT_CLASSES_KEY: &str = "notify-keyspace-events";
 
 /// `PUBLISH channel message`, `SPUBLISH channel message`. `command` says which of the two was sent.
-pub(crate) async fn publish(store: &Store<'_>, command: Id, arguments: &[Bytes]) -> Reply {
+pub(crate) async fn publish(store: &Store<'_>, command: Id, arguments: &[Bytes]) -> Result<Reply, CommandError> {
     let (channel, payload) = (arguments[1].clone(), arguments[2].clone());
-    Reply::number(
-        store
-            .publish(Message {
-                channel,
-                payload,
-                sharded: command == Id::Spublish,
-                tenant: tenant_name(store.user),
-            })
-            .await,
-    )
+    let message = Message { channel, payload, sharded: command == Id::Spublish, tenant: tenant_name(store.user) };
+    Ok(Reply::number(store.publish(message).await?))
 }
 
 /// `PUBSUB CHANNELS [pattern] | NUMSUB [channel …] | NUMPAT | SHARDCHANNELS [pattern] | SHARDNUMSUB [channel …]`.

@@ -25,6 +25,7 @@ use crate::state::clients::Client;
 use crate::state::command::Command;
 use crate::state::server::Server;
 use crate::store::ReadOutcome;
+use crate::store::publish_paced;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use program::{memory_deadline, run_as_transaction, wait_for_memory};
@@ -195,7 +196,7 @@ async fn write_and_publish_events(server: &Server, command: &Command) -> Result<
     if matches!(&reply, Err(CommandError::Request(error)) if error.may_have_written()) {
         let possible = events(scope.database, spec, arguments, &|_| Some(deleted.is_none()));
         if !server.broker.events.messages(&possible).is_empty() {
-            server.store.publish_keyspace_events(&[KeyEvent::lost()]);
+            server.store.publish_keyspace_events(&[KeyEvent::lost(possible[0].key.clone())]);
         }
     }
     if reply.is_err() && deleted.is_none() {
@@ -206,7 +207,8 @@ async fn write_and_publish_events(server: &Server, command: &Command) -> Result<
         Some(deleted) => deleted.contains(key).then_some(false),
         None => Some(true),
     };
-    server.store.publish_keyspace_events(&events(scope.database, spec, arguments, &exists_after));
+    let events = events(scope.database, spec, arguments, &exists_after);
+    publish_paced(&*server.store, &events).await;
     reply
 }
 

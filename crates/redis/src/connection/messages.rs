@@ -66,7 +66,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     /// Moves messages from the mailbox to the output, as fast as the client reads them.
     ///
     /// # Errors
-    /// Fails if messages may have been lost. The connection is then closed, as in Redis, so that the client
+    /// Fails if the mailbox has overflowed. The connection is then closed, as in Redis, so that the client
     /// notices and can reconnect.
     pub(super) fn encode_messages(&mut self) -> io::Result<()> {
         if !self.session.may_get_messages() {
@@ -74,9 +74,6 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
         if self.client.mailbox.has_overflowed() {
             return Err(io::Error::other(Stall::Messages));
-        }
-        if self.client.mailbox.has_gap() {
-            return Err(io::Error::other(Stall::Gap));
         }
         while self.has_messages()
             && self.replies.output.bytes() < MESSAGES_BYTES_MAX

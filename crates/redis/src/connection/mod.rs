@@ -14,6 +14,7 @@
 
 pub(crate) mod client_timeout;
 mod execute;
+mod handover;
 mod input;
 mod memory;
 mod messages;
@@ -72,6 +73,8 @@ struct Connection<'a, IO> {
     client_timeout: ClientTimeout,
     /// Expires when the client has read no reply bytes for `READ_AHEAD_AFTER`.
     read_ahead_timeout: ClientTimeout,
+    /// What lets the client continue on another node. It follows the last message.
+    handover: Option<Vec<u8>>,
 }
 
 /// Serves one connection until the client or the server closes it and all replies are written.
@@ -97,6 +100,7 @@ pub(crate) async fn serve<IO: ClientIo>(io: &mut IO, server: &Server, client: &A
         replies: Replies::default(),
         client_timeout: ClientTimeout::new(limits.stalled_client_timeout, PROGRESS_BYTES_MIN),
         read_ahead_timeout: ClientTimeout::new(READ_AHEAD_AFTER, any_progress_bytes),
+        handover: None,
     };
     let mut failure = None;
     loop {
@@ -175,6 +179,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             if self.input.state != InputState::Open {
                 let done = is_output_written && self.replies.count() == 0 && self.deferred_command.is_none();
+                if done && self.hand_over() {
+                    continue;
+                }
                 return if done { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
             if no_input && self.is_ready_to_close() {
@@ -212,7 +219,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
                 let _ = self.replies.poll_write(self.io, cx)?;
             }
             let bytes = read?;
-            self.client.sidecar.store(self.io.is_sidecar(), Relaxed);
+            self.client.sidecar.store(self.io.sidecar_version() > 0, Relaxed);
             if bytes == 0 {
                 self.client.mark_read_closed();
                 self.input.state = InputState::Ended;
@@ -320,6 +327,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
             // The client has disconnected during this blocking command, or the node is shutting down. No other command is in flight.
             // Close the connection without answering this command or any later one.
             self.replies.drop_from(command.number);
+            self.hand_over_blocked(&command);
             self.deferred_command = None;
             self.input.state = InputState::Closed;
             return;
@@ -351,22 +359,30 @@ impl<IO: ClientIo> Connection<'_, IO> {
         }
     }
 
-    /// Whether the server is shutting down and this connection has nothing in flight.
+    /// Whether the server is shutting down and this connection has nothing in flight, and no open transaction.
     fn is_ready_to_close(&self) -> bool {
         self.client.closes_after_reply()
             && self.scheduler.commands == 0
             && self.replies.count() == 0
+            && self.session.transaction.is_empty()
             && !self.input.has_partial_request()
     }
 
     /// Whether the server is sick, and a sidecar could continue the connection elsewhere with the next request.
     fn is_ready_to_move(&self) -> bool {
-        self.client.should_move.load(Relaxed) && self.session.is_movable() && !self.input.has_partial_request()
+        self.client.should_move.load(Relaxed)
+            && self.session.is_movable()
+            && self.session.subscriber_from.is_none()
+            && !self.input.has_partial_request()
     }
 
     /// Stops reading if the server is closing the connection, or if a blocked client has disconnected. The disconnect is detected
     /// even if the client's later requests are still unread. As in Redis, those requests are never executed.
     fn detect_close(&mut self) {
+        // A subscriber that may have missed messages still gets the earlier ones, and the replies to its commands.
+        if self.client.mailbox.has_gap() && !self.client.is_stopped() {
+            self.client.stop();
+        }
         // After `Ended`, the requests that were already read are still executed. After `Closed`, they are dropped.
         if self.input.state == InputState::Open && (self.client.is_stopped() || self.is_ready_to_move()) {
             self.input.state = InputState::Ended;

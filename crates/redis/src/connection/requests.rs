@@ -87,8 +87,10 @@ impl<IO: ClientIo> Connection<'_, IO> {
 
     /// Validates a request. Returns its command, or `None` if the request needs no further execution.
     fn validate(&mut self, arguments: Vec<Bytes>, bytes: usize) -> Option<Command> {
-        let Some(spec) = Spec::find(&arguments[0]) else {
-            if is_http(&arguments[0]) {
+        let Some(spec) = Spec::of(&arguments) else {
+            if self.is_resumption(&arguments) {
+                self.resume(&arguments[1]).unwrap_or_else(|error| self.reject(error.into()));
+            } else if is_http(&arguments[0]) {
                 tracing::debug!(address = %self.client.address(), "received an HTTP request on the Redis port");
                 self.input.state = InputState::Closed;
             } else {
@@ -96,7 +98,6 @@ impl<IO: ClientIo> Connection<'_, IO> {
             }
             return None;
         };
-        let spec = spec.with_subcommand(arguments.get(1).map_or(&[], |word| word));
         if let Err(error) = self.check_permitted(spec, &arguments) {
             self.server.metrics.resp(spec).reject();
             match spec.id {
@@ -116,6 +117,9 @@ impl<IO: ClientIo> Connection<'_, IO> {
         self.session.user_commands.fetch_add(1, Relaxed);
         self.client.last_command.store(spec.index(), Relaxed);
         self.session.is_pinned |= pins_to_node(spec.id, arguments.get(1).map_or(&[], |word| word));
+        if changes_subscriptions(spec.id) {
+            self.start_subscribing();
+        }
         let prepared = self.prepare(Command {
             number: self.replies.next_number(),
             spec,
@@ -148,7 +152,7 @@ impl<IO: ClientIo> Connection<'_, IO> {
     }
 
     /// Checks that the client may send this command in the connection's current state.
-    fn check_permitted(&self, spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
+    pub(super) fn check_permitted(&self, spec: &Spec, arguments: &[Bytes]) -> Result<(), CommandError> {
         if !spec.accepts_arity(arguments.len()) {
             return Err(CommandError::Arity(spec.name.to_owned()));
         }

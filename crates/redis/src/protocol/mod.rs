@@ -14,6 +14,15 @@ pub use request::{encode_request, write_request};
 /// The reply tells the sidecar not to fail over to another node.
 pub const KILLED: &[u8] = b"-KILLED\r\n";
 
+/// A node that shuts down may end the replies to a sidecar's subscriber with a *handover*, which starts with this byte. A line follows
+/// with the number of requests that it has answered, from the first subscription command on. The rest is a request that continues the
+/// subscriptions on another node. That node replies `+OK`, and counts from the following request.
+///
+/// If the line is empty, the rest replaces the first unanswered request of a connection that has not subscribed.
+pub const HANDOVER: u8 = b'@';
+/// Maximum size of a [`HANDOVER`].
+pub const HANDOVER_BYTES_MAX: usize = 256 << 10;
+
 /// The Redis version whose commands and replies Annulus follows and reports. Clients enable features by version. If Annulus
 /// reported less than 7.4, some clients would disable client-side caching. If it reported 8.0, clients would expect modules and
 /// vector sets.

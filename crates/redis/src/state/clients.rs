@@ -262,6 +262,7 @@ impl Client {
         if let Some(login) = &login {
             self.permit.log_in();
             *self.mailbox.tenant.write() = login.user.tenant.clone();
+            self.mailbox.databases.store(login.user.databases.into(), Relaxed);
         }
         *self.login.lock() = login;
     }

@@ -2,7 +2,7 @@
 
 use super::clients::{Client, SessionSummary};
 use super::multi::MultiState;
-use super::subscriptions::{Subscriptions, changes_subscriptions};
+use super::subscriptions::Subscriptions;
 use super::tracking::{Tracking, TrackingMode};
 use crate::catalogue::table::Id;
 use crate::database::Database;
@@ -38,6 +38,8 @@ pub(crate) struct Session {
     pub(crate) transaction: MultiState,
     /// Whether a command has [pinned](pins_to_node) the connection.
     pub(crate) is_pinned: bool,
+    /// The number of the first command that has changed the subscriptions, or that has followed their move to this node.
+    pub(crate) subscriber_from: Option<u64>,
     /// The client's IP address, if known.
     address: Option<IpAddr>,
     /// The authenticated user, or `None` until the client has logged in.
@@ -64,7 +66,7 @@ pub(crate) enum ReplyMode {
 #[must_use]
 pub fn pins_to_node(id: Id, subcommand: &[u8]) -> bool {
     let is_any_of = |names: [&str; 3]| names.iter().any(|name| subcommand.eq_ignore_ascii_case(name.as_bytes()));
-    changes_subscriptions(id) || (id == Id::Client && is_any_of(["tracking", "caching", "reply"]))
+    id == Id::Client && is_any_of(["tracking", "caching", "reply"])
 }
 
 impl Session {

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering::Relaxed;
 const SUBSCRIPTION_BYTES: usize = 192;
 
 /// The subscriptions of one connection.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Subscriptions {
     channels: BTreeSet<Bytes>,
     patterns: BTreeSet<Bytes>,
@@ -47,6 +47,32 @@ impl Subscriptions {
     /// Returns the channels and shard channels.
     pub(crate) fn channels(&self) -> impl Iterator<Item = &Bytes> {
         self.channels.iter().chain(&self.shard_channels)
+    }
+
+    pub(crate) fn names(&self, subscription: Subscription) -> &BTreeSet<Bytes> {
+        match subscription {
+            Subscription::Channel => &self.channels,
+            Subscription::Pattern => &self.patterns,
+            Subscription::ShardChannel => &self.shard_channels,
+        }
+    }
+
+    /// Adds a subscription, and returns whether it is new. The broker does not know of it yet.
+    pub(crate) fn insert(&mut self, subscription: Subscription, name: &Bytes) -> bool {
+        let is_new = self.names_mut(subscription).insert(name.clone());
+        self.bytes += usize::from(is_new) * size(name);
+        is_new
+    }
+
+    /// Checks that these subscriptions can be added. Subscribers may be evicted once all subscriptions exceed a quarter of the memory
+    /// of all clients, so a single connection must not exceed that.
+    pub(crate) fn check_limit(&self, server: &Server, names: &[Bytes]) -> Result<(), CommandError> {
+        let bytes_max = server.store.limits().client_bytes_max / 4;
+        if self.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
+            let text = format!("ERR too many subscriptions: the limit is {bytes_max} bytes per connection");
+            return Err(CommandError::Other(text));
+        }
+        Ok(())
     }
 
     fn names_mut(&mut self, subscription: Subscription) -> &mut BTreeSet<Bytes> {
@@ -89,8 +115,13 @@ impl Subscriptions {
     }
 }
 
+fn size(name: &Bytes) -> usize {
+    name.len() + SUBSCRIPTION_BYTES
+}
+
 /// Whether a command subscribes or unsubscribes.
-pub(crate) fn changes_subscriptions(id: Id) -> bool {
+#[must_use]
+pub fn changes_subscriptions(id: Id) -> bool {
     subscription_change(id).is_some()
 }
 
@@ -116,20 +147,16 @@ pub(crate) fn update_subscriptions(
     names: &[Bytes],
 ) -> Result<Reply, CommandError> {
     let Some((subscription, subscribes, word)) = subscription_change(id) else { return Err(CommandError::Syntax) };
-    let (broker, size) = (&server.broker, |name: &Bytes| name.len() + SUBSCRIPTION_BYTES);
-    // `client_bytes_max` is the memory limit of all clients together. Subscribers may be evicted once all subscriptions exceed a
-    // quarter of that limit, so do not let a single connection exceed the quarter.
-    let bytes_max = server.store.limits().client_bytes_max / 4;
-    if subscribes && subscriptions.bytes + names.iter().map(size).sum::<usize>() > bytes_max {
-        let text = format!("ERR too many subscriptions: the limit is {bytes_max} bytes per connection");
-        return Err(CommandError::Other(text));
+    let broker = &server.broker;
+    if subscribes {
+        subscriptions.check_limit(server, names)?;
     }
     let confirmation = |name: Reply, subscriptions: &Subscriptions| {
         Reply::Push(vec![Reply::Word(word), name, subscriptions.count_reply(subscription)])
     };
     let names: Vec<Bytes> = match names {
         // Without names, the command unsubscribes from everything of this kind.
-        [] => subscriptions.names_mut(subscription).iter().cloned().collect(),
+        [] => subscriptions.names(subscription).iter().cloned().collect(),
         // Copy the names, because a slice would retain the whole read buffer.
         names => names.iter().map(|name| Bytes::copy_from_slice(name)).collect(),
     };
@@ -139,8 +166,7 @@ pub(crate) fn update_subscriptions(
     let mut replies = Vec::with_capacity(names.len());
     for name in names {
         if subscribes {
-            if subscriptions.names_mut(subscription).insert(name.clone()) {
-                subscriptions.bytes += size(&name);
+            if subscriptions.insert(subscription, &name) {
                 broker.subscribe(subscription, name.clone(), &client.mailbox);
             }
         } else if subscriptions.names_mut(subscription).remove(&name) {

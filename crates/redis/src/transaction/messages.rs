@@ -5,7 +5,7 @@
 use crate::broker;
 use crate::broker::events::KeyEvent;
 use crate::protocol::error::CommandError;
-use crate::store::{KeyValue, RequestError};
+use crate::store::{KeyValue, RequestError, publish_paced};
 use crate::users::user::{User, tenant_name};
 use bytes::Bytes;
 use dynamo::hlc::Hlc;
@@ -207,17 +207,24 @@ impl ProgramResult {
     }
 
     /// Publishes the program's keyspace events and the messages of its scripts, which ran as `user`.
-    pub(crate) async fn publish(&mut self, store: &dyn KeyValue, user: Option<&User>) {
-        if !self.events.is_empty() {
-            store.publish_keyspace_events(&std::mem::take(&mut self.events));
-        }
+    ///
+    /// # Errors
+    /// Fails if a message may be lost, although the program has committed.
+    pub(crate) async fn publish(&mut self, store: &dyn KeyValue, user: Option<&User>) -> Result<(), RequestError> {
+        publish_paced(store, &std::mem::take(&mut self.events)).await;
         for Published { channel, payload, sharded } in std::mem::take(&mut self.published) {
             // The node that ran the script has the user's ACL rules, but does not know its tenant.
             if user.is_none_or(|user| user.may_publish(&channel)) {
-                store.publish(broker::Message { channel, payload, sharded, tenant: tenant_name(user) }).await;
+                let message = broker::Message { channel, payload, sharded, tenant: tenant_name(user) };
+                store.publish(message).await.map_err(|error| {
+                    RequestError::Uncertain(format!(
+                        "the script was executed, but its messages may be lost: {error}"
+                    ))
+                })?;
             } else {
                 tracing::debug!(?channel, "dropped a script's message to a channel that its tenant may not use");
             }
         }
+        Ok(())
     }
 }

@@ -395,10 +395,10 @@ impl CommandStore for SnapshotStore {
 
     /// Buffers the message until the transaction commits. Returns 1 as the number of subscribers: the real number is not known
     /// yet, and some scripts stop if they get 0.
-    async fn publish(&self, message: Message) -> u64 {
+    async fn publish(&self, message: Message) -> Result<u64, RequestError> {
         let Message { channel, payload, sharded, .. } = message;
         self.0.state.lock().effects.published.push(Published { channel, payload, sharded });
-        1
+        Ok(1)
     }
 
     /// Buffers the events, which are published after the current command's other events.

@@ -45,7 +45,7 @@ pub struct User {
     /// Patterns of the channels that the user may publish and subscribe to.
     channels: Vec<Bytes>,
     /// Bit mask of the databases that the user may use.
-    databases: u16,
+    pub(crate) databases: u16,
     /// Only the operator assigns users to tenants. No ACL rule does.
     pub(crate) tenant: Arc<Tenant>,
 }

@@ -278,8 +278,8 @@ impl CommandStore for MemoryStore {
         .await
     }
 
-    async fn publish(&self, message: Message) -> u64 {
-        self.broker.deliver(&message)
+    async fn publish(&self, message: Message) -> Result<u64, RequestError> {
+        Ok(self.broker.deliver(&message))
     }
 
     fn publish_keyspace_events(&self, events: &[KeyEvent]) {

@@ -14,7 +14,9 @@ use crate::replica::OperationGuard;
 use crate::storage::{StorageError, Submitted};
 use crate::ticker::Ticks;
 use annulus_proto::uuid_from;
-use annulus_proto::v1::{Found, Frame, Reply, Request, Standing, Stored, failure, reply, request::Operation};
+use annulus_proto::v1::{
+    Found, Frame, Hello, Reply, Request, Standing, Stored, failure, reply, request::Operation,
+};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -44,8 +46,8 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Executes one request. The returned futures are first polled in the order of the requests in their frame.
     fn handle(self: Arc<Self>, request: Request, caller: Caller) -> BoxFuture<'static, Handled>;
 
-    /// Called before the first request of a stream. `run` is from the sender's handshake, and `closed` is cancelled with the stream.
-    fn stream_opened(&self, _sender: Uuid, _run: u64, _closed: CancellationToken) {}
+    /// Called before the first request of a stream. `hello` is the sender's handshake, and `closed` is cancelled with the stream.
+    fn stream_opened(&self, _sender: Uuid, _hello: &Hello, _closed: CancellationToken) {}
 
     /// Returns the reply to a write once its commit has finished: `ack` on success, and otherwise an error.
     fn reply_to_write(&self, outcome: Result<(), StorageError>, ack: Stored) -> reply::Result;
@@ -104,7 +106,7 @@ impl PeerService {
         let mut writer = FrameWriter::new(writer);
         writer.negotiate(&hello);
         incoming.negotiate(&hello);
-        self.handler.stream_opened(sender, hello.run, closed.clone());
+        self.handler.stream_opened(sender, &hello, closed.clone());
         let idle_mode = IdleMode::for_peer(hello.supports_slow_heartbeats);
         let session = Session {
             peers: self.peers.clone(),
@@ -170,15 +172,17 @@ impl PeerService {
         closed
     }
 
-    /// Waits briefly until each other member has connected to this node, or has been found to be down. A node calls this before it
+    /// Waits briefly until each other member has a stream in both directions, or has been found to be down. A node calls this before it
     /// serves clients. A member that is not connected yet still leads the hash slots of this node, and two leaders preempt each other.
     pub async fn wait_for_peers(&self) {
         let Some(installed) = self.peers.ring.load() else { return };
         let is_settled = |incarnation: Uuid| {
-            let is_down = |peer: Arc<Peer>| !peer.is_connected() && peer.probe.failed_attempt.lock().is_some();
+            let is_linked_or_down = |peer: Arc<Peer>| match peer.is_connected() {
+                true => self.streams.lock().contains_key(&incarnation),
+                false => peer.probe.failed_attempt.lock().is_some(),
+            };
             incarnation == self.peers.ring.incarnation()
-                || self.streams.lock().contains_key(&incarnation)
-                || self.peers.by_incarnation(incarnation).is_some_and(is_down)
+                || self.peers.by_incarnation(incarnation).is_some_and(is_linked_or_down)
         };
         let (members, deadline) = (&installed.view.ring().members, Instant::now() + PEERS_WAIT_MAX);
         while Instant::now() < deadline && !members.iter().all(|member| is_settled(member.incarnation)) {

@@ -85,7 +85,9 @@ pub(super) fn handshake_frame(ring: &RingState, receiver: Uuid) -> Frame {
         supports_hot_keys: true,
         supports_groups: true,
         supports_scripts: true,
+        supports_debts: true,
         run: ring.run(),
+        uptime_ms: ring.uptime().as_millis() as u64,
     };
     Frame { epoch: ring.epoch(), hello: Some(hello), ..Frame::default() }
 }

@@ -48,6 +48,8 @@ struct LastMatch {
 /// Anti-entropy statistics since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AntiEntropyStats {
+    /// Number of passes. After the first, a node has the writes that it has missed while it was down.
+    pub passes: u64,
     /// Number of comparisons with other members, including those that found no difference.
     pub comparisons: u64,
     /// Number of comparisons that failed.
@@ -77,6 +79,7 @@ impl AntiEntropy {
                 tokio::time::sleep(interval).await;
                 let started = Instant::now();
                 let has_in_flight_writes = self.run_pass(&mut last_matches).await;
+                self.stats.lock().passes += 1;
                 // Under load, some writes are always in flight. Back off, because searching for these writes only adds to the load.
                 interval = if has_in_flight_writes {
                     (interval * 2).min(INTERVAL_MAX.max(self.interval))

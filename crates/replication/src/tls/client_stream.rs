@@ -96,8 +96,8 @@ impl Io for ClientStream {
         }
     }
 
-    fn is_sidecar(&self) -> bool {
-        matches!(&self.state, State::Open(io) if io.is_sidecar())
+    fn sidecar_version(&self) -> u8 {
+        if let State::Open(io) = &self.state { io.sidecar_version() } else { 0 }
     }
 }
 

@@ -4,23 +4,27 @@
 //! were therefore not executed, and can be sent to the next node. If the connection ends in any other way, their outcome is
 //! unknown, and they are replayed only if they change nothing. Settings such as the selected database are restored before any replay.
 //!
-//! A connection cannot fail over inside a transaction. Some connections, such as those with subscriptions, are *pinned* to their
-//! node: they can never fail over, so their requests are no longer tracked.
+//! A connection cannot fail over inside a transaction. A [subscriber] fails over only if its node hands it over. Some
+//! connections, such as those that track keys, are *pinned* to their node: they can never fail over, so their requests are no longer
+//! tracked.
 
 mod frame;
 mod replay_buffer;
 mod routing;
+mod subscriber;
 mod timeout;
 
 pub use frame::FrameScanner;
 pub use replay_buffer::ReplayBudget;
 pub use routing::{Read, RoutingSettings};
 
-use annulus_redis::{Access, Id, Plan, Spec, pins_to_node};
+use annulus_redis::protocol::{HANDOVER, HANDOVER_BYTES_MAX};
+use annulus_redis::{Access, Id, Plan, Spec, changes_subscriptions, pins_to_node};
 use replay_buffer::ReplayBuffer;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use subscriber::Subscriber;
 use timeout::{split_arguments, with_remaining_timeout};
 
 /// Maximum size of the recorded [`SetupRequest`]s, in bytes. A connection that exceeds it cannot fail over.
@@ -78,6 +82,11 @@ pub struct Session {
     /// Whether the connection is permanently pinned to its node, and so cannot fail over.
     is_pinned: bool,
     scripts: Scripts,
+    subscriber: Option<Subscriber>,
+    /// The received part of the node's [`HANDOVER`].
+    handover: Option<Vec<u8>>,
+    /// The number of an unanswered request, and what a node has handed over to be replayed instead.
+    replacement: Option<(u64, Vec<u8>)>,
 }
 
 /// The state of the scripts that a client has sent with EVAL. The client may assume that they exist as long as its connection does.
@@ -115,6 +124,8 @@ enum Effect {
     StartsTransaction { by_multi: bool },
     /// It ends a transaction: EXEC or DISCARD after MULTI, and UNWATCH otherwise.
     EndsTransaction(Id),
+    /// It subscribes or unsubscribes.
+    ChangesSubscriptions,
     /// It pins the connection to its node.
     Pins,
 }
@@ -170,6 +181,9 @@ impl Session {
             is_forwarding: false,
             is_pinned: false,
             scripts: Scripts::None,
+            subscriber: None,
+            handover: None,
+            replacement: None,
         }
     }
 
@@ -196,7 +210,7 @@ impl Session {
         let request = self.buffer.end(number);
         let (spec, effect) = classify(&self.head, request.unwrap_or_default());
         self.head.clear();
-        if spec.is_some_and(|spec| !is_repeatable(spec)) {
+        if spec.is_some_and(|spec| !is_repeatable(spec, request.unwrap_or_default())) {
             self.repeatable_from = self.sent;
         }
         if spec.is_some_and(|spec| !is_fast(spec)) {
@@ -215,7 +229,7 @@ impl Session {
                 let bytes: usize = all.map(|setup| setup.request.len()).sum();
                 // Inside a transaction, a setting takes effect only if the transaction commits. The session does not track commits.
                 let in_transaction = self.transaction.is_some_and(|(_, end)| end.is_none());
-                if bytes > SETUP_BYTES_MAX || !is_buffered || in_transaction {
+                if bytes > SETUP_BYTES_MAX || !is_buffered || in_transaction || self.subscriber.is_some() {
                     self.pin_to_node();
                 }
             }
@@ -230,8 +244,12 @@ impl Session {
                     (*end, self.ends_by_exec) = (Some(number), id == Id::Exec);
                 }
             }
+            Effect::ChangesSubscriptions => {
+                self.subscriber.get_or_insert(Subscriber { first: number, is_confirmed: false });
+            }
             Effect::Pins => self.pin_to_node(),
         }
+        self.drop_old_requests();
     }
 
     /// If the previous transaction is still open, or too many are unanswered, tracks both transactions as one.
@@ -248,7 +266,13 @@ impl Session {
     pub fn record_replies(&mut self, bytes: &[u8], now: Instant) -> usize {
         (self.last_activity, self.is_forwarding) = (now, true);
         let mut scanned = 0;
-        while !self.is_pinned && scanned < bytes.len() {
+        while scanned < bytes.len() {
+            // The node does not know all reasons for which a connection is pinned, so even that one may get a handover.
+            if self.handover.is_some() || (bytes[scanned] == HANDOVER && !self.replies.is_incomplete()) {
+                let handover = self.handover.get_or_insert_default();
+                handover.extend(bytes[scanned..].iter().take(HANDOVER_BYTES_MAX - handover.len()));
+                return scanned;
+            }
             let Ok((used, ended)) = self.replies.scan(&bytes[scanned..]) else {
                 self.pin_to_node();
                 break;
@@ -259,7 +283,7 @@ impl Session {
                 return scanned;
             }
             scanned += used;
-            if !ended || self.replies.was_push() {
+            if !ended || self.is_pinned || self.record_subscriber_reply() || self.replies.was_push() {
                 continue;
             }
             // After an unsolicited reply or a protocol error, the node closes the connection deliberately, so do not fail over. After
@@ -268,7 +292,7 @@ impl Session {
             let has_end_failed = is_end && !self.ends_by_exec && self.replies.was_error();
             if self.answered == self.sent || self.replies.was_fatal() || has_end_failed {
                 self.pin_to_node();
-                break;
+                continue;
             }
             self.buffer.drop_first(self.answered);
             if let Some((_, setup)) = self.pending_setup.pop_front_if(|(number, _)| *number == self.answered)
@@ -297,6 +321,12 @@ impl Session {
         if self.scripts == Scripts::Sent {
             self.scripts = Scripts::Moved;
         }
+        if let Some(handover) =
+            self.handover.take_if(|_| self.subscriber.as_ref().is_none_or(|subscriber| !subscriber.is_confirmed))
+        {
+            let request = handover[1..].strip_prefix(b"\r\n").filter(|request| split_arguments(request).is_some());
+            self.replacement = request.map(|request| (self.answered, request.to_vec()));
+        }
     }
 
     /// Whether the cluster has lost a script of the client, for example because all nodes have restarted. Only a disconnect makes the
@@ -310,12 +340,18 @@ impl Session {
         *self = Self {
             is_pinned: true,
             is_forwarding: self.is_forwarding,
+            replies: std::mem::take(&mut self.replies),
+            handover: self.handover.take(),
             ..Self::with_buffer(ReplayBuffer::default(), self.last_activity)
         };
     }
 
     /// Decides what to do with the client after the connection to its node has ended.
     pub fn on_disconnect(&mut self, end: Disconnect) -> Recovery {
+        if self.is_subscribed() {
+            let is_handed_over = end == Disconnect::Graceful && self.resumption().is_some();
+            return if is_handed_over { Recovery::Replay } else { Recovery::Close };
+        }
         let in_transaction =
             |(start, end): (u64, Option<u64>)| start < self.answered && end.is_none_or(|end| end >= self.answered);
         let mut transactions = self.earlier_transactions.iter().copied().chain(self.transaction);
@@ -340,7 +376,7 @@ impl Session {
     /// Marks all complete unanswered requests as answered, because the proxy sends the client an error for each. Returns how
     /// many there were, or `None` if the connection cannot continue.
     pub fn reject_unanswered(&mut self) -> Option<usize> {
-        if self.is_pinned || self.replies.is_incomplete() {
+        if self.is_pinned || self.subscriber.is_some() || self.replies.is_incomplete() {
             return None;
         }
         let rejected = usize::try_from(self.sent - self.answered).ok()?;
@@ -353,13 +389,14 @@ impl Session {
     /// Whether the client waits for a reply.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
-        self.sent > self.answered
+        self.sent > self.answered && !self.is_subscribed()
     }
 
     /// Whether every request has been answered and forwarded, so that the node's connection can serve another client.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         !self.is_pinned
+            && self.subscriber.is_none()
             && !self.is_forwarding
             && !self.is_waiting()
             && !self.requests.is_incomplete()
@@ -369,7 +406,7 @@ impl Session {
     /// Whether the session will soon be idle, unless the client sends more.
     #[must_use]
     pub fn is_about_to_idle(&self) -> bool {
-        self.fast_from <= self.answered && !self.requests.is_incomplete()
+        self.fast_from <= self.answered && self.subscriber.is_none() && !self.requests.is_incomplete()
     }
 
     /// Returns the time at which the node counts as unresponsive. While a slow command is outstanding or data is being forwarded, the
@@ -399,10 +436,9 @@ impl Session {
         self.last_activity = now;
         let (all, first) = (self.buffer.all(), self.buffer.first().unwrap_or_default());
         let waited = now.saturating_duration_since(self.oldest_since);
-        match with_remaining_timeout(first, waited) {
-            Some(replayed) => [&replayed, &all[first.len()..]].concat(),
-            None => all.to_vec(),
-        }
+        let replacement = self.replacement.as_ref().filter(|(number, _)| *number == self.answered);
+        let replayed = replacement.map_or(first, |(_, request)| request);
+        [with_remaining_timeout(replayed, waited).as_deref().unwrap_or(replayed), &all[first.len()..]].concat()
     }
 }
 
@@ -412,13 +448,15 @@ fn classify(head: &[u8], request: &[u8]) -> (Option<&'static Spec>, Effect) {
     // Skip the argument count and the length lines: `*2`, `$3`, `GET`, `$1`, …
     let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2).map(<[u8]>::trim_ascii_end);
     let Some(name) = words.next() else { return (None, Effect::Pins) };
-    let spec = Spec::find(name).map(|spec| spec.with_subcommand(words.clone().next().unwrap_or_default()));
+    let spec = Spec::of(&[name, words.clone().next().unwrap_or_default()]);
     (spec, spec.map_or(Effect::None, |spec| effect(spec, words, request)))
 }
 
 /// Whether a command is safe to execute twice.
-fn is_repeatable(spec: &Spec) -> bool {
+fn is_repeatable(spec: &Spec, request: &[u8]) -> bool {
     match spec.access {
+        // `$` stands for the last entry at the time of the first execution. Later, it would skip the entries of the meantime.
+        _ if spec.id == Id::Xread => split_arguments(request).is_some_and(|words| !words.contains(&&b"$"[..])),
         // A command without keys is safe if the node answers it without accessing the store.
         Access::None => spec.plan == Plan::Local,
         Access::Read => true,
@@ -438,6 +476,7 @@ fn effect<'a>(spec: &Spec, mut words: impl Iterator<Item = &'a [u8]>, request: &
     let setting = |subcommand: &[u8]| Effect::ChangesSetting([spec.name.as_bytes(), b" ", subcommand].concat());
     match spec.id {
         id if pins_to_node(id, &subcommand) => Effect::Pins,
+        id if changes_subscriptions(id) => Effect::ChangesSubscriptions,
         // HELLO without arguments is a query, and changes no setting.
         Id::Hello if subcommand.is_empty() => Effect::None,
         // A HELLO replaces only an earlier HELLO with the same options, because omitted options stay in effect.

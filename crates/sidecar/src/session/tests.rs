@@ -170,13 +170,64 @@ fn proxy_can_reject_unanswered_requests() {
 
 #[test]
 fn pinned_connections_do_not_fail_over() {
-    for line in ["SUBSCRIBE a", "CLIENT TRACKING on", "CLIENT REPLY off", "RESET", "PSUBSCRIBE a*"] {
+    for line in ["CLIENT TRACKING on", "CLIENT REPLY off", "RESET"] {
         assert!(!session_after(&[line], "").can_fail_over(), "{line}");
     }
     let mut inline = new_session();
     inline.client_sends(b"PING\r\n");
     assert!(!inline.can_fail_over());
     assert!(!session_after(&["PING"], "+PONG\r\n+PONG\r\n").can_fail_over(), "an unsolicited reply");
+}
+
+const CONFIRMATION: &str = "*3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n";
+
+/// Passes a handover to a session in small parts, none of which may reach the client.
+fn hand_over(session: &mut Session, handover: &str) {
+    for part in handover.as_bytes().chunks(3) {
+        assert_eq!(session.record_replies(part, session.last_activity), 0);
+    }
+    session.record_move();
+}
+
+#[test]
+fn subscriber_fails_over_only_with_a_handover_and_replays_the_requests_that_its_node_has_not_read() {
+    let message = "*3\r\n$7\r\nmessage\r\n$1\r\na\r\n$1\r\n@\r\n";
+    for line in ["SUBSCRIBE a", "PSUBSCRIBE a*"] {
+        let replies = format!("+OK\r\n{CONFIRMATION}{message}{message}+PONG\r\n");
+        let mut session = session_after(&["SELECT 1", line, "PING", "SUBSCRIBE b"], &replies);
+        assert!(!session.can_fail_over() && !session.is_waiting() && !session.is_idle());
+        hand_over(&mut session, "@2\r\nstate");
+        assert_eq!(session.on_disconnect(Disconnect::Abrupt), Recovery::Close);
+        assert!(session.can_fail_over() && session.setup_requests() == request("SELECT 1").as_bytes());
+        assert_eq!(session.resume_request().unwrap(), b"state");
+        session.record_resumption();
+        assert_eq!(session.unanswered_requests(session.last_activity), request("SUBSCRIBE b").as_bytes());
+        session.client_sends(request("PING").repeat(1000).as_bytes());
+        assert!(session.buffer.all().len() < 5000);
+        hand_over(&mut session, "@1\r\nstate");
+        assert!(!session.can_fail_over(), "the unanswered requests are no longer buffered");
+    }
+}
+
+#[test]
+fn subscriber_with_untracked_settings_is_closed_without_seeing_its_handover() {
+    for (lines, replies) in
+        [(["SUBSCRIBE a", "SELECT 1"], CONFIRMATION), (["SUBSCRIBE b", "SUBSCRIBE a"], "-NOPERM\r\n")]
+    {
+        let mut session = session_after(&lines, replies);
+        hand_over(&mut session, "@2\r\nstate");
+        assert!(!session.can_fail_over(), "{lines:?}");
+    }
+}
+
+#[test]
+fn blocked_read_of_new_entries_is_replayed_only_with_the_id_that_its_node_has_resolved() {
+    let blocked = || session_after(&["XREAD BLOCK 0 STREAMS s $", "PING"], "");
+    assert_eq!(blocked().on_disconnect(Disconnect::Abrupt), Recovery::Close);
+    let (mut session, resolved) = (blocked(), request("XREAD BLOCK 0 STREAMS s 5-0"));
+    hand_over(&mut session, &format!("@\r\n{resolved}"));
+    assert!(session.can_fail_over());
+    assert_eq!(session.unanswered_requests(session.last_activity), (resolved + &request("PING")).as_bytes());
 }
 
 #[test]

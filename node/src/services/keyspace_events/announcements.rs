@@ -5,8 +5,7 @@ use super::{KeyspaceEvents, legacy};
 use crate::services::pubsub::OUTAGE_MAX;
 use annulus_proto::v1::{Listeners, Stored, reply, request::Operation};
 use annulus_proto::{FieldError, uuid_bytes, uuid_from};
-use annulus_redis::broker::Gap;
-use annulus_redis::broker::events::{EventClasses, EventSubscriptions};
+use annulus_redis::broker::events::{ALL_DATABASES, EventClasses, EventSubscriptions};
 use annulus_redis::store::KeyValue;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -64,7 +63,7 @@ impl KeyspaceEvents {
         *silent_since = silent.iter().filter(is_running).map(since).collect();
         if silent_since.values().any(|since| since.elapsed() >= OUTAGE_MAX) {
             silent_since.clear();
-            self.broker.disconnect(Gap::Events);
+            self.report_gap(self.ring.incarnation(), ALL_DATABASES);
         }
     }
 
@@ -126,6 +125,22 @@ impl KeyspaceEvents {
         }
     }
 
+    /// Asks the other nodes for their subscriptions. A node does this before it serves its first client.
+    pub(crate) async fn learn_subscriptions(&self) {
+        let request = Operation::GetListeners(uuid_bytes(self.ring.incarnation()));
+        for reply in self.peers.broadcast_to(&request, |peer| peer.hello().supports_debts).await {
+            if let reply::Result::Listeners(listeners) = reply {
+                let _ = self.handle_listeners(Listeners { is_renewal: false, ..*listeners });
+            }
+        }
+    }
+
+    /// Announces this node's subscriptions to one that has just started. If that reply is lost, the next renewal shows the gap.
+    pub(crate) fn handle_get_listeners(&self, node: Uuid) -> reply::Result {
+        self.confirmed.lock().unaware.remove(&node);
+        reply::Result::Listeners(Box::new(self.listeners()))
+    }
+
     /// Records another node's announcement.
     pub(crate) fn handle_listeners(&self, listeners: Listeners) -> Result<reply::Result, FieldError> {
         self.record(uuid_from("node", &listeners.node)?, listeners);
@@ -144,7 +159,7 @@ impl KeyspaceEvents {
         let (channels, patterns) = (channels.into_iter().collect(), patterns.into_iter().collect());
         events.record_announcement(node, EventSubscriptions { channels, patterns }, announced_at);
         if was_unaware && events.has_served_writes() {
-            self.report_gap(node);
+            self.report_gap(node, ALL_DATABASES);
         }
     }
 }

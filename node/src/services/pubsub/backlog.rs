@@ -1,6 +1,9 @@
 //! The numbered entries that one member has not acknowledged yet.
 
 use annulus_proto::v1::messages::entry::Kind;
+use annulus_redis::broker::Gap;
+use annulus_redis::broker::events::database_bit;
+use annulus_redis::database::Database;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +22,8 @@ pub(super) struct Backlog {
     entries: VecDeque<Queued>,
     /// The number of the first entry.
     first: u64,
-    /// Whether entries were discarded, and the member has not acknowledged that.
-    follows_gap: bool,
+    /// The discarded entries of which the member does not know yet, and when the last was queued.
+    gap: Option<(Gap, Instant)>,
     bytes: usize,
 }
 
@@ -34,18 +37,48 @@ struct Queued {
 /// The oldest entries of a backlog.
 pub(super) struct Batch {
     pub(super) first: u64,
-    pub(super) follows_gap: bool,
-    pub(super) entries: Vec<Arc<Kind>>,
+    pub(super) gap: Option<(Gap, Instant)>,
+    /// Each with the time at which it was queued.
+    pub(super) entries: Vec<(Arc<Kind>, Instant)>,
 }
 
 pub(super) fn entry_bytes(kind: &Kind) -> usize {
     kind.encoded_len() + ENTRY_OVERHEAD_BYTES
 }
 
+/// Returns what a member misses without an entry.
+pub(super) fn gap_of(kind: &Kind) -> Gap {
+    match kind {
+        Kind::Message(message) | Kind::Offer(message) => {
+            Gap::of_message(&message.channel, message.sharded, &message.tenant)
+        }
+        Kind::Expired(expired) => Gap::of_expiries(
+            expired.keys.iter().fold(0, |all, key| all | database_bit(Database::of_key(&key.key))),
+        ),
+        Kind::EventsLostIn(databases) => Gap::of_events(*databases),
+        Kind::EventsLost(_) | Kind::End(_) | Kind::Barrier(_) => Gap::of_notifications(),
+    }
+}
+
 impl Backlog {
     /// Creates the backlog of a member that has missed the first `missed` entries.
     pub(super) fn after(missed: u64) -> Self {
-        Self { entries: VecDeque::new(), first: missed, follows_gap: missed > 0, bytes: 0 }
+        Self {
+            entries: VecDeque::new(),
+            first: missed,
+            gap: (missed > 0).then(|| (Gap::everything(), Instant::now())),
+            bytes: 0,
+        }
+    }
+
+    /// Returns the number of the next entry.
+    pub(super) fn end(&self) -> u64 {
+        self.first + self.entries.len() as u64
+    }
+
+    /// Returns the number of the first entry that the member has not acknowledged. Returns `None` if it does not know of a gap yet.
+    pub(super) fn acknowledged(&self) -> Option<u64> {
+        self.gap.is_none().then_some(self.first)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -70,9 +103,14 @@ impl Backlog {
         }
     }
 
-    /// A gap disconnects all subscribers of the member, so they need none of the entries.
+    /// A gap disconnects the subscribers that it affects, so they need none of the entries.
     fn discard(&mut self) {
-        *self = Self::after(self.first + self.entries.len() as u64);
+        (self.first, self.bytes) = (self.end(), 0);
+        for Queued { kind, queued_at, .. } in std::mem::take(&mut self.entries) {
+            let (gap, until) = self.gap.get_or_insert_with(|| (Gap::default(), queued_at));
+            gap.add(&gap_of(&kind));
+            *until = queued_at;
+        }
     }
 
     /// Ends the wait of all publishers.
@@ -82,15 +120,15 @@ impl Backlog {
 
     /// Whether the member has acknowledged everything.
     pub(super) fn is_empty(&self) -> bool {
-        self.entries.is_empty() && !self.follows_gap
+        self.entries.is_empty() && self.gap.is_none()
     }
 
     pub(super) fn next_batch(&self) -> Batch {
-        let entries = self.entries.iter().scan(0, |bytes, Queued { kind, .. }| {
+        let entries = self.entries.iter().scan(0, |bytes, Queued { kind, queued_at, .. }| {
             let before = std::mem::replace(bytes, *bytes + entry_bytes(kind));
-            (before < BATCH_BYTES).then(|| kind.clone())
+            (before < BATCH_BYTES).then(|| (kind.clone(), *queued_at))
         });
-        Batch { first: self.first, follows_gap: self.follows_gap, entries: entries.collect() }
+        Batch { first: self.first, gap: self.gap.clone(), entries: entries.collect() }
     }
 
     /// Records the deliveries of the entries from the number `first` on. Some may have been acknowledged or discarded already.
@@ -98,7 +136,7 @@ impl Backlog {
         let Some(counts) = usize::try_from(self.first - first).ok().and_then(|known| counts.get(known..)) else {
             return;
         };
-        self.follows_gap = false;
+        self.gap = None;
         for (entry, count) in self.entries.drain(..counts.len().min(self.entries.len())).zip(counts) {
             (self.first, self.bytes) = (self.first + 1, self.bytes - entry_bytes(&entry.kind));
             if let Some(publisher) = entry.publisher {

@@ -1,12 +1,14 @@
 //! What this node has received from one other node, and whether it may have missed anything.
 //!
-//! A sender acknowledges messages to its clients even while it cannot reach this node. If it then crashes, nobody knows of them. So
-//! every run of a sender that has not announced its end counts as a gap.
+//! A sender acknowledges messages to its clients even while it cannot reach this node. So there is a *doubt* whenever a run of a sender
+//! is cut off for long, or is gone without having announced its end. The witnesses of its [debts](super::debts) resolve the doubt.
 
 use super::OUTAGE_MAX;
-use annulus_proto::v1::Messages;
+use annulus_proto::v1::{Hello, Messages, Statement};
+use annulus_redis::broker::Gap;
 use annulus_replication::fault_injection;
 use annulus_replication::ring_state::starts_in;
+use prost::Message as _;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -22,54 +24,151 @@ pub(super) struct Inbox {
     pub(super) next: u64,
     /// Whether the run has announced its end. Also true for a sender of version 0.8.0 or earlier, which never does.
     pub(super) has_ended: bool,
+    /// The latest statement of the run, and the run before it with its last one.
+    statement: Statement,
+    previous: (u64, Statement),
+    /// When the last entry was published, at the latest.
+    published_at: Option<Instant>,
+    /// No entries are accepted until it is resolved, because they might follow a gap.
+    pub(super) doubt: Option<Doubt>,
     /// Cancelled when the sender's stream closes.
     stream: Option<CancellationToken>,
     /// Since when the sender may have had entries that it could not send.
     cut_off_since: Option<Instant>,
-    /// Whether that has already counted as a gap.
-    is_outage_reported: bool,
+    outage: Outage,
     was_member: bool,
     not_member_since: Option<Instant>,
 }
 
+/// The question whether a run has debts to this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Doubt {
+    pub(super) run: u64,
+    /// The run that has replaced it, or else the same.
+    pub(super) next_run: u64,
+    /// Later subscriptions have missed nothing.
+    pub(super) until: Instant,
+    /// See [`super::debts::missing`].
+    pub(super) was_cleared: bool,
+    /// Whether keyspace events may be missing. They have no witnesses.
+    lacks_events: bool,
+}
+
+/// What is known about the time since any node last reached the sender.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Outage {
+    #[default]
+    Unexamined,
+    /// The sender had no debts. This is checked again and again, in case it has run unnoticed.
+    Cleared,
+    /// The subscribers were disconnected.
+    Reported,
+}
+
+/// Returns the latest time that may have been this many milliseconds ago for the sender, whose clock may be up to 5 % faster.
+fn before_now(age_ms: u64) -> Instant {
+    Instant::now().checked_sub(Duration::from_millis(age_ms - age_ms.div_ceil(16))).unwrap_or_else(Instant::now)
+}
+
 impl Inbox {
-    /// Records a new stream. Returns whether there is a gap.
-    pub(super) fn open(&mut self, run: u64, stream: CancellationToken) -> bool {
-        (self.stream, self.cut_off_since, self.is_outage_reported) = (Some(stream), None, false);
-        if run == self.run && run != 0 {
-            return false;
-        }
+    /// Records a new stream. If earlier runs are unknown, returns the time until which anything may be missing.
+    pub(super) fn open(&mut self, hello: &Hello, stream: CancellationToken) -> Option<Instant> {
+        let (run, started) = (hello.run, before_now(hello.uptime_ms));
         let is_next_run = run == 0 || starts_in(run) == starts_in(self.run) + 1;
-        let is_complete = is_next_run && (self.has_ended || self.run == 0);
-        (self.run, self.next, self.has_ended) = (run, 0, run == 0);
-        !is_complete && !fault_injection::is_enabled("crash-of-publisher-ignored")
+        let mut is_known = run == self.run && run != 0;
+        if !is_known {
+            is_known = is_next_run && self.doubt.is_none();
+            if is_known && !self.has_ended && self.run != 0 {
+                self.doubt = Some(Doubt { next_run: run, until: started, ..self.new_doubt() });
+            }
+            self.previous = (self.run, std::mem::take(&mut self.statement));
+            (self.run, self.next, self.has_ended, self.published_at) = (run, 0, run == 0, None);
+        }
+        (self.stream, self.cut_off_since, self.outage) = (Some(stream), None, Outage::Unexamined);
+        (!is_known && !fault_injection::is_enabled("crash-of-publisher-ignored")).then_some(started)
     }
 
-    /// Returns whether there is a gap before a batch, or `None` if the batch is from an earlier run.
-    pub(super) fn start_batch(&mut self, batch: &Messages) -> Option<bool> {
-        (batch.run == self.run).then(|| {
-            let has_gap = batch.follows_gap && batch.first > self.next;
-            self.next = self.next.max(batch.first);
-            has_gap
-        })
+    fn new_doubt(&self) -> Doubt {
+        let (run, was_cleared) = (self.run, self.outage == Outage::Cleared);
+        Doubt { run, next_run: run, until: Instant::now(), was_cleared, lacks_events: true }
     }
 
-    /// Checks on a member, and returns whether there is a gap. One that is down causes one gap. One that `may_be_running` keeps
-    /// causing them, because new subscribers miss its messages too.
-    pub(super) fn check_member(&mut self, may_be_running: impl FnOnce() -> bool) -> bool {
+    /// Whether a batch is from the current run, and can be delivered now.
+    pub(super) fn accepts(&self, batch: &Messages) -> bool {
+        batch.run == self.run && self.doubt.is_none()
+    }
+
+    /// Returns the gap before a batch, if there is one, with the time at which it has ended.
+    pub(super) fn start_batch(&mut self, batch: &mut Messages) -> Option<(Gap, Instant)> {
+        if let Some(statement) = batch.statement.take().filter(|new| new.version > self.statement.version) {
+            // Copy it, so that it does not retain the frame in which it has arrived.
+            self.statement = Statement::decode(&statement.encode_to_vec()[..]).unwrap_or(*statement);
+        }
+        let has_gap = batch.follows_gap && batch.first > self.next;
+        self.next = self.next.max(batch.first);
+        has_gap.then(|| (Gap::from_bytes(&batch.gap), self.published_at(batch.gap_age_ms)))
+    }
+
+    /// Returns when the next entry was published, at the latest. The results never decrease, so that a subscriber that gets one entry
+    /// gets all later ones.
+    pub(super) fn published_at(&mut self, age_ms: u64) -> Instant {
+        let estimate = before_now(age_ms);
+        *self.published_at.insert(self.published_at.map_or(estimate, |previous| previous.max(estimate)))
+    }
+
+    /// Returns the latest statement of `run`. If this node knows of a run after `next_run`, returns one that clears nobody.
+    pub(super) fn testify(&self, run: u64, next_run: u64) -> Statement {
+        match &self.previous {
+            _ if self.run == run => self.statement.clone(),
+            (previous, statement) if (*previous, self.run) == (run, next_run) => statement.clone(),
+            _ if starts_in(self.run) > starts_in(next_run) => {
+                Statement { version: u64::MAX, ..Statement::default() }
+            }
+            _ => Statement::default(),
+        }
+    }
+
+    /// Ends the doubt, for which the witnesses have found these messages missing. Returns the whole gap.
+    pub(super) fn resolve(&mut self, doubt: Doubt, mut gap: Gap) -> Gap {
+        self.doubt = None;
+        if doubt.run == self.run && !self.is_connected() {
+            self.outage = if gap == Gap::default() { Outage::Cleared } else { Outage::Reported };
+        }
+        if doubt.lacks_events {
+            gap.add(&Gap::of_notifications());
+        }
+        let is_ignored = doubt.run != doubt.next_run && fault_injection::is_enabled("crash-of-publisher-ignored");
+        if is_ignored { Gap::default() } else { gap }
+    }
+
+    /// Checks on a member. One that is down causes one gap at most. One that `may_be_running` keeps causing doubts, because new
+    /// subscribers miss its messages too.
+    pub(super) fn check_member(&mut self, may_be_running: impl FnOnce() -> bool) {
         (self.was_member, self.not_member_since) = (true, None);
-        let may_have_crashed = self.run != 0 && !self.has_ended && !self.is_outage_reported;
-        let is_cut_off = !self.is_connected() && (may_have_crashed || may_be_running());
+        let is_running = !self.is_connected() && may_be_running();
+        if is_running {
+            self.outage = Outage::Unexamined;
+        }
+        let may_have_crashed = self.run != 0 && !self.has_ended && self.outage != Outage::Reported;
+        let is_cut_off = is_running || (may_have_crashed && !self.is_connected());
         self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or_else(Instant::now));
-        let has_gap = self.cut_off_since.take_if(|since| since.elapsed() >= OUTAGE_MAX).is_some();
-        self.is_outage_reported |= has_gap;
-        has_gap
+        if self.doubt.is_none() && self.cut_off_since.take_if(|since| since.elapsed() >= OUTAGE_MAX).is_some() {
+            self.doubt = Some(Doubt { lacks_events: self.outage != Outage::Cleared, ..self.new_doubt() });
+        }
     }
 
-    /// Checks on a node that is not a member, and returns whether there is a gap.
-    pub(super) fn check_other(&mut self) -> bool {
+    /// Checks on a node that is not a member.
+    pub(super) fn check_other(&mut self) {
         self.not_member_since.get_or_insert_with(Instant::now);
-        !self.is_connected() && std::mem::take(&mut self.was_member) && !self.has_ended
+        if self.doubt.is_none() && !self.is_connected() && std::mem::take(&mut self.was_member) && !self.has_ended
+        {
+            self.doubt = Some(self.new_doubt());
+        }
+    }
+
+    /// Whether a sender that is down has left no messages that this node's subscribers still wait for.
+    pub(super) fn is_settled(&self) -> bool {
+        self.doubt.is_none() && (self.has_ended || self.outage != Outage::Unexamined)
     }
 
     pub(super) fn is_obsolete(&self) -> bool {

@@ -7,12 +7,12 @@ use annulus_replication::peers::{Peer, PeerError};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Returns the deliveries of the entries that were sent. Fails if the first one could not be.
-pub(super) async fn send_each(peer: &Arc<Peer>, entries: &[Arc<Kind>]) -> Result<Vec<u64>, PeerError> {
+pub(super) async fn send_each(peer: &Arc<Peer>, entries: &[(Arc<Kind>, Instant)]) -> Result<Vec<u64>, PeerError> {
     let mut sent = Vec::new();
-    for kind in entries {
+    for (kind, _) in entries {
         let operations = match Kind::clone(kind) {
             Kind::Message(message) => vec![Operation::Publish(message)],
             Kind::Expired(expired) if peer.hello().supports_expired_events => vec![Operation::Expired(expired)],
@@ -21,7 +21,9 @@ pub(super) async fn send_each(peer: &Arc<Peer>, entries: &[Arc<Kind>]) -> Result
                 let messages = expired.keys.iter().flat_map(expired_messages);
                 messages.map(|message| Operation::Publish(to_peer(&message))).collect()
             }
-            Kind::Offer(_) | Kind::EventsLost(_) | Kind::End(_) => Vec::new(),
+            Kind::Offer(_) | Kind::EventsLost(_) | Kind::EventsLostIn(_) | Kind::End(_) | Kind::Barrier(_) => {
+                Vec::new()
+            }
         };
         let start = |operation| peer.start_request(Bytes::new(), /* placement_epoch */ 0, operation);
         match operations.into_iter().map(start).collect::<Result<Vec<_>, _>>() {

@@ -1,38 +1,30 @@
-//! Sends messages and keyspace events to the other members: in order, one batch at a time, and again until they are acknowledged.
-//!
-//! A large message is first *offered* without its payload. The receiver decides at that point of the sequence whether it needs the
-//! payload, so a new subscription needs no announcement.
+//! Queues messages and keyspace events for the other members, and decides when a message may be acknowledged.
 
-use super::backlog::{BURST_FACTOR, Backlog, Batch, entry_bytes};
-use super::{OUTAGE_MAX, legacy};
+use super::backlog::{BURST_FACTOR, Backlog, entry_bytes, gap_of};
+use super::debts::Debts;
+use super::sender::{Ledger, Outbox, Sender};
 use crate::config::Limits;
 use crate::parts::NodeParts;
 use annulus_proto::uuid_bytes;
-use annulus_proto::v1::messages::{Entry, entry::Kind};
-use annulus_proto::v1::{Messages, Publish, reply, request::Operation};
-use annulus_replication::peers::{Peer, PeerError, Peers};
+use annulus_proto::v1::Publish;
+use annulus_proto::v1::messages::entry::Kind;
+use annulus_redis::broker::Gap;
+use annulus_redis::store::RequestError;
+use annulus_replication::fault_injection;
+use annulus_replication::peers::{Peer, Peers};
 use annulus_replication::ring_state::RingState;
-use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeMap, HashSet};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::pin::pin;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-/// Payloads up to this size are sent without an offer.
-const UNOFFERED_BYTES_MAX: usize = 1 << 10;
-/// A member that has not answered an offer by then gets the payloads, before its silence closes the stream.
-const ANSWER_WAIT_MAX: Duration = Duration::from_millis(100);
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of entries in [`Sender::subscribed`].
-const SUBSCRIBED_MAX: usize = 4096;
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The outboxes for all other members.
 pub(crate) struct Outboxes {
@@ -40,6 +32,7 @@ pub(crate) struct Outboxes {
     peers: Arc<Peers>,
     limits: Arc<Limits>,
     members: Mutex<Members>,
+    ledger: Arc<Ledger>,
     /// The size of the entries whose publishers are waiting. Client memory bounds it, so it does not count towards a backlog's limit.
     awaited_bytes: AtomicUsize,
 }
@@ -50,11 +43,18 @@ struct Members {
     outboxes: BTreeMap<Uuid, (Arc<Outbox>, AbortOnDropHandle<()>)>,
     /// The number of entries so far. A new member may have had subscribers before this node learned of it.
     pushed: u64,
+    /// The serial number of the last message of a client.
+    serial: u64,
 }
 
-struct Outbox {
-    backlog: Mutex<Backlog>,
-    has_entries: Notify,
+/// An entry in the outbox of one member.
+struct Pushed {
+    member: Uuid,
+    outbox: Arc<Outbox>,
+    /// The number of the following entry.
+    end: u64,
+    /// Receives the number of deliveries. `None` if the member is slow or down, so that nobody waits for it.
+    deliveries: Option<(Arc<Peer>, oneshot::Receiver<u64>)>,
 }
 
 /// Counts an entry in [`Outboxes::awaited_bytes`] until it is dropped.
@@ -69,17 +69,21 @@ impl Drop for Awaited<'_> {
 impl Outboxes {
     pub(super) fn new(parts: &NodeParts) -> Self {
         let (ring, peers, limits) = (parts.ring.clone(), parts.peers.clone(), parts.limits.clone());
-        Self { ring, peers, limits, members: Mutex::default(), awaited_bytes: AtomicUsize::new(0) }
+        let ledger = Arc::new(Ledger {
+            debts: watch::Sender::new(Debts::default()),
+            witnessed_version: watch::Sender::new(0),
+        });
+        Self { ring, peers, limits, members: Mutex::default(), ledger, awaited_bytes: AtomicUsize::new(0) }
     }
 
-    /// Creates and removes outboxes to match the ring.
+    /// Creates and removes outboxes to match the ring. A member that has restarted gets the current statement.
     pub(super) fn follow_ring(&self) {
-        drop(self.members());
+        self.members().outboxes.values().for_each(|(outbox, _)| outbox.has_work.notify_one());
     }
 
     fn members(&self) -> MutexGuard<'_, Members> {
         let mut members = self.members.lock();
-        let Members { epoch, outboxes, pushed } = &mut *members;
+        let Members { epoch, outboxes, pushed, .. } = &mut *members;
         if let Some(installed) = self.ring.load().filter(|installed| installed.view.ring().epoch > *epoch) {
             let ring = installed.view.ring();
             *epoch = ring.epoch;
@@ -87,25 +91,51 @@ impl Outboxes {
             for member in ring.members.iter().filter(|member| installed.me != Some(member.index)) {
                 outboxes.entry(member.incarnation).or_insert_with(|| self.open(member.incarnation, *pushed));
             }
+            let lists = ring.partitions.iter().map(|placement| placement.preference.len());
+            let needs_witness = lists.min().is_some_and(|length| ring.quorums.for_list(length).1 > 1);
+            self.ledger
+                .debts
+                .send_if_modified(|debts| debts.follow_ring(outboxes.keys().copied().collect(), needs_witness));
         }
         members
     }
 
     fn open(&self, member: Uuid, missed: u64) -> (Arc<Outbox>, AbortOnDropHandle<()>) {
-        let outbox = Arc::new(Outbox { backlog: Mutex::new(Backlog::after(missed)), has_entries: Notify::new() });
-        let (node, run) = (uuid_bytes(self.ring.incarnation()), self.ring.run());
-        let sender = Sender { outbox: outbox.clone(), node, run, subscribed: HashSet::new(), may_offer: true };
+        if missed > 0 {
+            self.ledger.debts.send_if_modified(|debts| debts.incur(member, &Gap::everything(), missed));
+        }
+        let outbox = Arc::new(Outbox { backlog: Mutex::new(Backlog::after(missed)), has_work: Notify::new() });
+        let sender =
+            Sender::new(outbox.clone(), self.ledger.clone(), uuid_bytes(self.ring.incarnation()), self.ring.run());
         (outbox, AbortOnDropHandle::new(tokio::spawn(sender.run(self.peers.clone(), member))))
     }
 
     /// The backlogs share the entries that go to all members.
-    fn backlog_bytes_max(&self) -> usize {
+    pub(super) fn backlog_bytes_max(&self) -> usize {
         self.limits.peer_queue_bytes_max / BURST_FACTOR
     }
 
-    fn push(&self, outbox: &Outbox, kind: Arc<Kind>, publisher: Option<oneshot::Sender<u64>>) {
-        outbox.backlog.lock().push(kind, publisher, self.backlog_bytes_max() + self.awaited_bytes.load(Relaxed));
-        outbox.has_entries.notify_one();
+    /// Queues an entry. If `awaited` is given, the result can wait for its acknowledgement.
+    fn push(&self, member: Uuid, outbox: &Arc<Outbox>, kind: Arc<Kind>, awaited: Option<Arc<Peer>>) -> Pushed {
+        let (publisher, count) = awaited.as_ref().map(|_| oneshot::channel()).unzip();
+        let mut backlog = outbox.backlog.lock();
+        backlog.push(kind, publisher, self.backlog_bytes_max() + self.awaited_bytes.load(Relaxed));
+        outbox.has_work.notify_one();
+        Pushed { member, outbox: outbox.clone(), end: backlog.end(), deliveries: awaited.zip(count) }
+    }
+
+    fn push_to_all(&self, members: &mut Members, kind: Kind) -> (Vec<Pushed>, Awaited<'_>) {
+        let (awaited, kind) = (Awaited(&self.awaited_bytes, entry_bytes(&kind)), Arc::new(kind));
+        awaited.0.fetch_add(awaited.1, Relaxed);
+        members.pushed += 1;
+        let pushed = members.outboxes.iter().map(|(member, (outbox, _))| {
+            let is_awaited = |peer: &Arc<Peer>| match *kind {
+                Kind::End(_) => peer.is_up(),
+                _ => peer.is_responsive() || self.is_falling_behind(peer, outbox),
+            };
+            self.push(*member, outbox, kind.clone(), self.peers.by_incarnation(*member).filter(is_awaited))
+        });
+        (pushed.collect(), awaited)
     }
 
     /// Queues an entry for one member. It must not contain a slice of a request.
@@ -113,29 +143,84 @@ impl Outboxes {
         let mut members = self.members();
         members.pushed += 1;
         if let Some((outbox, _)) = members.outboxes.get(&member) {
-            self.push(outbox, Arc::new(kind), None);
+            self.push(member, outbox, Arc::new(kind), None);
         }
     }
 
-    /// Queues an entry for all members, and returns the number of deliveries. A member that is slow or down is not counted.
-    pub(crate) async fn send_to_all(&self, kind: Kind) -> u64 {
-        let (awaited, kind) = (Awaited(&self.awaited_bytes, entry_bytes(&kind)), Arc::new(kind));
-        awaited.0.fetch_add(awaited.1, Relaxed);
-        let deliveries = {
-            let mut members = self.members();
-            members.pushed += 1;
-            join_all(members.outboxes.iter().filter_map(|(member, (outbox, _))| {
-                let is_awaited = |peer: &Arc<Peer>| match *kind {
-                    Kind::End(_) => peer.is_up(),
-                    _ => peer.is_responsive() || self.is_falling_behind(peer, outbox),
-                };
-                let peer = self.peers.by_incarnation(*member).filter(is_awaited);
-                let (publisher, count) = peer.as_ref().map(|_| oneshot::channel()).unzip();
-                self.push(outbox, kind.clone(), publisher);
-                Some(self.wait_for(peer?, outbox.clone(), count?))
-            }))
+    /// Queues an entry for all members, and waits for those that are neither slow nor down.
+    pub(crate) async fn send_to_all(&self, kind: Kind) {
+        let (mut pushed, _awaited) = self.push_to_all(&mut self.members(), kind);
+        join_all(pushed.iter_mut().map(|pushed| self.wait_for(pushed))).await;
+    }
+
+    /// Waits until a member has all entries that are queued for it. Returns `false` if that takes too long.
+    pub(super) async fn flush(&self, member: Uuid) -> bool {
+        let Some(outbox) = self.members().outboxes.get(&member).map(|(outbox, _)| outbox.clone()) else {
+            return false;
         };
-        deliveries.await.into_iter().sum()
+        let mut pushed =
+            self.push(member, &outbox, Arc::new(Kind::Barrier(true)), self.peers.by_incarnation(member));
+        self.wait_for(&mut pushed).await.is_some()
+    }
+
+    /// Numbers a client's message, passes that number to `deliver_locally`, and sends the message to all members. Returns the number of
+    /// deliveries, without those of members that are slow or down.
+    ///
+    /// # Errors
+    /// Fails if some member lacks the message, and no other has been told so.
+    pub(super) async fn publish(
+        &self,
+        message: Publish,
+        deliver_locally: impl FnOnce(u64) -> u64,
+    ) -> Result<u64, RequestError> {
+        let (mut deliveries, gap, (pushed, _awaited)) = {
+            let mut members = self.members();
+            members.serial += 1;
+            let kind = Kind::Message(Publish { serial: members.serial, ..message });
+            (deliver_locally(members.serial), gap_of(&kind), self.push_to_all(&mut members, kind))
+        };
+        // A debt to a member that is down is incurred at once, so that it travels with the message.
+        let counts = join_all(pushed.into_iter().map(|mut pushed| {
+            let gap = &gap;
+            async move { self.wait_for(&mut pushed).await.ok_or_else(|| self.incur(&pushed, gap)) }
+        }));
+        let mut required_version = 0;
+        for count in counts.await {
+            match count {
+                Ok(count) => deliveries += count,
+                Err(version) => required_version = version.max(required_version),
+            }
+        }
+        self.wait_for_witness(required_version).await.map(|()| deliveries)
+    }
+
+    /// Records that a member lacks an entry. Returns the version of the statement that a witness must have.
+    fn incur(&self, pushed: &Pushed, gap: &Gap) -> u64 {
+        if !fault_injection::is_enabled("debt-not-stated") {
+            self.ledger.debts.send_if_modified(|debts| debts.incur(pushed.member, gap, pushed.end));
+        }
+        self.ledger.debts.borrow().required_version()
+    }
+
+    async fn wait_for_witness(&self, version: u64) -> Result<(), RequestError> {
+        let deadline = Instant::now() + self.limits.request_timeout;
+        while *self.ledger.witnessed_version.borrow() < version {
+            let mut witnessed = self.ledger.witnessed_version.subscribe();
+            let is_witnessed =
+                timeout(self.limits.replica_timeout, witnessed.wait_for(|witnessed| *witnessed >= version))
+                    .await
+                    .is_ok();
+            if !is_witnessed
+                && (Instant::now() >= deadline || !self.peers.all().iter().any(|peer| peer.is_connected()))
+            {
+                return Err(RequestError::Unavailable {
+                    got: 1,
+                    need: 2,
+                    missing: String::from("all other nodes"),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Whether publishers must slow down, so that a member that is up loses no messages.
@@ -143,16 +228,29 @@ impl Outboxes {
         peer.is_up() && outbox.backlog.lock().bytes() * 2 > self.backlog_bytes_max()
     }
 
-    async fn wait_for(&self, peer: Arc<Peer>, outbox: Arc<Outbox>, mut count: oneshot::Receiver<u64>) -> u64 {
-        let deadline = Instant::now() + self.limits.request_timeout;
+    /// Waits briefly while some member is falling behind, and otherwise lets other tasks run.
+    pub(crate) async fn wait_for_room(&self) {
+        let is_full = |(member, (outbox, _)): (&Uuid, &(Arc<Outbox>, _))| {
+            self.peers.by_incarnation(*member).is_some_and(|peer| self.is_falling_behind(&peer, outbox))
+        };
+        let deadline = Instant::now() + self.limits.replica_timeout;
+        tokio::task::yield_now().await;
+        while Instant::now() < deadline && self.members().outboxes.iter().any(is_full) {
+            sleep(ROOM_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the number of deliveries, or `None` if the member has not acknowledged the entry in time.
+    async fn wait_for(&self, Pushed { outbox, deliveries, .. }: &mut Pushed) -> Option<u64> {
+        let ((peer, count), deadline) = (deliveries.as_mut()?, Instant::now() + self.limits.request_timeout);
         loop {
-            match timeout(self.limits.replica_timeout, &mut count).await {
-                Ok(count) => return count.unwrap_or(0),
+            match timeout(self.limits.replica_timeout, &mut *count).await {
+                Ok(count) => return count.ok(),
                 Err(_)
                     if Instant::now() < deadline
                         && peer.is_responsive()
-                        && self.is_falling_behind(&peer, &outbox) => {}
-                Err(_) => return 0,
+                        && self.is_falling_behind(peer, outbox) => {}
+                Err(_) => return None,
             }
         }
     }
@@ -163,105 +261,4 @@ impl Outboxes {
         // No later ring may open them again.
         *self.members.lock() = Members { epoch: u64::MAX, ..Members::default() };
     }
-}
-
-/// The task that empties one outbox.
-struct Sender {
-    outbox: Arc<Outbox>,
-    node: Bytes,
-    run: u64,
-    /// Hashes of the channels whose last large message the member has delivered. They need no offer, which saves a round trip.
-    subscribed: HashSet<u64>,
-    /// False after the member has stopped at an offer.
-    may_offer: bool,
-}
-
-impl Sender {
-    async fn run(mut self, peers: Arc<Peers>, member: Uuid) {
-        loop {
-            while self.outbox.backlog.lock().is_empty() {
-                self.outbox.has_entries.notified().await;
-            }
-            self.outbox.backlog.lock().expire(OUTAGE_MAX);
-            let sent = match peers.by_incarnation(member).filter(|peer| peer.is_connected()) {
-                Some(peer) => self.send_batch(&peer).await,
-                None => Err(PeerError::Down),
-            };
-            let Err(error) = sent else { continue };
-            if error != PeerError::Overloaded {
-                self.outbox.backlog.lock().release_publishers();
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    async fn send_batch(&mut self, peer: &Arc<Peer>) -> Result<(), PeerError> {
-        let batch = self.outbox.backlog.lock().next_batch();
-        let counts = match peer.hello().run {
-            0 => legacy::send_each(peer, &batch.entries).await?,
-            _ => self.exchange(peer, &batch).await?,
-        };
-        self.may_offer = counts.len() == batch.entries.len();
-        if self.subscribed.len() > SUBSCRIBED_MAX {
-            self.subscribed.clear();
-        }
-        for (kind, &count) in batch.entries.iter().zip(&counts) {
-            let Some((channel, _)) = large_message(kind) else { continue };
-            _ = if count > 0 { self.subscribed.insert(channel) } else { self.subscribed.remove(&channel) };
-        }
-        self.outbox.backlog.lock().acknowledge(batch.first, &counts);
-        Ok(())
-    }
-
-    /// Returns an entry's message if it is large, and the member may not need it.
-    fn to_offer<'a>(&self, kind: &'a Kind) -> Option<&'a Publish> {
-        large_message(kind).filter(|(channel, _)| !self.subscribed.contains(channel)).map(|(_, message)| message)
-    }
-
-    /// Sends a batch, and returns the deliveries of the entries that the member has taken.
-    async fn exchange(&self, peer: &Arc<Peer>, batch: &Batch) -> Result<Vec<u64>, PeerError> {
-        let send = |has_offers: bool| {
-            let entries = batch.entries.iter().map(|kind| Entry {
-                kind: Some(match has_offers.then(|| self.to_offer(kind)).flatten() {
-                    Some(message) => Kind::Offer(Publish { payload: Bytes::new(), ..message.clone() }),
-                    None => Kind::clone(kind),
-                }),
-            });
-            let (node, run, Batch { first, follows_gap, .. }) = (self.node.clone(), self.run, batch);
-            let messages =
-                Messages { node, run, first: *first, follows_gap: *follows_gap, entries: entries.collect() };
-            request(peer, messages)
-        };
-        if !(self.may_offer
-            && peer.is_responsive()
-            && batch.entries.iter().any(|kind| self.to_offer(kind).is_some()))
-        {
-            return send(false).await;
-        }
-        let mut offered = pin!(send(true));
-        if let Ok(counts) = timeout(ANSWER_WAIT_MAX, &mut offered).await {
-            return counts;
-        }
-        // The member delivers each entry only once.
-        let (offered, complete) = futures::join!(offered, send(false));
-        let mut counts = offered?;
-        counts.extend(complete.into_iter().flatten().skip(counts.len()));
-        Ok(counts)
-    }
-}
-
-async fn request(peer: &Arc<Peer>, messages: Messages) -> Result<Vec<u64>, PeerError> {
-    let (no_key, no_placement_epoch) = (Bytes::new(), 0);
-    match timeout(OUTAGE_MAX, peer.request(no_key, no_placement_epoch, Operation::Messages(messages))).await {
-        Ok(Ok(reply::Result::Deliveries(deliveries))) => Ok(deliveries.counts),
-        Ok(Err(error)) => Err(error),
-        Ok(Ok(_)) | Err(_) => Err(PeerError::Protocol),
-    }
-}
-
-/// Returns a message that is worth an offer, with a hash of its channel.
-fn large_message(kind: &Kind) -> Option<(u64, &Publish)> {
-    let Kind::Message(message @ Publish { channel, payload, sharded, tenant }) = kind else { return None };
-    let hash = || BuildHasherDefault::<DefaultHasher>::default().hash_one((channel, sharded, tenant));
-    (payload.len() > UNOFFERED_BYTES_MAX).then(|| (hash(), message))
 }

@@ -148,8 +148,9 @@ pub(super) async fn run_commands(
     let mut replies = Vec::new().into_iter();
     if !(program.commands.is_empty() && program.watched.is_empty()) {
         let run = run_program(server, program, keys, scope.consistency, user.as_deref(), is_read_only, origin);
-        let mut result = run.await.inspect_err(|error| report_lost_events(server, error, is_read_only))?;
-        result.publish(&*server.store, user.as_deref()).await;
+        let mut result =
+            run.await.inspect_err(|error| report_lost_events(server, error, commands, is_read_only))?;
+        result.publish(&*server.store, user.as_deref()).await?;
         if result.watched_changed {
             return Ok(false);
         }
@@ -164,12 +165,16 @@ pub(super) async fn run_commands(
     Ok(true)
 }
 
-/// Disconnects the subscribers of keyspace events if a failed program may have committed, because its events were in its reply.
-fn report_lost_events(server: &Server, error: &CommandError, is_read_only: bool) {
+/// Disconnects the subscribers of keyspace events if a failed program may have committed, because its events were in its reply. A
+/// script may access keys that it has not declared, also in other databases.
+fn report_lost_events(server: &Server, error: &CommandError, commands: &[&mut Command], is_read_only: bool) {
     let is_uncertain =
         matches!(error, CommandError::Request(RequestError::Uncertain(_) | RequestError::Storage(_)));
     if is_uncertain && !is_read_only && server.broker.events.has_subscribers() {
-        server.store.publish_keyspace_events(&[KeyEvent::lost()]);
+        let keys =
+            |command: &Command| command.declared_stored_keys().filter(|_| command.spec.group != "scripting");
+        let keys = commands.iter().flat_map(|command| keys(command).unwrap_or_else(|| vec![Bytes::new()]));
+        server.store.publish_keyspace_events(&Vec::from_iter(keys.map(KeyEvent::lost)));
     }
 }
 

@@ -80,7 +80,7 @@ impl CommandStore for TransactionStore {
         unimplemented!()
     }
 
-    async fn publish(&self, _: broker::Message) -> u64 {
+    async fn publish(&self, _: broker::Message) -> Result<u64, RequestError> {
         unimplemented!()
     }
 

@@ -22,10 +22,7 @@ impl SnapshotStore {
     /// after the command, or `None` if the command did not write the key.
     pub(crate) fn record_events(&self, build: impl FnOnce(&dyn Fn(&Bytes) -> Option<bool>) -> Vec<KeyEvent>) {
         let mut state = self.0.state.lock();
-        if !state.returns_events
-            || state.undo_log.is_empty()
-            || state.effects.events.last().is_some_and(KeyEvent::is_lost)
-        {
+        if !state.returns_events || state.undo_log.is_empty() {
             return;
         }
         let written: HashSet<&Bytes> = state.undo_log.iter().map(|(key, _)| key).collect();
@@ -37,7 +34,8 @@ impl SnapshotStore {
         for mut event in events.into_iter().chain(handler_events) {
             state.event_bytes += event.encoded_len();
             if state.has_too_many_events() {
-                return state.effects.events.push(KeyEvent::lost());
+                state.lose_event(event.key);
+                continue;
             }
             if state.field_bytes <= FIELD_BYTES_MAX && class_of(&event.name) == Some('h') {
                 event.fields = take(&mut state.changed_fields);
@@ -49,6 +47,13 @@ impl SnapshotStore {
 }
 
 impl State {
+    /// Records that an event of this key is dropped. The markers are the last events, and there is one for each database.
+    fn lose_event(&mut self, key: Bytes) {
+        let markers = self.effects.events.iter().rev().map(KeyEvent::lost_databases).take_while(|lost| *lost != 0);
+        let (known, marker) = (markers.fold(0, |all, lost| all | lost), KeyEvent::lost(key));
+        self.effects.events.extend((marker.lost_databases() & !known != 0).then_some(marker));
+    }
+
     fn has_too_many_events(&self) -> bool {
         let is_priority = self.effects.events.len() < PRIORITY_EVENTS;
         self.event_bytes > if is_priority { PRIORITY_EVENTS_BYTES_MAX } else { EVENTS_BYTES_MAX }

@@ -1,0 +1,125 @@
+//! Passes the subscriptions or the stream positions of a sidecar's connection to another node: see [`crate::broker::handover`] and [`HANDOVER`].
+
+use super::Connection;
+use crate::broker::handover::Position;
+use crate::broker::{Gap, INVALIDATION_CHANNEL, Subscription};
+use crate::catalogue::table::{COMMANDS, Id};
+use crate::clients::ClientIo;
+use crate::protocol::error::CommandError;
+use crate::protocol::reply::Reply;
+use crate::protocol::{HANDOVER, HANDOVER_BYTES_MAX, encode_request};
+use crate::state::command::Command;
+use bytes::Bytes;
+use prost::Message as _;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// The name of the request that continues the subscriptions.
+const RESUME: &[u8] = b"annulus-resume";
+/// The first version of the sidecar that understands a handover.
+const SIDECAR_VERSION_MIN: u8 = 2;
+const KINDS: [(Subscription, Id); 3] = [
+    (Subscription::Channel, Id::Subscribe),
+    (Subscription::Pattern, Id::Psubscribe),
+    (Subscription::ShardChannel, Id::Ssubscribe),
+];
+
+/// The argument of [`RESUME`].
+#[derive(prost::Message)]
+struct Subscriber {
+    #[prost(message, required, tag = "1")]
+    position: Position,
+    /// One list for each of the `KINDS`.
+    #[prost(message, repeated, tag = "2")]
+    names: Vec<Names>,
+}
+
+#[derive(prost::Message)]
+struct Names(#[prost(bytes = "bytes", repeated, tag = "1")] Vec<Bytes>);
+
+impl<IO: ClientIo> Connection<'_, IO> {
+    /// Records that the next request is the first that a sidecar treats as a subscriber's.
+    pub(super) fn start_subscribing(&mut self) {
+        self.session.subscriber_from.get_or_insert(self.replies.next_number());
+        if self.io.sidecar_version() >= SIDECAR_VERSION_MIN {
+            self.server.broker.has_had_movable_subscribers.store(true, SeqCst);
+        }
+    }
+
+    /// Queues the last messages and the handover, if the connection can continue elsewhere. Returns whether there is more to write.
+    /// All requests must have been answered.
+    pub(super) fn hand_over(&mut self) -> bool {
+        if self.handover.is_none() {
+            self.handover = self.encode_handover();
+        }
+        if self.has_pending_pushes() {
+            return true;
+        }
+        self.handover.take().map(|handover| self.replies.output.push(&handover)).is_some()
+    }
+
+    /// Hands over a blocked `XREAD`, in which this node has resolved `$`. Otherwise the client would miss the entries of the meantime.
+    pub(super) fn hand_over_blocked(&mut self, Command { spec, arguments, .. }: &Command) {
+        // A connection has only one handover.
+        self.session.is_pinned |= spec.id == Id::Xread && self.session.subscriber_from.is_some();
+        let is_movable = self.io.sidecar_version() >= SIDECAR_VERSION_MIN && !self.client.is_killed();
+        if spec.id == Id::Xread && is_movable && !self.session.is_pinned {
+            self.handover = Some([&[HANDOVER], &b"\r\n"[..], &encode_request(arguments)].concat());
+        }
+    }
+
+    fn encode_handover(&mut self) -> Option<Vec<u8>> {
+        let (session, mailbox) = (&mut self.session, &self.client.mailbox);
+        let requests = self.replies.first_unanswered.checked_sub(session.subscriber_from.take()?)?;
+        // Keyspace events and invalidations have no place in the sequences.
+        let notifications = Gap::of_notifications();
+        let is_movable = |kind| {
+            let mut names = session.subscriptions.names(kind).iter();
+            names.all(|name| name != INVALIDATION_CHANNEL && !notifications.affects(kind, name, mailbox))
+        };
+        if self.io.sidecar_version() < SIDECAR_VERSION_MIN
+            || self.client.is_killed()
+            || self.replies.is_discarding
+            || session.is_monitor
+            || !session.is_movable()
+            || !KINDS.into_iter().all(|(kind, _)| is_movable(kind))
+        {
+            return None;
+        }
+        let names = KINDS.map(|(kind, _)| Names(session.subscriptions.names(kind).iter().cloned().collect()));
+        let subscriber = Subscriber { position: self.server.broker.detach(mailbox)?, names: names.into() };
+        let request = encode_request(&[RESUME, &subscriber.encode_to_vec()]);
+        let handover = [&[HANDOVER], format!("{requests}\r\n").as_bytes(), &request].concat();
+        (handover.len() <= HANDOVER_BYTES_MAX).then_some(handover)
+    }
+
+    /// Whether a request is one that another node has given to a sidecar.
+    pub(super) fn is_resumption(&self, arguments: &[Bytes]) -> bool {
+        matches!(arguments, [name, subscriber] if name == RESUME && subscriber.len() <= HANDOVER_BYTES_MAX)
+            && self.io.sidecar_version() >= SIDECAR_VERSION_MIN
+            && self.session.subscriber_from.is_none()
+    }
+
+    /// Continues the subscriptions that another node has handed over.
+    pub(super) fn resume(&mut self, subscriber: &[u8]) -> Result<(), CommandError> {
+        let Subscriber { position, names } = Subscriber::decode(subscriber).map_err(|_| CommandError::Syntax)?;
+        let lists = || KINDS.into_iter().zip(&names).filter(|(_, Names(names))| !names.is_empty());
+        let (mut subscriptions, mailbox) = (self.session.subscriptions.clone(), &self.client.mailbox);
+        for ((kind, id), Names(names)) in lists() {
+            let spec = &COMMANDS[id as usize];
+            subscriptions.check_limit(self.server, names)?;
+            self.check_permitted(spec, &[&[Bytes::from(spec.name)], &names[..]].concat())?;
+            names.iter().for_each(|name| _ = subscriptions.insert(kind, name));
+        }
+        let of_kind =
+            |(kind, _): (Subscription, Id)| subscriptions.names(kind).iter().map(move |name| (kind, name));
+        if !self.server.broker.resume(position, mailbox, &Vec::from_iter(KINDS.into_iter().flat_map(of_kind))) {
+            return Err(CommandError::Fixed("ERR this node may lack messages for the subscriber"));
+        }
+        self.queue_reply(Some(Reply::OK));
+        subscriptions.confirmed_from = self.replies.next_number();
+        self.session.subscriptions = subscriptions;
+        *self.client.summary.lock() = self.session.summary();
+        self.start_subscribing();
+        Ok(())
+    }
+}

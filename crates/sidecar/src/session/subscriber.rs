@@ -1,0 +1,85 @@
+//! Tracks a connection from its first subscription command on.
+//!
+//! Its replies no longer match its requests one to one, so the session does not know which requests are unanswered. It keeps the last
+//! few instead. A node that shuts down says in a [handover](annulus_redis::protocol::HANDOVER) how many it has answered.
+
+use super::{Scripts, Session};
+
+/// The requests of a subscriber that are kept for a replay.
+const KEPT_REQUESTS_MAX: u64 = 256;
+const KEPT_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Debug)]
+pub(super) struct Subscriber {
+    /// The number of the request from which the current node counts.
+    pub(super) first: u64,
+    /// Whether that node has confirmed a subscription command.
+    pub(super) is_confirmed: bool,
+}
+
+impl Session {
+    /// Whether replies are no longer matched with requests.
+    #[must_use]
+    pub fn is_subscribed(&self) -> bool {
+        self.subscriber.as_ref().is_some_and(|subscriber| subscriber.is_confirmed)
+    }
+
+    /// Whether the client waits for a reply or for messages.
+    #[must_use]
+    pub fn needs_node(&self) -> bool {
+        self.is_waiting() || self.is_subscribed()
+    }
+
+    /// Processes the end of a reply, and returns whether it is a subscriber's.
+    pub(super) fn record_subscriber_reply(&mut self) -> bool {
+        let Some(subscriber) = self.subscriber.as_mut().filter(|subscriber| self.answered >= subscriber.first)
+        else {
+            return false;
+        };
+        // The node may not have counted a request that it has rejected.
+        if !std::mem::replace(&mut subscriber.is_confirmed, true) && self.replies.was_error() {
+            self.pin_to_node();
+        }
+        self.scripts = Scripts::None;
+        true
+    }
+
+    /// Drops the requests of a subscriber that have most likely been answered.
+    pub(super) fn drop_old_requests(&mut self) {
+        while self.is_subscribed()
+            && self.answered < self.sent
+            && (self.sent - self.answered > KEPT_REQUESTS_MAX || self.buffer.all().len() > KEPT_BYTES_MAX)
+        {
+            self.drop_requests_before(self.answered + 1);
+        }
+    }
+
+    fn drop_requests_before(&mut self, number: u64) {
+        (self.answered..number).for_each(|answered| self.buffer.drop_first(answered));
+        self.answered = number;
+    }
+
+    /// Returns the number of the first unanswered request, and the request that continues the subscriptions on another node.
+    pub(super) fn resumption(&self) -> Option<(u64, &[u8])> {
+        let (subscriber, handover) = (self.subscriber.as_ref()?, self.handover.as_ref()?);
+        let end = handover.iter().position(|byte| *byte == b'\n')?;
+        let count: u64 = std::str::from_utf8(handover.get(1..end)?).ok()?.trim_end().parse().ok()?;
+        let unanswered = subscriber.first.checked_add(count)?;
+        let can_replay = (self.answered..=self.sent).contains(&unanswered) && self.buffer.has(unanswered);
+        can_replay.then(|| (unanswered, &handover[end + 1..]))
+    }
+
+    /// Returns the request that must follow the setup requests on the next node, if the connection has subscribed.
+    #[must_use]
+    pub fn resume_request(&self) -> Option<Vec<u8>> {
+        self.resumption().map(|(_, request)| request.to_vec())
+    }
+
+    /// Records that a node has accepted the [`resume_request`](Self::resume_request).
+    pub fn record_resumption(&mut self) {
+        if let Some((first, _)) = self.resumption() {
+            self.drop_requests_before(first);
+            (self.subscriber, self.handover) = (Some(Subscriber { first, is_confirmed: true }), None);
+        }
+    }
+}
