@@ -1,6 +1,6 @@
 //! Converts an RDB file such as `dump.rdb` to commands for `redis-cli --pipe`.
 
-use super::{File, RdbError, dump};
+use super::{File, RdbError, dump, dump_with_counters};
 use crate::database::Database;
 use crate::protocol::write_request;
 use crate::types::value::Value;
@@ -59,7 +59,8 @@ pub fn convert(
             selected_database = item.database;
             write_request(&mut output, &[Bytes::from("SELECT"), selected_database.to_string().into()])?;
         }
-        write_request(&mut output, &restore_command(&item.key, &value, item.expires_at_ms, replace))?;
+        // The output may be sent to Redis 5 or 6.
+        write_request(&mut output, &restore_payload(&item.key, dump(&value), item.expires_at_ms, replace))?;
         stats.keys += 1;
     }
     for code in file.libraries() {
@@ -70,16 +71,20 @@ pub fn convert(
     Ok(ConversionStats { libraries: file.libraries().len(), ..stats })
 }
 
-/// Builds the RESTORE command for a value. It overwrites an existing key only if `replace` is set.
+/// Builds the RESTORE command that writes a value to Annulus. It overwrites an existing key only if `replace` is set.
 pub(crate) fn restore_command(
     key: &Bytes,
     value: &Value,
     expires_at_ms: Option<u64>,
     replace: bool,
 ) -> Vec<Bytes> {
+    restore_payload(key, dump_with_counters(value), expires_at_ms, replace)
+}
+
+fn restore_payload(key: &Bytes, payload: Bytes, expires_at_ms: Option<u64>, replace: bool) -> Vec<Bytes> {
     // For RESTORE, an expiry time of 0 means that the key never expires.
     let expiry = Bytes::from(expires_at_ms.unwrap_or(0).to_string());
-    let mut command = vec![Bytes::from("RESTORE"), key.clone(), expiry, dump(value), Bytes::from("ABSTTL")];
+    let mut command = vec![Bytes::from("RESTORE"), key.clone(), expiry, payload, Bytes::from("ABSTTL")];
     command.extend(replace.then(|| Bytes::from("REPLACE")));
     command
 }

@@ -1,8 +1,9 @@
 //! Reads RDB files such as `dump.rdb`, which contain the keys of all databases in sequence.
 
+use super::expiring::Decoded;
 use super::libraries::LIBRARY;
 use super::reader::Reader;
-use super::{AUX_FIELD, METADATA, RdbError, VALKEY_VERSION_MIN, foreign, module_fields, value};
+use super::{AUX_FIELD, METADATA, RdbError, VALKEY_VERSION_MIN, foreign, module_fields, stream, value};
 use crate::protocol::parse::integer;
 use crate::types::value::Value;
 use bytes::Bytes;
@@ -140,7 +141,7 @@ impl<R: Read> File<R> {
             }
             Err(error) => return Err(error),
             Ok(mut decoded) => {
-                self.next = Some(self.read_keydb_expiries(&mut decoded.member_expiries));
+                self.next = Some(self.read_trailing_fields(&mut decoded));
                 if let Value::SortedSet(members) = &mut decoded.value {
                     // Backups made by earlier releases may contain NaN scores.
                     members.iter_mut().filter(|(_, score)| score.is_nan()).for_each(|(_, score)| *score = 0.0);
@@ -155,9 +156,9 @@ impl<R: Read> File<R> {
         Ok(Item { database: self.database, key, value, expires_at_ms })
     }
 
-    /// Reads the auxiliary fields that follow a value. KeyDB stores the expiry times of the value's members there. Returns the next
-    /// opcode or type byte.
-    fn read_keydb_expiries(&mut self, member_expiries: &mut Vec<(Bytes, u64)>) -> Result<u8, RdbError> {
+    /// Reads the auxiliary fields that follow a value. KeyDB stores the expiry times of the value's members there, and Annulus the
+    /// counters of a stream. Returns the next opcode or type byte.
+    fn read_trailing_fields(&mut self, decoded: &mut Decoded) -> Result<u8, RdbError> {
         let mut member = None;
         loop {
             let next = self.input.byte()?;
@@ -165,11 +166,12 @@ impl<R: Read> File<R> {
                 return Ok(next);
             }
             let (name, value) = (self.input.string()?, self.input.string()?);
-            match &name[..] {
-                b"keydb-subexpire-key" => member = Some(value),
-                b"keydb-subexpire-when" => {
+            match (&name[..], &mut decoded.value) {
+                (stream::COUNTERS_FIELD, Value::Stream(stream)) => stream::set_counters(stream, &value)?,
+                (b"keydb-subexpire-key", _) => member = Some(value),
+                (b"keydb-subexpire-when", _) => {
                     let at_ms = integer(&value).and_then(|at_ms| u64::try_from(at_ms).ok());
-                    member_expiries.extend(member.take().zip(at_ms));
+                    decoded.member_expiries.extend(member.take().zip(at_ms));
                 }
                 _ => {}
             }

@@ -40,6 +40,8 @@ use reader::Reader;
 
 /// The RDB version in which values are written.
 const VERSION_WRITTEN: u16 = 9;
+/// The RDB version in which streams with their counters are written.
+const VERSION_COUNTERS: u16 = 10;
 /// The RDB version in which hashes with expiring fields are written.
 const VERSION_EXPIRING: u16 = 12;
 /// The lowest RDB version of Valkey, which has had its own version numbers since Valkey 9.
@@ -102,6 +104,14 @@ pub fn dump(value: &Value) -> Bytes {
     let mut output = BytesMut::new();
     value::put_value(&mut output, value);
     append_footer(output, if value.has_expiring_fields() { VERSION_EXPIRING } else { VERSION_WRITTEN })
+}
+
+/// Like [`dump`], but keeps the counters of a stream, which Redis 5 and 6 cannot read.
+fn dump_with_counters(value: &Value) -> Bytes {
+    let Value::Stream(stream) = value else { return dump(value) };
+    let mut output = BytesMut::from(&[stream::TYPE_WITH_COUNTERS][..]);
+    stream::put(&mut output, stream, stream::TYPE_WITH_COUNTERS, &mut |_| {});
+    append_footer(output, VERSION_COUNTERS)
 }
 
 /// Appends the RDB version and the checksum to the data.

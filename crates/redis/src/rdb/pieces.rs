@@ -3,7 +3,7 @@
 use super::libraries::put_library;
 use super::value::put_value_draining;
 use super::writer::{put_length, put_string};
-use super::{CHECKSUM, VERSION_WRITTEN};
+use super::{AUX_FIELD, CHECKSUM, VERSION_WRITTEN, stream};
 use crate::types::value::Value;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -47,6 +47,11 @@ pub fn encode_key(
             flush(chunk);
         }
     });
+    if let Value::Stream(stream) = value {
+        chunk.put_u8(AUX_FIELD);
+        put_string(&mut chunk, stream::COUNTERS_FIELD);
+        put_string(&mut chunk, &stream::encode_counters(stream));
+    }
     flush(&mut chunk);
 }
 

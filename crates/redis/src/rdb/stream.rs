@@ -24,7 +24,7 @@ const ENTRIES_MAX: usize = 100;
 const LISTPACK_BYTES: usize = 1 << 20;
 
 /// The RDB type that introduced the ID of the first entry, the highest deleted ID, and the counters of added and read entries.
-const TYPE_WITH_COUNTERS: u8 = 19;
+pub(super) const TYPE_WITH_COUNTERS: u8 = 19;
 /// The RDB type that introduced the active time of each consumer.
 const TYPE_WITH_ACTIVE_TIME: u8 = 21;
 /// The RDB type that introduced the state of idempotent producers.
@@ -33,6 +33,8 @@ const TYPE_WITH_PRODUCERS: u8 = 26;
 const TYPE_WITH_RELEASED_ENTRIES: u8 = 27;
 /// Size of an entry ID in its fixed-length encoding.
 const RAW_ID_BYTES: u64 = 16;
+/// Name of the auxiliary field with the counters of the preceding stream in a file. Redis ignores it.
+pub(super) const COUNTERS_FIELD: &[u8] = b"annulus-stream-counters";
 
 /// Reads a stream in any of its encodings. Each newer encoding appends fields to the sections of the previous one.
 pub(super) fn read<R: Read>(input: &mut Reader<R>, rdb_type: u8) -> Result<Stream, RdbError> {
@@ -115,10 +117,10 @@ fn unsigned(number: i64) -> Result<u64, RdbError> {
 fn read_group<R: Read>(input: &mut Reader<R>, rdb_type: u8, entries: &[Entry]) -> Result<Group, RdbError> {
     let (name, last) = (input.string()?, read_id(input)?);
     // The number of entries that the group has read. `u64::MAX` (-1 in Redis) means that it is unknown.
-    let read =
-        if rdb_type >= TYPE_WITH_COUNTERS { Some(input.length()?).filter(|read| *read != u64::MAX) } else { None };
-    // If the number is unknown, count the stream's entries up to the group's last delivered ID.
-    let read = read.unwrap_or_else(|| entries.partition_point(|entry| entry.id <= last) as u64);
+    let read = match rdb_type {
+        TYPE_WITH_COUNTERS.. => Some(input.length()?).filter(|read| *read != u64::MAX).unwrap_or(0),
+        _ => entries.partition_point(|entry| entry.id <= last) as u64,
+    };
     let mut pending = input.repeated(|input| {
         let id = EntryId::from_bytes(input.array()?);
         Ok(Pending { id, consumer: Bytes::new(), delivered_ms: input.u64_le()?, delivery_count: input.length()? })
@@ -150,8 +152,24 @@ fn read_group<R: Read>(input: &mut Reader<R>, rdb_type: u8, entries: &[Entry]) -
     Ok(Group { name, last, pending, consumers, read })
 }
 
-/// Writes a stream in the original encoding, which Redis 5 and later can read.
-pub(super) fn put(output: &mut BytesMut, stream: &Stream, drain: Drain<'_>) {
+/// Returns the value of a [`COUNTERS_FIELD`]: the stream without its entries and consumers, in the encoding with counters.
+pub(super) fn encode_counters(stream: &Stream) -> BytesMut {
+    let groups = stream.groups.iter().map(|group| Group { read: group.read, ..Group::default() }).collect();
+    let mut output = BytesMut::new();
+    put(&mut output, &Stream { entries: Vec::new(), groups, ..*stream }, TYPE_WITH_COUNTERS, &mut |_| {});
+    output
+}
+
+/// Applies the value of a [`COUNTERS_FIELD`].
+pub(super) fn set_counters(stream: &mut Stream, encoded: &[u8]) -> Result<(), RdbError> {
+    let Stream { added, max_deleted, groups, .. } = read(&mut Reader::new(encoded), TYPE_WITH_COUNTERS)?;
+    (stream.added, stream.max_deleted) = (added, max_deleted);
+    stream.groups.iter_mut().zip(groups).for_each(|(group, counters)| group.read = counters.read);
+    Ok(())
+}
+
+/// Writes a stream in the original encoding, which Redis 5 and later can read, or as [`TYPE_WITH_COUNTERS`].
+pub(super) fn put(output: &mut BytesMut, stream: &Stream, rdb_type: u8, drain: Drain<'_>) {
     put_length(output, listpacks(&stream.entries).count());
     for part in listpacks(&stream.entries) {
         put_entries(output, part);
@@ -159,10 +177,18 @@ pub(super) fn put(output: &mut BytesMut, stream: &Stream, drain: Drain<'_>) {
     }
     put_length(output, stream.entries.len());
     put_id(output, stream.last);
+    if rdb_type == TYPE_WITH_COUNTERS {
+        put_id(output, stream.entries.first().map_or(EntryId::MIN, |entry| entry.id));
+        put_id(output, stream.max_deleted);
+        put_length(output, stream.added);
+    }
     put_length(output, stream.groups.len());
     for group in &stream.groups {
         put_string(output, &group.name);
         put_id(output, group.last);
+        if rdb_type == TYPE_WITH_COUNTERS {
+            put_length(output, if group.read == 0 { u64::MAX } else { group.read });
+        }
         put_length(output, group.pending.len());
         for pending in &group.pending {
             output.put_slice(&pending.id.to_bytes());

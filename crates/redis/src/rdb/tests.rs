@@ -60,6 +60,19 @@ fn dump_and_restore_round_trip() {
 }
 
 #[test]
+fn counters_of_a_stream_are_kept_except_in_commands_for_any_redis() {
+    let Some(Value::Stream(mut stream)) = values_of_every_type().pop() else { panic!("expected a stream") };
+    (stream.added, stream.max_deleted, stream.groups[0].read) = (900, id(5, 1), 0);
+    let (key, value, mut piece) = (Bytes::from("key"), Value::Stream(stream), Piece::default());
+    assert_eq!(restore(&restore_command(&key, &value, None, false)[3]).unwrap(), value);
+    piece.push(0, &key, &value, None);
+    let (file, mut commands) = (file_of("REDIS0009", &[&piece.into_bytes()]), Vec::new());
+    assert_eq!(read_items(&file, 0).unwrap()[0].value.as_ref(), Ok(&value));
+    convert(&file[..], &mut commands, false, 0, |_, _| {}).unwrap();
+    assert!(commands.ends_with(&[&dump(&value)[..], b"\r\n$6\r\nABSTTL\r\n"].concat()));
+}
+
+#[test]
 fn corruption_is_detected_and_never_causes_a_panic() {
     for value in values_of_every_type() {
         let payload = dump(&value);

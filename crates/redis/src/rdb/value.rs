@@ -155,7 +155,7 @@ pub(super) fn put_value_draining(output: &mut BytesMut, value: &Value, drain: Dr
         }
         Value::Stream(stream) => {
             output.put_u8(STREAM_LISTPACKS);
-            stream::put(output, stream, drain);
+            stream::put(output, stream, STREAM_LISTPACKS, drain);
         }
     }
 }
