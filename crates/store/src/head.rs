@@ -26,6 +26,10 @@ pub struct Head {
     /// when they modify the collection, so it is never stale.
     #[prost(bytes = "bytes", optional, tag = "5")]
     pub unfinished_root: Option<Bytes>,
+    /// Identifies the state in which a client has left a hash, if only expired fields have been deleted since. Every other change of the
+    /// head drops this field, also in earlier versions.
+    #[prost(fixed64, optional, tag = "6")]
+    pub swept_from: Option<u64>,
 }
 
 /// The first field of a [`Head`], which is cheaper to decode than all of them.

@@ -3,9 +3,10 @@
 //! Below data level 5, a command such as `RENAME` moves a value between hash slots in several steps. Between those steps, the value is
 //! *in transit*: it is stored under an internal key.
 
-use crate::commands::scan::{self, COUNT_MAX};
+use crate::commands::scan::{self, COUNT_MAX, flush};
 use crate::database::Database;
-use crate::keyspace::{ReadResult, Store};
+use crate::keyspace::{ReadResult, Scope, Store};
+use crate::scripting::functions::Functions;
 use crate::store::{CommandStore, Consistency, KeyValue, RequestError};
 use crate::types::load_value;
 use crate::types::value::Value;
@@ -134,4 +135,23 @@ pub async fn has_more_keys_than(store: &dyn KeyValue, limit: u64) -> Result<bool
         next_cursor = page.next;
     }
     Ok(false)
+}
+
+/// Deletes all keys and function libraries of a store, but not the metadata stored by `set_metadata`.
+///
+/// # Errors
+/// Returns an error message. Some keys may already have been deleted.
+pub async fn remove_all(store: &dyn KeyValue) -> Result<(), String> {
+    remove_libraries(store).await?;
+    let store = Store::new(store, Scope::default());
+    // This is `FLUSHALL` without options: `None` selects all databases.
+    flush(&store, None, &[]).await.map(drop).map_err(|error| error.to_string())
+}
+
+/// Deletes all function libraries.
+///
+/// # Errors
+/// Returns an error message if the deletion fails.
+pub async fn remove_libraries(store: &dyn KeyValue) -> Result<(), String> {
+    Functions::default().flush(store).await.map_err(|error| error.to_string())
 }

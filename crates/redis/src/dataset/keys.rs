@@ -5,9 +5,9 @@
 
 use super::current::visible_value;
 use super::large::{Part, Split, argument, difference, split};
+use super::siblings::read_object;
 use crate::clients::memory::Memory;
 use crate::collections::{is_page, referenced_collections};
-use crate::commands::scan::flush;
 use crate::database::Database;
 use crate::keyspace::{ReadResult, Scope, Store};
 use crate::protocol::error::{CommandError, excerpt};
@@ -15,14 +15,13 @@ use crate::protocol::unsupported::NEEDS_LEVEL_6;
 use crate::rdb::{Item, restore_command};
 use crate::scripting::functions::{Functions, already_exists};
 use crate::scripting::libraries::parse_name;
-use crate::scripting::scripts::scripts_database;
 use crate::siblings::object_of;
 use crate::store::{Consistency, KeyValue, RequestError};
 use crate::transaction::command::block_on;
 use crate::transaction::messages::{Command, ProgramResult, WatchedKey};
 use crate::transaction::program::{Commands, Program};
 use crate::transaction::snapshot_store::SnapshotStore;
-use crate::transaction::watch::state_hash;
+use crate::transaction::watch::{state_hash, written_state_hash};
 use crate::types::expanded_bytes;
 use crate::types::string::{self, needs_chunks};
 use crate::types::value::Value;
@@ -42,6 +41,8 @@ const TEMPORARY_KEY_TTL_SECONDS: &str = "600";
 /// Number of attempts to delete a temporary key after a failure. They outlast the failover of a slot's leader.
 const DISCARD_ATTEMPTS: u32 = 5;
 const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of attempts to write a hash between two of its sweeps, which take at most half of the time.
+const SWEPT_ATTEMPTS: u32 = 30;
 
 /// The reason why a key was not restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -174,10 +175,10 @@ pub async fn put(store: &dyn KeyValue, item: &Item) -> Result<(), PutError> {
     execute(store, database, key, vec![restore_command(key, &parts.first, expires_at_ms, replace)]).await.map(drop)
 }
 
-/// Returns a number that changes with each write of a key, or `None` if the key does not exist.
+/// Returns a number that changes with each client's write of a key, or `None` if the key does not exist.
 #[must_use]
 pub fn version_of(object: &Object, now_ms: u64) -> Option<u64> {
-    object.exists_at(now_ms).then(|| state_hash(object, now_ms))
+    object.exists_at(now_ms).then(|| written_state_hash(object, now_ms))
 }
 
 /// Writes an item only if its key still has this [version](version_of). Returns whether it was written.
@@ -411,20 +412,32 @@ async fn execute_if(
     commands: Vec<Vec<Bytes>>,
     version: Option<u64>,
 ) -> Result<Option<Vec<Bytes>>, PutError> {
-    // The key needs no claim: a plain write that the transaction does not see is ordered after it.
-    let watch = |state| WatchedKey { key: database.stored_key(key), state, ..WatchedKey::default() };
-    let watched = Vec::from_iter(version.map(watch));
     let command = |arguments| Command { arguments, database: database.number().into() };
-    let commands = commands.into_iter().map(command).collect();
-    // A program is the body of a transaction, in the form in which it is sent to the node that executes it.
-    let program = Program::Commands(Commands { commands, watched, ..Commands::default() });
-    let (keys, program) = (vec![database.stored_key(key)], program.encode());
-    let reply = store.transact(keys, program, Consistency::default()).await?;
-    let result = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
-    match result.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {
-        None => Ok((!result.watched_changed).then_some(result.replies)),
-        Some(reason) => Err(refused(&String::from_utf8_lossy(reason).trim_end())),
+    let (key, commands) = (database.stored_key(key), Vec::from_iter(commands.into_iter().map(command)));
+    let mut state = version;
+    for _ in 0..SWEPT_ATTEMPTS {
+        // The key needs no claim: a plain write that the transaction does not see is ordered after it.
+        let watched =
+            Vec::from_iter(state.map(|state| WatchedKey { key: key.clone(), state, ..WatchedKey::default() }));
+        // A program is the body of a transaction, in the form in which it is sent to the node that executes it.
+        let program =
+            Program::Commands(Commands { commands: commands.clone(), watched, ..Commands::default() }).encode();
+        let reply = store.transact(vec![key.clone()], program, Consistency::default()).await?;
+        let result = ProgramResult::parse(reply).map_err(|error| refused(&error))?;
+        if let Some(reason) = result.replies.iter().find_map(|reply| reply.strip_prefix(b"-")) {
+            return Err(refused(&String::from_utf8_lossy(reason).trim_end()));
+        }
+        if !result.watched_changed {
+            return Ok(Some(result.replies));
+        }
+        // A sweep of expired fields changes the state, but not the version.
+        let (current, now_ms) = (read_object(store, &key).await?, store.now_ms());
+        if version_of(&current, now_ms) != version {
+            break;
+        }
+        state = Some(state_hash(&current, now_ms));
     }
+    Ok(None)
 }
 
 /// Converts the error of a command. Only a lack of memory is transient.
@@ -435,25 +448,6 @@ fn refused(error: &impl ToString) -> PutError {
         }
         reason => PutError::Refused(reason),
     }
-}
-
-/// Deletes all keys and function libraries of a store, but not the metadata stored by `set_metadata`.
-///
-/// # Errors
-/// Returns an error message. Some keys may already have been deleted.
-pub async fn remove_all(store: &dyn KeyValue) -> Result<(), String> {
-    remove_libraries(store).await?;
-    let store = Store::new(store, Scope::default());
-    // This is `FLUSHALL` without options: `None` selects all databases.
-    flush(&store, None, &[]).await.map(drop).map_err(|error| error.to_string())
-}
-
-/// Deletes all function libraries.
-///
-/// # Errors
-/// Returns an error message if the deletion fails.
-pub async fn remove_libraries(store: &dyn KeyValue) -> Result<(), String> {
-    Functions::default().flush(store).await.map_err(|error| error.to_string())
 }
 
 /// Loads function libraries from their source code. Unless `replace` is set, libraries of the same name are kept. Returns the name
@@ -482,24 +476,6 @@ pub async fn put_libraries(
         }
     }
     Ok(errors)
-}
-
-/// Reads a metadata entry stored by `set_metadata`.
-///
-/// # Errors
-/// Returns the store's [`RequestError`].
-pub async fn metadata(store: &dyn KeyValue, name: &str) -> Result<Option<Bytes>, RequestError> {
-    let found = scripts_database(store).read(&Bytes::from(name.to_owned())).await?;
-    Ok(found.visible().map(|visible| visible.string()))
-}
-
-/// Stores a metadata entry. It is kept in the internal database for scripts, which clients cannot see.
-///
-/// # Errors
-/// Returns the store's [`RequestError`].
-pub async fn set_metadata(store: &dyn KeyValue, name: &str, text: Bytes) -> Result<(), RequestError> {
-    let expires_at_ms = None;
-    scripts_database(store).overwrite(Bytes::from(name.to_owned()), text, expires_at_ms).await.map(drop)
 }
 
 #[cfg(test)]

@@ -17,12 +17,16 @@ mod restore_state;
 mod siblings;
 
 pub use annulus_store::hidden_keys::is_archived;
-pub use current::{Key, KeyPage, has_keys, has_more_keys_than, read_keys, remove, scan_keys};
+pub use current::{
+    Key, KeyPage, has_keys, has_more_keys_than, read_keys, remove, remove_all, remove_libraries, scan_keys,
+};
 pub use entries::{Entry, flush_database, group_entries, is_plain, put_entries, siblings_of};
 pub use keys::{
-    ItemConverter, PutError, is_large_bit_array, metadata, put, put_difference, put_if_absent, put_if_unchanged,
-    put_libraries, read_chunked_string, remove_all, remove_libraries, set_metadata, version_of,
+    ItemConverter, PutError, is_large_bit_array, put, put_difference, put_if_absent, put_if_unchanged,
+    put_libraries, read_chunked_string, version_of,
 };
 pub use legacy::{ConversionOrder, MovedValues};
-pub use restore_state::{RESTORE_MARKER, SWEEP_CHECK_INTERVAL, flag_slot, is_restoring_archive, is_slot_flagged};
+pub use restore_state::{
+    RESTORE_MARKER, SWEEP_CHECK_INTERVAL, flag_slot, is_restoring_archive, is_slot_flagged, metadata, set_metadata,
+};
 pub use siblings::{has_siblings, newest_live, put_siblings, read_object};

@@ -1,4 +1,4 @@
-//! The hidden keys through which the restore of an archive suspends the nodes' sweeps.
+//! The hidden keys in which restores record their state. Through two of them, the restore of an archive suspends the nodes' sweeps.
 //!
 //! The *marker* says whether a restore is in progress. A restore also permanently *flags* each hash slot before it writes a collection
 //! there, so that all other slots can be swept while the marker's replicas are down.
@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::time::Duration;
 
-/// Name of the [metadata](super::metadata) entry that records the latest restore.
+/// Name of the [metadata] entry that records the latest restore.
 pub const RESTORE_MARKER: &str = "restored";
 /// Nodes sweep no pages while an archive is being restored. They notice the start of the restore within this time.
 pub const SWEEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,4 +47,22 @@ pub async fn flag_slot(store: &dyn KeyValue, slot: u16) -> Result<(), RequestErr
 /// Returns the store's [`RequestError`].
 pub async fn is_slot_flagged(store: &dyn KeyValue, slot: u16) -> Result<bool, RequestError> {
     Ok(scripts_database(store).read(&key_in_slot(slot, SLOT_FLAG)).await?.visible().is_some())
+}
+
+/// Reads a metadata entry stored by `set_metadata`.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn metadata(store: &dyn KeyValue, name: &str) -> Result<Option<Bytes>, RequestError> {
+    let found = scripts_database(store).read(&Bytes::from(name.to_owned())).await?;
+    Ok(found.visible().map(|visible| visible.string()))
+}
+
+/// Stores a metadata entry. It is kept in the internal database for scripts, which clients cannot see.
+///
+/// # Errors
+/// Returns the store's [`RequestError`].
+pub async fn set_metadata(store: &dyn KeyValue, name: &str, text: Bytes) -> Result<(), RequestError> {
+    let expires_at_ms = None;
+    scripts_database(store).overwrite(Bytes::from(name.to_owned()), text, expires_at_ms).await.map(drop)
 }

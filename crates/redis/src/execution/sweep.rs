@@ -15,6 +15,7 @@ use crate::transaction::command::block_on;
 use crate::transaction::messages::ProgramResult;
 use crate::transaction::program::{Program, RunOptions};
 use crate::transaction::snapshot_store::SnapshotStore;
+use crate::transaction::watch::swept_from;
 use crate::types::hash::{names_in_root, remove_expired};
 use bytes::Bytes;
 use dynamo::object::{Object, Payload, WriteContext};
@@ -144,7 +145,10 @@ pub fn has_more_expired_fields(reply: Bytes) -> bool {
 pub(super) fn remove_fields(store: &SnapshotStore, key: &Bytes) -> Result<Reply, CommandError> {
     let (database, name) = Database::decode_key(key);
     let keyspace = Store::for_database(store, database);
-    let remaining = store.atomically(|| block_on(remove_expired(&keyspace, &name)))?;
+    let remaining = store.atomically(|| {
+        let found = block_on(keyspace.read(&name))?;
+        block_on(remove_expired(&keyspace, &name, swept_from(found.object(), found.now_ms())))
+    })?;
     store.record_events(|exists| {
         // `exists` returns `None` if the program did not write the key.
         let names = match exists(key) {

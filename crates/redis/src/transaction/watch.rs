@@ -4,9 +4,11 @@
 //! client reads at the time `now_ms`. A deleted or expired key has no visible value.
 
 use super::messages::WatchedKey;
+use crate::collections::Head;
 use bytes::Bytes;
 use dynamo::object::Object;
 use dynamo::ring::DATA_LEVEL_CLAIMS;
+use prost::Message;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 const NO_TIMESTAMP: u64 = 0;
@@ -47,6 +49,23 @@ impl WatchedKey {
 /// garbage-collect that metadata at different times.
 pub(crate) fn state_hash(object: &Object, now_ms: u64) -> u64 {
     hash_with_timestamp(timestamp_of(object), object, now_ms)
+}
+
+/// Like [`state_hash`], but it does not change when a sweep deletes expired fields.
+pub(crate) fn written_state_hash(object: &Object, now_ms: u64) -> u64 {
+    let head = object.visible(now_ms).and_then(|visible| Head::decode(visible.encoded_head()?).ok());
+    let swept_from = head.and_then(|head| head.swept_from);
+    swept_from.map_or_else(|| state_hash(object, now_ms), |swept_from| swept_from ^ expiry_of(object, now_ms))
+}
+
+/// Returns the [`Head::swept_from`] that preserves a [`written_state_hash`]. It is combined with the key's expiry time, because
+/// `EXPIRE` does not change the head.
+pub(crate) fn swept_from(object: &Object, now_ms: u64) -> u64 {
+    written_state_hash(object, now_ms) ^ expiry_of(object, now_ms)
+}
+
+fn expiry_of(object: &Object, now_ms: u64) -> u64 {
+    object.visible(now_ms).and_then(|visible| visible.expires_at_ms).unwrap_or(0)
 }
 
 fn timestamp_of(object: &Object) -> u64 {

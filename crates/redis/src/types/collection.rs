@@ -103,6 +103,8 @@ pub(crate) struct Collection<'a> {
     pub(super) expires_at_ms: Option<u64>,
     /// The expiry times of fields, if this is a hash with expiring fields.
     pub(crate) field_expiry: Option<FieldExpiry>,
+    /// The [`Head::swept_from`] to save. The stored one is never kept.
+    pub(super) swept_from: Option<u64>,
     /// Whether the key exists.
     pub(crate) exists: bool,
     /// Bytes of pages that were fetched since the last `evict_clean_pages`. `fetch` fails if they exceed the maximum reply size.
@@ -145,6 +147,7 @@ impl<'a> Collection<'a> {
             unused_pages: Vec::new(),
             expires_at_ms: None,
             field_expiry: None,
+            swept_from: None,
             exists: false,
             read_bytes: 0,
         }

@@ -427,13 +427,14 @@ impl<'a> Hash<'a> {
     }
 }
 
-/// Deletes one batch of a hash's expired fields, in a transaction. Returns how many remain.
-pub(crate) async fn remove_expired(store: &Store<'_>, key: &Bytes) -> Result<u64, CommandError> {
+/// Deletes one batch of a hash's expired fields, in a transaction. Returns how many remain. `swept_from` is stored in the head.
+pub(crate) async fn remove_expired(store: &Store<'_>, key: &Bytes, swept_from: u64) -> Result<u64, CommandError> {
     let mut hash = Hash::open(store, key).await?;
     if hash.expired_count == 0 {
         return Ok(0);
     }
     let remaining = hash.remove_expired_batch().await?;
+    hash.collection.swept_from = Some(swept_from);
     hash.save().await?;
     Ok(remaining)
 }

@@ -51,7 +51,8 @@ impl Collection<'_> {
         }
         let mut roots: Vec<Bytes> = self.trees.iter().map(Tree::encode).collect();
         let unfinished_root = roots.pop_if(|_| self.has_unfinished_tree);
-        let data = Head { roots, unfinished_root, ..self.head.clone() }.encode_to_vec();
+        let data =
+            Head { roots, unfinished_root, swept_from: self.swept_from, ..self.head.clone() }.encode_to_vec();
         let value = match self.field_expiry {
             Some(expiry) => pack_expiring_hash(expiry, &data),
             None => pack_tree(self.kind, &data),
